@@ -1,6 +1,10 @@
-//! The inventory: for each vault, the stripes whose put was acknowledged, and who holds their shards.
+//! The inventory: for each vault, the stripes whose put was acknowledged, and the nodes that hold their shards.
 //!
-//! README.md in this module's folder tells how it is kept. Nothing here uses the network: [`self::sync`] feeds it.
+//! A vault's head replicas keep it, so that a stripe is missed even if all its holders are gone. A stripe is *listed*
+//! once its put is known to have been acknowledged. A vault is *counted* here if this node tracks its holders. The
+//! nodes that report their holdings are the *sources*. Repair and the verdict read the result.
+//!
+//! Only `sync` uses the network. README.md in this folder explains the protocol.
 
 mod assurance;
 pub(crate) mod book;
@@ -45,17 +49,17 @@ use self::vault::Vault;
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// Most stripes that rest on one party's word: those that are listed without a holder, and for each node those that
-/// only it has told of. It bounds what a lie can cost. Real stripes are both listed and held, and have no limit.
+/// The maximum number of stripes that rest on one party's claim: those that are listed without a holder, and for each
+/// node those that only it has reported. It bounds the cost of a lie. Real stripes are listed and held, and unlimited.
 const UNPROVEN_LIMIT: usize = 1 << 20;
 
-/// Most rows that are read or changed before others get the lock.
+/// The maximum number of rows that are read or changed while the lock is held.
 const ROWS_A_LOCK: usize = 4096;
 
-/// About so many stripes share a range. One change costs the list of its range, and each range eight bytes.
-const STRIPES_A_RANGE: usize = 128;
+/// The target number of stripes in a compared range. One change resends its whole range, and each range costs 8 bytes.
+const STRIPES_PER_RANGE: usize = 128;
 
-/// A stripe that is to be listed.
+/// An acknowledged stripe, as it is added to the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Enrolled {
     pub stripe: StripeId,
@@ -66,7 +70,7 @@ pub(crate) struct Enrolled {
 }
 
 impl Enrolled {
-    /// Reads the stripes of a call.
+    /// Decodes the stripes of a call.
     pub(crate) fn read(all: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
         if all.len() > wire::ENROLL_LIMIT {
             return Err(DecodeError::Invalid { field: "stripes", why: "more than their limit" });
@@ -83,11 +87,11 @@ impl Enrolled {
     }
 }
 
-/// A stripe as the inventory knows it.
+/// The inventory's entry for one stripe.
 pub(crate) struct Known {
     pub need: Need,
     pub scheme: Option<Scheme>,
-    /// So many hold it that its put was acknowledged, if its writer was still there.
+    /// Enough nodes hold it that its put must have been acknowledged, if its writer was still running.
     pub is_placed: bool,
     /// A shard is known to be gone.
     pub has_lost: bool,
@@ -98,22 +102,24 @@ pub(crate) struct Known {
 #[derive(Default)]
 struct State {
     vaults: BTreeMap<VaultTag, Vault>,
-    /// The vaults whose holders are followed, sorted.
+    /// The vaults whose holders are tracked, sorted.
     counted: Vec<VaultTag>,
-    /// The vaults whose live set or holders have changed since they were last [revised](Inventory::revise).
+    /// The vaults whose live set or sources have changed since `revise` last ran for them.
     unrevised: BTreeSet<VaultTag>,
     sources: Sources,
     assurance: Assurance,
     /// No holder knows an acknowledged stripe that is not listed here.
     is_whole: bool,
     is_loaded: bool,
-    /// Lines that have yet to reach the book, and the number of those in it that are no longer needed.
+    /// The entries that have yet to be appended to the inventory file.
     unwritten: Vec<Line>,
+    /// The number of entries in that file that are no longer needed.
     outdated: u64,
-    /// Counts the changes of the stripes, and gives that number for the saved holders.
+    /// Counts the changes of the stripes.
     version: u64,
+    /// The `version` at which the holders were last saved.
     saved: u64,
-    /// The last time at which all nodes that were up had been heard.
+    /// The last time at which all nodes that were up had reported their holdings.
     complete: Option<Instant>,
     cached: Cached,
     /// For each vault, the replica that is sending most of its list, and when it last sent a part.
@@ -137,11 +143,11 @@ impl State {
 /// The inventory of the vaults whose heads this node replicates.
 pub(crate) struct Inventory {
     state: Mutex<State>,
-    /// Its lock comes before that of the state.
+    /// Lock order: this before `state`.
     book: std::sync::Mutex<Book>,
     folder: PathBuf,
     pub own: Own,
-    /// Each wakes one of the loops of [`self::sync`].
+    /// Each of these four wakes one of the loops of `sync`.
     pub following_due: Notify,
     pub question_due: Notify,
     pub sharing_due: Notify,
@@ -151,22 +157,27 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    /// The inventory in a node's data folder, for the `run` with this random number. It has yet to be
-    /// [loaded](Self::load).
+    /// Creates the inventory of a data folder. `run` is a random id of this run of the node. Call `load` afterwards.
     pub(crate) fn open(folder: &Path, run: u64) -> Self {
-        let (state, following_due, question_due, sharing_due, upkeep_due, progress) = Default::default();
-        let book = Book::open(folder).into();
-        let folder = folder.into();
-        let own = Own::new(run);
-        Self { state, book, folder, own, following_due, question_due, sharing_due, upkeep_due, progress }
+        Self {
+            state: Mutex::default(),
+            book: Book::open(folder).into(),
+            folder: folder.into(),
+            own: Own::new(run),
+            following_due: Notify::new(),
+            question_due: Notify::new(),
+            sharing_due: Notify::new(),
+            upkeep_due: Notify::new(),
+            progress: watch::Sender::default(),
+        }
     }
 
     fn book(&self) -> MutexGuard<'_, Book> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in the members, the `vaults` to count, and the live set that this node follows for each vault. Returns
-    /// whether other vaults are counted than before.
+    /// Updates the members, the `vaults` to count, and each vault's live set. Returns whether the set of counted vaults
+    /// has changed.
     pub(crate) fn follow(
         &self,
         view: &View,
@@ -177,7 +188,9 @@ impl Inventory {
         let counted: BTreeSet<VaultTag> = vaults.iter().take(VAULTS_A_CALL).map(VaultTag::from).collect();
         let has_lost_sources = state.sources.follow(view);
         state.unrevised.extend(state.counted.iter().filter(|tag| has_lost_sources || !counted.contains(tag)));
-        counted.iter().for_each(|tag| _ = state.vaults.entry(*tag).or_default());
+        for tag in &counted {
+            state.vaults.entry(*tag).or_default();
+        }
         for (tag, live_set) in live_sets {
             let Some(vault) = state.vaults.get_mut(&tag) else { continue };
             // An ended vault gets a new, empty live set each time.
@@ -199,22 +212,22 @@ impl Inventory {
         is_new
     }
 
-    /// Takes the vaults that are to be [revised](Self::revise).
+    /// Takes the vaults for which `revise` is due.
     pub(crate) fn take_unrevised(&self) -> BTreeSet<VaultTag> {
         std::mem::take(&mut self.state.lock().unrevised)
     }
 
-    /// The vaults whose holders are followed, sorted.
+    /// Returns the vaults whose holders are tracked, sorted.
     pub(crate) fn counted(&self) -> Vec<VaultTag> {
         self.state.lock().counted.clone()
     }
 
-    /// Changes with every change of a stripe or its holders.
+    /// Returns a number that changes with every change of a stripe or its holders.
     pub(crate) fn version(&self) -> u64 {
         self.state.lock().version
     }
 
-    /// What is known of a stripe; `None` if its vault is not counted here, or nobody has told of it.
+    /// Returns a stripe's entry, or `None` if its vault is not counted here or no node has reported the stripe.
     pub(crate) fn known(&self, vault: VaultTag, stripe: &StripeId) -> Option<Known> {
         let state = self.state.lock();
         state.counted.binary_search(&vault).ok()?;
@@ -230,14 +243,15 @@ impl Inventory {
         })
     }
 
-    /// The nodes that hold shards of the counted vaults.
+    /// Returns the nodes that hold shards of the counted vaults.
     pub(crate) fn holders(&self) -> BTreeSet<NodeId> {
         let state = self.state.lock();
         let numbers: BTreeSet<u16> = state.counted().flat_map(|(_, vault)| vault.stripes.holders()).collect();
         numbers.into_iter().filter_map(|number| state.sources.node(number)).collect()
     }
 
-    /// The nodes that are up, and may hold other shards than is known. `true` marks those that have been given up.
+    /// Returns the nodes that are up but whose holdings are not current. The value is true if they have stopped
+    /// answering.
     pub(crate) fn unheard(&self, view: &View) -> BTreeMap<NodeId, bool> {
         let state = self.state.lock();
         let up = state.sources.current.iter().filter(|(node, _)| view.is_up(node) && !state.counted.is_empty());
@@ -245,24 +259,24 @@ impl Inventory {
         unheard.map(|(node, source)| (*node, source.is_given_up())).collect()
     }
 
-    /// The number of the last live set that all stripes of a vault have been held against.
+    /// Returns the number of the last live set that was applied to all stripes of a vault.
     pub(crate) fn swept(&self, vault: VaultTag) -> u64 {
         self.state.lock().vaults.get(&vault).map_or(0, |vault| vault.swept)
     }
 
-    /// Has all nodes asked. No count is exact until they have answered.
+    /// Schedules a poll of all nodes. No count is exact until they have answered.
     pub(crate) fn ask_all(&self) {
         self.state.lock().sources.ask_all();
         self.question_due.notify_one();
     }
 
-    /// Has a node asked, which says that it holds other shards than before.
+    /// Schedules a poll of a node that has announced a change of its holdings.
     pub(crate) fn ask(&self, node: &NodeId) {
         self.state.lock().sources.note_call(node);
         self.question_due.notify_one();
     }
 
-    /// The nodes to ask now. Each is asked at least once in a `period`.
+    /// Returns the nodes to poll now. Each is polled at least once in a `period`.
     pub(crate) fn due(&self, view: &View, period: Duration) -> Vec<NodeId> {
         let state = &mut *self.state.lock();
         state.note_complete(view);
@@ -273,20 +287,19 @@ impl Inventory {
         }
     }
 
-    /// Begins a question; `None` if the node is no longer to be asked.
+    /// Starts a poll of a node. Returns `None` if the node is down, or no longer a source.
     pub(crate) fn begin(&self, view: &View, node: &NodeId) -> Option<Question> {
         self.state.lock().sources.begin(view, node, Instant::now())
     }
 
-    /// Ends a question, which a node has `answered` or not. Returns how many in a row it has not.
+    /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
     pub(crate) fn end(&self, node: &NodeId, question: &Question, answered: Option<Answered>) -> u32 {
         let failures = self.state.lock().sources.end(node, question, answered);
         self.progress.send_replace(());
         failures
     }
 
-    /// Waits until every node that is up has been heard or has failed to answer, and the live sets are carried out
-    /// here.
+    /// Waits until every node that is up has answered or failed a poll, and all live sets are applied.
     pub(crate) async fn settled(&self, view: impl Fn() -> Arc<View>) {
         let mut progress = self.progress.subscribe();
         let is_settled = |view: &View| {
@@ -300,10 +313,11 @@ impl Inventory {
         while !is_settled(&view()) && progress.changed().await.is_ok() {}
     }
 
-    /// The next ranges from `first` on, with the sums of what a node is known to hold of these `vaults`.
+    /// Returns the next ranges from `first` on, each with the checksum of what `node` is known to hold of these
+    /// `vaults`.
     pub(crate) fn ranges(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
         let state = self.state.lock();
-        let span = u64::MAX / (state.len() / STRIPES_A_RANGE).max(1) as u64;
+        let span = u64::MAX / (state.len() / STRIPES_PER_RANGE).max(1) as u64;
         let mut ranges = wire::Ranges { first, span, sums: vec![0; RANGES_A_CALL] };
         let (count, last) = bounds(&ranges).fold((0, first), |(count, _), (_, last)| (count + 1, last));
         ranges.sums.truncate(count);
@@ -317,8 +331,10 @@ impl Inventory {
         ranges
     }
 
-    /// Takes in what a node holds of some stripes. Of the `vaults`, it holds nothing else in the `replaced` ranges.
-    /// Returns whether a needed stripe has lost a shard; `None` if some holdings have found no room.
+    /// Applies the `holdings` that a node has reported. Within the `replaced` ranges, it holds nothing else of the
+    /// `vaults`.
+    ///
+    /// Returns whether a needed stripe has lost a shard, or `None` if some holdings exceeded `UNPROVEN_LIMIT`.
     pub(crate) fn hear(
         &self,
         (node, me): (&NodeId, &NodeId),
@@ -328,37 +344,35 @@ impl Inventory {
         let state = &mut *self.state.lock();
         let node = state.sources.number(node)?;
         let me = state.sources.number(me).unwrap_or(u16::MAX);
-        let told: BTreeSet<_> =
+        let reported: BTreeSet<_> =
             holdings.iter().filter(|_| !replaced.is_empty()).map(|it| (it.vault, it.prefix)).collect();
         for (vault, stripes) in vaults.iter().filter_map(|tag| Some((*tag, &state.vaults.get(tag)?.stripes))) {
             for range in replaced {
                 stripes.held_by(node, *range, &mut |prefix, _, _| {
-                    holdings.extend((!told.contains(&(vault, prefix))).then_some(Holding {
-                        vault,
-                        prefix,
-                        shards: None,
-                    }));
+                    if !reported.contains(&(vault, prefix)) {
+                        holdings.push(Holding { vault, prefix, shards: None });
+                    }
                 });
             }
         }
         state.version += u64::from(!holdings.is_empty());
         let has_room = state.unproven(Some(node)) < UNPROVEN_LIMIT;
-        let mut is_all = true;
+        let mut has_accepted_all = true;
         let mut has_lost = false;
         for Holding { vault, prefix, shards } in holdings.iter().filter(|it| state.counted.contains(&it.vault)) {
             let Some(vault) = state.vaults.get_mut(vault) else { continue };
             if has_room || shards.is_none() || vault.stripes.need(*prefix).is_some() {
                 has_lost |= vault.hear(*prefix, (node, me), shards.as_ref());
             } else {
-                is_all = false;
+                has_accepted_all = false;
             }
         }
-        // The shard may have moved to a node that has not called yet.
+        // The shard may have moved to a node that has not announced that yet.
         if has_lost {
             state.sources.ask_all();
             self.question_due.notify_one();
         }
-        is_all.then_some(has_lost)
+        has_accepted_all.then_some(has_lost)
     }
 }
 

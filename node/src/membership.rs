@@ -1,7 +1,9 @@
-//! Membership: the member table, this node's own record, and the view that the rest of the node reads.
+//! Cluster membership: which nodes belong to the cluster, and which of them are up.
 //!
-//! The table holds signed facts and merges without conflict. Which nodes are up is this node's own observation, from
-//! gossip confirmed by probes. Every change makes a new immutable [`View`]. No other module holds membership state.
+//! The *member table* holds signed entries (member records, vault certificates, votes and so on), and two tables merge
+//! without conflict. `exchange` spreads it between nodes. Which nodes are *up* is this node's own observation, made by
+//! the failure detector in `swim`. Every change to either publishes a new immutable `View`, which the rest of the node
+//! reads. A *rival* is another process that runs with this node's key.
 
 pub(crate) mod absence;
 pub mod clocks;
@@ -53,33 +55,34 @@ use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 
-/// How long the status shows a rival after it was last seen.
-const RIVAL_SHOWN: Duration = Duration::from_secs(3600);
+/// How long the status shows a rival's addresses after the rival was last seen.
+const RIVAL_REPORT_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// What a node knows of its cluster at one moment.
+/// A snapshot of the member table, the ring, and the set of nodes that are up.
 #[derive(Debug, Clone)]
 pub struct View {
     /// This node.
     pub me: NodeId,
-    /// All signed records.
+    /// The member table.
     pub table: Arc<MemberTable>,
     /// The table's digest.
     pub digest: Digest,
-    /// See [`View::marks`]; the same for all views of one table.
+    /// Caches `marks`. It is shared by all views of the same table.
     marks: Arc<OnceLock<Vec<u64>>>,
     /// The ring of the members.
     pub ring: Arc<Ring>,
     /// The nodes that are up, including this one, and since when.
     pub up: BTreeMap<NodeId, Instant>,
-    /// The nodes that are up: those on the ring, and the others.
+    /// Caches the nodes that are up, split into those on the ring and the others.
     present: OnceLock<(Present, Vec<NodeId>)>,
+    /// The nodes that have been members for long enough to count as vetted.
     pub(crate) aged: Arc<Aged>,
-    /// See [`View::club`]; the same for all views of one table and its vetted machines.
+    /// Caches the cluster's layout. It is shared by all views with the same table and the same vetted nodes.
     club: Arc<OnceLock<Club>>,
 }
 
 impl View {
-    /// The view of `me` on a table and its ring.
+    /// Creates the view of the node `me`.
     pub(crate) fn new(me: NodeId, table: &MemberTable, ring: Arc<Ring>, up: BTreeMap<NodeId, Instant>) -> Self {
         let digest = table.digest();
         let table = Arc::new(table.clone());
@@ -96,44 +99,46 @@ impl View {
         }
     }
 
-    /// The cluster, with the scheme that is in force.
+    /// Returns the cluster's layout, including the erasure scheme that is in force.
     pub(crate) fn club(&self) -> &Club {
         self.club.get_or_init(|| Club::of(&self.table, &self.aged))
     }
 
-    /// Whether a stripe with so many separate holders lacks only a third copy that the cluster does not keep. A cluster
-    /// of two names one in advance. Repair adds it where a node has room, but does not miss it.
+    /// Returns whether a stripe with this many distinct holders lacks only an optional third copy.
+    ///
+    /// A cluster of two nodes writes 1+2 stripes, in anticipation of a third node. Repair adds the third copy if a node
+    /// has space for it, but does not report it as missing.
     pub(crate) fn does_without_third_copy(&self, scheme: Scheme, holders: usize) -> bool {
         (scheme.k(), scheme.n(), holders) == (1, 3, 2) && self.club().is_recorded() && self.club().scheme().n() == 2
     }
 
-    /// Whether a machine is no longer new, so that a shard is safe with it.
+    /// Returns whether a node has been a member for long enough to be trusted with the only copy of a shard.
     pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
         self.aged.vets(&self.table, node)
     }
 
-    /// Whether some machines are new, and the others can do without them.
+    /// Returns whether some nodes are new, and there are enough vetted nodes to do without them.
     pub(crate) fn has_vetted_nodes(&self) -> bool {
         self.aged.vetted_nodes(&self.table).is_some()
     }
 
-    /// How to reach a node; `None` if it is unknown.
+    /// Returns the key and addresses of a node, or `None` if it is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.table.routes().peer(node)
     }
 
-    /// The table's [marks](MemberTable::marks).
+    /// Returns the short hashes of the table's entries, with which a peer finds the entries that this node lacks.
     pub fn marks(&self) -> &[u64] {
         self.marks.get_or_init(|| self.table.exchange().marks(&self.digest))
     }
 
-    /// The nodes of the ring that are up.
+    /// Returns the nodes of the ring that are up.
     pub fn present(&self) -> &Present {
         &self.by_ring().0
     }
 
-    /// The other nodes that are up but not on the ring, such as those that are leaving.
+    /// Returns the peers that are up but not on the ring, such as those that are leaving.
     pub fn off_ring(&self) -> &[NodeId] {
         &self.by_ring().1
     }
@@ -143,49 +148,49 @@ impl View {
         self.present.get_or_init(|| (self.ring.present(|node| self.is_up(node)), off_ring()))
     }
 
-    /// Whether a node is up.
+    /// Returns whether a node is up.
     #[must_use]
     pub fn is_up(&self, node: &NodeId) -> bool {
         self.up.contains_key(node)
     }
 
-    /// The ids of the nodes that are up, for the wire. They share one allocation.
+    /// Returns the ids of the nodes that are up, in wire format. They share one allocation.
     #[must_use]
     pub fn up_on_wire(&self) -> Vec<Bytes> {
         let mut ids = Bytes::from_iter(self.up.keys().flat_map(|node| node.0));
         self.up.keys().map(|node| ids.split_to(node.0.len())).collect()
     }
 
-    /// The other nodes that are up and have a record, leaving ones included. A node known only by gossip may not exist.
+    /// Returns the peers that are up, including leaving ones. It omits nodes without a record, which may be made up.
     pub fn others_up(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.up.keys().copied().filter(|node| *node != self.me && self.table.record(node).is_some())
     }
 
-    /// The members that a newcomer should hear of first: this node, and the others that are up.
+    /// Returns the members that a joining node should contact first: this node, and the peers that are up.
     pub(crate) fn contacts(&self) -> impl Iterator<Item = NodeId> + '_ {
         [self.me].into_iter().chain(self.others_up())
     }
 
-    /// Nodes that were evicted and whose addresses are known.
+    /// Returns the nodes that were evicted and whose addresses are known.
     pub fn evicted(&self) -> impl Iterator<Item = NodeId> + '_ {
         let records = self.table.records().map(|record| record.node());
         records.filter(|node| self.table.standing(node) == Some(Standing::Evicted))
     }
 
-    /// Whether this node reaches more than half of the ring, itself included.
+    /// Returns whether more than half of the ring is up, counting this node.
     #[must_use]
     pub fn majority(&self) -> bool {
         let up = self.ring.nodes().iter().filter(|node| self.is_up(node)).count();
         2 * up > self.ring.len()
     }
 
-    /// The nodes that replicate a vault's heads.
+    /// Returns the nodes that replicate a vault's heads.
     #[must_use]
     pub fn head_list(&self, vault: &VaultId) -> ReplicaList {
         ReplicaList::new(self.ring.head_replicas(vault))
     }
 
-    /// The list without this node, which was in force before it joined.
+    /// Returns the head replicas that a vault had before this node joined the ring.
     #[must_use]
     pub fn head_list_before(&self, vault: &VaultId) -> ReplicaList {
         let others = self.table.members().filter(|record| !record.leaving && record.node() != self.me);
@@ -197,21 +202,23 @@ impl View {
         ReplicaList::new(ring.head_replicas(vault))
     }
 
-    /// Whether the signed records say that a node will never answer again. An unknown node is not gone: its record may
-    /// not have arrived yet, or it may be made up.
+    /// Returns whether the table says that a node has left, is lost or was evicted.
+    ///
+    /// An unknown node is not gone: its record may not have arrived yet, or it may be made up.
     #[must_use]
     pub fn gone(&self, node: &NodeId) -> bool {
         matches!(self.table.standing(node), Some(Standing::Left | Standing::Lost | Standing::Evicted))
     }
 }
 
-/// Most useless entries checked in a peer's table, at about 50 µs each. A long-absent member sends one per node.
-const IN_VAIN: usize = 2048;
+/// The maximum number of forged or stale entries that are verified in one merge, at about 50 µs each. A member that
+/// was down for long sends one stale entry for each node.
+const MAX_USELESS_ENTRIES: usize = 2048;
 
-/// Members exchange tables every minute. A node with no exchange for this long was not running.
-const NEWS_LAST: Duration = Duration::from_secs(300);
+/// A node must catch up after this long without an exchange. Members exchange every minute, so it was not running.
+const CAUGHT_UP_LIFETIME: Duration = Duration::from_secs(300);
 
-/// A time on two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set.
+/// A time on both clocks. The monotonic clock stops while the machine is suspended, and the wall clock may be changed.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     running: Instant,
@@ -219,14 +226,14 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// Whether this moment is recent on both clocks.
-    fn is_near(&self, now: Self) -> bool {
+    /// Returns whether this moment is recent on both clocks.
+    fn is_recent(&self, now: Self) -> bool {
         let by_wall = Duration::from_millis(now.wall_ms.abs_diff(self.wall_ms));
-        now.running.duration_since(self.running).max(by_wall) < NEWS_LAST
+        now.running.duration_since(self.running).max(by_wall) < CAUGHT_UP_LIFETIME
     }
 }
 
-/// Keeps the table and the view.
+/// Owns the member table, and publishes the current `View`.
 pub struct Membership {
     me: NodeId,
     key: SecretKey,
@@ -236,23 +243,24 @@ pub struct Membership {
     table: Mutex<MemberTable>,
     /// The last record that this process signed. It changes only under the table's lock.
     made: Mutex<Option<SignedRecord>>,
-    /// Peers know a newer life of this node than its current one.
+    /// Set when peers know a newer life of this node than its current one.
     outlived: (AtomicBool, Notify),
     clock: WallClock,
     /// The start of the last exchange in which this node caught up, or found its peers unreachable.
     informed: watch::Sender<Option<Moment>>,
-    /// Notified when a call waits for such an exchange.
+    /// Notified when a call is waiting for such an exchange.
     uninformed: Notify,
     /// The last member that has sent gossip although the table lacks its record.
     unrecorded: watch::Sender<Option<NodeId>>,
-    /// Held while pages of a long table are fetched, so that each comes from one member only.
+    /// Held while the pages of a long table are fetched, so that each page is fetched from only one member.
     paging: tokio::sync::Mutex<()>,
     /// Where another process with this node's key was last seen, and when.
     key_also_at: Mutex<Option<(Vec<SocketAddr>, Instant)>>,
-    /// Where others see this node.
+    /// This node's public addresses, as peers report them.
     pub outside: Outside,
-    /// The peers' clocks.
+    /// How the peers' clocks compare with this node's.
     pub clocks: Clocks,
+    /// Becomes true when the vetting task has first reported which nodes are vetted.
     knows_ages: watch::Sender<bool>,
     view: watch::Sender<Arc<View>>,
 }
@@ -277,36 +285,28 @@ impl Membership {
         let up = BTreeMap::from([(me, Instant::now())]);
         let view = View::new(me, &table, Arc::new(table.ring()), up);
         let (view, _) = watch::channel(Arc::new(view));
-        let made = Mutex::default();
-        let outlived = Default::default();
-        let key_also_at = Mutex::default();
-        let writing = Mutex::default();
-        let table = Mutex::new(table);
-        let outside = Outside::default();
-        let informed = watch::Sender::new(None);
-        let uninformed = Notify::new();
         Ok(Self {
             me,
             key,
             store,
-            writing,
-            table,
-            made,
-            outlived,
             clock,
-            informed,
-            uninformed,
+            view,
+            writing: Mutex::default(),
+            table: Mutex::new(table),
+            made: Mutex::default(),
+            outlived: Default::default(),
+            informed: watch::Sender::new(None),
+            uninformed: Notify::new(),
             unrecorded: watch::Sender::new(None),
             paging: tokio::sync::Mutex::default(),
-            key_also_at,
-            outside,
+            key_also_at: Mutex::default(),
+            outside: Outside::default(),
             clocks: Clocks::default(),
             knows_ages: watch::Sender::new(false),
-            view,
         })
     }
 
-    /// The current view.
+    /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.view.borrow().clone()
@@ -324,11 +324,11 @@ impl Membership {
         self.view.subscribe()
     }
 
-    /// Merges the genuine entries of a peer's table. It stops after too many forged or stale ones.
+    /// Merges the validly signed entries of a peer's table. Stops after too many forged or stale ones.
     pub fn merge(&self, table: &wire::Table) -> Merged {
         let mut merged = Merged::default();
         self.change(|own| {
-            merged = own.merge_within(table, IN_VAIN);
+            merged = own.merge_within(table, MAX_USELESS_ENTRIES);
             merged.news > 0
         });
         merged
@@ -349,12 +349,8 @@ impl Membership {
         self.change(|own| own.add_statement(statement))
     }
 
-    /// Publishes how this node is reached. Returns whether that changed.
-    pub fn tell(&self, said: Advertisement) -> bool {
-        self.tell_with(said, Capabilities::default())
-    }
-
-    /// As [`Membership::tell`], with this node's habits. Its vote on the scheme stays.
+    /// Publishes this node's advertisement and capabilities, keeping its vote on the scheme. Returns whether they
+    /// changed.
     pub(crate) fn tell_with(&self, said: Advertisement, mut capabilities: Capabilities) -> bool {
         self.change(|own| {
             capabilities.vote = own.advertisement(&self.me).and_then(|old| old.capabilities.vote);
@@ -362,7 +358,8 @@ impl Membership {
         })
     }
 
-    /// Publishes this node's vote on the cluster's scheme, once it has advertisement. Returns whether that changed.
+    /// Publishes this node's vote on the cluster's scheme, if it has an advertisement. Returns whether the vote
+    /// changed.
     pub(crate) fn vote_on_scheme(&self, vote: Option<SchemeVote>) -> bool {
         self.change(|own| {
             let Some(mut old) = own.advertisement(&self.me).cloned() else { return false };
@@ -383,8 +380,9 @@ impl Membership {
         self.change(|own| own.add_vote(vote))
     }
 
-    /// Signs a new record of this node, and makes it durable before using it. `change` gets the old record, if any,
-    /// which stays in force after an error. Blocks on the disk.
+    /// Signs a new record of this node, and makes it durable before publishing it. Blocks on the disk.
+    ///
+    /// `change` builds the new record from the old one. After an error, the old one stays in force.
     pub fn renew(&self, change: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
         let mut writing = self.writing.lock();
         let record = {
@@ -400,8 +398,10 @@ impl Membership {
         Ok(())
     }
 
-    /// Changes only what the record says of the room, without waiting for a disk that may be full to the last byte.
-    /// If the next start does not know that record, it outdoes it like a rival's.
+    /// Publishes a record with a new capacity and `full` flag without saving it, because the disk may be completely
+    /// full.
+    ///
+    /// If the node restarts before the record is saved, it supersedes the record as it would a rival's.
     pub(crate) fn renew_room(&self, capacity: u64, full: bool) {
         let _turn = self.writing.lock();
         let old = self.table.lock().record(&self.me).map(|old| MemberRecord::clone(old));
@@ -417,13 +417,13 @@ impl Membership {
         });
     }
 
-    /// The last record that this process signed.
+    /// Returns the last record that this process has signed.
     #[must_use]
     pub fn made(&self) -> Option<SignedRecord> {
         self.made.lock().clone()
     }
 
-    /// This node's newest record, if another process signed it.
+    /// Returns this node's newest record if another process has signed it.
     #[must_use]
     pub fn rival(&self) -> Option<SignedRecord> {
         let table = self.table.lock();
@@ -431,41 +431,41 @@ impl Membership {
         table.record(&self.me).filter(|record| **record != made).cloned()
     }
 
-    /// Notes that peers know a newer life of this node, and so do not believe that it is up.
+    /// Records that peers know a newer life of this node, and therefore do not believe that it is up.
     pub fn set_outlived(&self) {
         self.outlived.0.store(true, Ordering::Relaxed);
         self.outlived.1.notify_one();
     }
 
-    /// Returns after [`Membership::set_outlived`].
+    /// Waits until `set_outlived` is called.
     pub async fn outlived(&self) {
         self.outlived.1.notified().await;
     }
 
-    /// Whether [`Membership::set_outlived`] was called since this was last asked.
+    /// Returns whether `set_outlived` was called since the last call of this method.
     pub fn take_outlived(&self) -> bool {
         self.outlived.0.swap(false, Ordering::Relaxed)
     }
 
-    /// The current time on both clocks.
+    /// Returns the current time on both clocks.
     #[must_use]
     pub fn now(&self) -> Moment {
         Moment { running: Instant::now(), wall_ms: (self.clock)() }
     }
 
-    /// Notes that this node has caught up to `until`, or that its peers are unreachable.
+    /// Records that this node has caught up with the table as of `until`, or has found its peers unreachable.
     pub fn set_informed(&self, until: Moment) {
         self.informed.send_replace(Some(until));
     }
 
-    /// Whether this node has caught up on the time when it was off or asleep.
+    /// Returns whether this node has caught up with the changes that it missed while it was off or suspended.
     #[must_use]
     pub fn is_informed(&self) -> bool {
         self.is_fresh(&self.informed.borrow())
     }
 
     fn is_fresh(&self, informed: &Option<Moment>) -> bool {
-        informed.is_some_and(|until| until.is_near(self.now()))
+        informed.is_some_and(|until| until.is_recent(self.now()))
     }
 
     /// Waits until this node has caught up, as far as peers are reachable. Returns whether it had to wait.
@@ -479,22 +479,25 @@ impl Membership {
         true
     }
 
-    /// Returns when a task waits for [`Membership::set_informed`].
+    /// Waits until some task needs this node to catch up.
     pub async fn uninformed(&self) {
         self.uninformed.notified().await;
     }
 
-    /// Notes the addresses of another process with this node's key.
+    /// Records the addresses of a rival.
     pub fn set_key_also_at(&self, addresses: Vec<SocketAddr>) {
         let seen = Some((addresses, Instant::now()));
         *self.key_also_at.lock() = seen;
     }
 
-    /// Where another process with this node's key was seen in the last hour.
+    /// Returns the addresses at which a rival was seen in the last hour.
     #[must_use]
     pub fn key_also_at(&self) -> Vec<SocketAddr> {
         let seen = self.key_also_at.lock();
-        seen.iter().filter(|(_, at)| at.elapsed() < RIVAL_SHOWN).flat_map(|(there, _)| there.clone()).collect()
+        seen.iter()
+            .filter(|(_, at)| at.elapsed() < RIVAL_REPORT_LIFETIME)
+            .flat_map(|(there, _)| there.clone())
+            .collect()
     }
 
     /// Saves the table. Everything known before the call is durable when it returns. Blocks on the disk.
@@ -544,7 +547,7 @@ impl Membership {
         })
     }
 
-    /// Notes which machines are no longer new.
+    /// Sets which nodes have been members for long enough to count as vetted.
     pub(crate) fn set_aged(&self, aged: Aged) {
         self.view.send_if_modified(|view| {
             let aged = Arc::new(aged);
@@ -557,13 +560,13 @@ impl Membership {
         self.knows_ages.send_replace(true);
     }
 
-    /// Returns once [`Membership::set_aged`] has been called.
+    /// Waits until `set_aged` has been called once.
     pub(crate) async fn ages_are_known(&self) {
         // This cannot fail, since `self` owns the sender.
         let _ = self.knows_ages.subscribe().wait_for(|knows| *knows).await;
     }
 
-    /// Changes the table and, if `change` says that it did, publishes a new view.
+    /// Applies `change` to the table. If that returns true, publishes a new view and returns true.
     fn change(&self, change: impl FnOnce(&mut MemberTable) -> bool) -> bool {
         let mut table = self.table.lock();
         let changed = change(&mut table);
@@ -587,7 +590,7 @@ mod tests {
     use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 
     #[test]
-    fn what_was_known_is_on_disk_when_a_write_returns_whoever_else_writes() {
+    fn persist_is_durable_despite_concurrent_writers() {
         let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
         let store = Arc::new(SegmentStore::simulated(disk, 1 << 30).unwrap());
         let cluster = SecretKey::from_seed(&[1; 32]);

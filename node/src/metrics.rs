@@ -1,7 +1,7 @@
 //! All of a node's metrics, with their names, units and help texts.
 //!
-//! Names begin with `potluck_` and end in their base unit (bytes, seconds). Loops and calls write metrics, and the HTTP
-//! page reads them. No decision depends on one. Nothing here reads a clock: callers pass in the node's uptime.
+//! Names begin with `potluck_` and end in their base unit (bytes, seconds). Tasks and calls write metrics, and the HTTP
+//! server reads them. No decision depends on one. Nothing here reads a clock: callers pass in the node's uptime.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -67,7 +67,7 @@ impl<L: Label, M> Family<L, M> {
 
     /// The metric with this label.
     pub fn with(&self, label: L) -> &M {
-        &self.children[label.place()]
+        &self.children[label.position()]
     }
 }
 
@@ -359,7 +359,7 @@ impl Label for Version {
         env!("CARGO_PKG_VERSION")
     }
 
-    fn place(self) -> usize {
+    fn position(self) -> usize {
         0
     }
 }
@@ -519,7 +519,7 @@ mod tests {
     #[test]
     fn labels_know_their_places() {
         fn check<L: Label>() {
-            assert!(L::ALL.iter().enumerate().all(|(place, label)| label.place() == place));
+            assert!(L::ALL.iter().enumerate().all(|(place, label)| label.position() == place));
         }
         check::<Call>();
         check::<Loop>();

@@ -51,3 +51,12 @@ impl Subsystem for Network {
         &self.ctx
     }
 }
+
+impl Network {
+    /// Renews this node's record at once if its addresses have changed.
+    async fn publish_addresses(self: &Arc<Self>) {
+        if let Err(error) = self.blocking(|network| network.record.refresh()).await.flatten() {
+            tracing::error!(%error, "this node's record cannot be written to disk");
+        }
+    }
+}

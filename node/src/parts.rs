@@ -1,4 +1,6 @@
 //! A node's replaceable dependencies: socket, store, executor, clock and randomness.
+//!
+//! A program passes `Parts::real` to `Node::start`. Simulations pass their own, so that a run depends only on its seed.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,7 +22,7 @@ use crate::store::segments::log::segment_number;
 use crate::store::segments::recovery::{Progress, STORE_NAME};
 use crate::store::segments::{Options, SegmentStore, segment_bytes};
 
-/// Most disk and CPU jobs at once.
+/// The maximum number of disk and CPU jobs at once.
 const WORKERS: usize = 8;
 
 /// Makes the node's endpoint: a UDP socket, or a simulated one.
@@ -84,7 +86,7 @@ fn refuse_lost_store(data: &Path, store: &Path) -> std::io::Result<()> {
     ))
 }
 
-/// Whether a folder holds a store, whatever its state.
+/// Returns whether a folder holds a store, whatever its state.
 pub fn has_store(folder: &Path) -> std::io::Result<bool> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
@@ -132,7 +134,7 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// The real ones.
+    /// Returns the real socket, store, threads and clock for this configuration.
     #[must_use]
     pub fn real(config: &Config) -> Self {
         Self {

@@ -1,4 +1,7 @@
-//! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
+//! Answers incoming calls: checks the caller's rights, dispatches each call to its subsystem, and records its cost.
+//!
+//! A caller is a member *node*, a vault's *device*, or a *stranger* without a certificate. A node may use any vault, a
+//! device only its own, and a stranger may only ask for admission. A new call is added in `answer`.
 
 pub(crate) mod admission;
 mod operator;
@@ -101,7 +104,7 @@ impl Service for NodeService {
                 asked.saturating_add(2 * BLOCK_LEN).min(DATA_LIMIT)
             }
             request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) => {
-                self.0.upgrade().map_or(0, |rpc| whole_shard(&rpc, call))
+                self.0.upgrade().map_or(0, |rpc| whole_shard_len(&rpc, call))
             }
             _ => 0,
         }
@@ -114,14 +117,15 @@ impl Service for NodeService {
     }
 }
 
-/// Most bytes that a request for a whole shard can return.
-fn whole_shard(rpc: &Rpc, call: &wire::GetShard) -> usize {
+/// Returns the most bytes that a request for a whole shard can return.
+fn whole_shard_len(rpc: &Rpc, call: &wire::GetShard) -> usize {
     let Some(stripe) = StripeId::from_slice(&call.stripe) else { return 0 };
     let held = rpc.store.held(&stripe);
     let asked = held.iter().filter(|held| call.index.is_none_or(|index| held.index == index as usize));
     asked.map(|held| held.len as usize).max().unwrap_or(0)
 }
 
+/// Checks the caller's rights, and handles one call.
 async fn answer(
     rpc: &Arc<Rpc>,
     caller: &Caller,
@@ -130,11 +134,11 @@ async fn answer(
 ) -> Result<Answer, wire::Error> {
     use request::Kind;
     // A node that was off for months must first learn of evictions, revoked devices and new head replicas.
-    let needs_no_news = matches!(
+    let may_use_stale_table = matches!(
         request,
         Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
     );
-    if !needs_no_news && rpc.membership.informed().await {
+    if !may_use_stale_table && rpc.membership.informed().await {
         rpc.gate.still_admitted(caller)?;
     }
     let reply = match request {
@@ -204,8 +208,8 @@ async fn answer(
         }
         Kind::LastBackups(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
-            let may_tell = matches!(device_of(caller, Rights::WRITE), Ok(Some(_)));
-            reply::Kind::LastBackups(last_backups::answer(&rpc.vaults, call, may_tell).await?)
+            let may_report = matches!(device_of(caller, Rights::WRITE), Ok(Some(_)));
+            reply::Kind::LastBackups(last_backups::answer(&rpc.vaults, call, may_report).await?)
         }
         Kind::Status(call) => {
             if matches!(caller.role, Role::Stranger) {
@@ -221,13 +225,13 @@ async fn answer(
     Ok(Answer::of(reply))
 }
 
-/// Takes a head, and lists the stripes that come with it.
+/// Stores a head, and adds the stripes that come with it to the inventory.
 async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let stripes = Enrolled::read(&call.stripes)?;
     check_stripes(rpc, caller, &call.stripes).await?;
     let is_known = rpc.membership.view().table.vault(&vault).is_some();
-    // The puts were acknowledged, whatever becomes of the head.
+    // The stripes are listed even if the head is refused, because their puts were acknowledged.
     let (enrolled, reply) = tokio::join!(
         replicate::enroll(&rpc.inventory_sync, vault, if is_known { stripes } else { Vec::new() }),
         rpc.vaults.heads.write(call)
@@ -235,7 +239,7 @@ async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> 
     enrolled.and(reply)
 }
 
-/// Gives another replica the heads that it lacks, after the stripes that they need.
+/// Gives another replica the heads that it lacks, after sending it the list of their stripes.
 async fn exchange_heads(
     rpc: &Arc<Rpc>,
     caller: NodeId,
@@ -248,8 +252,8 @@ async fn exchange_heads(
     Ok(reply)
 }
 
-/// Only a device that may write can name stripes, and only with a live set that its vault has reached. No prune would
-/// take a stripe with a later one off the list.
+/// Fails unless the caller may enroll these stripes. A device needs the right to write, and may only name a live set
+/// that its vault has reached, because no prune would remove a stripe with a later one from the inventory.
 async fn check_stripes(rpc: &Arc<Rpc>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
     let Some(newest) = stripes.iter().map(|stripe| stripe.live_set).max() else { return Ok(()) };
     match device_of(caller, Rights::WRITE)? {
@@ -262,7 +266,7 @@ fn not_admitted() -> wire::Error {
     wire::Error::new(Code::NotAdmitted, "this call needs a certificate of this cluster")
 }
 
-/// The calling node.
+/// Returns the calling node, or fails if the caller is none.
 fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
     match &caller.role {
         Role::Node(cert) => Ok(cert.node()),
@@ -271,7 +275,7 @@ fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
     }
 }
 
-/// The calling device, which must have `rights`; `None` for a node.
+/// Returns the calling device, which must have `rights`. Returns `None` for a node, and fails for a stranger.
 fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wire::Error> {
     match &caller.role {
         Role::Node(_) => Ok(None),
@@ -281,13 +285,13 @@ fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wir
     }
 }
 
-/// The vault of a calling device with all rights.
+/// Returns the vault of a calling device, which must have all rights.
 fn vault_of_owner(caller: &Caller) -> Result<VaultId, wire::Error> {
     let owner = device_of(caller, Rights::ALL)?.map(DeviceCert::vault);
     owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))
 }
 
-/// Only nodes and the vault's own devices may use a vault.
+/// Fails unless the caller is a node, or a device of this vault with these `rights`.
 fn may_use_vault(caller: &Caller, vault: &Bytes, rights: Rights) -> Result<(), wire::Error> {
     match device_of(caller, rights)? {
         Some(cert) if cert.vault().as_bytes()[..] != vault[..] => {

@@ -1,7 +1,7 @@
-//! The file with the ids of the listed stripes. It lies outside the store, so it outlives a lost disk. Layout:
-//! FORMAT.md, "Inventory".
+//! The inventory file: an append-only list of acknowledged stripes, as entries of fixed size ("lines").
 //!
-//! Appends are not synced, since peers have the same stripes and pass them on after a restart.
+//! It lies outside the store, so it survives the loss of the store's disk. Appends are not synced, because peers have
+//! the same stripes and pass them on after a restart. Layout: FORMAT.md, "Inventory".
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
@@ -17,40 +17,42 @@ use crate::store::VaultTag;
 /// Its name in the data folder.
 const FILE: &str = "rolls";
 
-/// Newest version of its format, and the bytes that this takes at its beginning.
+/// The newest version of the format.
 const VERSION: u16 = 1;
-const FRONT: u64 = 2;
+/// The size of the file's header, which holds only the version.
+const HEADER_LEN: u64 = 2;
 
-/// Bytes of a line, and of the checksum that ends it.
-const LINE: usize = 56;
-const CHECKSUM: usize = 4;
+/// The size of an entry in bytes, including its checksum.
+const ENTRY_LEN: usize = 56;
+const CHECKSUM_LEN: usize = 4;
 
-/// Lines that are read at once.
+/// The number of entries that are read at once.
 pub(crate) const PAGE: u64 = 4096;
 
+/// One entry of the file.
 pub(crate) type Line = (VaultTag, Enrolled);
 
 pub(super) struct Book {
     path: PathBuf,
-    /// The number of lines; `None` if the file has yet to be made.
+    /// The number of entries, or `None` if the file has yet to be created.
     lines: Option<u64>,
     was_there: bool,
 }
 
-/// The pages of a range of lines, from its end to its beginning.
+/// Splits a range of entries into pages, newest first.
 pub(crate) fn pages(lines: Range<u64>) -> impl DoubleEndedIterator<Item = Range<u64>> {
     let pages = (lines.end.saturating_sub(lines.start)).div_ceil(PAGE);
     (0..pages).map(move |page| lines.end - page * PAGE).map(move |end| end.saturating_sub(PAGE).max(lines.start)..end)
 }
 
 impl Book {
-    /// The next write replaces a file that cannot be read.
+    /// Opens the file. If it cannot be read, the next write replaces it.
     pub(super) fn open(folder: &Path) -> Self {
         let path = folder.join(FILE);
         let lines = File::open(&path).and_then(|mut file| {
-            let mut version = [0; FRONT as usize];
+            let mut version = [0; HEADER_LEN as usize];
             file.read_exact(&mut version)?;
-            Ok((version == VERSION.to_le_bytes()).then_some((file.metadata()?.len() - FRONT) / LINE as u64))
+            Ok((version == VERSION.to_le_bytes()).then_some((file.metadata()?.len() - HEADER_LEN) / ENTRY_LEN as u64))
         });
         if let Some(error) = lines.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
             tracing::warn!(%error, "the list of acknowledged stripes cannot be read: peers have it too");
@@ -59,7 +61,7 @@ impl Book {
         Self { path, lines, was_there: lines > Some(0) }
     }
 
-    /// Whether it had lines when it was opened.
+    /// Returns whether the file had entries when it was opened.
     pub(super) fn was_there(&self) -> bool {
         self.was_there
     }
@@ -68,17 +70,17 @@ impl Book {
         self.lines.unwrap_or(0)
     }
 
-    /// Those of these lines that are sound, and whose vault is `wanted`.
+    /// Reads a range of entries, and returns those that are intact and whose vault is `wanted`.
     pub(super) fn read(&self, lines: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<Line>> {
         let mut bytes = Vec::new();
         let count = lines.end.min(self.len()).saturating_sub(lines.start);
         if count > 0 {
             let mut file = File::open(&self.path)?;
-            file.seek(SeekFrom::Start(FRONT + lines.start * LINE as u64))?;
-            bytes.reserve_exact(count as usize * LINE);
-            file.take(count * LINE as u64).read_to_end(&mut bytes)?;
+            file.seek(SeekFrom::Start(HEADER_LEN + lines.start * ENTRY_LEN as u64))?;
+            bytes.reserve_exact(count as usize * ENTRY_LEN);
+            file.take(count * ENTRY_LEN as u64).read_to_end(&mut bytes)?;
         }
-        Ok(bytes.chunks_exact(LINE).filter_map(|line| decode(line, wanted)).collect())
+        Ok(bytes.chunks_exact(ENTRY_LEN).filter_map(|line| decode(line, wanted)).collect())
     }
 
     pub(super) fn append(&mut self, lines: &[Line]) -> io::Result<()> {
@@ -87,10 +89,10 @@ impl Book {
             Some(end) => {
                 let mut file = durable::open(&self.path)?;
                 // Somebody may have deleted it.
-                if file.metadata()?.len() < FRONT {
+                if file.metadata()?.len() < HEADER_LEN {
                     file.write_all(&VERSION.to_le_bytes())?;
                 }
-                file.seek(SeekFrom::Start(FRONT + end * LINE as u64))?;
+                file.seek(SeekFrom::Start(HEADER_LEN + end * ENTRY_LEN as u64))?;
                 file.write_all(&encode(lines))?;
             }
         }
@@ -98,15 +100,15 @@ impl Book {
         Ok(())
     }
 
-    /// Writes the file anew. `sift` removes the lines of a page that are no longer needed.
-    pub(super) fn rewrite(&mut self, sift: &dyn Fn(&mut Vec<Line>)) -> io::Result<()> {
+    /// Rewrites the file. `retain` removes the entries of a page that are no longer needed.
+    pub(super) fn rewrite(&mut self, retain: &dyn Fn(&mut Vec<Line>)) -> io::Result<()> {
         let mut kept = 0;
         durable::replace_by(&self.path, |file| {
             let mut file = BufWriter::new(file);
             file.write_all(&VERSION.to_le_bytes())?;
             for page in pages(0..self.len()).rev() {
                 let mut lines = self.read(page, &|_| true)?;
-                sift(&mut lines);
+                retain(&mut lines);
                 kept += lines.len() as u64;
                 file.write_all(&encode(&lines))?;
             }
@@ -123,13 +125,13 @@ fn encode(lines: &[Line]) -> Vec<u8> {
         let from = encoder.as_slice().len();
         encoder.raw(&vault.0).raw(stripe.as_bytes()).u64(*live_set).u32(*bytes);
         let checksum = blake3::hash(&encoder.as_slice()[from..]);
-        encoder.raw(&checksum.as_bytes()[..CHECKSUM]);
+        encoder.raw(&checksum.as_bytes()[..CHECKSUM_LEN]);
     }
     encoder.into_bytes()
 }
 
 fn decode(line: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<Line> {
-    let (fields, checksum) = line.split_at(LINE - CHECKSUM);
+    let (fields, checksum) = line.split_at(ENTRY_LEN - CHECKSUM_LEN);
     let mut decoder = Decoder::new(fields);
     let vault = Some(VaultTag(decoder.array("vault").ok()?)).filter(|vault| wanted(*vault))?;
     let stripe = decoder.id("stripe").ok()?;

@@ -1,4 +1,7 @@
-//! Counts a vault: the bytes for each k and set of holders. The verdict rests on this.
+//! Summarizes a vault's stripes as a *count*, from which the verdict is computed.
+//!
+//! A count groups the stripes into *holder sets*: "so many bytes can be read if `needed` of these nodes are up". The
+//! weakest sets are reported individually, and the rest are merged pessimistically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,28 +13,30 @@ use super::stripes::{Class, Need, Shard, Stripes};
 /// What a count depends on besides the stripes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Basis {
-    /// The nodes whose shards may count, by their numbers.
+    /// The nodes whose shards may count, by their source numbers.
     pub nodes: BTreeMap<u16, Node>,
-    /// So many nodes are not heard, and may have the rest of a stripe that the inventory has failed to list.
+    /// The number of nodes that have not reported. They may hold the rest of a stripe that the list is missing.
     pub unheard: usize,
-    /// Most sets that are reported one by one.
+    /// The maximum number of holder sets that are reported individually.
     pub sets: usize,
 }
 
+/// A source, as a count sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Node {
-    /// Its place among the count's sources.
+    /// Its index among the count's sources.
     pub place: u32,
+    /// It is up, and its holdings are current.
     pub is_counted: bool,
-    /// The place of the first source in its zone, if it has a zone.
+    /// The index of the first source in its zone, if it has a zone.
     pub zone: Option<u32>,
 }
 
 type Holders = SmallVec<[u32; 16]>;
 
-/// A set of holders, in the order of a report: the weakest first.
+/// A holder set. Sets sort weakest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Set {
+struct SortedSet {
     spare: i64,
     is_doubtful: bool,
     needed: u32,
@@ -39,7 +44,7 @@ struct Set {
 }
 
 impl Basis {
-    /// One holder for each different shard, counted nodes first, and how many of them it takes to read the stripe.
+    /// Returns one holder for each distinct shard, counted nodes first, and how many of them are needed for a read.
     fn holders(&self, class: &Class) -> (SmallVec<[Node; 16]>, usize) {
         let by_node = class.shards.chunk_by(|one, other| one.node == other.node);
         let mut nodes: SmallVec<[(Node, &[Shard]); 16]> =
@@ -58,15 +63,15 @@ impl Basis {
         }
         // Fewer than k nodes can have k shards. Then none of them is spare.
         let k = class.scheme.map_or(1, |scheme| scheme.k());
-        let there = holders.iter().filter(|it| it.is_counted).count();
-        if there < k && reachable.count_ones() as usize >= k {
-            holders.truncate(there);
-            return (holders, there);
+        let counted_holders = holders.iter().filter(|it| it.is_counted).count();
+        if counted_holders < k && reachable.count_ones() as usize >= k {
+            holders.truncate(counted_holders);
+            return (holders, counted_holders);
         }
         (holders, k)
     }
 
-    /// Whether nobody knows if the stripes of a class were acknowledged; `None` if they were not.
+    /// Returns whether it is unknown if the stripes of a class were acknowledged, or `None` if they do not count.
     fn is_doubtful(&self, class: &Class) -> Option<bool> {
         match class.need {
             Need::Listed => Some(false),
@@ -78,40 +83,37 @@ impl Basis {
         }
     }
 
+    /// Counts one vault.
     pub(super) fn count(&self, vault: u64, stripes: &Stripes) -> VaultCount {
-        let mut sets = BTreeMap::<Set, u64>::new();
+        let mut sets = BTreeMap::<SortedSet, u64>::new();
         let mut vital = BTreeSet::new();
         let mut narrowest = None;
         for (class, _, bytes) in stripes.classes() {
             let Some(is_doubtful) = self.is_doubtful(class) else { continue };
             let (nodes, needed) = self.holders(class);
-            let there = || nodes.iter().filter(|node| node.is_counted);
-            let spare = there().count() as i64 - needed as i64;
-            let mut zones: Holders = there().filter_map(|node| node.zone).collect();
+            let counted_holders = || nodes.iter().filter(|node| node.is_counted);
+            let spare = counted_holders().count() as i64 - needed as i64;
+            let mut zones: Holders = counted_holders().filter_map(|node| node.zone).collect();
             zones.sort_unstable();
             vital.extend(zones.chunk_by(PartialEq::eq).filter(|same| same.len() as i64 > spare.max(1)).map(|it| it[0]));
             narrowest = narrowest.into_iter().chain(class.scheme.map(|scheme| scheme.n() as u32)).min();
             let mut holders: Holders = nodes.iter().map(|node| node.place).collect();
             holders.sort_unstable();
-            *sets.entry(Set { spare, is_doubtful, needed: needed as u32, holders }).or_default() += bytes;
+            *sets.entry(SortedSet { spare, is_doubtful, needed: needed as u32, holders }).or_default() += bytes;
         }
         let mut sets = sets.into_iter();
-        let told = sets.by_ref().take(self.sets).map(|(Set { is_doubtful, needed, holders, .. }, bytes)| HolderSet {
-            holders: holders.into_vec(),
-            needed,
-            bytes,
-            is_doubtful,
-            is_rest: false,
+        let reported = sets.by_ref().take(self.sets).map(|(SortedSet { is_doubtful, needed, holders, .. }, bytes)| {
+            HolderSet { holders: holders.into_vec(), needed, bytes, is_doubtful, is_rest: false }
         });
-        let mut told: Vec<HolderSet> = told.collect();
+        let mut reported: Vec<HolderSet> = reported.collect();
         let (unreadable, readable): (Vec<_>, Vec<_>) = sets.partition(|(set, _)| set.spare < 0);
-        told.extend([unreadable, readable].iter().filter_map(|sets| self.rest(sets)));
-        VaultCount { vault, sets: told, narrowest, vital: vital.into_iter().collect() }
+        reported.extend([unreadable, readable].iter().filter_map(|sets| self.merge_sets(sets)));
+        VaultCount { vault, sets: reported, narrowest, vital: vital.into_iter().collect() }
     }
 
-    /// One set that stands for all these. Any of their holders that goes costs it a spare shard.
-    fn rest(&self, sets: &[(Set, u64)]) -> Option<HolderSet> {
-        let &(Set { spare, is_doubtful, .. }, _) = sets.first()?;
+    /// Merges holder sets into one that is at least as weak: the loss of any of their holders costs it a spare shard.
+    fn merge_sets(&self, sets: &[(SortedSet, u64)]) -> Option<HolderSet> {
+        let &(SortedSet { spare, is_doubtful, .. }, _) = sets.first()?;
         let all: BTreeSet<u32> = sets.iter().flat_map(|(set, _)| set.holders.iter().copied()).collect();
         let counted = self.nodes.values().filter(|node| node.is_counted && all.contains(&node.place));
         let holders: Vec<u32> = counted.map(|node| node.place).collect();

@@ -1,4 +1,6 @@
-//! What a node says that it holds, on the wire and as sums of ranges. Layout: FORMAT.md, "Holdings".
+//! The wire format of a node's *holdings*, the live shards that it stores. Layout: FORMAT.md, "Holdings".
+//!
+//! To compare holdings cheaply, two nodes split the stripe ids into ranges, and exchange one checksum for each range.
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::stripe::Scheme;
@@ -8,11 +10,12 @@ use smallvec::SmallVec;
 use super::stripes::Prefix;
 use crate::store::{Held, ShardState, VaultTag};
 
-/// Most stripes in one reply, and most ranges in one call.
+/// The maximum number of stripes in one reply.
 pub(crate) const STRIPES_A_REPLY: usize = 8192;
+/// The maximum number of ranges in one call.
 pub(crate) const RANGES_A_CALL: usize = 1024;
 
-/// Most vaults in one call.
+/// The maximum number of vaults in one call.
 pub(crate) const VAULTS_A_CALL: usize = 1 << 16;
 
 /// What one node holds of one stripe.
@@ -36,7 +39,7 @@ pub(crate) struct Shards {
 }
 
 impl Shards {
-    /// The live ones among a stripe's local shards.
+    /// Returns the live ones among a stripe's local shards, or `None` if there are none.
     pub(crate) fn among(held: &[Held]) -> Option<Self> {
         let live = || held.iter().filter(|held| held.state == ShardState::Live);
         let &Held { scheme, len, .. } = live().next()?;
@@ -46,7 +49,7 @@ impl Shards {
     }
 }
 
-/// A shard's part of the sum of its range.
+/// Returns a shard's contribution to the checksum of its range.
 pub(crate) fn summand(vault: VaultTag, prefix: Prefix, scheme: Scheme, index: u8) -> u64 {
     let shard = (scheme.k() as u64) << 16 | (scheme.m() as u64) << 8 | u64::from(index);
     (prefix ^ u64::from_le_bytes(vault.0))
@@ -55,7 +58,7 @@ pub(crate) fn summand(vault: VaultTag, prefix: Prefix, scheme: Scheme, index: u8
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// The first and the last prefix of each of the ranges.
+/// Returns the first and the last prefix of each range.
 pub(crate) fn bounds(ranges: &wire::Ranges) -> impl Iterator<Item = (Prefix, Prefix)> + use<> {
     let span = ranges.span;
     let from = move |first: Prefix| (first, first.saturating_add(span));
@@ -67,8 +70,8 @@ pub(crate) fn bounds(ranges: &wire::Ranges) -> impl Iterator<Item = (Prefix, Pre
 pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
     let mut encoder = Encoder::new();
     for Holding { vault, prefix, shards } in all {
-        let Ok(place) = vaults.binary_search(vault) else { continue };
-        encoder.varint(place as u64).u64(*prefix).bytes(shards.as_ref().map_or(&[], |shards| &shards.indices));
+        let Ok(position) = vaults.binary_search(vault) else { continue };
+        encoder.varint(position as u64).u64(*prefix).bytes(shards.as_ref().map_or(&[], |shards| &shards.indices));
         if let Some(Shards { scheme, bytes, live_set, .. }) = shards {
             encoder.u8(scheme.k() as u8).u8(scheme.m() as u8).u32(*bytes).varint((*live_set).into());
         }
@@ -76,13 +79,14 @@ pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
     encoder.into_bytes()
 }
 
+/// Decodes the output of `encode` for the same `vaults`.
 pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, DecodeError> {
     let mut decoder = Decoder::new(lines);
     let mut all = Vec::new();
     let invalid = |field| DecodeError::Invalid { field, why: "out of range" };
     while decoder.left() > 0 {
-        let place = usize::try_from(decoder.varint("vault")?).ok().filter(|_| all.len() < STRIPES_A_REPLY);
-        let vault = *place.and_then(|place| vaults.get(place)).ok_or(invalid("vault"))?;
+        let position = usize::try_from(decoder.varint("vault")?).ok().filter(|_| all.len() < STRIPES_A_REPLY);
+        let vault = *position.and_then(|position| vaults.get(position)).ok_or(invalid("vault"))?;
         let prefix = decoder.u64("prefix")?;
         let indices = decoder.bytes("indices", potluck_proto::stripe::SHARDS_LIMIT)?;
         let mut shards = None;

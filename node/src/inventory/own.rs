@@ -1,4 +1,7 @@
-//! What a node keeps about its own shards for the counts of others.
+//! What this node tracks about its own shards, as a source for the inventories of the head replicas.
+//!
+//! The status reports its recent *losses*, so that a reader can tell whether a replica's count has missed one. A
+//! *nominee* is a local stripe that may have to be listed although no writer has named it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -13,56 +16,62 @@ use tokio::time::Instant;
 
 use crate::store::VaultTag;
 
-/// A count that has not heard of a loss within this time no longer counts on the node.
-const HEARD_WITHIN: Duration = Duration::from_secs(8);
+/// A count that has not seen a loss within this time no longer relies on this node.
+const LOSS_REPORT_DELAY: Duration = Duration::from_secs(8);
 
-/// Losses within this time are remembered as one.
-const TOGETHER: Duration = Duration::from_secs(1);
+/// Losses within this time are recorded as one.
+const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Most new stripes that wait for their place on the list.
-const NOMINEES: usize = 65_536;
+/// The maximum number of nominees. Beyond it, all stripes are checked instead.
+const MAX_NOMINEES: usize = 65_536;
 
 pub(crate) struct Own {
-    /// Tells this run of the node from all others. It is never 0.
+    /// Distinguishes this run of the node from all others. It is never 0.
     pub run: u64,
     /// Notified when the store's live shards change.
     pub changed: Arc<Notify>,
     /// The vaults of the stripes whose records are too old to name one. It is set soon after the start.
     pub untagged: OnceLock<BTreeMap<StripeId, VaultTag>>,
-    /// For each vault, the numbers and times of the last changes that took a shard.
+    /// For each vault, the numbers and times of the store's last changes that removed a shard.
     losses: Mutex<BTreeMap<VaultTag, VecDeque<(u64, Instant)>>>,
-    /// Stripes that may have to be listed although no writer has named them; `None` if any stripe may.
+    /// The nominees, or `None` if every stripe must be checked.
     nominees: Mutex<Option<BTreeSet<StripeId>>>,
 }
 
 impl Own {
     pub(super) fn new(run: u64) -> Self {
-        let (changed, untagged, losses, nominees) = Default::default();
-        Self { run: run.max(1), changed, untagged, losses, nominees }
+        Self {
+            run: run.max(1),
+            changed: Arc::default(),
+            untagged: OnceLock::new(),
+            losses: Mutex::default(),
+            nominees: Mutex::default(),
+        }
     }
 
-    /// The vault of a stripe whose record has this `tag`.
+    /// Returns the vault of a stripe whose record has this `tag`, which is empty in old records.
     pub(crate) fn vault_of(&self, stripe: &StripeId, tag: VaultTag) -> VaultTag {
         let untagged = self.untagged.get().filter(|_| tag == VaultTag::default());
         untagged.and_then(|vaults| vaults.get(stripe)).copied().unwrap_or(tag)
     }
 
+    /// Records that the store's change with this number has removed a shard of `vault`.
     pub(crate) fn note_loss(&self, vault: VaultTag, change: u64, now: Instant) {
         let mut losses = self.losses.lock();
         let losses = losses.entry(vault).or_default();
-        match losses.back_mut().filter(|(_, at)| now - *at < TOGETHER) {
+        match losses.back_mut().filter(|(_, at)| now - *at < LOSS_MERGE_WINDOW) {
             Some((last, _)) => *last = change,
             None => losses.push_back((change, now)),
         }
-        while losses.get(1).is_some_and(|(_, at)| now - *at >= HEARD_WITHIN) {
+        while losses.get(1).is_some_and(|(_, at)| now - *at >= LOSS_REPORT_DELAY) {
             losses.pop_front();
         }
     }
 
-    /// The losses that every count must know by now, the latest first.
+    /// Returns the losses that every count must have seen by now, latest first.
     pub(crate) fn losses(&self, now: Instant) -> Vec<wire::Loss> {
         let due = |(vault, losses): (&VaultTag, &VecDeque<(u64, Instant)>)| {
-            let (change, _) = losses.iter().rfind(|(_, at)| now - *at >= HEARD_WITHIN)?;
+            let (change, _) = losses.iter().rfind(|(_, at)| now - *at >= LOSS_REPORT_DELAY)?;
             Some(wire::Loss { vault: u64::from_le_bytes(vault.0), change: *change })
         };
         let mut due: Vec<_> = self.losses.lock().iter().filter_map(due).collect();
@@ -73,8 +82,10 @@ impl Own {
 
     pub(crate) fn nominate(&self, stripes: impl IntoIterator<Item = StripeId>) {
         let mut nominees = self.nominees.lock();
-        nominees.iter_mut().zip([stripes]).for_each(|(nominees, stripes)| nominees.extend(stripes));
-        nominees.take_if(|nominees| nominees.len() > NOMINEES);
+        if let Some(nominees) = &mut *nominees {
+            nominees.extend(stripes);
+        }
+        nominees.take_if(|nominees| nominees.len() > MAX_NOMINEES);
     }
 
     pub(crate) fn nominate_all(&self) {

@@ -12,9 +12,10 @@ use super::{Inventory, State, sources};
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// Most sets that are reported one by one: for a vault, and for all vaults.
-const SETS_A_VAULT: usize = 8;
-const SETS: usize = 128;
+/// The maximum number of holder sets that are reported individually for one vault.
+const MAX_SETS_PER_VAULT: usize = 8;
+/// The same for all vaults together.
+const MAX_SETS: usize = 128;
 
 /// The last counts, each with the version of its stripes.
 #[derive(Default)]
@@ -24,7 +25,7 @@ pub(super) struct Cached {
 }
 
 impl State {
-    /// Whether a node may hold shards that the inventory does not know, or may have dropped some for a good reason.
+    /// Returns whether a node's holdings are not current, or it may have dropped shards by a newer live set.
     fn is_behind(&self, view: &View, node: &NodeId, source: &sources::Source) -> bool {
         let is_ahead = |(tag, live_set): (&VaultTag, &u64)| self.vaults.get(tag).is_some_and(|it| it.swept < *live_set);
         let has_newer_live_set = source.answered.as_ref().is_some_and(|it| it.live_sets.iter().any(is_ahead));
@@ -32,7 +33,7 @@ impl State {
         is_asked && (has_newer_live_set || !self.sources.is_heard(view, node, source))
     }
 
-    /// Notes the time, if the count is complete.
+    /// Records the current time if all sources are current.
     pub(super) fn note_complete(&mut self, view: &View) {
         if self.is_loaded && !self.sources.current.iter().any(|(node, source)| self.is_behind(view, node, source)) {
             self.complete = Some(Instant::now());
@@ -40,7 +41,7 @@ impl State {
     }
 
     fn sources(&self, view: &View) -> Vec<Source> {
-        let told = self.sources.current.iter().map(|(node, source)| {
+        let reported = self.sources.current.iter().map(|(node, source)| {
             let cursor = source.answered.as_ref().map(|answered| answered.cursor).unwrap_or_default();
             Source {
                 node: node.0.first_chunk().copied().map_or(0, u64::from_le_bytes),
@@ -52,7 +53,7 @@ impl State {
                 ..Source::default()
             }
         });
-        told.collect()
+        reported.collect()
     }
 
     fn basis(&self, view: &View, excluded: &BTreeSet<NodeId>, vaults: usize) -> Basis {
@@ -65,12 +66,12 @@ impl State {
             basis.nodes.extend((!excluded.contains(node)).then_some((source.number, Node { place, is_counted, zone })));
             basis.unheard += usize::from(!self.is_whole && !self.sources.is_heard(view, node, source));
         }
-        Basis { sets: SETS_A_VAULT.min(SETS / vaults.max(1)), ..basis }
+        Basis { sets: MAX_SETS_PER_VAULT.min(MAX_SETS / vaults.max(1)), ..basis }
     }
 }
 
 impl Inventory {
-    /// The count of the vaults that this node follows. The shards of `excluded` nodes do not count.
+    /// Returns the count of the vaults that this node tracks. The shards of `excluded` nodes do not count.
     pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> Count {
         let state = &mut *self.state.lock();
         state.note_complete(view);

@@ -1,7 +1,7 @@
-//! The file that keeps the holders over a restart. Layout: FORMAT.md, "Holders".
+//! Saves the inventory's holders to a file, and loads them after a restart. Layout: FORMAT.md, "Holders".
 //!
-//! It spares the peers from sending all that they hold, and tells repair what lies on sleeping nodes. Nothing counts on
-//! its word: each node is compared anew first. So it may be old, damaged or missing.
+//! The file spares peers from sending all their holdings again, and shows repair what lies on nodes that are down. It
+//! is only a cache: each node's holdings are compared again before they count. So it may be old, damaged or missing.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -18,12 +18,13 @@ use crate::store::VaultTag;
 /// Its name in the data folder.
 const FILE: &str = "holders";
 
-/// Newest version of its format.
+/// The newest version of its format.
 const VERSION: u16 = 1;
 
-/// Most bytes of a block, and those of the checksum that follows it.
+/// The maximum size of a block of the file, in bytes.
 const BLOCK_LIMIT: u32 = 16 << 20;
-const CHECKSUM: usize = 8;
+/// The size of the checksum that follows each block.
+const CHECKSUM_LEN: usize = 8;
 
 impl Inventory {
     /// Saves the holders, if they have changed. Blocks on the disk.
@@ -52,7 +53,7 @@ impl Inventory {
         Ok(())
     }
 
-    /// Encodes some rows from `first` on. Returns where to go on.
+    /// Encodes a batch of rows from `first` on. Returns the prefix at which the next batch starts.
     fn encode_rows(&self, vault: VaultTag, first: Prefix, encoder: &mut Encoder) -> Option<Prefix> {
         let state = self.state.lock();
         let mut rows = state.vaults.get(&vault)?.stripes.from(first);
@@ -60,7 +61,9 @@ impl Inventory {
             let Some(scheme) = class.scheme else { continue };
             encoder.u64(prefix).u8(scheme.k() as u8).u8(scheme.m() as u8).u32(bytes).varint(live_set.into());
             encoder.u8(class.has_lost.into()).varint(class.shards.len() as u64);
-            class.shards.iter().for_each(|shard| _ = encoder.varint(shard.node.into()).u8(shard.index));
+            for shard in &class.shards {
+                encoder.varint(shard.node.into()).u8(shard.index);
+            }
         }
         rows.next().map(|(next, _)| next)
     }
@@ -71,8 +74,8 @@ impl Inventory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             file => BufReader::new(file?),
         };
-        let front = read_block(&mut file)?.unwrap_or_default();
-        let nodes = front.strip_prefix(&VERSION.to_le_bytes()).ok_or(io::ErrorKind::InvalidData)?.chunks_exact(ID_LEN);
+        let header = read_block(&mut file)?.unwrap_or_default();
+        let nodes = header.strip_prefix(&VERSION.to_le_bytes()).ok_or(io::ErrorKind::InvalidData)?.chunks_exact(ID_LEN);
         let numbers: Vec<_> = nodes.map(|id| self.state.lock().sources.number(&NodeId::from_slice(id)?)).collect();
         while let Some(block) = read_block(&mut file)? {
             self.decode_rows(&block, &numbers).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
@@ -80,7 +83,7 @@ impl Inventory {
         Ok(())
     }
 
-    /// `numbers` gives the present number for each node of the file.
+    /// Loads one block. `numbers` maps each node of the file to its current source number.
     pub(super) fn decode_rows(&self, block: &[u8], numbers: &[Option<u16>]) -> Result<(), DecodeError> {
         let mut decoder = Decoder::new(block);
         let state = &mut *self.state.lock();
@@ -111,10 +114,10 @@ impl Inventory {
 fn write_block(file: &mut impl Write, block: &[u8]) -> io::Result<()> {
     file.write_all(&(block.len() as u32).to_le_bytes())?;
     file.write_all(block)?;
-    file.write_all(&blake3::hash(block).as_bytes()[..CHECKSUM])
+    file.write_all(&blake3::hash(block).as_bytes()[..CHECKSUM_LEN])
 }
 
-/// `None` at the end of the file.
+/// Reads and verifies the next block. Returns `None` at the end of the file.
 fn read_block(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut len = [0; 4];
     let mut block = Vec::new();
@@ -122,9 +125,11 @@ fn read_block(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    let mut checksum = [0; CHECKSUM];
+    let mut checksum = [0; CHECKSUM_LEN];
     file.by_ref().take(u32::from_le_bytes(len).min(BLOCK_LIMIT).into()).read_to_end(&mut block)?;
     file.read_exact(&mut checksum)?;
-    let is_sound = blake3::hash(&block).as_bytes().starts_with(&checksum);
-    is_sound.then_some(Some(block)).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    if !blake3::hash(&block).as_bytes().starts_with(&checksum) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    Ok(Some(block))
 }

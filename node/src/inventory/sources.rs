@@ -1,4 +1,7 @@
-//! The nodes whose holdings the inventory follows, and how current it is for each.
+//! The inventory's *sources*: the nodes that may hold shards, and how current their reported holdings are.
+//!
+//! This file decides which nodes are due for a *poll*, and `sync::poll` sends it. A node's holdings count only if it
+//! has answered in its current *session*, that is, since it last came up or restarted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,20 +12,20 @@ use tokio::time::Instant;
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// A node counts as away after so many questions in a row without an answer.
-const GIVEN_UP_AFTER: u32 = 3;
+/// A node counts as down after this many failed polls in a row.
+const MAX_FAILED_POLLS: u32 = 3;
 
-/// A place in a node's changes.
+/// A position in a node's log of changes: the id of its run, and the number of the next change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub run: u64,
     pub next: u64,
 }
 
-/// Tells one of a node's times up from the next: since when gossip has it up, and the life in its record.
+/// Identifies one session of a node: the time when it came up, and the life in its record.
 type Session = (Instant, u64);
 
-/// What a node has last answered.
+/// The result of a successful poll.
 #[derive(Debug, Clone)]
 pub(crate) struct Answered {
     pub cursor: Cursor,
@@ -32,35 +35,38 @@ pub(crate) struct Answered {
     pub compared: Instant,
 }
 
-/// A question to a node, from its beginning to its end.
+/// A poll that is in progress.
 pub(crate) struct Question {
+    /// The result of the last successful poll.
     pub last: Option<Answered>,
     session: Option<Session>,
     round: u64,
     began: Instant,
 }
 
+/// The polling state of one node.
 #[derive(Default)]
 pub(super) struct Source {
-    /// Its place in [`Sources::numbered`].
+    /// Its index in `Sources::numbered`.
     pub number: u16,
     pub answered: Option<Answered>,
-    /// When the last question that it answered began, and in which session and round.
+    /// When its last successful poll began. The next two fields are that poll's session and round.
     pub heard: Option<Instant>,
     session: Option<Session>,
     round: u64,
-    has_called: bool,
-    /// Questions in a row without an answer, and the session of the last.
+    /// It has announced a change since its last poll began.
+    has_announced_change: bool,
+    /// The number of failed polls in a row, and the session of the last poll.
     failures: u32,
-    asked_in: Option<Session>,
+    polled_in: Option<Session>,
 }
 
 #[derive(Default)]
 pub(super) struct Sources {
-    /// Every node that has been a source in this run. Rows name a node by its place here.
+    /// Every node that has been a source in this run. Rows name a node by its index here.
     pub numbered: Vec<NodeId>,
     pub current: BTreeMap<NodeId, Source>,
-    /// Counts the events after which all nodes must be asked.
+    /// Counts the events after which all nodes must be polled.
     round: u64,
 }
 
@@ -69,26 +75,26 @@ fn session(view: &View, node: &NodeId) -> Option<Session> {
 }
 
 impl Question {
-    /// Whether the node is still up as it was when the question began.
+    /// Returns whether the node is still in the session in which this poll began.
     pub(crate) fn is_current(&self, view: &View, node: &NodeId) -> bool {
         session(view, node) == self.session
     }
 }
 
 impl Source {
-    /// Whether the node counts as away, although gossip has it up.
+    /// Returns whether the node counts as down because it does not answer, although gossip reports it up.
     pub(super) fn is_given_up(&self) -> bool {
-        self.failures >= GIVEN_UP_AFTER
+        self.failures >= MAX_FAILED_POLLS
     }
 
-    /// Whether the node is up, and has answered since it came up.
+    /// Returns whether the node is up, and has answered since it came up.
     pub(super) fn is_counted(&self, view: &View, node: &NodeId) -> bool {
         !self.is_given_up() && self.session.is_some() && self.session == session(view, node)
     }
 }
 
 impl Sources {
-    /// Takes in which nodes may hold shards. Returns whether some no longer do.
+    /// Updates the set of nodes that may hold shards. Returns whether some were removed.
     pub(super) fn follow(&mut self, view: &View) -> bool {
         let mut before = std::mem::take(&mut self.current);
         for node in view.table.electors() {
@@ -104,56 +110,61 @@ impl Sources {
         self.current.get(node).map(|source| source.number)
     }
 
-    /// The node with this number, unless it has gone for good.
+    /// Returns the node with this number, unless it is no longer a source.
     pub(super) fn node(&self, number: u16) -> Option<NodeId> {
         self.numbered.get(usize::from(number)).copied().filter(|node| self.number(node) == Some(number))
     }
 
-    /// Has all nodes asked. No count is exact until they have answered.
+    /// Makes all nodes due for a poll. No count is exact until they have answered.
     pub(super) fn ask_all(&mut self) {
         self.round += 1;
     }
 
     pub(super) fn note_call(&mut self, node: &NodeId) {
-        self.current.get_mut(node).into_iter().for_each(|source| source.has_called = true);
+        if let Some(source) = self.current.get_mut(node) {
+            source.has_announced_change = true;
+        }
     }
 
-    /// Whether a node has answered all that a count must know.
+    /// Returns whether a node has answered in its current session and in the current round.
     pub(super) fn is_heard(&self, view: &View, node: &NodeId, source: &Source) -> bool {
         source.is_counted(view, node) && source.failures == 0 && source.round == self.round
     }
 
-    /// Whether every node that is up is heard, or has failed to answer.
+    /// Returns whether every node that is up has either answered or failed a poll.
     pub(super) fn is_settled(&self, view: &View) -> bool {
-        let has_failed = |node, source: &Source| source.failures > 0 && source.asked_in == session(view, node);
+        let has_failed = |node, source: &Source| source.failures > 0 && source.polled_in == session(view, node);
         let is_done = |(node, source)| has_failed(node, source) || self.is_heard(view, node, source);
         self.current.iter().filter(|(node, _)| view.is_up(node)).all(is_done)
     }
 
-    /// The nodes to ask now.
+    /// Returns the nodes to poll now.
     pub(super) fn due(&self, view: &View, period: Duration, now: Instant) -> Vec<NodeId> {
         let is_old = |source: &Source| source.heard.is_some_and(|heard| now - heard >= period);
         let up = self.current.iter().filter(|(node, _)| view.is_up(node));
-        let due = up.filter(|(node, it)| it.has_called || is_old(it) || !self.is_heard(view, node, it));
+        let due = up.filter(|(node, it)| it.has_announced_change || is_old(it) || !self.is_heard(view, node, it));
         due.map(|(node, _)| *node).collect()
     }
 
     pub(super) fn begin(&mut self, view: &View, node: &NodeId, now: Instant) -> Option<Question> {
         let source = self.current.get_mut(node)?;
         let session = session(view, node);
-        source.has_called = false;
-        source.failures = if source.asked_in == session { source.failures } else { 0 };
-        source.asked_in = session;
+        source.has_announced_change = false;
+        source.failures = if source.polled_in == session { source.failures } else { 0 };
+        source.polled_in = session;
         let last = source.answered.clone();
         session.map(|_| Question { last, session, round: self.round, began: now })
     }
 
-    /// Ends a question. Returns how many in a row have failed.
-    pub(super) fn end(&mut self, node: &NodeId, question: &Question, answered: Option<Answered>) -> u32 {
+    /// Ends a poll. Returns the number of consecutive failures.
+    pub(super) fn end(&mut self, node: &NodeId, poll: &Question, answered: Option<Answered>) -> u32 {
         let Some(source) = self.current.get_mut(node) else { return 0 };
         if answered.is_some() {
-            (source.answered, source.heard, source.failures) = (answered, Some(question.began), 0);
-            (source.session, source.round) = (question.session, question.round);
+            source.answered = answered;
+            source.heard = Some(poll.began);
+            source.failures = 0;
+            source.session = poll.session;
+            source.round = poll.round;
         } else {
             source.failures = source.failures.saturating_add(1);
         }

@@ -1,7 +1,7 @@
-//! One vault's stripes and their holders, in 28 bytes for each stripe.
+//! A compact table of one vault's stripes and their holders, with 28 bytes for each stripe.
 //!
-//! In a cluster, nearly all stripes have one of a few sets of holders. So a row only points to its *class*, and a count
-//! reads the classes, not the rows.
+//! In a small cluster, nearly all stripes have one of a few sets of holders. So the holders are interned: a row only
+//! points to its *class*. A count then reads the classes, and not the rows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -13,17 +13,17 @@ use smallvec::SmallVec;
 
 use crate::store::segments::pages::{self, Pages};
 
-/// The first eight bytes of a stripe's id. Live sets name stripes so too.
+/// The first eight bytes of a stripe's id. Live sets identify stripes in the same way.
 pub(crate) type Prefix = u64;
 
-/// A row has room for so many different indices, each below this number.
-const PACKED: u8 = 16;
+/// A row can pack the shard indices of a stripe with at most this many shards, in four bits each.
+const MAX_PACKED_SHARDS: u8 = 16;
 
 pub(crate) fn prefix(stripe: &StripeId) -> Prefix {
     stripe.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
-/// The lowest id with this prefix.
+/// Returns the lowest id with this prefix.
 pub(crate) fn lowest(prefix: Prefix) -> StripeId {
     let mut id = [0; ID_LEN];
     id[..8].copy_from_slice(&prefix.to_be_bytes());
@@ -35,10 +35,10 @@ pub(crate) fn lowest(prefix: Prefix) -> StripeId {
 pub(crate) enum Need {
     /// Its put was acknowledged.
     Listed,
-    /// Only its holders have told of it.
+    /// Only its holders have reported it.
     #[default]
     Unlisted,
-    /// A live set leaves it out.
+    /// A live set omits it.
     Dropped,
 }
 
@@ -49,19 +49,20 @@ pub(crate) struct Shard {
     pub index: u8,
 }
 
-/// What stripes can have in common.
+/// The properties that many stripes share.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Class {
     pub need: Need,
-    /// `None` until a holder has told of the stripe.
+    /// `None` until a holder has reported the stripe.
     pub scheme: Option<Scheme>,
-    /// It has lost a shard since it last had n holders. Otherwise a missing one may be on a node that has not told yet.
+    /// It has lost a shard since it last had n holders. Otherwise a missing shard may be on a node that has yet to
+    /// report.
     pub has_lost: bool,
     /// Sorted. In a stored class, the indices may be renumbered: only their equality has a meaning there.
     pub shards: SmallVec<[Shard; 16]>,
 }
 
-/// All that is known of a stripe.
+/// One stripe's row, unpacked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Stripe {
     pub class: Class,
@@ -90,32 +91,34 @@ impl pages::Row for Row {
     }
 }
 
-/// A class, and the sum of its rows. It is free if it has none.
+/// An interned class, with the number and the bytes of its rows. A slot without rows is free.
 struct Slot {
     class: Arc<Class>,
     stripes: usize,
     bytes: u64,
 }
 
+/// The table of one vault.
 #[derive(Default)]
 pub(crate) struct Stripes {
     rows: Pages<Row>,
     slots: Vec<Slot>,
     free: Vec<u32>,
+    /// The slot of each class.
     numbers: HashMap<Arc<Class>, u32>,
     /// For each node, the number of classes that have it as a holder.
     holders: BTreeMap<u16, usize>,
     len: usize,
     version: u64,
-    /// The rows that rest on one party's word: listed ones without a holder under `None`, and the others under their
-    /// only holder.
+    /// The number of rows that rest on one party's claim: listed rows without a holder under `None`, and unlisted ones
+    /// under their only holder.
     unproven: BTreeMap<Option<u16>, usize>,
 }
 
 impl Class {
-    /// Whether a row keeps the indices. Otherwise they stay in the class.
+    /// Returns whether a row keeps the indices. Otherwise they stay in the class.
     fn is_packed(&self) -> bool {
-        self.scheme.is_some_and(|scheme| scheme.n() <= PACKED.into())
+        self.scheme.is_some_and(|scheme| scheme.n() <= MAX_PACKED_SHARDS.into())
     }
 
     /// The different holders.
@@ -123,13 +126,13 @@ impl Class {
         self.shards.chunk_by(|one, other| one.node == other.node).map(|same| same[0].node)
     }
 
-    /// Whether so many hold it that its put was acknowledged, if its writer was still there.
+    /// Returns whether enough nodes hold such a stripe that its put was acknowledged, if its writer was still running.
     pub(crate) fn is_placed(&self) -> bool {
         self.scheme.is_some_and(|scheme| self.holders().count() >= scheme.degraded_minimum())
     }
 
-    /// The one party on whose word such a row rests, if there is only one.
-    fn sole_witness(&self) -> Option<Option<u16>> {
+    /// Returns the key in `Stripes::unproven` under which such a row counts, if it rests on one party's claim.
+    fn sole_claimant(&self) -> Option<Option<u16>> {
         let first = self.shards.first().map(|it| it.node);
         let last = self.shards.last().map(|it| it.node);
         (first == last && first.is_none() == (self.need == Need::Listed)).then_some(first)
@@ -151,9 +154,9 @@ impl Stripes {
         self.holders.iter().filter(|(_, classes)| **classes > 0).map(|(node, _)| *node)
     }
 
-    /// How many rows rest on the word of this holder alone, or for `None` on that of a writer or a replica.
-    pub(crate) fn unproven(&self, witness: Option<u16>) -> usize {
-        self.unproven.get(&witness).copied().unwrap_or(0)
+    /// Returns how many rows rest on the claim of this holder alone, or for `None` on that of a writer or a replica.
+    pub(crate) fn unproven(&self, claimant: Option<u16>) -> usize {
+        self.unproven.get(&claimant).copied().unwrap_or(0)
     }
 
     pub(crate) fn get(&self, prefix: Prefix) -> Option<Stripe> {
@@ -177,7 +180,9 @@ impl Stripes {
             }
             let class = self.class(row);
             for shard in class.shards.as_slice() {
-                if let (true, Some(scheme)) = (shard.node == node, class.scheme) {
+                if shard.node == node
+                    && let Some(scheme) = class.scheme
+                {
                     each(row.prefix, scheme, index_in(row, class, *shard));
                 }
             }
@@ -189,7 +194,7 @@ impl Stripes {
         self.slots.iter().filter(|slot| slot.stripes > 0).map(|slot| (&*slot.class, slot.stripes, slot.bytes))
     }
 
-    /// Replaces what is known of a stripe. One that is neither listed nor held is forgotten.
+    /// Replaces a stripe's row. A stripe that is neither listed nor held is removed.
     pub(crate) fn set(&mut self, prefix: Prefix, Stripe { mut class, bytes, live_set }: Stripe) {
         let n = class.scheme.map_or(0, Scheme::n);
         class.shards.retain(|shard| usize::from(shard.index) < n);
@@ -200,10 +205,12 @@ impl Stripes {
             class.shards.dedup();
             class.has_lost &= class.holders().count() < n;
             let indices = renumber(&mut class);
-            let class = self.enter(class, bytes);
+            let class = self.add_to_class(class, bytes);
             self.rows.insert(Row { prefix, indices, bytes, live_set, class })
         };
-        before.inspect(|row| self.leave(row));
+        if let Some(row) = &before {
+            self.remove_from_class(row);
+        }
         self.version += 1;
     }
 
@@ -218,10 +225,10 @@ impl Stripes {
         Stripe { class, bytes: row.bytes, live_set: row.live_set }
     }
 
-    /// Adds a row to its class, and returns the number of that.
-    fn enter(&mut self, class: Class, bytes: u32) -> u32 {
-        if let Some(witness) = class.sole_witness() {
-            *self.unproven.entry(witness).or_default() += 1;
+    /// Counts a new row in its class, and returns the number of the class's slot.
+    fn add_to_class(&mut self, class: Class, bytes: u32) -> u32 {
+        if let Some(claimant) = class.sole_claimant() {
+            *self.unproven.entry(claimant).or_default() += 1;
         }
         let number = self.numbers.get(&class).copied().unwrap_or_else(|| {
             class.holders().for_each(|node| *self.holders.entry(node).or_default() += 1);
@@ -235,15 +242,19 @@ impl Stripes {
             number
         });
         let slot = &mut self.slots[number as usize];
-        (slot.stripes, slot.bytes, self.len) = (slot.stripes + 1, slot.bytes + u64::from(bytes), self.len + 1);
+        slot.stripes += 1;
+        slot.bytes += u64::from(bytes);
+        self.len += 1;
         number
     }
 
-    fn leave(&mut self, row: &Row) {
+    fn remove_from_class(&mut self, row: &Row) {
         let slot = &mut self.slots[row.class as usize];
-        (slot.stripes, slot.bytes, self.len) = (slot.stripes - 1, slot.bytes - u64::from(row.bytes), self.len - 1);
-        if let Some(witness) = slot.class.sole_witness() {
-            self.unproven.entry(witness).and_modify(|rows| *rows -= 1);
+        slot.stripes -= 1;
+        slot.bytes -= u64::from(row.bytes);
+        self.len -= 1;
+        if let Some(claimant) = slot.class.sole_claimant() {
+            self.unproven.entry(claimant).and_modify(|rows| *rows -= 1);
         }
         if slot.stripes == 0 {
             slot.class.holders().for_each(|node| *self.holders.entry(node).or_default() -= 1);
@@ -255,7 +266,7 @@ impl Stripes {
 
 /// Numbers a class's indices in the order of their first use, and returns the real ones for the row.
 fn renumber(class: &mut Class) -> u64 {
-    let mut numbers = [None; PACKED as usize];
+    let mut numbers = [None; MAX_PACKED_SHARDS as usize];
     let mut count = 0;
     let mut indices = 0;
     if class.is_packed() {
@@ -271,5 +282,5 @@ fn renumber(class: &mut Class) -> u64 {
 }
 
 fn index_in(row: &Row, class: &Class, shard: Shard) -> u8 {
-    if class.is_packed() { (row.indices >> (4 * shard.index)) as u8 % PACKED } else { shard.index }
+    if class.is_packed() { (row.indices >> (4 * shard.index)) as u8 % MAX_PACKED_SHARDS } else { shard.index }
 }

@@ -1,8 +1,8 @@
-//! The loops that keep the [inventory](crate::inventory) current. While nothing changes, they send next to nothing.
+//! The task that keeps the inventory current. While nothing changes, it sends almost nothing.
 //!
-//! A holder calls a vault's replicas when its shards change (`tell`). They ask it what has changed (`ask`), and it
-//! answers from its store (`answer`). `share` passes the list of acknowledged stripes
-//! between replicas, and `upkeep` does the work on the disk.
+//! When a holder's shards change, it notifies the vault's head replicas (`notify`). They poll it for the changes
+//! (`poll`), and it answers from its store (`serve`). `replicate` passes the list of acknowledged stripes between
+//! replicas, and `maintenance` does the work on the disk.
 
 mod maintenance;
 mod notify;
@@ -33,14 +33,14 @@ use crate::store::VaultTag;
 use crate::store::segments::SegmentStore;
 use crate::vaults::Vaults;
 
-/// Time between two looks for changes that wake nobody.
+/// The time between two checks for changes that trigger no notification.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a node may take to answer one call.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Most nodes that one loop calls at once.
-const AT_ONCE: usize = 64;
+/// The maximum number of nodes that one loop calls at once.
+const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// The handle of the tasks that keep the inventory current.
 pub(crate) struct InventorySync {
@@ -78,28 +78,28 @@ pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool
     }
 }
 
-/// This node's count as it is now.
+/// Returns this node's current count, for its status.
 pub(crate) fn count(sync: &InventorySync, view: &View) -> wire::Count {
-    notice_gaps(sync);
+    detect_gaps(sync);
     let count = sync.inventory.count(view, &sync.scores.excluded(), sync.record.is_leaving());
     let own = &sync.inventory.own;
     wire::Count { run: own.run, losses: own.losses(Instant::now()), ..count }
 }
 
-/// Waits until the count is as complete as it gets, or for so much `patience`.
-pub(crate) async fn settle(sync: &InventorySync, patience: Duration) {
+/// Waits until the count is as complete as it can get, but at most for `max_wait`.
+pub(crate) async fn settle(sync: &InventorySync, max_wait: Duration) {
     follow(sync);
-    let _ = timeout(patience, sync.inventory.settled(|| sync.membership.view())).await;
+    let _ = timeout(max_wait, sync.inventory.settled(|| sync.membership.view())).await;
 }
 
-/// The vaults that this node counts. A leaving node is no replica any more, but still tells what is missing.
+/// Returns the vaults that this node counts. A leaving node is no replica any more, but still reports what is missing.
 fn counted(sync: &InventorySync, view: &View) -> Vec<VaultId> {
     if sync.record.is_leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { replicated(view) }
 }
 
-/// Tells the inventory of the members, the vaults and their live sets.
+/// Gives the inventory the current members, vaults and live sets.
 fn follow(sync: &InventorySync) {
-    notice_gaps(sync);
+    detect_gaps(sync);
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
     let live_sets = vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.list(&vault))).collect();
@@ -109,8 +109,8 @@ fn follow(sync: &InventorySync) {
     }
 }
 
-/// Notices a return from an older image, or from a suspension.
-fn notice_gaps(sync: &InventorySync) {
+/// Informs the inventory if the node was rolled back or suspended, and so may have missed commits.
+fn detect_gaps(sync: &InventorySync) {
     if sync.vaults.heads.take_rollback() {
         sync.inventory.note_return();
     }
@@ -131,7 +131,7 @@ async fn keep_following(sync: &InventorySync) {
     }
 }
 
-/// Does the `work` for each node that is `due`, whenever `wake` is notified. No node has to wait for a slow one.
+/// Runs `work` for each node that `due` returns, whenever `wake` is notified. A slow node delays no other.
 async fn for_each_due<'a>(
     wake: &Notify,
     due: &mut (dyn FnMut() -> Vec<NodeId> + Send),
@@ -141,22 +141,22 @@ async fn for_each_due<'a>(
     let mut running = FuturesUnordered::new();
     loop {
         for node in due() {
-            if busy.len() < AT_ONCE && busy.insert(node) {
+            if busy.len() < MAX_CONCURRENT_CALLS && busy.insert(node) {
                 running.push(work(node));
             }
         }
         tokio::select! {
-                   biased;
-                   Some(node) = running.next() => {
-        busy.remove(&node);
+            biased;
+            Some(node) = running.next() => {
+                busy.remove(&node);
+            }
+            () = wake.notified() => {}
+            () = sleep(INTERVAL) => {}
         }
-                   () = wake.notified() => {}
-                   () = sleep(INTERVAL) => {}
-               }
     }
 }
 
-/// The pause after so many calls in a row have failed.
+/// Returns the pause after this many consecutive failed calls.
 fn backoff(failures: u32) -> Duration {
     Duration::from_millis(125 << failures.min(6))
 }

@@ -1,4 +1,4 @@
-//! One vault's part of the inventory: the rules by which stripes come, change their holders, and go.
+//! One vault's part of the inventory: the rules by which stripes are listed, change their holders, and are pruned.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use super::stripes::{Need, Prefix, Shard, Stripe, Stripes, lowest, prefix};
 
 pub(super) struct Vault {
     pub stripes: Stripes,
-    /// A fingerprint of the listed stripes: see `Enroll.sums` in the wire schema.
+    /// The checksums of the listed stripes, by the first byte of their id: see `Enroll.sums` in the wire schema.
     pub sums: Vec<u64>,
-    /// The live set that this node follows, and the number of the last that all stripes have been held against.
+    /// The live set that this node follows.
     pub live_set: Option<Arc<LiveSet>>,
+    /// The number of the last live set that was applied to all stripes.
     pub swept: u64,
 }
 
@@ -24,12 +25,12 @@ impl Default for Vault {
 }
 
 impl Vault {
-    /// Whether the live set leaves out a stripe that was needed at the live set with this `number`.
+    /// Returns whether the live set omits a stripe that was last needed at the live set with this `number`.
     pub(super) fn drops(&self, prefix: Prefix, number: u32) -> bool {
         self.live_set.as_ref().is_some_and(|live_set| live_set.condemns(&lowest(prefix), number.into(), number.into()))
     }
 
-    /// Lists a stripe. Returns how it stood before, unless that is no news.
+    /// Lists a stripe. Returns its previous row, or `None` if nothing has changed.
     pub(super) fn list(&mut self, id: &StripeId, live_set: u32, bytes: u32) -> Option<Stripe> {
         let before = self.stripes.get(prefix(id)).unwrap_or_default();
         let is_listed = before.class.need == Need::Listed;
@@ -45,18 +46,18 @@ impl Vault {
         Some(before)
     }
 
-    /// Adds a stripe to the sums, or takes it out.
+    /// Adds a stripe to the checksums, or removes it.
     pub(super) fn toggle(&mut self, StripeId(id): &StripeId) {
         self.sums[usize::from(id[0])] ^= id[8..].first_chunk().copied().map_or(0, u64::from_le_bytes);
     }
 
-    /// Takes in what a `node` holds of a stripe. Returns whether a needed stripe has lost a shard.
+    /// Applies what `node` reports to hold of a stripe. Returns whether a needed stripe has lost a shard.
     pub(super) fn hear(&mut self, prefix: Prefix, (node, me): (u16, u16), shards: Option<&Shards>) -> bool {
         let before = self.stripes.get(prefix).unwrap_or_default();
         let mut stripe = before.clone();
         stripe.class.shards.retain(|shard| shard.node != node);
         if let Some(Shards { scheme, indices, bytes, live_set }) = shards {
-            // This node has read the header. Others only claim what it says.
+            // If this node holds a shard, it has read the header itself, and ignores what others claim about it.
             if !stripe.class.holders().any(|holder| holder == me) {
                 stripe.class.scheme = Some(*scheme);
                 stripe.bytes = if *bytes > 0 { *bytes } else { stripe.bytes };
@@ -76,7 +77,7 @@ impl Vault {
         has_lost && before.class.need != Need::Dropped
     }
 
-    /// Stores a stripe. One that is not listed gets the need that the live set gives it.
+    /// Stores a stripe's row. For a stripe that is not listed, the live set decides whether it is dropped.
     pub(super) fn put(&mut self, prefix: Prefix, mut stripe: Stripe) {
         if stripe.class.need != Need::Listed {
             stripe.class.need = if self.drops(prefix, stripe.live_set) { Need::Dropped } else { Need::Unlisted };
@@ -84,8 +85,9 @@ impl Vault {
         self.stripes.set(prefix, stripe);
     }
 
-    /// Holds up to `limit` stripes from `first` on against the live set, and forgets the holders that `keep` rejects.
-    /// Adds those that are no longer listed to `dropped`. Returns where to go on.
+    /// Applies the live set to up to `limit` stripes from `first` on, and removes the holders that `keep` rejects.
+    ///
+    /// Adds the stripes that leave the list to `dropped`. Returns the prefix at which the next batch starts.
     pub(super) fn revise(
         &mut self,
         (first, limit): (Prefix, usize),

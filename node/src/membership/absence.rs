@@ -1,8 +1,9 @@
-//! Votes on absent nodes: after `lost_after` their witnesses declare them lost, and the ring drops them.
+//! The task that votes to declare a node lost once it has been down for `lost_after`. A lost node leaves the ring.
 //!
-//! Repair never waits for this. It only changes where shards belong, so it can be cautious. At most a tenth of the ring
-//! is declared lost per day. An absence counts by date, since many witnesses are off for most of the day. A witness
-//! that was off, or has reached no majority, first waits a while for news of a return.
+//! Only the votes of a node's *witnesses* count, which are a few members chosen by its id. Repair never waits for the
+//! vote, which only changes where shards belong, so the rules can be cautious. At most a tenth of the ring is declared
+//! lost per day. An absence is measured by the wall clock, because many witnesses are off for most of the day. A
+//! witness that was off, or did not reach a majority, first waits a while in case the node has returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,40 +19,40 @@ use crate::context::NodeContext;
 use crate::membership::View;
 use crate::policy::scores::{Absence, Scores};
 
-/// Time between two checks.
+/// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Per day, one in `ONE_IN` of the ring's nodes may be declared lost, and always at least one.
-const A_DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_secs(86_400);
 const ONE_IN: usize = 10;
 
-/// After a gap in its checks, a witness must itself see a node absent for `lost_after` divided by this, and at most for
-/// [`OWN_TIME`]. By then it would have heard of a return.
-const OWN_PART: u32 = 24;
-const OWN_TIME: Duration = Duration::from_secs(3600);
+/// After a gap in its checks, a witness must itself see a node down for `lost_after` divided by this, and at most for
+/// `MAX_OWN_OBSERVATION`. By then gossip would have reported a return.
+const OWN_OBSERVATION_DIVISOR: u32 = 24;
+const MAX_OWN_OBSERVATION: Duration = Duration::from_secs(3600);
 
-/// A longer gap counts as this long. The clock may be wrong, or the witness was the one on holiday.
-const LONGEST_GAP: Duration = Duration::from_secs(7 * 86_400);
+/// A longer gap between checks counts as this long. The clock may be wrong, or the witness itself may have been away.
+const MAX_GAP: Duration = Duration::from_secs(7 * 86_400);
 
-/// Nodes whose absences differ by less than this went together, as in a power cut. Witnesses may have noticed them in
-/// any order.
-const TOGETHER: Duration = Duration::from_secs(600);
+/// Nodes whose absences differ by less than this went down together, as in a power cut. Witnesses may have noticed them
+/// in any order.
+const SIMULTANEOUS_WINDOW: Duration = Duration::from_secs(600);
 
-/// The facts of one check.
-struct Seen {
-    /// Members that are away or lost by votes alone, with their records' generations.
+/// What one check observes.
+struct Observation {
+    /// The members that are down or lost by votes alone, with the generations of their records.
     away: BTreeMap<NodeId, u64>,
     /// Nodes that are declared lost.
     lost: BTreeSet<NodeId>,
     /// How many nodes the ring has.
     ring: usize,
     /// Whether this node reaches a majority of them.
-    reaches_most: bool,
+    has_majority: bool,
     /// Milliseconds since 1970.
     now_ms: u64,
 }
 
-impl Seen {
+impl Observation {
     fn of(view: &View, now_ms: u64) -> Self {
         let away = view.table.electors().filter(|node| !view.is_up(node));
         let away = away.filter_map(|node| Some((node, view.table.record(&node)?.generation)));
@@ -61,22 +62,23 @@ impl Seen {
             away: away.collect(),
             lost: lost.collect(),
             ring: view.ring.len(),
-            reaches_most: view.majority(),
+            has_majority: view.majority(),
             now_ms,
         }
     }
 }
 
-/// How long each node has been away, and for how long it has been declared lost or been due for that.
+/// How long each node has been down, and how long ago each was declared lost or became due for that.
 #[derive(Debug, Default)]
 struct Absences {
     away: BTreeMap<NodeId, Absence>,
     lost: BTreeMap<NodeId, Duration>,
     /// The date of the last check that reached a majority, in milliseconds since 1970.
     checked_ms: Option<u64>,
-    /// The last check was such a one, and this process has made it.
+    /// The previous check was made by this process, and reached a majority.
     is_watching: bool,
-    looked: bool,
+    /// This process has made at least one check.
+    has_checked: bool,
 }
 
 impl Absences {
@@ -86,12 +88,16 @@ impl Absences {
     }
 
     /// Adds the time since the last check that reached a majority.
-    fn count(&mut self, seen: &Seen, passed: Duration, lost_after: Duration) {
+    fn count(&mut self, seen: &Observation, passed: Duration, lost_after: Duration) {
         let watched = if self.is_watching { passed } else { Duration::ZERO };
         let by_date = Duration::from_millis(self.checked_ms.map_or(0, |ms| seen.now_ms.saturating_sub(ms)));
-        let gap = by_date.saturating_sub(watched).min(LONGEST_GAP);
+        let gap = by_date.saturating_sub(watched).min(MAX_GAP);
         let has_gap = !self.is_watching || gap > INTERVAL;
-        let most = if has_gap { lost_after - OWN_TIME.min(lost_after / OWN_PART) } else { Duration::MAX };
+        let most = if has_gap {
+            lost_after - MAX_OWN_OBSERVATION.min(lost_after / OWN_OBSERVATION_DIVISOR)
+        } else {
+            Duration::MAX
+        };
         // A new record shows that the node ran meanwhile, unseen by this one.
         self.away.retain(|node, absence| seen.away.get(node) == Some(&absence.generation));
         for absence in self.away.values_mut() {
@@ -103,47 +109,52 @@ impl Absences {
         self.checked_ms = Some(seen.now_ms);
     }
 
-    /// Takes in a check, `passed` of running time after the previous one. Returns the nodes to vote lost now.
-    fn follow(&mut self, seen: &Seen, passed: Duration, lost_after: Duration) -> Vec<NodeId> {
-        if seen.reaches_most {
+    /// Applies a check that is made `passed` of running time after the previous one. Returns the nodes to vote lost
+    /// now.
+    fn apply(&mut self, seen: &Observation, passed: Duration, lost_after: Duration) -> Vec<NodeId> {
+        if seen.has_majority {
             self.count(seen, passed, lost_after);
         }
-        self.is_watching = seen.reaches_most;
-        self.lost.values_mut().for_each(|time| *time += passed);
+        self.is_watching = seen.has_majority;
+        for time in self.lost.values_mut() {
+            *time += passed;
+        }
         // A node that is already lost at the first check does not count for today.
-        let before = if self.looked { Duration::ZERO } else { A_DAY };
-        self.looked = true;
-        seen.lost.iter().for_each(|node| _ = self.lost.entry(*node).or_insert(before));
+        let before = if self.has_checked { Duration::ZERO } else { DAY };
+        self.has_checked = true;
+        for node in &seen.lost {
+            self.lost.entry(*node).or_insert(before);
+        }
         // A node that got too few votes stays here, or it would take the place of the next one every day.
-        self.lost.retain(|node, time| *time < A_DAY || seen.lost.contains(node) || self.away.contains_key(node));
-        if !seen.reaches_most {
+        self.lost.retain(|node, time| *time < DAY || seen.lost.contains(node) || self.away.contains_key(node));
+        if !seen.has_majority {
             return Vec::new();
         }
-        let today = self.lost.values().filter(|time| **time < A_DAY).count();
+        let today = self.lost.values().filter(|time| **time < DAY).count();
         let most = (seen.ring / ONE_IN).max(1);
         // Count each node once, even if this node is not its witness.
         let due = self.next_to_lose(most.saturating_sub(today), lost_after);
         self.lost.extend(due.into_iter().map(|node| (node, Duration::ZERO)));
         // Earlier votes are repeated: as members join, they may become too few, and this node may become a witness.
-        let is_told = |(node, absence): &(&NodeId, &Absence)| {
+        let needs_vote = |(node, absence): &(&NodeId, &Absence)| {
             seen.lost.contains(node) || (self.lost.contains_key(node) && absence.time >= lost_after)
         };
-        self.away.iter().filter(is_told).map(|(node, _)| *node).collect()
+        self.away.iter().filter(needs_vote).map(|(node, _)| *node).collect()
     }
 
     /// Picks at most `count` nodes that have been away for `lost_after`.
     ///
-    /// All witnesses must pick the same ones, or their votes are split for a day. So they go by id, and keep a place
+    /// All witnesses must pick the same ones, or their votes are split for a day. So they go by id, and reserve a slot
     /// for a node that is about to be due.
     fn next_to_lose(&self, count: usize, lost_after: Duration) -> Vec<NodeId> {
-        let nearly = lost_after - TOGETHER.min(lost_after / 2);
+        let nearly = lost_after - SIMULTANEOUS_WINDOW.min(lost_after / 2);
         let queue = self.away.iter().filter(|(node, absence)| absence.time >= nearly && !self.lost.contains_key(node));
         queue.take(count).filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node).collect()
     }
 }
 
-/// In a small cluster, a new witness would make the votes on a lost node too few, and bring it back onto the ring.
-fn second_earlier_votes(ctx: &NodeContext, membership: &Membership) {
+/// Repeats the other witnesses' votes. In a small cluster, a new witness would otherwise bring a lost node back.
+fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     let view = membership.view();
     let table = &view.table;
     let is_newcomer = table.record(&view.me).is_some_and(|record| record.life <= 1);
@@ -167,7 +178,7 @@ pub(crate) async fn run(
     scores: Arc<Scores>,
     mut stop: watch::Receiver<bool>,
 ) {
-    second_earlier_votes(&ctx, &membership);
+    repeat_earlier_votes(&ctx, &membership);
     let lost_after = ctx.config.lost_after;
     let mut absences = Absences::after(scores.absences(), scores.checked_ms());
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
@@ -181,10 +192,10 @@ pub(crate) async fn run(
         let view = membership.view();
         let passed = ctx.uptime().saturating_sub(last);
         last += passed;
-        for node in absences.follow(&Seen::of(&view, ctx.now_ms()), passed, lost_after) {
+        for node in absences.apply(&Observation::of(&view, ctx.now_ms()), passed, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };
-            let mine = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
-            if mine && !view.table.has_vote(node, view.me) {
+            let is_witness = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
+            if is_witness && !view.table.has_vote(node, view.me) {
                 tracing::warn!(node = %node.short(), "a node has been away too long: voting that it is lost");
                 let cluster = view.table.cluster();
                 let vote = Vote::cast(cluster, node, record.generation, &ctx.identity.key, ctx.now_ms());
@@ -225,16 +236,16 @@ mod tests {
             for _ in 0..hours {
                 let away = self.dead.iter().map(|node| (*node, 1)).collect();
                 let ring = usize::from(self.count) - self.lost.len();
-                let reaches_most = 2 * (usize::from(self.count) - self.dead.len()) > ring;
+                let has_majority = 2 * (usize::from(self.count) - self.dead.len()) > ring;
                 self.now_ms += HOUR.as_millis() as u64;
-                let seen = Seen { away, lost: self.lost.clone(), ring, reaches_most, now_ms: self.now_ms };
-                self.lost.extend(witness.follow(&seen, HOUR, LOST_AFTER));
+                let seen = Observation { away, lost: self.lost.clone(), ring, has_majority, now_ms: self.now_ms };
+                self.lost.extend(witness.apply(&seen, HOUR, LOST_AFTER));
             }
         }
     }
 
     #[test]
-    fn who_dies_is_called_lost_however_many_were_before() {
+    fn a_dead_node_is_declared_lost_however_many_died_before() {
         let mut ring = Ring::new(60);
         let mut witness = Absences::default();
         for week in 0..50 {
@@ -264,11 +275,16 @@ mod tests {
         let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
         for first in [low, high] {
             let mut witness = Absences::default();
-            let mut seen =
-                Seen { away: [(first, 1)].into(), lost: BTreeSet::new(), ring: 8, reaches_most: true, now_ms: 0 };
+            let mut seen = Observation {
+                away: [(first, 1)].into(),
+                lost: BTreeSet::new(),
+                ring: 8,
+                has_majority: true,
+                now_ms: 0,
+            };
             let mut votes = BTreeSet::new();
             for _ in 0..(LOST_AFTER + HOUR).as_secs() / INTERVAL.as_secs() {
-                votes.extend(witness.follow(&seen, INTERVAL, LOST_AFTER));
+                votes.extend(witness.apply(&seen, INTERVAL, LOST_AFTER));
                 seen.away = [(low, 1), (high, 1)].into();
             }
             assert_eq!(votes, [low].into());
@@ -276,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn who_is_called_lost_by_others_is_called_so_by_this_one_too() {
+    fn a_witness_joins_the_vote_on_a_node_that_is_already_lost() {
         let mut witness = Absences::default();
         let node = NodeId([1; 32]);
         let away = BTreeMap::from([(node, 1)]);
-        let seen = Seen { away, lost: BTreeSet::from([node]), ring: 9, reaches_most: true, now_ms: 0 };
-        assert_eq!(witness.follow(&seen, HOUR, LOST_AFTER), [node]);
-        assert!(witness.follow(&Seen { reaches_most: false, ..seen }, HOUR, LOST_AFTER).is_empty());
+        let seen = Observation { away, lost: BTreeSet::from([node]), ring: 9, has_majority: true, now_ms: 0 };
+        assert_eq!(witness.apply(&seen, HOUR, LOST_AFTER), [node]);
+        assert!(witness.apply(&Observation { has_majority: false, ..seen }, HOUR, LOST_AFTER).is_empty());
     }
 
     #[test]
@@ -316,32 +332,32 @@ mod tests {
     fn a_vote_that_finds_no_majority_holds_the_next_one_up_for_a_day_only() {
         let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
         let away = BTreeMap::from([(low, 1), (high, 1)]);
-        let seen = Seen { away, lost: BTreeSet::new(), ring: 8, reaches_most: true, now_ms: 0 };
+        let seen = Observation { away, lost: BTreeSet::new(), ring: 8, has_majority: true, now_ms: 0 };
         let mut witness = Absences::default();
-        let last = (0..4 * 24 + 2).map(|_| witness.follow(&seen, HOUR, LOST_AFTER)).last();
+        let last = (0..4 * 24 + 2).map(|_| witness.apply(&seen, HOUR, LOST_AFTER)).last();
         assert_eq!(last, Some(vec![low, high]));
     }
 
     #[test]
-    fn who_reaches_few_does_not_count_and_who_is_back_is_forgotten() {
+    fn time_without_a_majority_does_not_count_and_a_return_resets_the_absence() {
         let mut witness = Absences::default();
         let node = NodeId([1; 32]);
-        let seen = |away: bool, reaches_most| Seen {
+        let seen = |away: bool, has_majority| Observation {
             away: if away { BTreeMap::from([(node, 1)]) } else { BTreeMap::new() },
             lost: BTreeSet::new(),
             ring: 9,
-            reaches_most,
+            has_majority,
             now_ms: 0,
         };
-        assert!(witness.follow(&seen(true, true), HOUR, LOST_AFTER).is_empty());
-        assert!(witness.follow(&seen(true, false), 2 * LOST_AFTER, LOST_AFTER).is_empty());
-        assert!(witness.follow(&seen(true, true), HOUR, LOST_AFTER).is_empty());
-        assert!(witness.follow(&seen(true, true), LOST_AFTER - HOUR, LOST_AFTER).is_empty());
-        assert!(witness.follow(&seen(false, true), HOUR, LOST_AFTER).is_empty());
-        assert!(witness.follow(&seen(true, true), LOST_AFTER, LOST_AFTER).is_empty());
+        assert!(witness.apply(&seen(true, true), HOUR, LOST_AFTER).is_empty());
+        assert!(witness.apply(&seen(true, false), 2 * LOST_AFTER, LOST_AFTER).is_empty());
+        assert!(witness.apply(&seen(true, true), HOUR, LOST_AFTER).is_empty());
+        assert!(witness.apply(&seen(true, true), LOST_AFTER - HOUR, LOST_AFTER).is_empty());
+        assert!(witness.apply(&seen(false, true), HOUR, LOST_AFTER).is_empty());
+        assert!(witness.apply(&seen(true, true), LOST_AFTER, LOST_AFTER).is_empty());
         // It ran while this node did not.
-        let again = Seen { away: BTreeMap::from([(node, 2)]), ..seen(true, true) };
-        assert!(witness.follow(&again, LOST_AFTER, LOST_AFTER).is_empty());
-        assert_eq!(witness.follow(&again, LOST_AFTER, LOST_AFTER), [node]);
+        let again = Observation { away: BTreeMap::from([(node, 2)]), ..seen(true, true) };
+        assert!(witness.apply(&again, LOST_AFTER, LOST_AFTER).is_empty());
+        assert_eq!(witness.apply(&again, LOST_AFTER, LOST_AFTER), [node]);
     }
 }

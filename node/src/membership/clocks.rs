@@ -1,5 +1,7 @@
-//! Compares this node's clock with the times that members report in table exchanges. A wrong clock is reported to the
-//! operator, and ends no delay.
+//! Detects a wrong wall clock by comparing it with the times that peers report in table exchanges.
+//!
+//! A wrong clock is reported to the operator. Grace periods use the wall clock only while peers confirm it, so that a
+//! wrong clock cannot end one early.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,88 +12,92 @@ use potluck_proto::sync::Mutex;
 
 use super::Moment;
 
-/// Only the latest reports of this many members count.
-const HEARD: usize = 16;
+/// The maximum number of peers whose latest report is kept.
+const MAX_REPORTS: usize = 16;
 
-/// A report expires after this time, since that clock may have been set.
-const LAST: Duration = Duration::from_secs(3600);
+/// A report expires after this time, because the peer's clock may have been changed since.
+const REPORT_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// If wall clock and running time drift this far apart, the clock was set or the machine slept. Earlier reports are
-/// then void.
-const SET: Duration = Duration::from_secs(10);
+/// If the wall clock and the monotonic clock drift this far apart, the clock was changed or the machine was suspended.
+/// Earlier reports are then void.
+const CLOCK_JUMP_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// A clock that is off by less is good enough to count days.
-const NEAR: Duration = Duration::from_secs(3600);
+/// A clock that is off by less than this is good enough to count days.
+const TOLERANCE: Duration = Duration::from_secs(3600);
 
-/// Time between two warnings about a wrong clock.
-const SAY_AGAIN: Duration = Duration::from_secs(6 * 3600);
+/// The time between two warnings about a wrong clock.
+const WARNING_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
-struct Heard {
+/// The time that one peer has reported.
+struct ClockReport {
     from: NodeId,
-    /// How far this node's clock was ahead.
+    /// How far this node's clock was ahead of the peer's.
     ahead_ms: i64,
     at: Moment,
 }
 
 #[derive(Default)]
-struct State {
-    heard: VecDeque<Heard>,
+struct ClockReports {
+    heard: VecDeque<ClockReport>,
     /// The time of the last warning, while the clock stays wrong.
-    said: Option<Moment>,
+    warned_at: Option<Moment>,
 }
 
-/// The times that other members reported.
+/// The times that peers have recently reported.
 #[derive(Default)]
-pub struct Clocks(Mutex<State>);
+pub struct Clocks(Mutex<ClockReports>);
 
 impl Clocks {
-    /// Records a member's time, received at `now` after `round_trip`. Older versions send 0, which is ignored.
+    /// Records a peer's time, which arrived at `now` after `round_trip`. A time of 0 means "not sent" and is ignored.
     pub fn heard(&self, from: NodeId, time_ms: u64, round_trip: Duration, now: Moment) {
         if time_ms == 0 {
             return;
         }
         let mut state = self.0.lock();
-        state.heard.retain(|heard| heard.from != from && heard.counts(now));
-        state.heard.push_back(Heard { from, ahead_ms: ahead_of(now.wall_ms, time_ms, round_trip), at: now });
-        let surplus = state.heard.len().saturating_sub(HEARD);
+        state.heard.retain(|heard| heard.from != from && heard.is_valid(now));
+        state.heard.push_back(ClockReport { from, ahead_ms: ahead_of(now.wall_ms, time_ms, round_trip), at: now });
+        let surplus = state.heard.len().saturating_sub(MAX_REPORTS);
         state.heard.drain(..surplus);
         match wrong(state.ahead_ms(now)) {
-            Some(off) if state.said.is_none_or(|said| now.running - said.running >= SAY_AGAIN) => {
+            Some(off)
+                if state.warned_at.is_none_or(|warned_at| now.running - warned_at.running >= WARNING_INTERVAL) =>
+            {
                 tracing::warn!("this machine's clock is {off} of the other nodes' clocks: {ADVICE}");
-                state.said = Some(now);
+                state.warned_at = Some(now);
             }
             Some(_) => {}
-            None if state.said.take().is_some() => tracing::info!("this machine's clock is right again"),
+            None if state.warned_at.take().is_some() => tracing::info!("this machine's clock is right again"),
             None => {}
         }
     }
 
-    /// Milliseconds by which this node's clock is ahead, negative if behind; `None` with too few reports.
+    /// Returns how many milliseconds this node's clock is ahead (negative if behind), or `None` with too few reports.
     #[must_use]
     pub fn ahead_ms(&self, now: Moment) -> Option<i64> {
         self.0.lock().ahead_ms(now)
     }
 
-    /// This node's time, if another member confirms it and no more than half contradict it.
+    /// Returns the wall clock time if at least one peer confirms it and at most half of the peers contradict it.
     pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
         let state = self.0.lock();
-        let heard = || state.heard.iter().filter(|heard| heard.counts(now));
-        let near = heard().filter(|heard| u128::from(heard.ahead_ms.unsigned_abs()) < NEAR.as_millis()).count();
+        let heard = || state.heard.iter().filter(|heard| heard.is_valid(now));
+        let near = heard().filter(|heard| u128::from(heard.ahead_ms.unsigned_abs()) < TOLERANCE.as_millis()).count();
         (near > 0 && 2 * near >= heard().count()).then_some(now.wall_ms)
     }
 }
 
-impl State {
+impl ClockReports {
     fn ahead_ms(&self, now: Moment) -> Option<i64> {
-        judge(self.heard.iter().filter(|heard| heard.counts(now)).map(|heard| heard.ahead_ms).collect())
+        judge(self.heard.iter().filter(|heard| heard.is_valid(now)).map(|heard| heard.ahead_ms).collect())
     }
 }
 
-impl Heard {
-    fn counts(&self, now: Moment) -> bool {
+impl ClockReport {
+    fn is_valid(&self, now: Moment) -> bool {
         let running = now.running.duration_since(self.at.running);
         let by_wall = i128::from(now.wall_ms) - i128::from(self.at.wall_ms);
-        running < LAST && (by_wall - running.as_millis() as i128).unsigned_abs() < SET.as_millis()
+        running < REPORT_LIFETIME
+            && (by_wall - running.as_millis() as i128).unsigned_abs() < CLOCK_JUMP_THRESHOLD.as_millis()
     }
 }
 
@@ -127,6 +133,6 @@ mod tests {
         assert_eq!(clocks.ahead_ms(at(6, 0)), Some(0));
         assert_eq!(clocks.ahead_ms(at(4000, 0)), None, "others' clocks may have been set since");
         (0..100).for_each(|node| hear(node, 4000, 0));
-        assert_eq!(clocks.0.lock().heard.len(), HEARD);
+        assert_eq!(clocks.0.lock().heard.len(), MAX_REPORTS);
     }
 }

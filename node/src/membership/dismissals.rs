@@ -1,7 +1,8 @@
-//! Dismisses the delegates that have left or were declared lost. Only a node with the cluster's key does that.
+//! The task that revokes the right to invite from delegates that have left or were declared lost.
 //!
-//! Such a delegate refuses to invite by itself, but its key may be in other hands by now. Only a dismissal makes the
-//! other members refuse what that key signs.
+//! A *delegate* is a member to which the cluster key has given that right, so only a node with the cluster key runs
+//! this task. A departed delegate refuses to invite by itself, but its key may be in other hands by now. Only a
+//! *dismissal* makes the other members refuse what that key signs.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use tokio::sync::watch;
 
 use super::{Membership, View};
 
-/// Runs until `stop` is set, or not at all without the cluster's `key`.
+/// Runs until `stop` is set. Returns at once if this node lacks the cluster `key`.
 pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut stop: watch::Receiver<bool>) {
     let Some(key) = key else { return };
     tokio::select! {
@@ -20,7 +21,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     }
 }
 
-/// A dismissal shuts out the delegate's guests that this node does not know, so it waits for a majority.
+/// A dismissal also shuts out everyone whom the delegate admitted and this node does not know, so it needs a majority.
 fn is_due(view: &View) -> bool {
     view.table.delegations().departed_delegates().next().is_some() && view.majority()
 }

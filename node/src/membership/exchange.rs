@@ -1,8 +1,8 @@
-//! Exchanges member tables: at the start and after each change, then at intervals that grow to a minute. Now and then
-//! it also tries a member that is not up.
+//! Spreads the member table by exchanging it with random peers (anti-entropy).
 //!
-//! Gossip spreads liveness, and this spreads signed facts. Each side sends the entries that the other lacks, so both
-//! end with equal tables.
+//! In an exchange, each side sends the entries that the other lacks, so both end with equal tables. Three tasks run:
+//! `run` exchanges after the start and after each change, and then at intervals that grow to a minute. `search` tries
+//! members that are down. `greet` contacts members that send gossip but are missing from the table.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use potluck_proto::id::NodeId;
 use potluck_proto::member::{Standing, TableSync};
 use potluck_proto::peer::Peer;
 use potluck_proto::verdict::CUT_OFF;
-use potluck_proto::wire::{self, Code, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, reply, request};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
@@ -27,45 +28,46 @@ use tokio::time::Instant;
 use super::handle::SwimHandle;
 use super::{Membership, View};
 
-/// Time between two exchanges with a random member.
-const INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two exchanges with a random member.
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Time between attempts while no peer is up, as after a start or in a partition.
-const LONELY_INTERVAL: Duration = Duration::from_secs(2);
+/// The time between attempts while no peer is up, as after a start or in a partition.
+const ISOLATED_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Pause after the start or an exchange with news. It doubles after each exchange without.
-const NEWS_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after the start, or after an exchange that changed the table. It doubles after each one that did not.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long changes are gathered before they are sent.
-const GATHER: Duration = Duration::from_millis(200);
+/// How long changes are batched before they are sent.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
 
-/// Members that are sent a change directly. They pass it on.
+/// The number of peers to which a change is sent directly. They pass it on.
 const FAN_OUT: usize = 3;
 
-/// Members that a node catches up with before it serves, if that many answer. A single one may know little, or lie.
-const INFORMERS: usize = 3;
+/// The number of peers that a node catches up with before it serves calls. A single one may be out of date, or lie.
+const CATCH_UP_PEERS: usize = 3;
 
-/// How long to retry if fewer answer. Calls over a link that has only just come back fail at once.
-const INFORM_PATIENCE: Duration = Duration::from_secs(5);
+/// How long to retry if fewer peers answer. Calls over a link that has only just come back fail at once.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Members tried at once while no peer is up.
-const LONELY_FAN_OUT: usize = 8;
+/// The number of members that are tried at once while no peer is up.
+const ISOLATED_FAN_OUT: usize = 8;
 
-/// Mean time between two attempts to reach a member that is not up. Every node searches, so the halves of a large
+/// The mean time between two attempts to reach a member that is not up. Every node searches, so the halves of a large
 /// partitioned cluster meet at once, and those of the smallest within two intervals.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// How long one exchange may take.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time between two warnings that no peer answers.
-const ADVICE_INTERVAL: Duration = Duration::from_secs(600);
+/// The time between two warnings that no peer answers.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The parts that an exchange loop needs.
+/// The arguments of an exchange task.
 pub type Parts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
 
-/// Answers an exchange or a probe. After its goodbye a node refuses with STOPPING, so that probes find it gone.
-/// `caller` is `None` for a vault's device.
+/// Answers an exchange or a probe. A stopping node refuses with `Code::Stopping`, so that probes find it down.
+///
+/// `caller` is `None` for a device. `from` is the caller's address, or `None` if the call was relayed.
 pub fn answer(
     membership: &Membership,
     swim: &SwimHandle,
@@ -99,12 +101,12 @@ pub fn answer(
     if differs { view.table.exchange().answer(call, reply, view.contacts()) } else { Ok(reply) }
 }
 
-/// The call that only checks whether the peer is up.
+/// Returns the request that only checks whether a peer is up.
 pub(super) fn probe() -> request::Kind {
     request::Kind::Members(wire::Members { probe: true, ..Default::default() })
 }
 
-/// Syncs tables with a peer and learns which nodes it reaches. `news` holds the entries that it probably lacks.
+/// Exchanges tables with `node`, and learns which nodes it sees as up. `news` holds the entries that it probably lacks.
 pub async fn with(
     membership: &Membership,
     swim: &SwimHandle,
@@ -120,7 +122,7 @@ pub async fn with(
         let view = membership.view();
         let call = request::Kind::Members(sync.call(view.digest, view.marks().to_vec()));
         let began = Instant::now();
-        let (answer, _) = endpoint.call(&peer, call, Vec::new(), DEADLINE).await?;
+        let (answer, _) = endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await?;
         let reply::Kind::Members(answer) = answer else {
             return Err(CallError::BadReply("not an answer to an exchange of members".into()));
         };
@@ -146,7 +148,7 @@ pub async fn with(
     }
 }
 
-/// Syncs tables with whichever member answers first at these addresses, and returns it.
+/// Exchanges tables with whichever member answers first at these addresses, and returns its id.
 pub(crate) async fn at(
     membership: &Membership,
     swim: &SwimHandle,
@@ -166,36 +168,36 @@ pub(crate) async fn at(
     Ok(select_ok(addresses.iter().copied().map(met).map(Box::pin)).await?.0)
 }
 
-/// Logs advice now and then while no peer answers, since all their addresses may have changed.
+/// Logs a warning periodically while no peer answers, because all their addresses may have changed.
 #[derive(Default)]
-struct Alone {
+struct IsolationWarning {
     since: Option<Instant>,
 }
 
-impl Alone {
-    fn look(&mut self, is_alone: bool) {
+impl IsolationWarning {
+    fn update(&mut self, is_alone: bool) {
         let since = self.since.filter(|_| is_alone).unwrap_or_else(Instant::now);
         self.since = is_alone.then_some(since);
-        if since.elapsed() >= ADVICE_INTERVAL {
+        if since.elapsed() >= WARNING_INTERVAL {
             tracing::warn!("none of the other nodes answers. {CUT_OFF}");
             self.since = None;
         }
     }
 }
 
-/// Exchanges until `stop` is set.
+/// Exchanges tables with random peers until `stop` is set.
 pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::Receiver<bool>) {
     let mut changes = membership.watch();
-    let mut told = membership.view();
+    let mut last_sent = membership.view();
     let mut next = Instant::now();
-    let mut pauses = Pauses::new();
-    let mut alone = Alone::default();
+    let mut pauses = ExchangeSchedule::new();
+    let mut isolation_warning = IsolationWarning::default();
     // When this node began trying to catch up.
-    let mut uninformed_since: Option<Instant> = None;
+    let mut catching_up_since: Option<Instant> = None;
     loop {
         let view = membership.view();
-        let changed = view.digest != told.digest;
-        let wake = if changed { Instant::now() + GATHER } else { next };
+        let changed = view.digest != last_sent.digest;
+        let wake = if changed { Instant::now() + BATCH_DELAY } else { next };
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
@@ -206,19 +208,19 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
         let view = membership.view();
         let began = membership.now();
         let up: Vec<NodeId> = view.others_up().collect();
-        alone.look(up.is_empty() && others(&view).next().is_some());
-        uninformed_since = if membership.is_informed() { None } else { uninformed_since.or(Some(Instant::now())) };
-        // After a sleep, the list of nodes that are up is stale.
-        let lonely = up.is_empty() || uninformed_since.is_some();
-        let partners: Vec<NodeId> = if lonely {
-            let known: Vec<NodeId> = others(&view).collect();
-            known.sample(&mut rng, LONELY_FAN_OUT).copied().collect()
+        isolation_warning.update(up.is_empty() && possible_peers(&view).next().is_some());
+        catching_up_since = if membership.is_informed() { None } else { catching_up_since.or(Some(Instant::now())) };
+        // After a suspension, the list of nodes that are up is stale.
+        let is_isolated = up.is_empty() || catching_up_since.is_some();
+        let partners: Vec<NodeId> = if is_isolated {
+            let known: Vec<NodeId> = possible_peers(&view).collect();
+            known.sample(&mut rng, ISOLATED_FAN_OUT).copied().collect()
         } else {
             let count = if changed { FAN_OUT } else { 1 };
             up.sample(&mut rng, count).copied().collect()
         };
-        let news = changed.then(|| view.table.exchange().news_to(told.digest.as_bytes(), told.marks()));
-        told = view.clone();
+        let news = changed.then(|| view.table.exchange().news_to(last_sent.digest.as_bytes(), last_sent.marks()));
+        last_sent = view.clone();
         let exchanges = partners.into_iter().map(|node| {
             let membership = &membership;
             let swim = &swim;
@@ -230,16 +232,16 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
             }
         });
         let mut exchanges: FuturesUnordered<_> = exchanges.collect();
-        let enough = INFORMERS.min(exchanges.len());
+        let enough = CATCH_UP_PEERS.min(exchanges.len());
         let all = async {
-            let mut informers = 0;
+            let mut successes = 0;
             while let Some(exchanged) = exchanges.next().await {
-                informers += usize::from(exchanged.is_ok());
-                if informers == INFORMERS {
+                successes += usize::from(exchanged.is_ok());
+                if successes == CATCH_UP_PEERS {
                     membership.set_informed(began);
                 }
             }
-            if informers >= enough || uninformed_since.is_none_or(|since| since.elapsed() >= INFORM_PATIENCE) {
+            if successes >= enough || catching_up_since.is_none_or(|since| since.elapsed() >= CATCH_UP_TIMEOUT) {
                 membership.set_informed(began);
             }
         };
@@ -252,25 +254,27 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
         if news && let Err(error) = membership.persist() {
             tracing::error!(%error, "the member table cannot be written to disk");
         }
-        next = Instant::now() + pauses.after(news, lonely);
+        next = Instant::now() + pauses.after(news, is_isolated);
     }
 }
 
-/// The nodes that may answer some day. A lost node may only be on the other side of a partition.
-fn others(view: &View) -> impl Iterator<Item = NodeId> + '_ {
+/// Returns the peers that may answer some day. A lost node may only be on the other side of a partition.
+fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
     let may_be_there = |node: &NodeId| matches!(view.table.standing(node), Some(Standing::Member | Standing::Lost));
     view.table.records().map(|record| record.node()).filter(|node| *node != view.me).filter(may_be_there)
 }
 
-/// Tries members that are not up, one at a time, until `stop` is set. A returning node normally finds its peers itself,
-/// but not after a partition, when each side has company, or after it has lost its table.
+/// Tries members that are down, one at a time, until `stop` is set.
+///
+/// A returning node normally finds its peers by itself. It does not after a partition in which each side still has
+/// peers, or after it has lost its table.
 pub async fn search((membership, swim, endpoint, mut rng): Parts, mut stop: watch::Receiver<bool>) {
     loop {
         let pause = SEARCH_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
-        let look = async {
+        let update = async {
             tokio::time::sleep(pause).await;
             let view = membership.view();
-            let Some(node) = others(&view).filter(|node| !view.is_up(node)).choose(&mut rng) else { return };
+            let Some(node) = possible_peers(&view).filter(|node| !view.is_up(node)).choose(&mut rng) else { return };
             if with(&membership, &swim, &endpoint, node, None).await.is_ok() {
                 tracing::info!(node = %node.short(), "found again");
             }
@@ -278,13 +282,14 @@ pub async fn search((membership, swim, endpoint, mut rng): Parts, mut stop: watc
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = look => {}
+            () = update => {}
         }
     }
 }
 
-/// Exchanges with members that speak to this node but are not in its table, until `stop` is set. An old table may name
-/// nobody who answers, and peers that have seen no change would ask only by chance.
+/// Exchanges tables with members that send gossip but are missing from the table, until `stop` is set.
+///
+/// An old table may list only nodes that no longer answer, and peers would start an exchange only by chance.
 pub(crate) async fn greet(
     membership: Arc<Membership>,
     swim: SwimHandle,
@@ -299,7 +304,7 @@ pub(crate) async fn greet(
             if let Err(error) = with(&membership, &swim, &endpoint, node, None).await {
                 tracing::debug!(with = %node.short(), %error, "no exchange with an unknown member");
             }
-            tokio::time::sleep(LONELY_INTERVAL).await;
+            tokio::time::sleep(ISOLATED_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -309,27 +314,27 @@ pub(crate) async fn greet(
     }
 }
 
-/// The pauses between exchanges. A small fan-out misses some nodes, so a node asks around at growing intervals after
-/// news and after its own start.
-struct Pauses {
+/// The growing pauses between exchanges. A small fan-out misses some nodes, so a node exchanges more often after a
+/// change and after its own start.
+struct ExchangeSchedule {
     next: Duration,
 }
 
-impl Pauses {
+impl ExchangeSchedule {
     fn new() -> Self {
-        Self { next: NEWS_INTERVAL }
+        Self { next: MIN_INTERVAL }
     }
 
-    /// The pause after an exchange. `lonely` means that no peer was up.
-    fn after(&mut self, news: bool, lonely: bool) -> Duration {
+    /// Returns the pause after an exchange. `news` means that the table changed, and `is_isolated` that no peer was up.
+    fn after(&mut self, news: bool, is_isolated: bool) -> Duration {
         if news {
-            self.next = NEWS_INTERVAL;
+            self.next = MIN_INTERVAL;
         }
-        if lonely {
-            return LONELY_INTERVAL;
+        if is_isolated {
+            return ISOLATED_INTERVAL;
         }
         let pause = self.next;
-        self.next = (2 * pause).min(INTERVAL);
+        self.next = (2 * pause).min(MAX_INTERVAL);
         pause
     }
 }
@@ -338,28 +343,28 @@ impl Pauses {
 mod tests {
     use super::*;
 
-    fn seconds(pauses: &mut Pauses, count: usize) -> Vec<u64> {
+    fn seconds(pauses: &mut ExchangeSchedule, count: usize) -> Vec<u64> {
         (0..count).map(|_| pauses.after(false, false).as_secs()).collect()
     }
 
     #[test]
     fn exchanges_come_at_growing_intervals_after_the_start_and_after_news() {
-        let mut pauses = Pauses::new();
+        let mut pauses = ExchangeSchedule::new();
         assert_eq!(seconds(&mut pauses, 8), [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!(pauses.after(true, false), NEWS_INTERVAL);
+        assert_eq!(pauses.after(true, false), MIN_INTERVAL);
         assert_eq!(seconds(&mut pauses, 3), [2, 4, 8]);
-        assert_eq!(pauses.after(true, false), NEWS_INTERVAL);
+        assert_eq!(pauses.after(true, false), MIN_INTERVAL);
         assert_eq!(seconds(&mut pauses, 1), [2]);
     }
 
     #[test]
-    fn who_is_alone_tries_often_and_asks_around_once_he_is_not() {
-        let mut pauses = Pauses::new();
+    fn an_isolated_node_retries_often_and_then_restarts_the_backoff() {
+        let mut pauses = ExchangeSchedule::new();
         for _ in 0..100 {
-            assert_eq!(pauses.after(false, true), LONELY_INTERVAL);
+            assert_eq!(pauses.after(false, true), ISOLATED_INTERVAL);
         }
         assert_eq!(seconds(&mut pauses, 3), [1, 2, 4]);
-        assert_eq!(pauses.after(true, true), LONELY_INTERVAL);
+        assert_eq!(pauses.after(true, true), ISOLATED_INTERVAL);
         assert_eq!(seconds(&mut pauses, 2), [1, 2]);
     }
 }

@@ -1,7 +1,8 @@
-//! Decides which peers may connect, and in which role.
+//! Decides which peers may connect, and in which role. The transport asks its `Gate` during each handshake.
 //!
-//! The transport authenticates keys. This file checks that certificates belong to this cluster and are neither revoked
-//! nor evicted. Strangers may connect too, but `service` allows them only to ask for admission.
+//! The transport authenticates keys. The gates here check that certificates belong to this cluster and are neither
+//! revoked nor evicted. A *stranger*, who has no certificate, may connect too, but `rpc` lets it only ask for
+//! admission.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::Standing;
-use potluck_proto::wire::{self, Code};
+use potluck_proto::wire;
+use potluck_proto::wire::Code;
 
 use crate::WallClock;
 use crate::identity::Identity;
@@ -21,7 +23,7 @@ use crate::membership::Membership;
 pub struct MemberGate {
     /// This node's certificate, shown to every peer.
     pub cert: MemberCert,
-    /// Evictions and revocations.
+    /// The source of evictions and revocations.
     pub membership: Arc<Membership>,
     /// Used to check certificate expiry.
     pub clock: WallClock,
@@ -37,7 +39,7 @@ impl MemberGate {
     fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault: &[u8]) -> Result<Role, wire::Error> {
         let vault = VaultCert::decode(vault)?;
         if vault.cluster() != self.cert.cluster() {
-            return Err(foreign(vault.cluster()));
+            return Err(foreign_cluster_error(vault.cluster()));
         }
         if DeviceId::from(key) != cert.device() || cert.vault() != vault.vault() {
             return Err(wire::Error::new(
@@ -47,23 +49,23 @@ impl MemberGate {
         }
         let table = self.membership.view().table.clone();
         if table.delegations().upholds(vault.delegation()) {
-            self.judge_certificate(&cert)?;
+            self.check_certificate(&cert)?;
             self.membership.learn_vault(vault);
         } else if table.vault(&vault.vault()).is_none() {
             return Err(shut_out(vault.vault()));
         }
-        self.judge_device(&cert)?;
+        self.check_device(&cert)?;
         Ok(Role::Device(cert))
     }
 
-    fn judge_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
+    fn check_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
         if self.membership.view().table.delegations().void_vault(&cert.vault()).is_some() {
             return Err(shut_out(cert.vault()));
         }
-        self.judge_certificate(cert)
+        self.check_certificate(cert)
     }
 
-    fn judge_certificate(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
+    fn check_certificate(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
         if self.membership.view().table.vault_states().revoked(cert) {
             return Err(wire::Error::new(Code::Revoked, "this device's certificate was revoked by its vault"));
         }
@@ -74,7 +76,7 @@ impl MemberGate {
     }
 }
 
-/// The refusal for a vault whose certificate is void.
+/// Returns the error for a vault whose certificate is void, because its inviter was dismissed.
 pub(crate) fn shut_out(vault: VaultId) -> wire::Error {
     let message = format!(
         "this vault's inviter has lost the right to invite: the founder lets it in again with 'potluck node quota {} SIZE'",
@@ -83,7 +85,7 @@ pub(crate) fn shut_out(vault: VaultId) -> wire::Error {
     wire::Error::new(Code::Forbidden, message)
 }
 
-fn foreign(theirs: ClusterId) -> wire::Error {
+fn foreign_cluster_error(theirs: ClusterId) -> wire::Error {
     let message = format!("the certificate is of another cluster, {}", theirs.short());
     wire::Error::new(Code::ForeignCluster, message)
 }
@@ -105,7 +107,7 @@ impl Gate for MemberGate {
             return self.admit_device(key, DeviceCert::decode(&hello.device_cert)?, &hello.vault_cert);
         }
         match ClusterId::from_slice(&hello.cluster) {
-            Some(cluster) if cluster != self.cert.cluster() => Err(foreign(cluster)),
+            Some(cluster) if cluster != self.cert.cluster() => Err(foreign_cluster_error(cluster)),
             _ => Ok(Role::Stranger),
         }
     }
@@ -118,7 +120,7 @@ impl Gate for MemberGate {
             Role::Node(cert) if self.membership.view().table.delegations().voids(cert) => {
                 Err(wire::Error::new(Code::Revoked, "this node's inviter has lost the right to invite: join again"))
             }
-            Role::Device(cert) => self.judge_device(cert),
+            Role::Device(cert) => self.check_device(cert),
             _ => Ok(()),
         }
     }
@@ -138,7 +140,7 @@ impl Gate for StrangerGate {
     fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
         let cert = MemberCert::decode(&hello.member_cert)?;
         if cert.cluster() != self.cluster {
-            return Err(foreign(cert.cluster()));
+            return Err(foreign_cluster_error(cert.cluster()));
         }
         if NodeId::from(key) != cert.node() {
             return Err(wire::Error::new(Code::Forbidden, "the member certificate is another node's"));

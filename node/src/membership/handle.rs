@@ -1,12 +1,13 @@
-//! The bounded queue through which the rest of the node feeds failure detection.
+//! The bounded queue through which the rest of the node sends input to the failure detector in `swim`.
 
 use bytes::Bytes;
 use potluck_proto::id::NodeId;
 use tokio::sync::mpsc;
 
-/// Most inputs that wait for the protocol. Further ones are dropped, as any datagram may be.
-const QUEUE: usize = 1024;
+/// The capacity of the queue. Further inputs are dropped, which SWIM tolerates like any lost datagram.
+const QUEUE_CAPACITY: usize = 1024;
 
+/// One input of the failure detector. The methods of `SwimHandle` describe the variants.
 pub(super) enum Input {
     Datagram(NodeId, Bytes),
     Heard(NodeId),
@@ -28,12 +29,12 @@ impl SwimHandle {
         let _ = self.0.try_send(Input::Heard(node));
     }
 
-    /// Reports the nodes that another member says it reaches.
+    /// Reports the nodes that a peer sees as up.
     pub fn hear_up(&self, nodes: Vec<NodeId>) {
         let _ = self.0.try_send(Input::Up(nodes));
     }
 
-    /// Whether the protocol has ended: this node has said goodbye, or is about to.
+    /// Returns whether the failure detector has stopped, because this node is shutting down.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.0.is_closed()
@@ -46,7 +47,7 @@ pub struct SwimQueue(pub(super) mpsc::Receiver<Input>, pub(super) SwimHandle);
 /// Creates the queue.
 #[must_use]
 pub fn queue() -> (SwimHandle, SwimQueue) {
-    let (sender, receiver) = mpsc::channel(QUEUE);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let handle = SwimHandle(sender);
     (handle.clone(), SwimQueue(receiver, handle))
 }

@@ -1,6 +1,7 @@
-//! Imports the member table file, which is written at joining and after changes, into the log.
+//! Merges the member table file of the data folder into the copy in the log, when a node starts.
 //!
-//! The file is never removed: a node that has lost its log needs it to find the others.
+//! Joining writes that file before there is a log, and `autosave` keeps it current. It is never removed, because a
+//! node that has lost its log needs it to find its peers.
 
 use std::io;
 use std::path::Path;

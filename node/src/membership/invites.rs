@@ -1,9 +1,11 @@
-//! The invites that this node issued. Each can be redeemed by only one key.
+//! The invites that this node has issued, and the rule that each can be redeemed by only one key.
 //!
-//! They are kept in a synced file, so a crash loses no token or certificate. Only their [`Mark`]s are stored.
+//! They are kept in a synced file (FORMAT.md, "Invites"), so a crash loses no token or certificate. The file holds only
+//! a hash of each token, its `Mark`. A token that admits both a node and a vault has two *parts*: two `Invite`s with
+//! the same mark.
 //!
 //! A node's capacity decides how often it is a head replica, and nobody can verify that claim. So each node is admitted
-//! with a limit, and any capacity beyond it does not count.
+//! with a capacity limit, and any capacity beyond the limit does not count.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,51 +22,51 @@ use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code};
 use potluck_sys::durable;
 
-/// Newest format version of the invites' file.
+/// The newest format version of the invites' file.
 const VERSION: u16 = 1;
 
-/// Most invites kept. At the limit, expired ones are dropped.
-const LIMIT: usize = 10_000;
+/// The maximum number of invites. When it is reached, expired ones are dropped.
+const MAX_INVITES: usize = 10_000;
 
-/// Stands for the redeemer of an invite that its holder has given up.
+/// The key that is recorded as the redeemer of a cancelled invite.
 const NOBODY: PublicKey = PublicKey([0; 32]);
 
 /// The default limit, as a multiple of the median capacity. More would help little, as a node holds one shard per
 /// stripe. At this size, a dozen liars among a thousand nodes hardly ever exceed a head quorum's tolerance.
-const USUAL_TIMES: u64 = 4;
+const DEFAULT_LIMIT_FACTOR: u64 = 4;
 
 /// The lowest default limit in bytes while every node replicates every vault's heads. Offering more then gains no
 /// influence, and a cluster's first disks may be small.
 const SMALL_CLUSTER_LIMIT: u64 = 4 << 40;
 
-/// The default capacity limit of a new node, in bytes, given the members' capacities.
+/// Returns the default capacity limit of a new node, in bytes, given the members' capacities.
 #[must_use]
 pub fn usual_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
     let mut offered: Vec<u64> = offered.into_iter().collect();
     offered.sort_unstable();
-    let usual = offered.get(offered.len() / 2).map_or(0, |median| median.saturating_mul(USUAL_TIMES)).max(1);
+    let usual = offered.get(offered.len() / 2).map_or(0, |median| median.saturating_mul(DEFAULT_LIMIT_FACTOR)).max(1);
     if offered.len() < HEAD_REPLICAS_LIMIT { usual.max(SMALL_CLUSTER_LIMIT) } else { usual }
 }
 
-/// What an invite is known by.
+/// The hash that identifies an invite without revealing its token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark(Digest);
 
 impl Mark {
-    /// Of a token whose secret is sent.
+    /// Returns the mark of a token whose secret is sent to the inviter.
     #[must_use]
     pub fn of_secret(secret: &[u8]) -> Self {
         Self(Digest::of(secret))
     }
 
-    /// Of a short token. Members that forward claims see its name, so that must not pass for a secret.
+    /// Returns the mark of a short token. Members that forward a claim see its name, so this differs from `of_secret`.
     #[must_use]
     pub fn of_name(name: PublicKey) -> Self {
         Self(Digest(blake3::derive_key("potluck 2026 token 1 mark", &name.0)))
     }
 }
 
-/// One invite.
+/// An invite for one node or one vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invite {
     mark: Mark,
@@ -76,20 +78,20 @@ pub struct Invite {
     pub bytes: u64,
     /// The expiry time, in seconds since 1970.
     pub expires_s: u64,
-    /// The machine in whose place the node joins, until it has joined. Versions before 0.3.0 cannot read this.
+    /// The absent node that the new node replaces. It is cleared when the invite is redeemed.
     pub(crate) replaces: Option<NodeId>,
     /// The key that redeemed it, and the certificate issued.
     redeemed: Option<(PublicKey, Vec<u8>)>,
 }
 
 impl Invite {
-    /// An invite that nobody has redeemed.
+    /// Creates an invite that nobody has redeemed yet.
     #[must_use]
     pub fn new(mark: Mark, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
         Self { mark, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
     }
 
-    /// It is one of `all` invites, among which its token may have another part.
+    /// Fails if this invite is redeemed, cancelled or expired. `all` is searched for the other part of its token.
     fn check_open(&self, all: &[Self], now_s: u64) -> Result<(), wire::Error> {
         let used = "this invite was already used by someone else: ask for a new one";
         let is_void = |part: &Self| part.redeemed.as_ref().is_some_and(|(by, _)| *by == NOBODY);
@@ -105,7 +107,7 @@ impl Invite {
         }
     }
 
-    /// The zone of the node that has redeemed it. The member table knows a node only once it has run.
+    /// Returns the zone of the node that has redeemed this invite. The member table has a node only once it has run.
     pub(crate) fn zone_given(&self) -> Option<String> {
         Some(MemberCert::decode(&self.redeemed.as_ref()?.1).ok()?.zone().into())
     }
@@ -139,11 +141,15 @@ impl Invites {
         self.add_to(&mut self.invites.lock(), new, now_s)
     }
 
-    /// Stores the invite of a `node` for the member of this `vault`, or lets it last longer if it is stored already.
+    /// Stores the invite of a replacement `node` for the owner of `vault`, or extends it if it is stored already.
     pub(crate) fn add_successor(&self, node: Invite, vault: &VaultCert, now_s: u64) -> io::Result<()> {
         let mut invites = self.invites.lock();
-        let known = invites.iter_mut().filter(|part| part.mark == node.mark);
-        if known.map(|part| part.expires_s = node.expires_s).count() > 0 {
+        let mut is_known = false;
+        for part in invites.iter_mut().filter(|part| part.mark == node.mark) {
+            part.expires_s = node.expires_s;
+            is_known = true;
+        }
+        if is_known {
             return self.add_to(&mut invites, &[], now_s);
         }
         let mut used = Invite::new(node.mark, InviteKind::Vault, "", 0, node.expires_s);
@@ -152,11 +158,11 @@ impl Invites {
     }
 
     fn add_to(&self, invites: &mut Vec<Invite>, new: &[Invite], now_s: u64) -> io::Result<()> {
-        if invites.len() + new.len() > LIMIT {
+        if invites.len() + new.len() > MAX_INVITES {
             invites.retain(|invite| invite.expires_s > now_s);
         }
-        if invites.len() + new.len() > LIMIT {
-            return Err(io::Error::other(format!("more than {LIMIT} invites that can still be redeemed")));
+        if invites.len() + new.len() > MAX_INVITES {
+            return Err(io::Error::other(format!("more than {MAX_INVITES} invites that can still be redeemed")));
         }
         invites.extend_from_slice(new);
         durable::replace(&self.path, &encode(invites))
@@ -182,25 +188,25 @@ impl Invites {
         }
         let cert = issue(invite, &invites);
         let mut changed = invites.clone();
-        (changed[position].redeemed, changed[position].replaces) = (Some((key, cert.clone())), None);
+        changed[position].redeemed = Some((key, cert.clone()));
+        changed[position].replaces = None;
         self.write(&changed)?;
         *invites = changed;
         Ok(cert)
     }
 
-    /// The zone and the quota of an invite whose vault can still be redeemed.
+    /// Returns the zone and the quota of an invite whose vault part can still be redeemed.
     pub(crate) fn terms(&self, mark: Mark, now_s: u64) -> Result<(String, u64), wire::Error> {
         let invites = self.invites.lock();
         let part = |kind| invites.iter().find(|it| it.mark == mark && it.kind == kind).ok_or_else(unknown);
         let node = part(InviteKind::Node)?;
         let vault = part(InviteKind::Vault)?;
-        vault
-            .check_open(&invites, now_s)
-            .map(|()| (node.zone_given().unwrap_or_else(|| node.zone.clone()), vault.bytes))
+        vault.check_open(&invites, now_s)?;
+        Ok((node.zone_given().unwrap_or_else(|| node.zone.clone()), vault.bytes))
     }
 
-    /// Voids all parts of an invite that nobody has redeemed; durable on return. The other parts still give their
-    /// redeemers the same certificates.
+    /// Cancels the parts of an invite that nobody has redeemed; durable on return. A redeemed part still gives its
+    /// redeemer the same certificate.
     pub(crate) fn use_up(&self, mark: Mark) -> Result<(), wire::Error> {
         let mut invites = self.invites.lock();
         let mut changed = invites.clone();
@@ -215,7 +221,7 @@ impl Invites {
         Ok(())
     }
 
-    /// The invites of which a part can still be redeemed, those that run out first on top.
+    /// Returns the invites of which some part can still be redeemed, sorted by expiry.
     pub(crate) fn open_ones(&self, now_s: u64) -> Vec<(Mark, wire::OpenInvite)> {
         let mut open: BTreeMap<(u64, Mark), wire::OpenInvite> = BTreeMap::new();
         for part in self.invites.lock().iter().filter(|part| part.expires_s > now_s) {
@@ -229,12 +235,12 @@ impl Invites {
         open.into_iter().filter(|(_, it)| it.node || it.vault).map(|((_, mark), it)| (mark, it)).collect()
     }
 
-    /// The machine that an invite's node would replace, if it joined now.
+    /// Returns the node that an invite's node would replace if it joined now.
     pub(crate) fn replaces(&self, mark: Mark) -> Option<NodeId> {
         self.invites.lock().iter().filter(|part| part.mark == mark).find_map(|part| part.replaces)
     }
 
-    /// The vaults that came in by a token that also admits a node, each with that node's member.
+    /// Returns the vaults that were admitted by a two-part token, each with its owner as the node part implies it.
     pub(crate) fn owners(&self) -> Vec<(Mark, VaultId, Owner)> {
         let redeemer = |part: &Invite| part.redeemed.as_ref().map(|(key, _)| *key).filter(|key| *key != NOBODY);
         let owner = |pair: &[Invite]| {
@@ -278,7 +284,7 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     decoder.version("invites", VERSION)?;
     let mut invites = Vec::new();
-    for _ in 0..decoder.count("invites", LIMIT)? {
+    for _ in 0..decoder.count("invites", MAX_INVITES)? {
         let mark = Mark(decoder.id("mark")?);
         let (kind, replaces) = match decoder.u8("kind")? {
             1 => (InviteKind::Vault, None),
@@ -305,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn once_for_one_key_also_after_a_restart() {
+    fn an_invite_admits_only_one_key_even_after_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let secret = [7; SECRET_LEN];
         let invites = Invites::open(folder.path()).unwrap();
@@ -386,7 +392,7 @@ mod tests {
 
     /// A thousand nodes of 500 GB, and a dozen that claim a huge capacity.
     #[test]
-    fn what_a_newcomer_may_offer_follows_from_what_is_usual() {
+    fn the_default_capacity_limit_follows_the_median() {
         const GB: u64 = 1_000_000_000;
         assert_eq!(usual_limit([]), SMALL_CLUSTER_LIMIT);
         assert_eq!(usual_limit([100 * GB; 3]), SMALL_CLUSTER_LIMIT);

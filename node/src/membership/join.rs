@@ -1,4 +1,4 @@
-//! Joining a cluster: trades an invite for a certificate for this node's key.
+//! Joins a cluster: redeems an invite for a certificate for this node's key, before the node first starts.
 //!
 //! An interrupted join can be run again. The key is saved first, and redeeming an invite again with the same key gives
 //! the same certificate.
@@ -21,10 +21,10 @@ use super::gate::StrangerGate;
 use crate::identity::{self, Identity, IdentityError, TABLE};
 use crate::parts::{Bind, system_clock};
 
-/// Timeout of the call to the inviter.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// The timeout of the call to the inviter.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The usual reasons why an open node does not answer.
+/// The usual reasons why a publicly reachable node does not answer.
 pub(crate) const NO_WAY_IN: &str = "Check that it is running, that its router forwards the port as UDP and not only as \
                                     TCP, and that no firewall here or there blocks UDP";
 
@@ -37,7 +37,7 @@ pub enum JoinError {
     /// The invite has expired by the inviter's clock.
     #[error("{0}")]
     Expired(String),
-    /// The inviter said no.
+    /// The inviter has refused the invite.
     #[error("the invite was refused: {}", .0.message)]
     Refused(wire::Error),
     /// The inviter cannot be reached.
@@ -90,7 +90,7 @@ pub async fn join(
     let token = &token.into();
     check_kind(token)?;
     let key = identity::prepare(folder, rng)?;
-    let (cert, table) = fetch(&key, token, zone, bind).await?;
+    let (cert, table) = fetch_certificate(&key, token, zone, bind).await?;
     // There is no log yet. The node imports this file when it starts.
     durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
     identity::admit(folder, &cert)?;
@@ -106,7 +106,7 @@ pub async fn find_again(folder: &Path, token: impl Into<Invitation>, bind: &Bind
     if cert.cluster() != token.cluster() {
         return Err(IdentityError::Taken { folder: folder.into(), cluster: cert.cluster() }.into());
     }
-    let (renewed, table) = fetch(&key, token, cert.zone(), bind).await?;
+    let (renewed, table) = fetch_certificate(&key, token, cert.zone(), bind).await?;
     let mut members = MemberTable::new(token.cluster());
     members.merge(&table);
     let is_void = members.delegations().voids(&cert);
@@ -128,14 +128,14 @@ fn check_kind(token: &Invitation) -> Result<(), JoinError> {
     }
 }
 
-/// Whether `renewed` raises the capacity limit and keeps the zone. A new zone would move all the node's shards.
+/// Returns whether `renewed` raises the capacity limit and keeps the zone. A new zone would move all the node's shards.
 fn allows_more(renewed: &MemberCert, old: &MemberCert) -> bool {
     let limit = |cert: &MemberCert| if cert.capacity_limit() == 0 { u64::MAX } else { cert.capacity_limit() };
     renewed.zone() == old.zone() && limit(renewed) > limit(old)
 }
 
-/// Redeems a token for a key: its certificate, and the member table.
-async fn fetch(
+/// Redeems a token for `key`, and returns the certificate and the member table.
+async fn fetch_certificate(
     key: &SecretKey,
     token: &Invitation,
     zone: &str,
@@ -148,11 +148,11 @@ async fn fetch(
     let redeemed = redeemed?;
     let bad = |error: potluck_proto::encoding::DecodeError| JoinError::BadAnswer(error.to_string());
     let cert = MemberCert::decode(&redeemed.cert).map_err(bad)?;
-    check(&cert, token, key)?;
+    check_certificate(&cert, token, key)?;
     Ok((cert, redeemed.table.unwrap_or_default()))
 }
 
-fn check(cert: &MemberCert, token: &Invitation, key: &SecretKey) -> Result<(), JoinError> {
+fn check_certificate(cert: &MemberCert, token: &Invitation, key: &SecretKey) -> Result<(), JoinError> {
     if cert.cluster() != token.cluster() {
         return Err(JoinError::BadAnswer("its cluster differs from the token's".into()));
     }
@@ -163,7 +163,7 @@ fn check(cert: &MemberCert, token: &Invitation, key: &SecretKey) -> Result<(), J
 }
 
 async fn redeem(endpoint: &Endpoint, token: &Invitation, zone: &str) -> Result<wire::Redeemed, JoinError> {
-    match endpoint.redeem(token, Claimed::Node, zone, DEADLINE).await {
+    match endpoint.redeem(token, Claimed::Node, zone, CALL_TIMEOUT).await {
         Ok(reply::Kind::Redeemed(redeemed)) => Ok(redeemed),
         Ok(_) => Err(JoinError::BadAnswer("an unexpected reply".into())),
         Err(CallError::Refused(error)) if error.code() == Code::InviteExpired => {

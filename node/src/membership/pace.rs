@@ -1,15 +1,18 @@
-//! Exponential backoff: an action runs at once after a quiet time, then at growing intervals. The caller supplies the
-//! time and the randomness.
+//! Exponential backoff for a node's reactions to a second process with its key, so that the two cannot flood the
+//! cluster.
+//!
+//! An action runs at once after a quiet period, and then at growing intervals. The caller supplies the time and the
+//! randomness.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 /// The wait before the first repeat. It doubles with each further one.
-const FIRST: Duration = Duration::from_secs(1);
+const MIN_WAIT: Duration = Duration::from_secs(1);
 
 /// The longest wait.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// The backoff state of one action.
 #[derive(Debug)]
@@ -36,7 +39,7 @@ impl Pace {
         }
         let whole = match self.row {
             0 => Duration::ZERO,
-            row => FIRST.saturating_mul(1 << (row - 1).min(16)).min(LONGEST),
+            row => MIN_WAIT.saturating_mul(1 << (row - 1).min(16)).min(MAX_WAIT),
         };
         let wait = whole.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
         self.row = self.row.saturating_add(1);
@@ -44,7 +47,7 @@ impl Pace {
         wait
     }
 
-    /// Actions since the last quiet time.
+    /// Returns the number of actions since the last quiet period.
     pub(crate) fn row(&self) -> u32 {
         self.row
     }
@@ -63,12 +66,12 @@ mod tests {
             assert_eq!(wait, Duration::from_secs(expected));
             now += wait;
         }
-        assert_eq!(pace.wait(now, 0.0), LONGEST / 2);
-        now += LONGEST / 2 + LONGEST;
+        assert_eq!(pace.wait(now, 0.0), MAX_WAIT / 2);
+        now += MAX_WAIT / 2 + MAX_WAIT;
         assert_eq!(pace.wait(now, 1.0), Duration::ZERO);
         assert_eq!(pace.row(), 1);
         now += Duration::from_secs(9);
-        assert_eq!(pace.wait(now, 1.0), FIRST);
+        assert_eq!(pace.wait(now, 1.0), MIN_WAIT);
         now += Duration::from_secs(11);
         assert_eq!(pace.wait(now, 1.0), Duration::ZERO);
     }

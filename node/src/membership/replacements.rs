@@ -1,7 +1,7 @@
-//! Takes a machine off the ring once another has joined in its place, or its owner has reported it lost.
+//! The task that takes a node off the ring once another has joined to replace it, or its owner has reported it lost.
 //!
-//! Older nodes read neither, so this uses what they know: the cluster's key declares the machine lost, and without
-//! that key its witnesses vote at once. Either is void as soon as the machine runs again.
+//! If this node has the cluster key, it declares the old node lost. Otherwise, if it is one of the old node's
+//! *witnesses* (the members whose votes count), it votes at once. Either becomes void if the old node runs again.
 
 use std::sync::Arc;
 
@@ -13,15 +13,15 @@ use tokio::sync::watch;
 
 use super::Membership;
 
-/// Runs until `stop` is set. `key` is the cluster's, if this node has it.
+/// Runs until `stop` is set. `key` is the cluster key, if this node has it.
 pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut stop: watch::Receiver<bool>) {
     let mut views = membership.watch();
     views.mark_changed();
     let follow = async {
         while views.changed().await.is_ok() {
-            if given_up(&membership.view().table).next().is_some() {
+            if abandoned_nodes(&membership.view().table).next().is_some() {
                 membership.informed().await;
-                declare(&membership, key.as_ref());
+                declare_lost(&membership, key.as_ref());
             }
         }
     };
@@ -32,25 +32,27 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     }
 }
 
-/// Each with the generation of its record.
-fn given_up(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
+/// Returns the nodes that were replaced or reported lost, each with the generation of its record.
+fn abandoned_nodes(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
     table
         .admin_records()
         .replaced()
         .chain(table.losses().reported_lost().map(|report| (report.record.node(), report.record.generation)))
 }
 
-fn declare(membership: &Membership, key: Option<&SecretKey>) {
+fn declare_lost(membership: &Membership, key: Option<&SecretKey>) {
     let view = membership.view();
     let now_ms = (membership.clock)();
     let table = &view.table;
-    for (node, generation) in given_up(table).filter(|(node, _)| !view.is_up(node)) {
+    for (node, generation) in abandoned_nodes(table).filter(|(node, _)| !view.is_up(node)) {
+        if !table.electors().any(|elector| elector == node) {
+            continue;
+        }
         let is_witness = || witnesses(&node, table.members().map(|record| record.node())).contains(&view.me);
-        match key {
-            _ if !table.electors().any(|elector| elector == node) => {}
-            Some(key) => _ = membership.state(Statement::issue(key, node, Verdict::Lost { generation }, now_ms)),
-            None if table.has_vote(node, view.me) || !is_witness() => {}
-            None => _ = membership.vote(Vote::cast(table.cluster(), node, generation, &membership.key, now_ms)),
+        if let Some(key) = key {
+            membership.state(Statement::issue(key, node, Verdict::Lost { generation }, now_ms));
+        } else if !table.has_vote(node, view.me) && is_witness() {
+            membership.vote(Vote::cast(table.cluster(), node, generation, &membership.key, now_ms));
         }
     }
 }

@@ -1,8 +1,11 @@
-//! Failure detection: foca's SWIM protocol over QUIC datagrams.
+//! The failure detector: the SWIM gossip protocol, as the crate foca implements it, over QUIC datagrams.
 //!
-//! When SWIM gives a node up, this node marks it down only after its own probe fails too. foca does not expect liars,
-//! so a datagram counts only if it names the sender that TLS authenticated. A node that is said to be up but has long
-//! been silent is probed as well.
+//! Gossip identifies a node by a `Life`: its id and an incarnation number. A node that is wrongly declared down
+//! *refutes* that by switching to a higher incarnation.
+//!
+//! foca trusts every peer, so this file adds three checks. A datagram counts only if it names the sender that TLS has
+//! authenticated. A node that SWIM declares down is marked down only after a direct probe fails too. And a node that
+//! is reported up, but has long been silent, is probed as well.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -27,37 +30,37 @@ use super::handle::{Input, SwimHandle, SwimQueue};
 use super::pace::Pace;
 use super::{Membership, View, exchange};
 
-/// Largest gossip datagram.
+/// The largest gossip datagram.
 const PACKET_LIMIT: NonZeroUsize = NonZeroUsize::new(DATAGRAM_LIMIT).unwrap();
 
-/// Time between two probes, each of a different node. At any cluster size, a node is probed about this often.
+/// The time between two probes, each of a different node. At any cluster size, a node is probed about this often.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout before other nodes are asked to probe indirectly. A saturated home link is slow.
-const PROBE_PATIENCE: Duration = Duration::from_secs(1);
+const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time between two rounds of gossip while there is news, and the recipients per round.
+/// The time between two rounds of gossip while there is news, and the recipients per round.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
 const GOSSIP_FAN_OUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 
-/// Timeout for a confirming probe.
-const PROBE_DEADLINE: Duration = Duration::from_secs(3);
+/// The timeout for a confirming probe.
+const CONFIRMING_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Minimum time between two probes of a node that SWIM gave up but that still answers. See `PROBE_SPREAD`.
-const DOUBT_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum time between two probes of a node that SWIM has declared down but that still answers.
+const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Confirming probes are spread over this time per node that is up. All nodes hear of a failure within seconds, and
-/// probing together would saturate the target's link.
+/// Confirming probes are spread over this time for each node that is up. All nodes learn of a failure within seconds,
+/// and probing together would saturate the target's link.
 const PROBE_SPREAD: Duration = Duration::from_millis(10);
 
-/// Most nodes contacted directly when a peer reports them as up. Their answers tell of the rest.
-const ANNOUNCES: usize = 8;
+/// The maximum number of nodes that are contacted directly when a peer reports them up. Their answers cover the rest.
+const MAX_ANNOUNCEMENTS: usize = 8;
 
-/// Most nodes that get a goodbye directly, connected ones first. They tell the rest.
-const GOODBYES: usize = 256;
+/// The maximum number of peers that get the shutdown message ("goodbye") directly. Gossip carries it to the rest.
+const MAX_GOODBYE_RECIPIENTS: usize = 256;
 
-/// Timeout for goodbyes that need a new connection. It allows for one lost handshake packet.
-const GOODBYE_DEADLINE: Duration = Duration::from_secs(2);
+/// The timeout for goodbyes that need a new connection. It allows for one lost handshake packet.
+const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often each goodbye is sent. A bad path loses 2 % of its datagrams.
 const GOODBYE_ROUNDS: usize = 3;
@@ -66,34 +69,34 @@ const GOODBYE_ROUNDS: usize = 3;
 const GOODBYE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Being declared down this long after a refutation counts as a new incident.
-const TOLD_AGAIN: Duration = Duration::from_secs(10);
+const REFUTATION_QUIET_PERIOD: Duration = Duration::from_secs(10);
 
 /// After this many refutations in a row, a node starts a new life in its record.
-const FUTILE: u32 = 3;
+const MAX_REFUTATIONS: u32 = 3;
 
 /// In a cluster of N, a node contacts each peer about twice in N probe periods. A peer that is silent for
-/// `UNHEARD_ROUNDS` times as long, plus `UNHEARD`, is probed: it may be up only by hearsay.
-const UNHEARD_ROUNDS: u32 = 3;
-const UNHEARD: Duration = Duration::from_secs(30);
+/// `SILENCE_ROUNDS` times as long, plus `SILENCE_MARGIN`, is probed, because only gossip may claim that it is up.
+const SILENCE_ROUNDS: u32 = 3;
+const SILENCE_MARGIN: Duration = Duration::from_secs(30);
 
-/// Time between two checks for silent peers.
-const UNHEARD_LOOK: Duration = Duration::from_secs(10);
+/// The time between two checks for silent peers.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// After this many failed probes, a node counts as up only when it is heard directly.
-const MISBELIEVED: u32 = 3;
+/// After this many failed probes, a node counts as up only after direct contact.
+const MAX_FAILED_PROBES: u32 = 3;
 
-/// Most confirming probes at once.
-const PROBES: usize = 16;
+/// The maximum number of confirming probes at once.
+const MAX_CONCURRENT_PROBES: usize = 16;
 
 /// How many lives gossip may put a node ahead of its record, which may be stale here. Without a limit, a liar could
 /// give it a life that it can never exceed.
-const AHEAD: u64 = 1024;
+const MAX_LIVES_AHEAD: u64 = 1024;
 
-/// Most nodes accepted from gossip before their records arrive. The rest follow with their records, within a minute.
-/// Without a limit, a liar could flood the gossip with made-up nodes.
-const UNRECORDED: usize = 128;
+/// The maximum number of nodes accepted from gossip before their records arrive. The rest follow with their records,
+/// within a minute. Without a limit, a liar could flood the gossip with made-up nodes.
+const MAX_UNRECORDED_NODES: usize = 128;
 
-/// A node in one of its lives, as gossip names it.
+/// A node's identity in gossip: its id and its incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Life {
     /// The node's id.
@@ -103,7 +106,8 @@ pub struct Life {
 }
 
 impl Life {
-    /// The life with this number in the node's record. Refutations count up from there.
+    /// Returns the first incarnation of the life with this number in the node's record. Refutations count up from
+    /// there.
     #[must_use]
     pub fn new(node: NodeId, life: u64) -> Self {
         Self { node: node.0, incarnation: life << 20 }
@@ -127,7 +131,7 @@ impl Identity for Life {
     }
 }
 
-/// The protocol's state.
+/// The failure detector's task and its state.
 pub struct Swim {
     foca: Foca<Life, PostcardCodec, StdRng, NoCustomBroadcast>,
     input: mpsc::Receiver<Input>,
@@ -135,12 +139,13 @@ pub struct Swim {
     membership: Arc<Membership>,
     endpoint: Endpoint,
     probes: Arc<Semaphore>,
-    doubts: Arc<Mutex<Doubts>>,
-    /// When this node last heard from each peer.
-    heard: BTreeMap<NodeId, Instant>,
+    suspects: Arc<Mutex<Suspects>>,
+    /// When this node last had direct contact with each peer.
+    last_contact: BTreeMap<NodeId, Instant>,
     /// The next check for silent peers.
-    look_at: Instant,
+    next_silence_check: Instant,
     effects: Effects,
+    /// The cluster size that foca is configured for.
     size: u32,
     /// When to refute that this node is down; `None` if there is no need.
     refute_at: Option<Instant>,
@@ -149,11 +154,11 @@ pub struct Swim {
     rng: StdRng,
 }
 
-/// Nodes that SWIM has given up or that have long been silent, and that have not failed a probe yet.
+/// The nodes that SWIM has declared down or that have long been silent, and that a probe has yet to confirm as down.
 #[derive(Default)]
-struct Doubts {
+struct Suspects {
     nodes: BTreeSet<NodeId>,
-    /// How many probes each has failed since it was last heard.
+    /// The number of probes that each node has failed since the last direct contact.
     failed: BTreeMap<NodeId, u32>,
     /// Nodes with a running probe task. Gossip may flip faster than a probe finishes.
     probed: BTreeSet<NodeId>,
@@ -163,7 +168,7 @@ struct Doubts {
 #[derive(Default)]
 struct Effects {
     send: Vec<(Life, Bytes)>,
-    timers: BinaryHeap<Reverse<Pending>>,
+    timers: BinaryHeap<Reverse<PendingTimer>>,
     /// When to forget each node's last ended life. A node has one such timer, however many lives gossip gives it.
     removals: BTreeMap<[u8; 32], (Instant, Life)>,
     sequence: u64,
@@ -173,27 +178,28 @@ struct Effects {
     defunct: bool,
 }
 
-struct Pending {
+/// A timer that foca has set. Timers are ordered by their due time.
+struct PendingTimer {
     due: Instant,
     sequence: u64,
     timer: Timer<Life>,
 }
 
-impl PartialEq for Pending {
+impl PartialEq for PendingTimer {
     fn eq(&self, other: &Self) -> bool {
         (self.due, self.sequence) == (other.due, other.sequence)
     }
 }
 
-impl Eq for Pending {}
+impl Eq for PendingTimer {}
 
-impl PartialOrd for Pending {
+impl PartialOrd for PendingTimer {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Pending {
+impl Ord for PendingTimer {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.due, &self.timer, self.sequence).cmp(&(other.due, &other.timer, other.sequence))
     }
@@ -227,14 +233,14 @@ impl Runtime<Life> for &mut Effects {
 impl Effects {
     fn set(&mut self, due: Instant, timer: Timer<Life>) {
         self.sequence += 1;
-        self.timers.push(Reverse(Pending { due, sequence: self.sequence, timer }));
+        self.timers.push(Reverse(PendingTimer { due, sequence: self.sequence, timer }));
     }
 
-    /// The next timer that is due.
+    /// Takes the next timer that is due.
     fn due(&mut self, now: Instant) -> Option<Timer<Life>> {
         loop {
             self.timers.peek().filter(|Reverse(pending)| pending.due <= now)?;
-            let Reverse(Pending { timer, .. }) = self.timers.pop()?;
+            let Reverse(PendingTimer { timer, .. }) = self.timers.pop()?;
             let Timer::RemoveDown(life) = timer else { return Some(timer) };
             match self.removals.get(&life.node).copied() {
                 // The node has ended another life since.
@@ -255,7 +261,7 @@ fn config(size: u32) -> foca::Config {
         // foca forgets nodes that have been down for a day, so `exchange::search` does this.
         periodic_announce_to_down_members: None,
         probe_period: PROBE_INTERVAL,
-        probe_rtt: PROBE_PATIENCE,
+        probe_rtt: DIRECT_PROBE_TIMEOUT,
         periodic_gossip: Some(foca::PeriodicParams { frequency: GOSSIP_INTERVAL, num_members: GOSSIP_FAN_OUT }),
         ..foca::Config::new_lan(size)
     }
@@ -275,29 +281,21 @@ impl Swim {
         let life = view.table.record(&view.me).map_or(0, |record| record.life);
         let mut rng = StdRng::seed_from_u64(seed);
         let foca = Foca::new(Life::new(view.me, life), config(1), StdRng::from_rng(&mut rng), PostcardCodec);
-        let probes = Arc::new(Semaphore::new(PROBES));
-        let doubts = Arc::default();
-        let effects = Effects::default();
         let SwimQueue(input, handle) = queue;
-        let size = 1;
-        let refute_at = None;
-        let pace = Pace::new(TOLD_AGAIN);
-        let heard = BTreeMap::new();
-        let look_at = Instant::now() + UNHEARD_LOOK;
         Self {
             foca,
             input,
             handle,
             membership,
             endpoint,
-            probes,
-            doubts,
-            heard,
-            look_at,
-            effects,
-            size,
-            refute_at,
-            pace,
+            probes: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
+            suspects: Arc::default(),
+            last_contact: BTreeMap::new(),
+            next_silence_check: Instant::now() + SILENCE_CHECK_INTERVAL,
+            effects: Effects::default(),
+            size: 1,
+            refute_at: None,
+            pace: Pace::new(REFUTATION_QUIET_PERIOD),
             refutations,
             rng,
         }
@@ -308,92 +306,96 @@ impl Swim {
         let mut changes = self.membership.watch();
         loop {
             let due = self.effects.timers.peek().map(|Reverse(pending)| pending.due);
-            let due = due.into_iter().chain(self.refute_at).fold(self.look_at, Instant::min);
+            let due = due.into_iter().chain(self.refute_at).fold(self.next_silence_check, Instant::min);
             tokio::select! {
-                biased;
-                _ = stop.wait_for(|stop| *stop) => break,
-                // Timers come first, so that a flood of input cannot starve them.
-                () = tokio::time::sleep_until(due) => self.expire(),
-                _ = changes.changed() => self.follow_life(),
-                input = self.input.recv() => match input {
-                    Some(input) => self.take(input),
-                    None => break,
-                },
-            }
+                            biased;
+                            _ = stop.wait_for(|stop| *stop) => break,
+                            // Timers come first, so that a flood of input cannot starve them.
+                            () = tokio::time::sleep_until(due) => self.fire_timers(),
+                            _ = changes.changed() => self.follow_life(),
+                            input = self.input.recv() => match input {
+            Some(input) => self.handle_input(input),
+                                None => break,
+                            },
+                        }
             self.refute();
-            self.carry_out();
+            self.apply_effects();
         }
         self.say_goodbye().await;
     }
 
-    /// Tells peers that this node is stopping. It refuses their probes from now on: see [`SwimHandle::has_ended`].
+    /// Notifies peers that this node is stopping. From now on it refuses their probes: see `SwimHandle::has_ended`.
     async fn say_goodbye(&mut self) {
         self.input.close();
         let view = self.membership.view();
-        let mut told: Vec<Peer> = view.others_up().filter_map(|node| view.peer(&node)).collect();
-        told.sort_by_key(|peer| self.endpoint.mtu(peer.key).is_none());
-        told.truncate(GOODBYES);
+        let mut recipients: Vec<Peer> = view.others_up().filter_map(|node| view.peer(&node)).collect();
+        recipients.sort_by_key(|peer| self.endpoint.mtu(peer.key).is_none());
+        recipients.truncate(MAX_GOODBYE_RECIPIENTS);
         let Some(goodbye) = write_goodbye(*self.foca.identity()) else { return };
-        let end = Instant::now() + GOODBYE_DEADLINE;
+        let end = Instant::now() + GOODBYE_TIMEOUT;
         for _ in 0..GOODBYE_ROUNDS {
-            let sent = told.iter().map(|peer| self.endpoint.send_last_datagram(peer, goodbye.clone()));
-            // Connected peers get it at once. Those not reached in time hear it from others.
+            let sent = recipients.iter().map(|peer| self.endpoint.send_last_datagram(peer, goodbye.clone()));
+            // Connected peers get it at once. Those that are not reached in time get it by gossip.
             let _ = tokio::time::timeout_at(end, futures_util::future::join_all(sent)).await;
             tokio::time::sleep(GOODBYE_PAUSE).await;
         }
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         match input {
-            Input::Datagram(from, data) => {
-                let sender = PostcardCodec.decode_header(&data[..]).map(|header: foca::Header<Life>| header.src);
-                match sender {
-                    Ok(sender) if sender.node == from.0 => {
-                        let members = read_members(&data);
-                        let view = self.membership.view();
-                        let recorded = |life: &Life| view.table.record(&NodeId(life.node)).map(|record| record.life);
-                        if recorded(&sender).is_none() {
-                            self.membership.unrecorded.send_replace(Some(from));
-                        }
-                        let is_recorded = |member: &Member<Life>| recorded(member.id()).is_some();
-                        let may = |member: &Member<Life>| may_live(member.id(), recorded(member.id()).unwrap_or(0));
-                        if members.iter().any(|member| is_recorded(member) && !may(member)) {
-                            tracing::warn!(from = %from.short(), "a gossip datagram with a life that its node cannot have");
-                            return;
-                        }
-                        let data = if members.iter().all(is_recorded) {
-                            data
-                        } else {
-                            let unrecorded = self.foca.iter_membership_state().filter(|member| !is_recorded(member));
-                            let room = unrecorded.take(UNRECORDED).count() < UNRECORDED;
-                            only(&data, |member| is_recorded(member) || (room && may(member)))
-                        };
-                        if let Err(error) = self.foca.handle_data(&data, &mut self.effects) {
-                            tracing::debug!(%error, from = %from.short(), "a gossip datagram was refused");
-                        }
-                        if says_goodbye(&members, &sender) {
-                            self.take_goodbye(sender);
-                        } else {
-                            self.hear(from);
-                        }
-                    }
-                    _ => tracing::debug!(from = %from.short(), "a gossip datagram is damaged or names a false sender"),
-                }
-            }
+            Input::Datagram(from, data) => self.handle_datagram(from, data),
             Input::Heard(node) => {
                 self.hear(node);
-                self.take_up(vec![node]);
+                self.handle_reported_up(vec![node]);
             }
-            Input::Up(nodes) => self.take_up(nodes),
+            Input::Up(nodes) => self.handle_reported_up(nodes),
         }
     }
 
-    /// Takes in nodes that are reported to be up.
-    fn take_up(&mut self, nodes: Vec<NodeId>) {
+    /// Validates a gossip datagram from the authenticated node `from`, and passes it to foca.
+    fn handle_datagram(&mut self, from: NodeId, data: Bytes) {
+        let header: Result<foca::Header<Life>, _> = PostcardCodec.decode_header(&data[..]);
+        let Some(sender) = header.ok().map(|header| header.src).filter(|sender| sender.node == from.0) else {
+            tracing::debug!(from = %from.short(), "a gossip datagram is damaged or names a false sender");
+            return;
+        };
+
+        let members = read_members(&data);
+        let view = self.membership.view();
+        let recorded = |life: &Life| view.table.record(&NodeId(life.node)).map(|record| record.life);
+        if recorded(&sender).is_none() {
+            self.membership.unrecorded.send_replace(Some(from));
+        }
+        let is_recorded = |member: &Member<Life>| recorded(member.id()).is_some();
+        let is_plausible = |member: &Member<Life>| is_plausible_life(member.id(), recorded(member.id()).unwrap_or(0));
+        if members.iter().any(|member| is_recorded(member) && !is_plausible(member)) {
+            tracing::warn!(from = %from.short(), "a gossip datagram with a life that its node cannot have");
+            return;
+        }
+
+        let data = if members.iter().all(is_recorded) {
+            data
+        } else {
+            let unrecorded = self.foca.iter_membership_state().filter(|member| !is_recorded(member));
+            let accepts_more = unrecorded.take(MAX_UNRECORDED_NODES).count() < MAX_UNRECORDED_NODES;
+            filter_members(&data, |member| is_recorded(member) || (accepts_more && is_plausible(member)))
+        };
+        if let Err(error) = self.foca.handle_data(&data, &mut self.effects) {
+            tracing::debug!(%error, from = %from.short(), "a gossip datagram was refused");
+        }
+        if says_goodbye(&members, &sender) {
+            self.handle_goodbye(sender);
+        } else {
+            self.hear(from);
+        }
+    }
+
+    /// Passes the nodes that a peer reports as up to foca.
+    fn handle_reported_up(&mut self, nodes: Vec<NodeId>) {
         let view = self.membership.view();
         let lives: Vec<Life> = {
-            let doubts = self.doubts.lock();
-            let is_news = |node: &NodeId| *node != view.me && (!view.is_up(node) || doubts.nodes.contains(node));
+            let suspects = self.suspects.lock();
+            let is_news = |node: &NodeId| *node != view.me && (!view.is_up(node) || suspects.nodes.contains(node));
             let life = |node| view.table.record(&node).map(|record| Life::new(node, record.life));
             nodes.into_iter().filter(is_news).filter_map(life).collect()
         };
@@ -403,21 +405,21 @@ impl Swim {
         }
         // A record does not count a node's refutations, and messages to a past life are ignored. An announcement is the
         // exception: the node answers it from its current life.
-        for life in lives.into_iter().take(ANNOUNCES) {
+        for life in lives.into_iter().take(MAX_ANNOUNCEMENTS) {
             if let Err(error) = self.foca.announce(life, &mut self.effects) {
                 tracing::debug!(%error, "no announcement");
             }
         }
     }
 
-    /// Notes direct contact with a node. If SWIM agrees, the node is up, whatever probes failed before.
+    /// Records direct contact with a node. If SWIM agrees, the node is up, whatever probes failed before.
     fn hear(&mut self, node: NodeId) {
-        self.heard.insert(node, Instant::now());
+        self.last_contact.insert(node, Instant::now());
         let is_sure = {
             // While this lock is held, no failing probe can mark the node down.
-            let mut doubts = self.doubts.lock();
-            doubts.failed.remove(&node);
-            !doubts.nodes.contains(&node) && self.membership.view().is_up(&node)
+            let mut suspects = self.suspects.lock();
+            suspects.failed.remove(&node);
+            !suspects.nodes.contains(&node) && self.membership.view().is_up(&node)
         };
         if !is_sure && self.foca.iter_members().any(|member| member.id().node == node.0) {
             self.effects.up.push(node);
@@ -425,19 +427,21 @@ impl Swim {
     }
 
     /// Probes the nodes that are said to be up but have long been silent.
-    fn look_for_unheard(&mut self, now: Instant) {
-        self.look_at = now + UNHEARD_LOOK;
+    fn probe_silent_peers(&mut self, now: Instant) {
+        self.next_silence_check = now + SILENCE_CHECK_INTERVAL;
         let view = self.membership.view();
-        self.heard.retain(|node, _| view.table.record(node).is_some());
-        self.doubts.lock().failed.retain(|node, _| view.table.record(node).is_some());
-        let patience = UNHEARD + UNHEARD_ROUNDS * config(self.size).probe_period * self.size;
-        let last = |node: &NodeId| self.heard.get(node).copied().max(view.up.get(node).copied());
-        let unheard = view.others_up().filter(|node| last(node).is_some_and(|last| now - last > patience));
-        unheard.collect::<Vec<_>>().into_iter().for_each(|node| self.confirm(node));
+        self.last_contact.retain(|node, _| view.table.record(node).is_some());
+        self.suspects.lock().failed.retain(|node, _| view.table.record(node).is_some());
+        let max_silence = SILENCE_MARGIN + SILENCE_ROUNDS * config(self.size).probe_period * self.size;
+        let last = |node: &NodeId| self.last_contact.get(node).copied().max(view.up.get(node).copied());
+        let silent = view.others_up().filter(|node| last(node).is_some_and(|last| now - last > max_silence));
+        for node in silent.collect::<Vec<_>>() {
+            self.confirm_down(node);
+        }
     }
 
-    /// Believes a node's own goodbye without a probe, even if foca ignored it as not addressed to this life.
-    fn take_goodbye(&mut self, life: Life) {
+    /// Marks a node down on its own goodbye, without a probe, even if foca ignored it as addressed to another life.
+    fn handle_goodbye(&mut self, life: Life) {
         let from = NodeId(life.node);
         if let Err(error) = self.foca.apply_many(std::iter::once(Member::down(life)), true, &mut self.effects) {
             tracing::debug!(%error, from = %from.short(), "a goodbye was refused");
@@ -447,21 +451,21 @@ impl Swim {
             return;
         }
         self.effects.down.retain(|node| *node != from);
-        self.doubts.lock().nodes.remove(&from);
+        self.suspects.lock().nodes.remove(&from);
         if self.membership.set_up(from, false) {
             tracing::info!(node = %from.short(), "down: it has said goodbye");
         }
     }
 
-    fn expire(&mut self) {
+    fn fire_timers(&mut self) {
         let now = Instant::now();
         while let Some(timer) = self.effects.due(now) {
             if let Err(error) = self.foca.handle_timer(timer, &mut self.effects) {
                 tracing::debug!(%error, "a gossip timer failed");
             }
         }
-        if self.look_at <= now {
-            self.look_for_unheard(now);
+        if self.next_silence_check <= now {
+            self.probe_silent_peers(now);
         }
     }
 
@@ -470,7 +474,7 @@ impl Swim {
         let Some(made) = self.membership.made() else { return };
         let life = Life::new(made.node(), made.life);
         if life.win_addr_conflict(self.foca.identity()) {
-            self.live(life);
+            self.switch_life(life);
         }
     }
 
@@ -488,17 +492,17 @@ impl Swim {
         // foca lists this node's other lives as if they were other nodes.
         let lives = self.foca.iter_membership_state().map(|member| *member.id()).filter(|life| life.node == me.node);
         let newest = lives.map(|life| life.incarnation).fold(me.incarnation, u64::max);
-        self.live(Life { incarnation: newest.saturating_add(1), ..me });
+        self.switch_life(Life { incarnation: newest.saturating_add(1), ..me });
         self.refutations.inc();
         tracing::info!("peers considered this node down: it announced that it is up");
-        // Refuting has not helped, so peers know a far newer life than this node has heard of.
-        if self.pace.row() > FUTILE {
+        // Refuting has not helped, so peers must know a far newer life of this node.
+        if self.pace.row() > MAX_REFUTATIONS {
             self.membership.set_outlived();
         }
     }
 
     /// Switches to another life and announces it.
-    fn live(&mut self, life: Life) {
+    fn switch_life(&mut self, life: Life) {
         self.refute_at = None;
         let changed = self.foca.change_identity(life, &mut self.effects);
         // Any input makes foca resume probing.
@@ -508,7 +512,8 @@ impl Swim {
         }
     }
 
-    fn carry_out(&mut self) {
+    /// Performs the actions that foca has requested.
+    fn apply_effects(&mut self) {
         let view = self.membership.view();
         for (to, data) in std::mem::take(&mut self.effects.send) {
             if to.node == view.me.0 {
@@ -520,11 +525,11 @@ impl Swim {
         }
         for node in std::mem::take(&mut self.effects.up) {
             let news = {
-                let mut doubts = self.doubts.lock();
-                if doubts.failed.get(&node).is_some_and(|failed| *failed >= MISBELIEVED) {
+                let mut suspects = self.suspects.lock();
+                if suspects.failed.get(&node).is_some_and(|failed| *failed >= MAX_FAILED_PROBES) {
                     continue;
                 }
-                doubts.nodes.remove(&node);
+                suspects.nodes.remove(&node);
                 self.membership.set_up(node, true)
             };
             if news {
@@ -532,7 +537,7 @@ impl Swim {
             }
         }
         for node in std::mem::take(&mut self.effects.down) {
-            self.confirm(node);
+            self.confirm_down(node);
         }
         let size = view.up.len() as u32;
         // The number of transmissions depends on the size; small changes do not matter.
@@ -544,19 +549,19 @@ impl Swim {
         }
     }
 
-    /// Probes a node that SWIM gave up or that has long been silent, and marks it down if that fails. A node that
-    /// answers stays in doubt, and is probed until it fails or SWIM considers it up.
-    fn confirm(&mut self, node: NodeId) {
+    /// Probes a suspect node, and marks it down if the probe fails. A node that answers stays suspect, and is probed
+    /// again until it fails or SWIM considers it up.
+    fn confirm_down(&mut self, node: NodeId) {
         {
-            let mut doubts = self.doubts.lock();
-            if !doubts.nodes.insert(node) || !doubts.probed.insert(node) {
+            let mut suspects = self.suspects.lock();
+            if !suspects.nodes.insert(node) || !suspects.probed.insert(node) {
                 return;
             }
         }
         let membership = self.membership.clone();
         let endpoint = self.endpoint.clone();
         let probes = self.probes.clone();
-        let doubts = self.doubts.clone();
+        let suspects = self.suspects.clone();
         let handle = self.handle.clone();
         let spread = PROBE_SPREAD * self.size;
         let wait = spread.mul_f64(self.rng.random());
@@ -564,17 +569,17 @@ impl Swim {
             tokio::time::sleep(wait).await;
             loop {
                 let Ok(permit) = probes.acquire().await else { return };
-                let answers = reaches(&endpoint, &membership.view(), &node).await;
+                let answers = answers_probe(&endpoint, &membership.view(), &node).await;
                 drop(permit);
                 let (is_over, is_news) = {
                     // Hold the lock until the node is marked down: SWIM may report it up right now, and only once.
-                    let mut doubts = doubts.lock();
+                    let mut suspects = suspects.lock();
                     if !answers {
-                        *doubts.failed.entry(node).or_default() += 1;
+                        *suspects.failed.entry(node).or_default() += 1;
                     }
-                    let is_over = !answers && doubts.nodes.remove(&node);
+                    let is_over = !answers && suspects.nodes.remove(&node);
                     if is_over {
-                        doubts.probed.remove(&node);
+                        suspects.probed.remove(&node);
                     }
                     (is_over, is_over && membership.set_up(node, false))
                 };
@@ -590,10 +595,10 @@ impl Swim {
                     handle.hear(node);
                 }
                 // Sleep even if SWIM has the node back, so that repeated false reports cause no extra probes.
-                tokio::time::sleep(DOUBT_INTERVAL + spread).await;
-                let mut doubts = doubts.lock();
-                if !doubts.nodes.contains(&node) {
-                    doubts.probed.remove(&node);
+                tokio::time::sleep(REPROBE_INTERVAL + spread).await;
+                let mut suspects = suspects.lock();
+                if !suspects.nodes.contains(&node) {
+                    suspects.probed.remove(&node);
                     return;
                 }
             }
@@ -619,13 +624,13 @@ fn read_members(mut data: &[u8]) -> Vec<Member<Life>> {
     (0..count).map_while(|_| PostcardCodec.decode_member(&mut data).ok()).collect()
 }
 
-/// Whether a datagram declares its sender's current life over. It may also mention past or made-up lives.
+/// Returns whether a datagram declares its sender's current life over. It may also mention past or made-up lives.
 fn says_goodbye(members: &[Member<Life>], sender: &Life) -> bool {
     members.iter().any(|member| member.id() == sender && member.state() == State::Down)
 }
 
-/// A gossip datagram with only the `wanted` member updates.
-fn only(data: &[u8], wanted: impl Fn(&Member<Life>) -> bool) -> Bytes {
+/// Returns a copy of a gossip datagram with only the `wanted` member updates.
+fn filter_members(data: &[u8], wanted: impl Fn(&Member<Life>) -> bool) -> Bytes {
     let mut rest = data;
     let mut kept = Vec::with_capacity(data.len());
     let mut count = 0;
@@ -643,15 +648,15 @@ fn only(data: &[u8], wanted: impl Fn(&Member<Life>) -> bool) -> Bytes {
     [&data[..header_len], &u16::to_be_bytes(count), &kept, rest].concat().into()
 }
 
-/// Whether a life is plausible, given the node's latest known record. foca would accept any.
-fn may_live(life: &Life, recorded: u64) -> bool {
-    life.incarnation >> 20 <= recorded.saturating_add(AHEAD)
+/// Returns whether a life is plausible, given the node's latest known record. foca would accept any.
+fn is_plausible_life(life: &Life, recorded: u64) -> bool {
+    life.incarnation >> 20 <= recorded.saturating_add(MAX_LIVES_AHEAD)
 }
 
-/// Whether a node answers a small call.
-async fn reaches(endpoint: &Endpoint, view: &View, node: &NodeId) -> bool {
+/// Returns whether a node answers a small call.
+async fn answers_probe(endpoint: &Endpoint, view: &View, node: &NodeId) -> bool {
     let Some(peer) = view.peer(node) else { return false };
-    endpoint.call(&peer, exchange::probe(), Vec::new(), PROBE_DEADLINE).await.is_ok()
+    endpoint.call(&peer, exchange::probe(), Vec::new(), CONFIRMING_PROBE_TIMEOUT).await.is_ok()
 }
 
 #[cfg(test)]
@@ -660,11 +665,12 @@ mod tests {
     use crate::policy::grace::SILENCE_PATIENCE;
 
     #[test]
-    fn a_death_is_noticed_before_what_it_took_is_repaired_in_haste() {
+    fn a_failure_is_detected_before_repair_stops_waiting_for_a_silent_node() {
         for size in [3, 60, 500] {
             let config = config(size);
             // The first probe and its failure, the time to refute it, and the confirming probe.
-            let longest = 2 * config.probe_period + config.suspect_to_down_after + PROBE_SPREAD * size + PROBE_DEADLINE;
+            let longest =
+                2 * config.probe_period + config.suspect_to_down_after + PROBE_SPREAD * size + CONFIRMING_PROBE_TIMEOUT;
             assert!(longest < SILENCE_PATIENCE, "{longest:?} with {size} nodes");
         }
     }
@@ -687,9 +693,12 @@ mod tests {
     fn nobody_is_given_a_life_that_it_cannot_outlive() {
         let node = NodeId([7; 32]);
         let renewed = Life { incarnation: Life::new(node, 3).incarnation + 5, ..Life::new(node, 3) };
-        assert!(may_live(&renewed, 3) && may_live(&Life::new(node, 4), 3), "a record may be on its way");
-        assert!(may_live(&renewed, 0), "so may the first");
-        assert!(!may_live(&Life { node: node.0, incarnation: u64::MAX }, 3));
+        assert!(
+            is_plausible_life(&renewed, 3) && is_plausible_life(&Life::new(node, 4), 3),
+            "a record may be on its way"
+        );
+        assert!(is_plausible_life(&renewed, 0), "so may the first");
+        assert!(!is_plausible_life(&Life { node: node.0, incarnation: u64::MAX }, 3));
         let sender = NodeId([8; 32]);
         let header = foca::Header {
             src: Life::new(sender, 1),
@@ -703,10 +712,10 @@ mod tests {
         data.put_u16(2);
         said.iter().for_each(|member| PostcardCodec.encode_member(member, &mut data).unwrap());
         assert_eq!(read_members(&data), said);
-        assert_eq!(only(&data, |_| true), data);
-        let one = only(&data, |member| member.id().node == sender.0);
+        assert_eq!(filter_members(&data, |_| true), data);
+        let one = filter_members(&data, |member| member.id().node == sender.0);
         assert_eq!(read_members(&one), said[1..]);
-        assert_eq!(read_members(&only(&one, |_| false)), []);
+        assert_eq!(read_members(&filter_members(&one, |_| false)), []);
         assert!(says_goodbye(&said, &Life::new(sender, 1)));
         assert!(!says_goodbye(&said, &Life::new(sender, 2)), "it is in another life now");
         assert!(!says_goodbye(&said, &renewed));

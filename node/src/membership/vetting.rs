@@ -1,4 +1,7 @@
-//! Notes when this node has first seen each machine, and tells the view which are no longer new.
+//! The task that records when this node first saw each member, and publishes which members are vetted.
+//!
+//! A node is *new* for some time after it joins, and no shard may depend on new nodes alone. That limits the harm that
+//! a stolen right to invite can do. Afterwards the node is *vetted*.
 
 use std::io;
 use std::sync::Arc;
@@ -13,9 +16,11 @@ use super::Membership;
 use crate::context::NodeContext;
 use crate::identity::ARRIVALS;
 
-/// Longest and shortest time between two looks. A machine that was not seen yet counts as new.
-const INTERVAL: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(2);
+/// The longest time between two checks. A node that no check has seen yet counts as new.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The shortest time between two checks.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut stop: watch::Receiver<bool>) {
@@ -34,7 +39,7 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
         // A node that has just joined does not know the others yet.
         let is_informed = membership.is_informed();
         is_unsaved |= is_informed && arrivals.follow(&view.table, now);
-        // A clock that is in doubt for a while makes no machine new again.
+        // Keep the last confirmed time, so that a clock that is unconfirmed for a while makes no node new again.
         confirmed_ms = now.wall_ms.or(confirmed_ms);
         membership.set_aged(arrivals.aged(Stamp { wall_ms: confirmed_ms, ..now }));
         if is_unsaved {
@@ -46,16 +51,16 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
                 Err(error) => tracing::warn!(%error, "the list of arrivals cannot be saved: will retry"),
             }
         }
-        let news = async {
-            tokio::time::sleep(PAUSE).await;
+        let next_check = async {
+            tokio::time::sleep(MIN_CHECK_INTERVAL).await;
             if is_informed {
-                let _ = tokio::time::timeout(INTERVAL, views.wait_for(|new| new.digest != view.digest)).await;
+                let _ = tokio::time::timeout(MAX_CHECK_INTERVAL, views.wait_for(|new| new.digest != view.digest)).await;
             }
         };
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = news => {}
+            () = next_check => {}
         }
     }
 }

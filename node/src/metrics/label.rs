@@ -14,7 +14,7 @@ pub trait Label: Copy + 'static {
     fn text(self) -> &'static str;
 
     /// Its index in [`Label::ALL`].
-    fn place(self) -> usize;
+    fn position(self) -> usize;
 }
 
 macro_rules! labels {
@@ -31,7 +31,7 @@ macro_rules! labels {
                 match self { $(Self::$value => $text,)+ }
             }
 
-            fn place(self) -> usize {
+            fn position(self) -> usize {
                 self as usize
             }
         }
@@ -87,7 +87,7 @@ labels! {
     HeadState = "state" {
         /// The replica counts in quorums.
         Settled = "settled",
-        /// It still has to hear from others.
+        /// It must still exchange heads with other replicas.
         Unsettled = "unsettled",
         /// A quorum of an old list is gone: newer heads may have been lost.
         Behind = "behind",
@@ -167,7 +167,7 @@ labels! {
         FollowLiveSet = "follow_sweep",
         /// How much of a vault is here.
         VaultUse = "vault_use",
-        /// A device tells and hears when vaults were last backed up.
+        /// A device reports and reads when vaults were last backed up.
         LastBackups = "last_backups",
         /// The node's state.
         Status = "status",
@@ -188,7 +188,7 @@ impl Label for Reason {
         self.name()
     }
 
-    fn place(self) -> usize {
+    fn position(self) -> usize {
         // A reason that this version never reports has no series of its own.
         Self::ALL.iter().position(|reason| *reason == self).unwrap_or_default()
     }

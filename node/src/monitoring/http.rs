@@ -21,8 +21,8 @@ use tokio::net::TcpListener;
 
 pub use potluck_web::{Access, FileError};
 
-/// Most connections at once: a few scrapers, supervisors and people, and as many slow clients. Each holds a file
-/// descriptor, which the store needs too.
+/// The maximum number of connections at once: a few scrapers, supervisors and people, and as many slow clients. Each
+/// holds a file descriptor, which the store needs too.
 pub const CONNECTION_LIMIT: usize = 128;
 
 /// Timeout from accepting a connection to receiving its request. A request is one packet; this allows two losses.
@@ -31,7 +31,7 @@ pub const REQUEST_TIME: Duration = Duration::from_secs(3);
 /// Timeout from accepting a connection to sending the last byte of the response.
 pub const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
-/// Longest wait of `/api/v1/status` for a current verdict. It outlasts one call to a silent member.
+/// The longest wait of `/api/v1/status` for a current verdict. It outlasts one call to a silent member.
 const STATUS_WAIT: Duration = Duration::from_secs(4);
 
 const LIMITS: Limits =
@@ -70,7 +70,7 @@ const HEADERS: [(HeaderName, &str); 5] = [
 const NOT_FOUND: &str = "here are /, /metrics, /metrics/cluster, /sd, /healthz, /api/v1/status, /api/v1/cluster and \
                          /api/v1/activity\n";
 
-/// A text that only this machine and the token's holders may read.
+/// A document that only this machine and the token's holders may read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Report {
     /// The verdict and the members, as JSON.
@@ -88,7 +88,7 @@ pub trait Page: Send + Sync + 'static {
     /// All metrics in Prometheus' text format.
     fn metrics(&self) -> String;
 
-    /// Whether the node is healthy.
+    /// Returns whether the node is healthy.
     ///
     /// # Errors
     /// One sentence that says why it is not.
@@ -149,7 +149,7 @@ async fn serve_within(
             }
             match page.report(report) {
                 Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
-                // The page's script tells this answer from a proxy's by the header.
+                // The header lets the page's script distinguish this response from a proxy's.
                 Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], format!("{reason}\n"))
                     .into_response(),
             }
@@ -172,7 +172,7 @@ async fn health(State(page): State<Arc<dyn Page>>) -> (StatusCode, String) {
     }
 }
 
-/// The answer is open to all. Its sentences name other people's machines, so they are guarded like a [`Report`].
+/// Serves the status to any caller. The verdict's text names other members' nodes, so it is guarded like a `Report`.
 async fn status(
     ConnectInfo(line): ConnectInfo<Line>,
     State((page, access)): State<(Arc<dyn Page>, Access)>,

@@ -1,7 +1,7 @@
-//! The latest overview of the whole cluster.
+//! The *overview*: the state of the whole cluster, combined from the statuses of all members, with its verdict.
 //!
-//! Members are asked only when somebody looks, so an idle cluster sends nothing for this. `gather` asks them, and
-//! `json` and `gauges` show the result.
+//! Members are asked only when a client requests the overview, so an idle cluster sends nothing for it. `gather` asks
+//! them, and `json` and `gauges` format the result.
 
 pub mod gather;
 mod gauges;
@@ -33,24 +33,24 @@ pub(crate) struct OverviewCache {
 #[derive(Clone)]
 pub(crate) struct Gathered {
     pub overview: Overview,
-    /// Its verdict in parts. `None` if that verdict is only a stand-in for one that is out of date.
+    /// The parts of the verdict's text. `None` if the verdict has expired and was replaced by "unknown".
     pub wording: Option<Wording>,
     /// The verdict on each vault by itself.
     pub by_vault: BTreeMap<VaultId, Verdict>,
     /// How many vaults can save no backup, because too few of their head replicas answer.
     pub vaults_without_quorum: usize,
-    /// The planner's scheme, and the room that is left with it.
+    /// The scheme in force, and the free space that is left with it.
     pub planned: (Scheme, Room),
     pub shares: Shares,
-    /// The time of each vault's last backup, as its devices have told this node.
+    /// The time of each vault's last backup, as its devices have reported it.
     pub backed_up_ms: BTreeMap<VaultId, u64>,
     /// What each member that has answered has done since it started.
     pub work: BTreeMap<NodeId, MemberWork>,
     /// Since when each member that is away has been so, in milliseconds since 1970.
     pub away_since_ms: BTreeMap<NodeId, u64>,
-    /// Where each member last said that its page listens.
+    /// The last known address of each member's HTTP server.
     pub pages: BTreeMap<NodeId, SocketAddr>,
-    /// The view and the time before the first question.
+    /// The view and the time at the start of the round.
     pub view: Arc<View>,
     pub at: Instant,
 }
@@ -58,6 +58,6 @@ pub(crate) struct Gathered {
 #[derive(Clone, Copy)]
 pub(crate) struct MemberWork {
     pub repaired_bytes: u64,
-    /// `None` for a node before 0.6.
+    /// The member's other counters, if it has sent them.
     pub rest: Option<wire::Work>,
 }

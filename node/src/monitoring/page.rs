@@ -1,6 +1,7 @@
-//! The contents of a node's HTTP page: progress while it starts, then its metrics, health, status and reports.
+//! Supplies the contents of the node's HTTP server: progress while the node starts, then its metrics, health and
+//! reports.
 //!
-//! `page/` holds the files that a browser loads.
+//! `http` handles connections and access, and `page/` holds the files that a browser loads.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use super::{Monitor, gauges};
 use crate::network::reach;
 use crate::store::segments::recovery::Progress;
 
+/// The `Page` of a real node.
 #[derive(Default)]
 pub(crate) struct NodePage {
     /// Progress of opening the store.

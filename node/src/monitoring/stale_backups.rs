@@ -1,6 +1,7 @@
-//! Tells when a watched vault has written nothing for days, since a dead machine sends no notice of its own.
+//! The task that sends a notification when a watched vault has written nothing for days.
 //!
-//! Only the operator's file names vaults and addresses: no call can add one. Layout: FORMAT.md, "Watches".
+//! A computer that is dead cannot report that its backups have stopped, so a node does it. Only the operator's file
+//! names the vaults and the recipients, and no call can add one. Layout: FORMAT.md, "Watches".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,37 +21,45 @@ use tokio::sync::watch;
 use crate::context::Subsystem;
 use crate::vaults::{Vaults, head_reads};
 
-/// The operator's wishes, and what the node has seen and told. Both are by the vault's id.
+/// The file in which the operator lists the watched vaults, by id.
 pub const WATCHES: &str = "watches.json";
-const SEEN: &str = "watches.seen";
+/// The file in which the node records what it has observed and reported, by vault id.
+const STATE_FILE: &str = "watches.seen";
 
-/// How often the wishes are read, and the longest time between two looks at a vault.
-const TICK: Duration = Duration::from_secs(10);
-const LOOK_MS: u64 = 3_600_000;
+/// How often the operator's file is read.
+const READ_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest time between two checks of a vault.
+const CHECK_INTERVAL_MS: u64 = 3_600_000;
+/// The time after which a notification is repeated.
 const REMINDER_MS: u64 = 7 * 86_400_000;
 
+/// The settings of one watched vault.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Watch {
+    /// The time without a commit after which a notification is sent, in milliseconds.
     pub after_ms: u64,
+    /// Where notifications are sent.
     pub notify: Targets,
 }
 
+/// What this node has observed and reported about one vault.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Seen {
+struct WatchState {
     /// The newest commit of each writer. Neither a device's clock nor a replica that lags can fake progress here.
     counters: BTreeMap<u64, u64>,
     /// When one of them last grew, by this node's clock.
     changed_ms: u64,
-    /// When each channel was told of the silence.
+    /// When each channel was last notified of the silence.
     told_ms: BTreeMap<Channel, u64>,
 }
 
-impl Seen {
-    /// Takes a look in. Returns whether all is well, and the channels that have to hear that.
-    fn judge(&mut self, counters: BTreeMap<u64, u64>, watch: &Watch, now_ms: u64) -> (bool, Vec<Channel>) {
+impl WatchState {
+    /// Applies the current commit counters. Returns whether the vault is active, and the channels to notify of that.
+    fn update(&mut self, counters: BTreeMap<u64, u64>, watch: &Watch, now_ms: u64) -> (bool, Vec<Channel>) {
         let has_written = counters.iter().any(|(writer, count)| self.counters.get(writer) < Some(count));
         if has_written || !(1..=now_ms).contains(&self.changed_ms) {
-            (self.counters, self.changed_ms) = (counters, now_ms);
+            self.counters = counters;
+            self.changed_ms = now_ms;
         }
         let is_good = now_ms - self.changed_ms < watch.after_ms;
         let is_due = |channel: &Channel| match self.told_ms.get(channel) {
@@ -61,7 +70,7 @@ impl Seen {
     }
 }
 
-/// One of the two files. A missing one is empty.
+/// Reads one of the two files. A missing one is empty.
 pub fn read<T: DeserializeOwned>(path: &Path) -> io::Result<BTreeMap<String, T>> {
     durable::read(path)?.map_or(Ok(BTreeMap::new()), |bytes| Ok(serde_json::from_slice(&bytes)?))
 }
@@ -70,26 +79,26 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = follow(&vaults) => {}
+        () = keep_watching(&vaults) => {}
     }
 }
 
-async fn follow(vaults: &Arc<Vaults>) {
+async fn keep_watching(vaults: &Arc<Vaults>) {
     let folder = &vaults.ctx.identity.folder;
-    let mut looked_ms = 0_u64;
-    let mut all: BTreeMap<String, Seen> = read(&folder.join(SEEN)).unwrap_or_else(|error| {
+    let mut checked_ms = 0_u64;
+    let mut all: BTreeMap<String, WatchState> = read(&folder.join(STATE_FILE)).unwrap_or_else(|error| {
         tracing::warn!(%error, "the silence of watched vaults is counted anew");
         BTreeMap::new()
     });
     loop {
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep(READ_INTERVAL).await;
         let watches = read::<Watch>(&folder.join(WATCHES));
         let now_ms = vaults.ctx.now_ms();
-        let interval = watches.iter().flatten().map(|(_, watch)| watch.after_ms / 4).fold(LOOK_MS, u64::min);
-        if now_ms.abs_diff(looked_ms) < interval {
+        let interval = watches.iter().flatten().map(|(_, watch)| watch.after_ms / 4).fold(CHECK_INTERVAL_MS, u64::min);
+        if now_ms.abs_diff(checked_ms) < interval {
             continue;
         }
-        looked_ms = now_ms;
+        checked_ms = now_ms;
         let Ok(watches) = watches.inspect_err(|error| tracing::error!(%error, "{WATCHES} cannot be read")) else {
             continue;
         };
@@ -97,20 +106,20 @@ async fn follow(vaults: &Arc<Vaults>) {
         all.retain(|vault, _| watches.contains_key(vault));
         for cert in vaults.membership.view().table.vaults() {
             if let Some((id, watch)) = watches.get_key_value(&cert.vault().to_string()) {
-                look(vaults, cert.vault(), watch, all.entry(id.clone()).or_default()).await;
+                check_vault(vaults, cert.vault(), watch, all.entry(id.clone()).or_default()).await;
             }
         }
         if all != before {
-            let path = folder.join(SEEN);
+            let path = folder.join(STATE_FILE);
             let bytes = serde_json::to_vec(&all);
             if let Err(error) = vaults.blocking(move |_| durable::replace(&path, &bytes?)).await.flatten() {
-                tracing::warn!(%error, "{SEEN} cannot be written");
+                tracing::warn!(%error, "{STATE_FILE} cannot be written");
             }
         }
     }
 }
 
-async fn look(vaults: &Arc<Vaults>, vault: VaultId, watch: &Watch, seen: &mut Seen) {
+async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &Watch, seen: &mut WatchState) {
     let view = vaults.membership.view();
     let list = view.head_list(&vault);
     let answers = head_reads::ask_replicas(vaults, &view, vault).await;
@@ -118,24 +127,24 @@ async fn look(vaults: &Arc<Vaults>, vault: VaultId, watch: &Watch, seen: &mut Se
     let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
     let mut counters = BTreeMap::<u64, u64>::new();
     for head in heads.into_iter().filter_map(|head| SignedHead::decode(head).ok()).filter(|it| it.vault() == vault) {
-        head.vector
-            .entries()
-            .for_each(|(writer, count)| _ = counters.insert(writer, count.max(*counters.get(&writer).unwrap_or(&0))));
+        for (writer, count) in head.vector.entries() {
+            let newest = counters.entry(writer).or_default();
+            *newest = count.max(*newest);
+        }
     }
-    // The absent replicas alone could have taken a commit.
+    // The absent replicas alone form a quorum, and could have accepted a commit.
     if could_miss_one {
         return;
     }
     let now_ms = vaults.ctx.now_ms();
-    let (is_good, channels) = seen.judge(counters, watch, now_ms);
+    let (is_good, channels) = seen.update(counters, watch, now_ms);
     let whose = view.table.admin_records().owner_name(&vault).map_or(vault.short(), |name| format!("{name:?}"));
-    let (cause, title, text) = match is_good {
-        true => ("well", "run again", "The vault has stored something new.".into()),
-        false => {
-            let time = Span(Duration::from_millis(watch.after_ms));
-            let advice = "Its machine may be off or broken. Run 'potluck status' there.";
-            ("silent", "have stopped", format!("The vault has stored nothing for more than {time}. {advice}"))
-        }
+    let (cause, title, text) = if is_good {
+        ("well", "run again", "The vault has stored something new.".into())
+    } else {
+        let time = Span(Duration::from_millis(watch.after_ms));
+        let advice = "Its machine may be off or broken. Run 'potluck status' there.";
+        ("silent", "have stopped", format!("The vault has stored nothing for more than {time}. {advice}"))
     };
     let notice =
         Notice { cause: cause.into(), title: format!("Potluck: the backups of {whose} {title}"), text, is_good };
@@ -154,15 +163,15 @@ mod tests {
 
     #[test]
     fn a_silence_is_told_once_a_week_and_an_older_answer_does_not_end_it() {
-        let mut watch = Watch { after_ms: 72 * LOOK_MS, notify: Targets::default() };
-        let mut seen = Seen::default();
+        let mut watch = Watch { after_ms: 72 * CHECK_INTERVAL_MS, notify: Targets::default() };
+        let mut seen = WatchState::default();
         watch.notify.webhook = "set".into();
         let mut told = Vec::new();
         for hour in 1..400 {
             let count = if hour >= 300 { hour } else { 5 + hour % 2 };
-            let (is_good, channels) = seen.judge([(1, count)].into(), &watch, hour * LOOK_MS);
+            let (is_good, channels) = seen.update([(1, count)].into(), &watch, hour * CHECK_INTERVAL_MS);
             for channel in channels {
-                seen.told_ms = BTreeMap::from_iter((!is_good).then_some((channel, hour * LOOK_MS)));
+                seen.told_ms = BTreeMap::from_iter((!is_good).then_some((channel, hour * CHECK_INTERVAL_MS)));
                 told.push((hour, is_good));
             }
         }

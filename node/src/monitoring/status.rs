@@ -1,4 +1,7 @@
-//! Gathers a node's status from all its parts.
+//! Builds a node's status reply from all its subsystems.
+//!
+//! Peers combine these replies into the verdict, and `potluck node status` and the HTTP server show them. `status`
+//! returns the latest figures at once. `report` answers the `Status` call, and first waits briefly for current ones.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -22,23 +25,27 @@ use crate::policy::progress::Progress;
 use crate::policy::scores::Trust;
 use crate::storage::scrub::schedule;
 
-/// Most absent members that a status names.
+/// The maximum number of absent members that a status names.
 const ABSENCES_LIMIT: usize = 64;
 
-/// How long a node waits for a new count and a new pass. After that it gets what there is, which still gives a bound.
+/// How long a calling node waits for a new count and a new pass. After that it gets the last ones, which still give a
+/// bound.
 const NODE_WAIT: Duration = Duration::from_millis(1200);
 
 /// The same for a command, which a person waits for.
 const COMMAND_COUNT_WAIT: Duration = Duration::from_millis(500);
 const COMMAND_PASS_WAIT: Duration = Duration::from_millis(250);
 
-/// A caller has a pass renewed at this age: the first while stripes need repair, the second otherwise.
-const CHANGING_PASS_LASTS: Duration = Duration::from_secs(2);
-const PASS_LASTS: Duration = Duration::from_secs(300);
+/// A call triggers a new pass if the last is older than this, while stripes need repair.
+const MAX_PASS_AGE_WHILE_CHANGING: Duration = Duration::from_secs(2);
+/// The same while none do.
+const MAX_PASS_AGE: Duration = Duration::from_secs(300);
 
 impl Monitor {
-    /// The status for a caller, with new figures if the last are outdated. A device learns what each vault uses only
-    /// while shares are on. One that asks briefly is about to write, and gets the last figures at once.
+    /// Answers a `Status` call, with new figures if the last are outdated.
+    ///
+    /// A device learns what each vault uses only while shares are on. A device that asks for a brief status is about to
+    /// write, and gets the last figures at once.
     pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
         if call.brief && !is_node {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
@@ -94,7 +101,7 @@ impl Monitor {
                 .is_none_or(|survey| !survey.up.iter().eq(self.membership.view().up.keys()))
             || last.shards != self.store.usage().shards
             || self.repair.alerts.is_any()
-            || last.at.elapsed() >= if is_changing { CHANGING_PASS_LASTS } else { PASS_LASTS }
+            || last.at.elapsed() >= if is_changing { MAX_PASS_AGE_WHILE_CHANGING } else { MAX_PASS_AGE }
     }
 
     fn largest_vaults(&self) -> Vec<wire::VaultBytes> {
@@ -123,7 +130,7 @@ impl Monitor {
         doubted.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
     }
 
-    /// The node's state, as peers, operators and the HTTP page see it.
+    /// Returns the node's current status, without waiting for anything.
     #[must_use]
     pub fn status(&self) -> wire::StatusReply {
         let view = self.membership.view();
@@ -167,9 +174,10 @@ impl Monitor {
             stripes_unknown: counts.unknown,
             short: short_on_wire(&counts, Instant::now()),
             excess: self.record.excess_bytes(),
-            excess_left_ms: match counts.is_stuck {
-                true => u64::MAX,
-                false => self.record.excess_bytes().saturating_mul(1000) / repair_rate,
+            excess_left_ms: if counts.is_stuck {
+                u64::MAX
+            } else {
+                self.record.excess_bytes().saturating_mul(1000) / repair_rate
             },
             repair_queue: self.ctx.metrics.repair_queue.get().max(0) as u64,
             repaired_shards: self.ctx.metrics.repaired_shards.get(),
@@ -215,15 +223,15 @@ impl Monitor {
     }
 }
 
-/// The reasons that at least one short stripe has.
+/// Returns the totals of the short stripes, for each reason that some stripe has.
 fn short_on_wire(counts: &Counts, now: Instant) -> Vec<wire::Short> {
     let parts = Reason::ALL.iter().zip(&counts.short).filter(|(_, short)| short.stripes > 0);
     let wait_ms = |until: Instant| until.saturating_duration_since(now).as_millis() as u64;
-    let told = parts.map(|(reason, short)| wire::Short {
+    let totals = parts.map(|(reason, short)| wire::Short {
         reason: (*reason).into(),
         stripes: short.stripes,
         bytes: short.bytes,
         wait_ms: short.until.map_or(0, wait_ms),
     });
-    told.collect()
+    totals.collect()
 }

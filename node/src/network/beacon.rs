@@ -1,7 +1,8 @@
-//! The beacon: members in one local network find each other by mDNS, even after their addresses change.
+//! Lets members on one LAN find each other by mDNS, even after their addresses have changed.
 //!
-//! Nothing is sent unless `beacon` is on and the node listens on all addresses. A beacon shows a rotating tag, never a
-//! key or the machine's name. A tag only makes an address worth trying: the certificate there decides.
+//! Each node announces a *beacon*, which carries a rotating tag and never a key or a host name. Only members can
+//! recognize a tag, and a tag only makes an address worth trying: the certificate there decides. Nothing is sent unless
+//! `beacon` is on and the node listens on all addresses.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,10 +23,10 @@ use crate::os::route::{Family, own_address, same_network};
 
 const SERVICE: &str = "_potluck._udp.local.";
 
-/// How long one tag is shown. The beacons heard are then forgotten, so they get retried.
-const TAG_TIME: Duration = Duration::from_secs(900);
+/// How long one tag is announced. Received beacons are then forgotten, so that they are tried again.
+const TAG_LIFETIME: Duration = Duration::from_secs(900);
 
-/// Minimum pause between following two beacons, since anybody in the network can replay a tag.
+/// The minimum pause between following two beacons, because anybody on the LAN can replay a tag.
 const FOLLOW_PAUSE: Duration = Duration::from_secs(1);
 
 /// The parts of a node that its beacon needs.
@@ -35,14 +36,14 @@ pub(crate) struct Beacon {
     pub(crate) endpoint: Endpoint,
 }
 
-/// Shows the beacon and follows those of other members until `stop` is set.
+/// Announces this node's beacon, and contacts the members whose beacons arrive, until `stop` is set.
 pub(crate) async fn run(beacon: Beacon, mut rng: StdRng, mut stop: watch::Receiver<bool>) {
     if !beacon.endpoint.local_address().ip().is_unspecified() {
         return;
     }
     loop {
-        let shown = async {
-            if let Err(error) = show(&beacon, rng.next_u64()).await {
+        let announcing = async {
+            if let Err(error) = announce(&beacon, rng.next_u64()).await {
                 tracing::warn!(%error, "the beacon cannot be shown in the local network");
             }
             std::future::pending::<()>().await;
@@ -50,7 +51,7 @@ pub(crate) async fn run(beacon: Beacon, mut rng: StdRng, mut stop: watch::Receiv
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            _ = timeout(TAG_TIME, shown) => {}
+            _ = timeout(TAG_LIFETIME, announcing) => {}
         }
     }
 }
@@ -66,7 +67,7 @@ impl Drop for Responder {
     }
 }
 
-async fn show(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
+async fn announce(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
     let cluster = beacon.membership.view().table.cluster();
     let listening = beacon.endpoint.local_address();
     let own = tag(cluster, salt);
@@ -84,7 +85,7 @@ async fn show(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
             && is_tagged(cluster, &other.fullname)
         {
             let own_ipv6 = own_address(Family::V6);
-            let near = other.addresses.iter().map(ScopedIp::to_ip_addr).filter(|ip| is_near(*ip, own_ipv6));
+            let near = other.addresses.iter().map(ScopedIp::to_ip_addr).filter(|ip| is_local(*ip, own_ipv6));
             follow(beacon, near.take(ADDRESS_LIMIT).map(|ip| (ip, other.port).into()).collect()).await;
         }
     }
@@ -105,7 +106,7 @@ async fn follow(beacon: &Beacon, addresses: Vec<SocketAddr>) {
     sleep(FOLLOW_PAUSE).await;
 }
 
-/// 16 digits of salt, and 16 of its hash under the cluster's id. No clock is needed to check it.
+/// Returns a tag: 16 hex digits of salt, and 16 of its hash under the cluster's id. Checking it needs no clock.
 fn tag(cluster: ClusterId, salt: u64) -> String {
     let key = blake3::derive_key("potluck 2026 beacon tag", cluster.as_bytes());
     format!("{salt:016x}{}", &blake3::keyed_hash(&key, &salt.to_le_bytes()).to_hex()[..16])
@@ -116,8 +117,8 @@ fn is_tagged(cluster: ClusterId, name: &str) -> bool {
     salt.is_some_and(|salt| name.starts_with(&tag(cluster, salt)))
 }
 
-/// Whether an address may be local. A beacon must not direct this node's packets at the internet.
-fn is_near(ip: IpAddr, own_ipv6: Option<IpAddr>) -> bool {
+/// Returns whether an address may be local. A beacon must not direct this node's packets at the internet.
+fn is_local(ip: IpAddr, own_ipv6: Option<IpAddr>) -> bool {
     match (ip, own_ipv6) {
         (IpAddr::V4(ip), _) => ip.is_private(),
         (IpAddr::V6(ip), Some(IpAddr::V6(own))) if same_network(ip, own) => true,
@@ -142,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_beacon_leads_to_nobody_outside_the_house() {
-        let is_followed = |ip: &str| is_near(ip.parse().unwrap(), "2001:db8:1::2".parse().ok());
+        let is_followed = |ip: &str| is_local(ip.parse().unwrap(), "2001:db8:1::2".parse().ok());
         assert!(["192.168.1.7", "2001:db8:1::7", "fd00::7"].into_iter().all(is_followed));
         assert!(!["203.0.113.7", "127.0.0.1", "2001:db8:2::7", "ff02::1"].into_iter().any(is_followed));
     }

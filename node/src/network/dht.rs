@@ -1,6 +1,7 @@
-//! Announces an open node on the DHT, and looks there for the others while this node reaches no open one.
+//! Uses BitTorrent's DHT to find the cluster again after all known addresses have changed.
 //!
-//! A node is announced only if its own owner has switched `dht` on. It looks there once any member has.
+//! A publicly reachable node announces itself there, but only if its own owner has switched `dht` on. Once any member
+//! has, every node searches the DHT while it reaches no publicly reachable member.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -17,34 +18,35 @@ use tokio::time::{Instant, sleep};
 use super::Network;
 use crate::membership::{View, exchange};
 
-/// Time between two looks at the members.
-const TICK: Duration = Duration::from_secs(5);
+/// The time between two checks of which members are up.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time between two announcements. Nodes of the DHT forget one after 30 minutes or more.
-const INTERVAL: Duration = Duration::from_secs(20 * 60);
+/// The time between two announcements. Nodes of the DHT forget one after 30 minutes or more.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(20 * 60);
 
 /// While a node is cut off, its pauses double up to these. Together they stay below a quarter of an hour.
 const LONGEST_ANNOUNCING_PAUSE: Duration = Duration::from_secs(8 * 60);
 const LONGEST_SEARCHING_PAUSE: Duration = Duration::from_secs(4 * 60);
 
-/// Most vaults that are announced.
-const VAULTS: usize = 256;
+/// The maximum number of vaults that are announced.
+const MAX_VAULTS: usize = 256;
 
-/// The file in the data folder that has one of these two words.
+/// The file in the data folder that records whose consent counts. It holds one of the next two words.
 const CONSENT_FILE: &str = "dht";
 const FOLLOWS_FOUNDER: &str = "founder";
 const ASKS_OWNER: &str = "owner";
 
-/// Whether this node goes on publishing by the founder's choice, as it did under 0.5. Its cluster may depend on that.
+/// Returns whether this node goes on publishing by the founder's choice, as it did under 0.5. Its cluster may depend on
+/// it.
 ///
-/// The first start under a later version decides. A new node has not been found open yet, so it never does.
+/// The first start under a later version decides. A new node is not yet known to be reachable, so it never does.
 pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) -> bool {
     let file = data.join(CONSENT_FILE);
     match std::fs::read_to_string(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         word => return word.is_ok_and(|word| word.trim() == FOLLOWS_FOUNDER),
     }
-    let follows = chosen.is_none() && is_open_in_dht_club(view);
+    let follows = chosen.is_none() && is_public_in_dht_cluster(view);
     if follows {
         tracing::warn!(
             "this node publishes its address on BitTorrent's DHT, by the founder's choice: set dht to decide"
@@ -56,7 +58,7 @@ pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) ->
     follows
 }
 
-fn is_open_in_dht_club(view: &View) -> bool {
+fn is_public_in_dht_cluster(view: &View) -> bool {
     view.table.routes().way(&view.me).is_open() && view.table.routes().has_founder_chosen_dht()
 }
 
@@ -66,15 +68,16 @@ fn may_use_dht(network: &Network) -> bool {
         && Dht::is_allowed()
 }
 
-/// Whether this node could publish in a cluster that uses the DHT, and its owner has said neither yes nor no.
+/// Returns whether this node could publish in a cluster that uses the DHT, and its owner has said neither yes nor no.
 pub(crate) fn is_undecided(network: &Network, view: &View) -> bool {
-    network.ctx.config.dht.is_none() && may_use_dht(network) && is_open_in_dht_club(view)
+    network.ctx.config.dht.is_none() && may_use_dht(network) && is_public_in_dht_cluster(view)
 }
 
-/// Whether this node publishes its address now.
+/// Returns whether this node publishes its address now.
 pub(crate) fn publishes(network: &Network, view: &View) -> bool {
     // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
-    let is_chosen = network.ctx.config.dht.unwrap_or_else(|| network.dht_follows_founder && is_open_in_dht_club(view));
+    let is_chosen =
+        network.ctx.config.dht.unwrap_or_else(|| network.dht_follows_founder && is_public_in_dht_cluster(view));
     is_chosen && may_use_dht(network) && !view.table.routes().way(&view.me).is_hidden() && !network.record.has_left()
 }
 
@@ -93,22 +96,22 @@ pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) 
 
 async fn keep_announcing(network: &Network) {
     let mut last: Option<(Instant, Announcement)> = None;
-    let mut pause = TICK;
+    let mut pause = CHECK_INTERVAL;
     let mut has_failed = false;
     let mut announcer = Announcer::default();
     loop {
-        sleep(TICK).await;
+        sleep(CHECK_INTERVAL).await;
         let view = network.membership.view();
         let Some(announcement) = Announcement::of(network, &view) else { continue };
-        // A node behind a router cannot see its address change. It only notices that nobody comes in any more.
+        // A node behind a router cannot see its address change. It only notices that no peer from outside is connected.
         let is_outside =
             |node: NodeId| network.ctx.endpoint.direct_address(node.into()).is_some_and(|at| is_global(at.ip()));
         let is_urgent = has_failed || !view.others_up().any(is_outside);
         if !is_urgent {
-            pause = TICK;
+            pause = CHECK_INTERVAL;
         }
-        let lasts = if is_urgent { pause } else { INTERVAL };
-        if last.as_ref().is_some_and(|(at, last)| *last == announcement && at.elapsed() < lasts) {
+        let lifetime = if is_urgent { pause } else { ANNOUNCE_INTERVAL };
+        if last.as_ref().is_some_and(|(at, last)| *last == announcement && at.elapsed() < lifetime) {
             continue;
         }
         let made = announcer.announce(&announcement.ids, announcement.port, network.ctx.now_ms()).await;
@@ -123,9 +126,10 @@ async fn keep_announcing(network: &Network) {
     }
 }
 
+/// What this node publishes on the DHT.
 #[derive(PartialEq)]
 struct Announcement {
-    /// The cluster's and its vaults'.
+    /// The ids under which it is found: the cluster's and its vaults'.
     ids: Vec<[u8; 32]>,
     port: u16,
     /// The DHT sees the address for itself, but a change here calls for a new announcement.
@@ -146,18 +150,18 @@ impl Announcement {
         let port = ports.find(|port| *port != listening).unwrap_or(listening);
         let vaults =
             view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.vault_states().ends(vault));
-        let ids = [view.table.cluster().0].into_iter().chain(vaults.take(VAULTS).map(|vault| vault.0)).collect();
+        let ids = [view.table.cluster().0].into_iter().chain(vaults.take(MAX_VAULTS).map(|vault| vault.0)).collect();
         Some(Self { ids, port, addresses })
     }
 }
 
 async fn keep_searching(network: &Network) {
-    let mut pause = TICK;
+    let mut pause = CHECK_INTERVAL;
     loop {
         sleep(pause).await;
         let view = network.membership.view();
         if !view.table.routes().uses_dht() || !is_stranded(&view) {
-            pause = TICK;
+            pause = CHECK_INTERVAL;
             continue;
         }
         pause = LONGEST_SEARCHING_PAUSE.min(2 * pause);
@@ -171,7 +175,7 @@ async fn keep_searching(network: &Network) {
     }
 }
 
-/// Whether other members may be open, and none of those is up. Two machines in one house still reach each other then.
+/// Returns whether some members may be publicly reachable, and none of them is up. Peers on the LAN may still be up.
 fn is_stranded(view: &View) -> bool {
     let open = Vec::from_iter(
         view.table.electors().filter(|node| *node != view.me && !view.table.routes().way(node).is_hidden()),

@@ -1,5 +1,8 @@
-//! Finds out how peers reach this node. It asks members to knock (dial it afresh), publishes the result, and keeps the
-//! connections to its rendezvous nodes open. `verdict` interprets the findings.
+//! Tests how peers can reach this node, publishes the result, and keeps the connections that they need open.
+//!
+//! The node asks some members, the *witnesses*, to dial it from a fresh socket. `verdict` concludes from their reports
+//! whether it is publicly reachable or behind a router. A node behind a router stays connected to *rendezvous nodes*,
+//! which introduce callers to it.
 
 mod verdict;
 
@@ -22,19 +25,20 @@ use super::{Network, ReachTest};
 use crate::membership::View;
 use crate::os::route::Family;
 
-/// Time between two checks of the kept connections.
-const TICK: Duration = Duration::from_secs(1);
+/// The time between two checks of the kept connections.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first and the longest pause between two examinations. It doubles while nothing changes.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(1800));
+/// The first pause between two tests. It doubles while nothing changes.
+const MIN_TEST_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_TEST_INTERVAL: Duration = Duration::from_secs(1800);
 
-/// Most connections that are kept open for want of a second rendezvous node.
-const KEPT_LINKS: usize = 32;
+/// The maximum number of direct connections that are kept open while fewer than two rendezvous nodes are up.
+const MAX_KEPT_CONNECTIONS: usize = 32;
 
-/// Members that are asked to knock.
+/// The number of members that are asked to dial this node.
 const WITNESSES: usize = 4;
 
-/// Lets this node's endpoint find the members behind routers.
+/// Gives the endpoint a way to look up the rendezvous nodes and relays of any member.
 pub(crate) fn guide(network: &Network) {
     let views = network.membership.watch();
     network.ctx.endpoint.guide(move |key| {
@@ -48,12 +52,13 @@ pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) 
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = keep(&network) => {}
-        () = examine_now_and_then(&network) => {}
+        () = keep_connections(&network) => {}
+        () = test_periodically(&network) => {}
     }
 }
 
-async fn keep(network: &Network) {
+/// Holds the needed connections open, and republishes the advertisement when the view or the uptime changes.
+async fn keep_connections(network: &Network) {
     let mut views = network.membership.watch();
     let mut kept = Vec::new();
     let mut told = None;
@@ -62,25 +67,27 @@ async fn keep(network: &Network) {
         if views.has_changed().unwrap_or(false) || told != network.record.uptime_percent() {
             told = network.record.uptime_percent();
             let view = views.borrow_and_update().clone();
-            kept = to_keep(network, &view);
-            tell(network);
+            kept = peers_to_keep(network, &view);
+            publish_advertisement(network);
         }
-        kept.iter().for_each(|peer| network.ctx.endpoint.hold(peer));
+        for peer in &kept {
+            network.ctx.endpoint.hold(peer);
+        }
         let stats = network.ctx.endpoint.stats();
         let metrics = &network.ctx.metrics;
         metrics.relayed_bytes.inc_by(stats.relayed_bytes - metrics.relayed_bytes.get());
         metrics.relay_drops.inc_by(stats.relay_drops - metrics.relay_drops.get());
-        sleep(TICK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Returns the peers to stay connected to: the rendezvous nodes, and direct peers if there are too few of those.
-fn to_keep(network: &Network, view: &View) -> Vec<Peer> {
+fn peers_to_keep(network: &Network, view: &View) -> Vec<Peer> {
     // Without a rendezvous node, a connection that ends may never be made again.
-    let is_shut_in =
+    let lacks_rendezvous =
         view.table.routes().way(&view.me).is_hidden() && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
-    let linked = view.others_up().filter(|node| is_shut_in && !network.ctx.endpoint.is_relayed((*node).into()));
-    rendezvous_nodes(view).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
+    let linked = view.others_up().filter(|node| lacks_rendezvous && !network.ctx.endpoint.is_relayed((*node).into()));
+    rendezvous_nodes(view).chain(linked.take(MAX_KEPT_CONNECTIONS)).filter_map(|node| view.peer(&node)).collect()
 }
 
 fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
@@ -90,9 +97,9 @@ fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
     all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(RENDEZVOUS_NODES)
 }
 
-async fn examine_now_and_then(network: &Arc<Network>) {
+async fn test_periodically(network: &Arc<Network>) {
     let mut before = None;
-    let mut pause = PAUSE.0;
+    let mut pause = MIN_TEST_INTERVAL;
     let mut next = Instant::now();
     loop {
         // New addresses or more witnesses may change the verdict. A changed verdict is rechecked soon.
@@ -108,26 +115,29 @@ async fn examine_now_and_then(network: &Arc<Network>) {
             outside.take(2).count(),
         ));
         if before != now {
-            (before, pause, next) = (now, PAUSE.0, Instant::now());
+            before = now;
+            pause = MIN_TEST_INTERVAL;
+            next = Instant::now();
         }
         if Instant::now() >= next {
             examine(network).await;
-            (next, pause) = (Instant::now() + pause, (2 * pause).min(PAUSE.1));
+            next = Instant::now() + pause;
+            pause = (2 * pause).min(MAX_TEST_INTERVAL);
         }
-        sleep(TICK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Asks some members to knock, and publishes the way if it changed. If none answers, the last verdict stays.
+/// Asks some members to dial this node, and publishes the result if it changed. If none answers, the last one stays.
 pub(crate) async fn examine(network: &Arc<Network>) {
-    if is_local(network) {
+    if is_loopback_only(network) {
         return;
     }
     let view = network.membership.view();
     let mut linked: Vec<_> =
         view.others_up().filter_map(|node| Some((node, network.ctx.endpoint.direct_address(node.into())?))).collect();
     linked.shuffle(&mut network.ctx.rng());
-    // 0.1.0 nodes do not knock, nodes in the same network always get in, and not every node has IPv6.
+    // Prefer established nodes outside the LAN, since nodes inside always get through. Not every node has IPv6.
     linked.sort_by_key(|(node, at)| (view.table.advertisement(node).is_none(), !is_global(at.ip()), at.is_ipv6()));
     let asked: Vec<(NodeId, Peer)> =
         linked.iter().take(WITNESSES).filter_map(|(node, _)| Some((*node, view.peer(node)?))).collect();
@@ -149,28 +159,20 @@ pub(crate) async fn examine(network: &Arc<Network>) {
     }
     if !witnesses.is_empty() {
         if witnesses.iter().any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.sees.ip())) {
-            tell_addresses(network).await;
+            network.publish_addresses().await;
         }
         *network.last_reach_test.lock() = ReachTest { witnesses, at: Some(Instant::now()) };
-        tell(network);
+        publish_advertisement(network);
     }
 }
 
-/// Puts new addresses into the node's record at once.
-pub(crate) async fn tell_addresses(network: &Arc<Network>) {
-    let shared = network.clone();
-    let written = network.ctx.executor.run(move || shared.record.refresh()).await;
-    if let Err(error) = written.map_err(std::io::Error::other).flatten() {
-        tracing::error!(%error, "this node's record cannot be written to disk");
-    }
-}
-
-fn tell(network: &Network) {
+/// Publishes this node's advertisement: how it is reached, its names, and its capabilities.
+fn publish_advertisement(network: &Network) {
     let view = network.membership.view();
     let name = network.ctx.config.name.clone();
     let names = network.ctx.config.names.clone();
     let has_nothing_to_say =
-        is_local(network) && name.is_none() && names.is_empty() && view.table.advertisement(&view.me).is_none();
+        is_loopback_only(network) && name.is_none() && names.is_empty() && view.table.advertisement(&view.me).is_none();
     // Two processes with one key would supersede each other forever.
     if has_nothing_to_say || network.membership.rival().is_some() {
         return;
@@ -180,8 +182,10 @@ fn tell(network: &Network) {
     let said = Advertisement { way: facts.way(), relays, reads_delegations: true, names, name };
     let mut capabilities = Capabilities::default();
     capabilities.uptime_percent = network.record.uptime_percent();
-    (capabilities.helps, capabilities.takes_help, capabilities.delays) =
-        (network.ctx.config.helper_budget > 0, true, true);
+    capabilities.helps = network.ctx.config.helper_budget > 0;
+    // Version 0.6 still reads these three flags.
+    capabilities.takes_help = true;
+    capabilities.delays = true;
     capabilities.serves_gifts = true;
     capabilities.uses_dht = network.ctx.config.dht == Some(true);
     if network.membership.tell_with(said, capabilities) && facts.way() != Way::Unknown {
@@ -189,7 +193,7 @@ fn tell(network: &Network) {
     }
 }
 
-/// How this node is reached now, with the reason.
+/// Returns how this node is reached now, with the reason, for its status.
 pub(crate) fn status(network: &Network) -> wire::Reach {
     let age_ms = network.last_reach_test.lock().at.map(|at| at.elapsed().as_millis() as u64);
     let view = network.membership.view();
@@ -224,6 +228,6 @@ fn addresses(view: &View) -> Vec<SocketAddr> {
     view.peer(&view.me).map(|own| own.addresses).unwrap_or_default()
 }
 
-fn is_local(network: &Network) -> bool {
+fn is_loopback_only(network: &Network) -> bool {
     network.ctx.endpoint.local_address().ip().is_loopback()
 }

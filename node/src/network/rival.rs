@@ -1,8 +1,8 @@
-//! Detects another process with this node's key, by a record of this node that this process did not sign.
+//! The task that detects a *rival*: another process with this node's key, as after copying a data folder.
 //!
-//! Two such processes would undo each other's gossip and records forever. A process that has just started exits if the
-//! other is older. If it cannot reach the other, both log the conflict and renew their records at a limited rate. So
-//! when one stops, peers reach the one that is left.
+//! The sign is a record of this node that this process did not sign. Two such processes would undo each other's gossip
+//! and records forever. So a process that has just started exits if the other is older. If it cannot reach the other,
+//! both log the conflict and renew their records at a limited rate. When one stops, peers then reach the other.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,26 +23,26 @@ use crate::vaults::heads::Heads;
 
 /// This soon after a start, an unknown newer record may only mean that the folder was restored from an older copy. Once
 /// that record is superseded, only a running process can make another.
-const RESTORED_TIME: Duration = Duration::from_secs(15);
+const RESTORE_WINDOW: Duration = Duration::from_secs(15);
 
 /// After this long without a rival's record, the next one is superseded at once.
-const QUIET: Duration = Duration::from_secs(120);
+const QUIET_PERIOD: Duration = Duration::from_secs(120);
 
 /// A node yields to an older process only this soon after its start, since a rival can claim any age.
-const YOUNG: Duration = Duration::from_secs(600);
+const MAX_AGE_TO_YIELD: Duration = Duration::from_secs(600);
 
-/// Timeout for asking the rival for its uptime.
-const ASK_DEADLINE: Duration = Duration::from_secs(5);
+/// The timeout for asking the rival for its uptime.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time between two errors about the same rival.
-const SAY_AGAIN: Duration = Duration::from_secs(600);
+/// The time between two errors about the same rival.
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Reports and supersedes records of this node that this process did not sign, until `stop` is set.
 pub(crate) async fn run(network: Arc<Network>, heads: Arc<Heads>, mut stop: watch::Receiver<bool>) {
     let mut changes = network.membership.watch();
-    let mut pace = Pace::new(QUIET);
+    let mut pace = Pace::new(QUIET_PERIOD);
     let mut rng = network.ctx.rng();
-    let mut said: Option<(Vec<SocketAddr>, Instant)> = None;
+    let mut last_logged: Option<(Vec<SocketAddr>, Instant)> = None;
     loop {
         tokio::select! {
             biased;
@@ -60,8 +60,8 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<Heads>, mut stop: watc
             heads.have_forgotten().await;
         }
         if let Some(rival) = rival
-            && report(&network, &rival, pace.row(), &mut said)
-            && network.ctx.uptime() < YOUNG
+            && report(&network, &rival, pace.row(), &mut last_logged)
+            && network.ctx.uptime() < MAX_AGE_TO_YIELD
             && is_older(&network, &rival).await
         {
             tracing::error!(there = ?rival.addresses, "this node runs already, and has for longer there: this process ends");
@@ -82,11 +82,11 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<Heads>, mut stop: watc
     }
 }
 
-/// Whether the other process answers, and has run for longer than this one.
+/// Returns whether the other process answers, and has run for longer than this one.
 async fn is_older(network: &Network, rival: &SignedRecord) -> bool {
     let peer = Peer { key: network.ctx.identity.key.public(), addresses: rival.addresses.clone() };
     let call = request::Kind::Status(wire::Status::default());
-    match network.ctx.endpoint.call(&peer, call, Vec::new(), ASK_DEADLINE).await {
+    match network.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await {
         Ok((reply::Kind::Status(status), _)) => u128::from(status.uptime_ms) > network.ctx.uptime().as_millis(),
         Ok(_) => false,
         Err(error) => {
@@ -97,10 +97,15 @@ async fn is_older(network: &Network, rival: &SignedRecord) -> bool {
 }
 
 /// Logs the conflict. Returns false if the record is only from this node's own past.
-fn report(network: &Network, rival: &SignedRecord, row: u32, said: &mut Option<(Vec<SocketAddr>, Instant)>) -> bool {
+fn report(
+    network: &Network,
+    rival: &SignedRecord,
+    row: u32,
+    last_logged: &mut Option<(Vec<SocketAddr>, Instant)>,
+) -> bool {
     let here = network.membership.made().map(|made| made.addresses.clone()).unwrap_or_default();
     // A restored node may meet its peers much later. A real rival with the same addresses will sign again.
-    if row == 1 && (network.ctx.uptime() < RESTORED_TIME || rival.addresses == here) {
+    if row == 1 && (network.ctx.uptime() < RESTORE_WINDOW || rival.addresses == here) {
         tracing::warn!(
             here = ?here, there = ?rival.addresses,
             "others know a newer record of this node than its folder: the folder is an older copy"
@@ -110,13 +115,13 @@ fn report(network: &Network, rival: &SignedRecord, row: u32, said: &mut Option<(
     network.ctx.metrics.identity_conflicts.inc();
     network.membership.set_key_also_at(rival.addresses.clone());
     let now = Instant::now();
-    let known = said.as_ref().is_some_and(|(there, at)| *there == rival.addresses && now - *at < SAY_AGAIN);
+    let known = last_logged.as_ref().is_some_and(|(there, at)| *there == rival.addresses && now - *at < LOG_INTERVAL);
     if !known {
         tracing::error!(
             here = ?here, there = ?rival.addresses,
             "this node's key is in use elsewhere: two machines must not run copies of one data folder; stop one of them"
         );
-        *said = Some((rival.addresses.clone(), now));
+        *last_logged = Some((rival.addresses.clone(), now));
     }
     true
 }

@@ -1,9 +1,11 @@
-//! Audits: challenges the holders of a stripe's other shards to prove a random kibibyte.
+//! The audit task, which challenges the other holders of local stripes to prove that they still have their shards.
 //!
-//! Each shard is due twice a week, at a time derived from its stripe's id. The other holders take turns to challenge
-//! it. A large node challenges only a random sample of the due shards, so its cost does not grow with its data.
+//! Each shard is due twice a week, at a time derived from its stripe's id, and the other holders take turns to
+//! challenge it. A large node challenges only a random sample of the due shards, so its cost does not grow with its
+//! data.
 //!
-//! One holder proves a new stripe and marks it complete. The others copy the mark.
+//! A stripe is *complete* once k of its shards are known to exist. One holder proves that for a new stripe, and the
+//! others copy its flag.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,27 +27,27 @@ use crate::policy::audit_schedule::{AUDITED, DOUBTED, INTERVAL, cycle, place_of,
 use crate::policy::census::shards;
 use crate::policy::shift;
 
-/// Most due stripes that a round picks from. A node with 8 TB has a third as many.
-const DUE: usize = 4096;
+/// The maximum number of due stripes that a round samples from. A node with 8 TB has a third as many.
+const MAX_DUE_STRIPES: usize = 4096;
 
-/// New stripes proved in one round.
-const PROVED: usize = 16;
+/// The maximum number of new stripes that are proved in one round.
+const NEW_STRIPES_PER_ROUND: usize = 16;
 
-/// Stripes scanned for each one proved.
-const LOOKED_AT: usize = 16;
+/// The number of stripes that are scanned for each one that is needed.
+const SCAN_FACTOR: usize = 16;
 
-/// About this many nodes send extra challenges to a failing peer per round. Its disk can take no more.
-const DOUBTERS: usize = 32;
+/// About this many nodes send extra challenges to a failing peer in a round. Its disk can take no more.
+const MAX_CHALLENGERS: usize = 32;
 
 /// In one of this many rounds, a node proves a new stripe itself instead of relying on the first holder.
-const DISTRUST: u32 = 16;
+const RECHECK_ONE_IN: u32 = 16;
 
 /// Challenges co-holders until `stop` is set.
 pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     repair.ctx.metrics.loop_started(Loop::Audit, repair.ctx.uptime());
     let mut rng = repair.ctx.rng();
     let mut last_ms = shift::working_ms(repair.ctx.now_ms());
-    let mut written = Instant::now();
+    let mut saved_at = Instant::now();
     loop {
         tokio::select! {
             biased;
@@ -62,49 +64,53 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         let doubted = repair.scores.doubted();
         let mut failing = repair.scores.failing();
         let others = view.others_up().count().max(1);
-        let mut left = DOUBTED;
-        if !rng.random_bool(f64::min(DOUBTERS as f64 / others as f64, 1.0)) {
+        let mut extra_audits_left = DOUBTED;
+        if !rng.random_bool(f64::min(MAX_CHALLENGERS as f64 / others as f64, 1.0)) {
             failing.clear();
         }
-        let from_doubted = if failing.is_empty() { 0 } else { LOOKED_AT * DOUBTED };
-        let sample = some_stripes(&repair, StripeId(rng.random()), from_doubted);
+        let sample_size = if failing.is_empty() { 0 } else { SCAN_FACTOR * DOUBTED };
+        let sample = some_stripes(&repair, StripeId(rng.random()), sample_size);
         let stripes: BTreeSet<StripeId> = due.iter().chain(&new).copied().chain(sample).collect();
         let stripes: Vec<StripeId> = stripes.into_iter().collect();
         for stripes in stripes.chunks(BATCH) {
-            let at = repair.situation();
-            let whom = |stripe: &StripeId, scheme: Scheme| match new.contains(stripe) || due.contains(stripe) {
-                true => &at.along_walk(stripe, scheme, scheme.n(), |node| !doubted.contains_key(node)) | &failing,
-                // The sample only serves to find shards of the failing peers.
-                false => failing.clone(),
+            let situation = repair.situation();
+            let nodes_to_ask = |stripe: &StripeId, scheme: Scheme| {
+                if new.contains(stripe) || due.contains(stripe) {
+                    &situation.along_walk(stripe, scheme, scheme.n(), |node| !doubted.contains_key(node)) | &failing
+                } else {
+                    // The sample only serves to find shards of the failing peers.
+                    failing.clone()
+                }
             };
-            for (stripe, census) in poll::ask(&repair, &view, stripes, whom).await.stripes {
+            for (stripe, census) in poll::ask(&repair, &view, stripes, nodes_to_ask).await.stripes {
                 let others: Vec<_> = shards(&census.live).filter(|(node, _)| *node != view.me).collect();
                 if let Some((node, index)) = others.iter().find(|(node, _)| failing.contains(node))
-                    && left > 0
+                    && extra_audits_left > 0
                 {
-                    left -= 1;
+                    extra_audits_left -= 1;
                     challenge::challenge(&repair, &view, stripe, *node, *index).await;
                 }
                 if new.contains(&stripe) {
                     let first = census.live.keys().next() == Some(&view.me);
                     // No put with fewer shards is acknowledged.
                     let is_enough = census.live.len() >= census.scheme.degraded_minimum();
-                    // The inventory tells of an acknowledgement, which is no proof.
+                    // A stripe also counts as complete if the inventory lists it. That is no proof, so the first holder
+                    // still asks for one.
                     if census.complete && !(first && is_enough && repair.inventory.lists(census.vault, &stripe)) {
                         challenge::mark_complete(&repair, stripe).await;
-                    } else if is_enough && (first || rng.random_ratio(1, DISTRUST)) {
+                    } else if is_enough && (first || rng.random_ratio(1, RECHECK_ONE_IN)) {
                         let mine = census.live.get(&view.me).cloned().unwrap_or_default();
                         prove(&repair, &view, stripe, census.scheme.k(), mine, &others).await;
                     }
-                } else if let (true, Some((node, index))) =
-                    (due.contains(&stripe), turn(&census.live, view.me, cycle(now_ms)))
+                } else if due.contains(&stripe)
+                    && let Some((node, index)) = turn(&census.live, view.me, cycle(now_ms))
                 {
                     challenge::challenge(&repair, &view, stripe, node, index).await;
                 }
             }
         }
-        if shift::is_time_to_save(repair.ctx.now_ms(), written.elapsed()) {
-            written = Instant::now();
+        if shift::is_time_to_save(repair.ctx.now_ms(), saved_at.elapsed()) {
+            saved_at = Instant::now();
             if let Err(error) =
                 repair.blocking(move |repair| repair.scores.write(&repair.ctx.identity.folder)).await.flatten()
             {
@@ -139,26 +145,29 @@ async fn prove(
     }
 }
 
-/// Up to `count` local stripes after `after`, wrapping around at the end.
+/// Returns up to `count` local stripes after `after`, wrapping around at the end.
 fn some_stripes(repair: &Repair, after: StripeId, count: usize) -> BTreeSet<StripeId> {
     let mut stripes = repair.store.stripes(Some(after), count);
     stripes.extend(repair.store.stripes(None, count - stripes.len()));
     stripes.into_iter().collect()
 }
 
-/// Some stripes after `from` that are not marked complete.
+/// Returns some stripes after `from` that are not marked complete.
 fn new_stripes(repair: &Repair, from: StripeId) -> BTreeSet<StripeId> {
-    let stripes = some_stripes(repair, from, PROVED * LOOKED_AT).into_iter();
-    stripes.filter(|stripe| !repair.store.held(stripe).iter().any(|held| held.complete)).take(PROVED).collect()
+    let stripes = some_stripes(repair, from, NEW_STRIPES_PER_ROUND * SCAN_FACTOR).into_iter();
+    stripes
+        .filter(|stripe| !repair.store.held(stripe).iter().any(|held| held.complete))
+        .take(NEW_STRIPES_PER_ROUND)
+        .collect()
 }
 
-/// The stripes that fell due between two wall-clock times, or a sample of them that no peer can foresee.
+/// Returns the stripes that fell due between two times, or a sample of them that no peer can predict.
 fn due(repair: &Repair, last_ms: u64, now_ms: u64, rng: &mut StdRng) -> BTreeSet<StripeId> {
     let mut due = Vec::new();
     for places in places(last_ms, now_ms).into_iter().filter(|places| !places.is_empty()) {
         let mut from = [0; 32];
         from[..8].copy_from_slice(&places.start.to_be_bytes());
-        let stripes = repair.store.stripes(Some(StripeId(from)), DUE).into_iter();
+        let stripes = repair.store.stripes(Some(StripeId(from)), MAX_DUE_STRIPES).into_iter();
         due.extend(stripes.take_while(|stripe| place_of(stripe) < places.end));
     }
     if due.len() > AUDITED {

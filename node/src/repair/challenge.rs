@@ -1,4 +1,7 @@
-//! Challenges: a peer proves that it holds a shard. Every result goes into the scores.
+//! *Challenges*: a peer proves that it holds a shard by returning a random part with its Merkle path.
+//!
+//! Audits send them, and so does every step that is about to rely on a peer's copy. Each result updates the peer's
+//! score.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,13 +23,13 @@ use crate::metrics::label::AuditResult;
 use crate::policy::census::live_indices;
 use crate::store::{ShardKey, StoreError};
 
-/// Random places at which a node must prove a shard before another copy is dropped.
-const PLACES: usize = 4;
+/// The number of challenges that a node must pass before another copy of its shard is dropped.
+const CHALLENGES_BEFORE_DROP: usize = 4;
 
 /// The budget cost of a proof, in bytes: its size, plus a share of the disk read.
-const PROOF_BYTES: usize = 4096;
+const PROOF_COST: usize = 4096;
 
-/// Whether a node proves a shard in several places, so that another copy may be dropped.
+/// Returns whether a node passes enough challenges for a shard that another copy may be dropped.
 pub(crate) async fn is_safe_with(
     repair: &Arc<Repair>,
     view: &View,
@@ -34,7 +37,7 @@ pub(crate) async fn is_safe_with(
     node: NodeId,
     index: usize,
 ) -> bool {
-    for _ in 0..PLACES {
+    for _ in 0..CHALLENGES_BEFORE_DROP {
         if challenge(repair, view, stripe, node, index).await != AuditResult::Passed {
             return false;
         }
@@ -56,7 +59,7 @@ pub(crate) async fn challenge(
     }
 }
 
-/// As [`challenge`], with the header already read.
+/// Like `challenge`, with the header already read.
 pub(super) async fn challenge_by(
     repair: &Arc<Repair>,
     view: &View,
@@ -69,7 +72,7 @@ pub(super) async fn challenge_by(
     let offset = repair.ctx.rng().random_range(0..u64::from(header.shard_len));
     let stripe_id = Bytes::copy_from_slice(stripe.as_bytes());
     let call = request::Kind::ProveShard(wire::ProveShard { stripe: stripe_id, index: index as u32, offset });
-    repair.throttle.pace(PROOF_BYTES).await;
+    repair.throttle.pace(PROOF_COST).await;
     let began = Instant::now();
     let result = match repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
         Ok((reply::Kind::ProveShard(proof), _)) => {
@@ -81,8 +84,8 @@ pub(super) async fn challenge_by(
         Ok(_) => AuditResult::Failed,
         Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => AuditResult::Failed,
         Err(error) => {
-            let evades = matches!(error, CallError::Deadline | CallError::Refused(_));
-            if evades && error.code() != Some(Code::Stopping) {
+            let is_evading = matches!(error, CallError::Deadline | CallError::Refused(_));
+            if is_evading && error.code() != Some(Code::Stopping) {
                 repair.scores.evaded(node, Instant::now());
             }
             AuditResult::Unanswered
@@ -94,7 +97,7 @@ pub(super) async fn challenge_by(
     }
     if result == AuditResult::Failed {
         repair.failed_audits.add(stripe, node, index);
-        // The remembered holders are now wrong, so the stripe needs another look.
+        // The cached holders are now wrong, so the stripe must be assessed again.
         repair.alerts.add_moved(stripe, BTreeSet::from([node]));
         tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
         ask_to_check(repair, view, stripe, node, index).await;
@@ -131,5 +134,5 @@ pub(crate) async fn mark_complete(repair: &Arc<Repair>, stripe: StripeId) {
     repair.inventory.own.nominate([stripe]);
 }
 
-/// Timeout for a call about one shard, not counting the transfer of its bytes.
+/// The timeout for a call about one shard, not counting the transfer of its bytes.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);

@@ -1,8 +1,8 @@
-//! Looks after this node's damaged shards, which count as missing but still serve their intact blocks.
+//! The task that rebuilds or deletes this node's damaged shards, which count as missing but still serve intact blocks.
 //!
-//! While k shards of the stripe are intact, ordinary repair replaces a damaged one, and this loop only deletes it
-//! afterwards. With fewer, each holder rebuilds its own shard row by row, from the intact blocks of all the others. So
-//! no leader is needed, and only the damaged rows cross the network.
+//! While k shards of the stripe are intact, ordinary repair replaces a damaged one, and this task only deletes it
+//! afterwards. With fewer, each holder rebuilds its own shard row by row, from the intact blocks of all the others. A
+//! *row* is the blocks at one offset in all shards. So no leader is needed, and only damaged rows cross the network.
 
 mod rows;
 mod sources;
@@ -30,18 +30,18 @@ use crate::store::{Held, ShardKey, ShardState, StoreError, VaultTag};
 use crate::vaults::live_sets::followed::Fate;
 
 /// Bounds of the pause between two passes. It doubles while nothing changes.
-const SHORTEST_PAUSE: Duration = Duration::from_secs(15);
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+const MIN_PAUSE: Duration = Duration::from_secs(15);
+const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 /// While its sources stay the same, the pause after a failed rebuild grows by this factor, up to this limit.
 const RETRY_FACTOR: u32 = 4;
-const LONGEST_RETRY_PAUSE: Duration = Duration::from_secs(6 * 3600);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
-/// Most shards that one pass visits. All of a disk that has gone away are unreadable.
-const PASS_SHARDS: usize = 16_384;
+/// The maximum number of shards that one pass visits. If a disk has disappeared, all its shards are unreadable.
+const MAX_SHARDS_PER_PASS: usize = 16_384;
 
-/// Most failed rebuilds remembered.
-const REMEMBERED: usize = 16_384;
+/// The maximum number of failed rebuilds remembered.
+const MAX_REMEMBERED_FAILURES: usize = 16_384;
 
 /// A rebuild that found too few intact blocks, or whose result could not be stored.
 struct FailedRebuild {
@@ -68,7 +68,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Whether an acknowledged stripe that its vault needs cannot do without a damaged shard of this node.
+/// Returns whether some acknowledged stripe that its vault needs depends on a damaged shard of this node.
 pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     let view = repair.membership.view();
     for keys in repair.store.damaged_keys(None, usize::MAX).chunks(BATCH) {
@@ -93,11 +93,11 @@ fn has_k_intact(held: &Held, sources: &[Source]) -> bool {
 
 impl DamagedShardRepair<'_> {
     async fn run(&mut self) {
-        let mut pause = SHORTEST_PAUSE;
+        let mut pause = MIN_PAUSE;
         let mut next_pass = Instant::now();
         let mut last_seen = None;
         loop {
-            tokio::time::sleep(SHORTEST_PAUSE).await;
+            tokio::time::sleep(MIN_PAUSE).await;
             let damaged_bytes = self.repair.store.usage().damaged;
             if damaged_bytes == 0 {
                 last_seen = None;
@@ -105,7 +105,7 @@ impl DamagedShardRepair<'_> {
             }
             let seen = Some((damaged_bytes, self.repair.membership.view().up.clone()));
             if seen != last_seen {
-                pause = SHORTEST_PAUSE;
+                pause = MIN_PAUSE;
             } else if Instant::now() < next_pass {
                 continue;
             }
@@ -114,17 +114,17 @@ impl DamagedShardRepair<'_> {
                 tracing::error!(%error, "a damaged shard can be neither replaced nor deleted");
             }
             next_pass = Instant::now() + pause;
-            pause = LONGEST_PAUSE.min(2 * pause);
+            pause = MAX_PAUSE.min(2 * pause);
         }
     }
 
-    /// Visits the damaged shards. A failure does not keep the others waiting; the last one is returned.
+    /// Visits the damaged shards. A failure does not stop the pass, and the last one is returned.
     async fn pass(&mut self) -> Result<(), StoreError> {
         let repair = self.repair;
-        self.failed.retain(|_, failed| failed.at.elapsed() < 2 * LONGEST_RETRY_PAUSE);
+        self.failed.retain(|_, failed| failed.at.elapsed() < 2 * MAX_RETRY_PAUSE);
         let after = self.after;
-        let keys = repair.blocking(move |repair| repair.store.damaged_keys(after, PASS_SHARDS)).await?;
-        self.after = keys.get(PASS_SHARDS - 1).copied();
+        let keys = repair.blocking(move |repair| repair.store.damaged_keys(after, MAX_SHARDS_PER_PASS)).await?;
+        self.after = keys.get(MAX_SHARDS_PER_PASS - 1).copied();
         let mut result = Ok(());
         for keys in keys.chunks(BATCH) {
             let view = repair.membership.view();
@@ -135,14 +135,15 @@ impl DamagedShardRepair<'_> {
         result
     }
 
+    /// Deletes one damaged shard if it is replaced or expired, or rebuilds it if ordinary repair cannot.
     async fn visit(&mut self, view: &View, key: ShardKey, sources: Vec<Source>) -> Result<(), StoreError> {
         let repair = self.repair;
         let shards = repair.store.damaged(&key.stripe);
         let Some(held) = shards.into_iter().find(|held| held.index == key.index) else { return Ok(()) };
-        let fate = repair.vaults.live_sets.fate_of_damaged(&key.stripe, &held);
-        self.record_fate(key, &held, fate != Fate::Needed).await?;
-        let is_condemned = fate == Fate::Condemned;
-        // An unreadable shard stays, as its disk may come back. So does all on a node that is cut off from the others.
+        let liveness = repair.vaults.live_sets.fate_of_damaged(&key.stripe, &held);
+        self.record_need(key, &held, liveness != Fate::Needed).await?;
+        let is_condemned = liveness == Fate::Condemned;
+        // An unreadable shard is kept, because its disk may come back. A node without a majority deletes nothing.
         let may_delete = view.majority() && repair.store.with_table(|table| table.damaged_entry(&key).is_some());
         if may_delete
             && ((is_condemned && self.has_expired(view, &held)) || self.is_replaced(view, key, &sources).await)
@@ -156,26 +157,27 @@ impl DamagedShardRepair<'_> {
         if earlier.is_some_and(|failed| failed.at.elapsed() < failed.pause) {
             return Ok(());
         }
-        let pause = earlier.map_or(SHORTEST_PAUSE, |failed| LONGEST_RETRY_PAUSE.min(RETRY_FACTOR * failed.pause));
+        let pause = earlier.map_or(MIN_PAUSE, |failed| MAX_RETRY_PAUSE.min(RETRY_FACTOR * failed.pause));
         self.failed.remove(&key);
         let is_rebuilt = self.rebuild(view, key, held, &sources).await;
-        if !matches!(is_rebuilt, Ok(true)) && self.failed.len() < REMEMBERED {
+        if !matches!(is_rebuilt, Ok(true)) && self.failed.len() < MAX_REMEMBERED_FAILURES {
             self.failed.insert(key, FailedRebuild { sources, at: Instant::now(), pause });
         }
         is_rebuilt.map(drop)
     }
 
-    /// Notes since when the shard's vault has no longer needed it.
-    async fn record_fate(&self, key: ShardKey, held: &Held, is_left_out: bool) -> Result<(), StoreError> {
+    /// Records in the store whether, and since when, the shard's vault no longer needs it.
+    async fn record_need(&self, key: ShardKey, held: &Held, is_unneeded: bool) -> Result<(), StoreError> {
         let state = match held.state {
-            ShardState::Live if is_left_out => ShardState::Trash { since_ms: self.repair.ctx.running_ms() },
-            ShardState::Trash { .. } if !is_left_out => ShardState::Live,
+            ShardState::Live if is_unneeded => ShardState::Trash { since_ms: self.repair.ctx.running_ms() },
+            ShardState::Trash { .. } if !is_unneeded => ShardState::Live,
             _ => return Ok(()),
         };
         self.repair.blocking(move |repair| repair.store.set_damaged_state(key, state)).await?
     }
 
-    /// Whether the shard has been left out for as long as an intact one would stay: its vault's delay, and the trash.
+    /// Returns whether the shard has been unneeded for as long as an intact one would be kept: grace period plus trash
+    /// time.
     fn has_expired(&self, view: &View, held: &Held) -> bool {
         let ShardState::Trash { since_ms } = held.state else { return false };
         let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == held.vault);
@@ -187,7 +189,7 @@ impl DamagedShardRepair<'_> {
             >= delay + self.repair.ctx.config.trash_time
     }
 
-    /// Whether another node has verified all of its own copy, and proves that it holds it.
+    /// Returns whether another node has verified all of its own copy, and proves that it holds it.
     async fn is_replaced(&self, view: &View, key: ShardKey, sources: &[Source]) -> bool {
         let repair = self.repair;
         for copy in sources.iter().filter(|source| source.index == key.index && source.state == SourceState::Live) {
@@ -201,7 +203,7 @@ impl DamagedShardRepair<'_> {
         false
     }
 
-    /// Returns whether there were enough intact blocks.
+    /// Rebuilds a shard row by row, and stores it. Returns false if there were too few intact blocks.
     async fn rebuild(&self, view: &View, key: ShardKey, held: Held, sources: &[Source]) -> Result<bool, StoreError> {
         let repair = self.repair;
         let Some(header) = sources::header(repair, view, key, sources).await else { return Ok(false) };

@@ -1,9 +1,11 @@
-//! Empties a leaving node. Each shard goes to its home. If that is away, full or excluded, it goes to the next node
-//! without a shard of the stripe, so that one full disk cannot block the departure. A stripe that is wider than
-//! the remaining ring does without the shard. If it cannot, and its member has gone, a node takes a second shard.
+//! Empties a node that is leaving the cluster. The survey calls this instead of rebalancing.
 //!
-//! A node that calls itself a home keeps its copy. Any other holder might be leaving too, and hand its copy back. So
-//! the two sync their member tables before this node relies on it.
+//! Each shard goes to its home. If that is down, full or excluded, it goes to the next node without a shard of the
+//! stripe, so that one full disk cannot block the departure. A stripe that is wider than the remaining ring does
+//! without the shard. If it cannot, and its owner has left too, some node takes a second shard.
+//!
+//! A node that reports itself as a shard's home keeps its copy. Any other holder might be leaving too, and hand its
+//! copy back. So the two exchange their member tables before this node relies on that copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,15 +21,16 @@ use crate::membership::{View, exchange};
 use crate::policy::census::NodesByStripe;
 use crate::policy::moves::{Assessed, Handoff, TRIES};
 
-/// The nodes whose tables were synced, so that each side knows whether the other is leaving.
+/// The peers with which tables were exchanged, so that each side knows whether the other is leaving.
 #[derive(Debug, Default)]
-struct Told(BTreeSet<NodeId>);
+struct SyncedPeers(BTreeSet<NodeId>);
 
-impl Told {
-    async fn tell(&mut self, repair: &Repair, node: NodeId) -> bool {
+impl SyncedPeers {
+    /// Returns whether `node` stays on the ring, according to a table that was exchanged with it.
+    async fn stays(&mut self, repair: &Repair, node: NodeId) -> bool {
         if !self.0.contains(&node) {
-            let told = exchange::with(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
-            if let Err(error) = told {
+            let synced = exchange::with(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
+            if let Err(error) = synced {
                 tracing::debug!(node = %node.short(), %error, "cannot tell a peer that this node is leaving");
                 return false;
             }
@@ -38,18 +41,18 @@ impl Told {
 }
 
 /// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
-pub(super) async fn hand_on(repair: &Arc<Repair>, found: &Assessed) -> NodesByStripe {
-    let view = &found.view;
-    let mut told = Told::default();
+pub(super) async fn hand_on(repair: &Arc<Repair>, batch: &Assessed) -> NodesByStripe {
+    let view = &batch.view;
+    let mut synced = SyncedPeers::default();
     let mut moved = NodesByStripe::new();
-    // A leave can be called off at any moment.
-    for &stripe in found.stripes.keys().take_while(|_| repair.record.is_leaving()) {
+    // The departure can be cancelled at any moment.
+    for &stripe in batch.stripes.keys().take_while(|_| repair.record.is_leaving()) {
         let changed = moved.entry(stripe).or_default();
         let mut taken = BTreeSet::new();
-        for (index, handoff) in found.placement(&repair.situation(), &stripe).departure() {
+        for (index, handoff) in batch.placement(&repair.situation(), &stripe).departure() {
             match handoff {
                 Handoff::Drop { keeper, is_home } => {
-                    let keeps = is_home || told.tell(repair, keeper).await;
+                    let keeps = is_home || synced.stays(repair, keeper).await;
                     if keeps
                         && repair.record.is_leaving()
                         && rebuild::hand_over(repair, view, stripe, index, keeper).await
@@ -58,26 +61,30 @@ pub(super) async fn hand_on(repair: &Arc<Repair>, found: &Assessed) -> NodesBySt
                     }
                 }
                 Handoff::Forgo(holders) => {
-                    if forgo(repair, view, &mut told, (stripe, index), holders).await {
+                    if drop_if_covered(repair, view, &mut synced, (stripe, index), holders).await {
                         changed.insert(view.me);
                     }
                 }
                 Handoff::Send(mut targets) => {
                     targets.retain(|node| !taken.contains(node));
-                    // Another leaving node may choose the same taker, so only the next look can drop the shard.
+                    // Another leaving node may choose the same taker, so only the next assessment can drop the shard.
                     let taker = offer(repair, view, stripe, index, targets).await;
                     taken.extend(taker);
-                    if taker.is_none() && is_unwanted(repair, view, &stripe) && repair.record.is_leaving() {
-                        changed.extend(rebuild::trash(repair, stripe, index).await.then_some(view.me));
+                    if taker.is_none()
+                        && is_unwanted(repair, view, &stripe)
+                        && repair.record.is_leaving()
+                        && rebuild::trash(repair, stripe, index).await
+                    {
+                        changed.insert(view.me);
                     }
                 }
                 Handoff::Cover { keeper, mut takers } => {
                     takers.retain(|node| !taken.contains(node));
                     let Some(taker) = offer(repair, view, stripe, index, takers).await else { continue };
                     taken.insert(taker);
-                    // A taker that has vetted the keeper already would drop its copy before the next look.
+                    // A taker that has vetted the keeper already would drop its copy before the next assessment.
                     let holders = vec![(taker, index), (keeper, index)];
-                    if forgo(repair, view, &mut told, (stripe, index), holders).await {
+                    if drop_if_covered(repair, view, &mut synced, (stripe, index), holders).await {
                         changed.insert(view.me);
                     }
                 }
@@ -88,24 +95,26 @@ pub(super) async fn hand_on(repair: &Arc<Repair>, found: &Assessed) -> NodesBySt
     moved
 }
 
-/// Whether the stripe's vault has ended, and another node has deleted it. That node may be the only place for a
-/// shard, and one that joined later, or was often off, would keep the vault for up to 90 days more.
+/// Returns whether the stripe's vault has ended, and another node has already deleted it.
+///
+/// That node may be the only target for a shard. A node that joined later, or was often off, would otherwise have to
+/// keep the vault for up to 90 days more before it could leave.
 fn is_unwanted(repair: &Repair, view: &View, stripe: &StripeId) -> bool {
     let held = repair.store.held(stripe);
     repair.vaults.endings.is_ending(&held)
         && held.first().is_some_and(|held| repair.refusals.is_deleted_elsewhere(held.vault, view.ring.nodes()))
 }
 
-/// Trashes a shard if all these `holders` stay, and prove theirs. Returns whether it did.
-async fn forgo(
+/// Trashes a shard if all these `holders` stay on the ring and prove their own shards. Returns whether it did.
+async fn drop_if_covered(
     repair: &Arc<Repair>,
     view: &View,
-    told: &mut Told,
+    synced: &mut SyncedPeers,
     (stripe, index): (StripeId, usize),
     holders: Vec<(NodeId, usize)>,
 ) -> bool {
     for (node, held) in holders {
-        if !(told.tell(repair, node).await && is_safe_with(repair, view, stripe, node, held).await) {
+        if !(synced.stays(repair, node).await && is_safe_with(repair, view, stripe, node, held).await) {
             return false;
         }
     }

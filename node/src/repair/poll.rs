@@ -1,4 +1,6 @@
-//! Asks peers, in batches, what they hold of this node's stripes.
+//! Asks peers, in batches, which shards of this node's stripes they hold.
+//!
+//! The combined answers for one stripe are its *census*. Repair, audits and the trash all base their decisions on one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,20 +19,21 @@ use crate::policy::census::{Answers, Census, Claim};
 use crate::store::VaultTag;
 use crate::store::segments::LINEAGE_LEN;
 
+/// The maximum number of nodes that are asked at once.
 pub(crate) const ASKED_AT_ONCE: usize = 16;
 
 /// How long one node may take to answer a batch.
 pub(crate) const ASK_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Asks about each of `stripes` that is held here. `whom` names the nodes to ask.
+/// Takes a census of each of `stripes` that is held here. `nodes_to_ask` chooses the peers for a stripe.
 pub(crate) async fn ask(
     repair: &Repair,
     view: &View,
     stripes: &[StripeId],
-    whom: impl Fn(&StripeId, Scheme) -> BTreeSet<NodeId>,
+    nodes_to_ask: impl Fn(&StripeId, Scheme) -> BTreeSet<NodeId>,
 ) -> Answers {
     let mut answers = Answers { lineages: [(view.me, Some(repair.store.lineage()))].into(), ..Answers::default() };
-    let mut questions: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
+    let mut stripes_by_node: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
     for stripe in stripes {
         let held = repair.local_shards(stripe);
         let Some(mut census) = Census::new(view.me, &held, repair.vaults.is_pending_deletion(stripe, &held)) else {
@@ -40,16 +43,16 @@ pub(crate) async fn ask(
             census.claim = claim(repair, view, census.vault);
         }
         census.arrives_until = repair.uploads.until(stripe, view);
-        let nodes = whom(stripe, census.scheme);
-        nodes.iter().for_each(|node| questions.entry(*node).or_default().push(*stripe));
+        let nodes = nodes_to_ask(stripe, census.scheme);
+        nodes.iter().for_each(|node| stripes_by_node.entry(*node).or_default().push(*stripe));
         answers.asked.insert(*stripe, nodes);
         answers.stripes.insert(*stripe, census);
     }
-    gather(repair, view, &mut answers, view.others_up().filter_map(|node| questions.remove_entry(&node))).await;
+    gather(repair, view, &mut answers, view.others_up().filter_map(|node| stripes_by_node.remove_entry(&node))).await;
     answers
 }
 
-/// What this node knows of the claim to a stripe that its inventory does not list.
+/// Returns whether a head may still come to refer to a stripe that the inventory does not list.
 fn claim(repair: &Repair, view: &View, vault: VaultTag) -> Claim {
     let mut vaults = view.table.vaults().map(|cert| cert.vault());
     let vault = vaults.find(|id| VaultTag::from(id) == vault);
@@ -63,14 +66,15 @@ fn claim(repair: &Repair, view: &View, vault: VaultTag) -> Claim {
 /// Asks all remaining nodes about the `short` stripes among the `answers`.
 pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut Answers, short: &[StripeId]) {
     let asked = std::mem::take(&mut answers.asked);
-    // A node that has just timed out would hold the look up again.
+    // A node that has just timed out would delay the assessment again.
     let nodes: Vec<_> = view.others_up().filter(|node| answers.lineages.get(node) != Some(&None)).collect();
-    let open = |node| (node, short.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect::<Vec<_>>());
-    gather(repair, view, answers, nodes.into_iter().map(open).filter(|(_, stripes)| !stripes.is_empty())).await;
+    let unasked =
+        |node| (node, short.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect::<Vec<_>>());
+    gather(repair, view, answers, nodes.into_iter().map(unasked).filter(|(_, stripes)| !stripes.is_empty())).await;
     answers.asked = asked;
 }
 
-/// Asks evicted nodes about the stripes that cannot be rebuilt without them. Hashes prove whatever they later give.
+/// Asks evicted nodes about the stripes that cannot be rebuilt without them. What they later send is verified by hash.
 pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Answers) {
     let short = view.evicted().next().map(|_| short_of(repair, answers, |_, scheme| scheme.k())).unwrap_or_default();
     let mut replies =
@@ -84,7 +88,7 @@ pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Answ
     }
 }
 
-/// The stripes with fewer than `enough` shards that count.
+/// Returns the stripes with fewer than `enough` trusted shards.
 pub(super) fn short_of(
     repair: &Repair,
     answers: &Answers,
@@ -114,7 +118,7 @@ async fn gather(
     }
 }
 
-/// Asks each of these nodes, a few at a time, what it holds of its stripes; `None` where no answer came.
+/// Asks each of these nodes, a few at a time, what it holds of its stripes. The reply is `None` if it does not answer.
 pub(crate) fn ask_each<'a>(
     repair: &'a Repair,
     view: &'a View,

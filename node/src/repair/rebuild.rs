@@ -1,7 +1,7 @@
-//! Carries out plans: fetches k shards, rebuilds, verifies and places. Also moves surplus shards.
+//! Executes repair plans: fetches k shards, rebuilds the missing ones, and places them. It also moves surplus shards.
 //!
-//! It trusts no peer. Each rebuilt shard is checked against the header, and after a mismatch so are its sources. A
-//! shard counts as placed, and a copy is dropped, only after the new holder has proved a random block.
+//! No peer is trusted. Each rebuilt shard is checked against the header, and after a mismatch so are its sources, the
+//! *siblings*. A shard counts as placed, and a copy is dropped, only after the new holder has passed a challenge.
 
 mod sources;
 mod turn;
@@ -39,12 +39,13 @@ use crate::policy::plan::{Condition, Plan, Step};
 use crate::policy::refusals::Refused;
 use crate::store::{Check, ShardKey, StoreError, VaultTag};
 
-/// Slots for the stripes that are fetched at once, and as many for those that are placed: two of 16 MiB, or four small
-/// ones. With k = 2 a stripe comes over one line only, so two would leave lines idle.
+/// The slots for stripes that are being fetched, and as many for those being placed: two of 16 MiB, or four small ones.
+/// With k = 2 a stripe comes over only one link, so two stripes would leave links idle.
 const TRANSFER_SLOTS: usize = 2 * MOST_SLOTS as usize;
 
-/// Shards placed on one node at once. With more, its first proof would queue behind them and seem evaded.
-const PLACED_ON_ONE: usize = 2;
+/// The maximum number of shards being placed on one node. With more, its first proof would queue behind them and time
+/// out.
+const MAX_PLACEMENTS_PER_TARGET: usize = 2;
 
 /// Slots for the stripes that are in memory, and so their greatest number. Some are placed while others are fetched.
 pub(super) const STRIPES_AT_ONCE: usize = 2 * TRANSFER_SLOTS;
@@ -54,7 +55,7 @@ const POOL_LIMIT: usize = 16 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// Timeout for fetching or placing a shard of this size. Repair gives way to the household, so it may be slow.
+/// Returns the timeout for fetching or placing a shard of this size. Repair yields to other traffic, so it may be slow.
 pub(super) fn deadline(bytes: usize) -> Duration {
     CALL_DEADLINE + frame_time(bytes) - frame_time(0)
 }
@@ -79,7 +80,7 @@ impl Slow {
     }
 }
 
-/// The plans of one look, and what their repairs learn.
+/// The plans of one assessment, and the slow nodes that their repairs encounter.
 pub(super) struct RepairBatch {
     pub(super) found: Assessed,
     slow: Slow,
@@ -99,6 +100,7 @@ pub(super) struct RepairOrder {
     pub(super) done: oneshot::Sender<RepairResult>,
 }
 
+/// The outcome of a `RepairOrder`.
 pub(super) struct RepairResult {
     pub(super) batch: Arc<RepairBatch>,
     pub(super) stripe: StripeId,
@@ -107,8 +109,8 @@ pub(super) struct RepairResult {
     pub(super) changed: BTreeSet<NodeId>,
 }
 
-/// Carries out orders as they come, a few at once, within the budget. It runs beside the survey, so the lines stay
-/// busy during a look.
+/// Executes orders as they arrive, a few at once, within the background budget. It runs beside the survey, so that the
+/// links stay busy during an assessment.
 pub(super) async fn carry_out(repair: &Arc<Repair>, mut orders: mpsc::Receiver<RepairOrder>) {
     let memory = &Semaphore::new(STRIPES_AT_ONCE);
     let fetches = &Semaphore::new(TRANSFER_SLOTS);
@@ -126,7 +128,7 @@ pub(super) async fn carry_out(repair: &Arc<Repair>, mut orders: mpsc::Receiver<R
     stream::poll_fn(|context| orders.poll_recv(context)).for_each_concurrent(STRIPES_AT_ONCE, carry_out_one).await;
 }
 
-/// The state that a repair shares with others.
+/// The context of one stripe's repair: its batch, and the limits that all repairs share.
 struct Round<'a> {
     repair: &'a Arc<Repair>,
     view: &'a View,
@@ -142,6 +144,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
+    /// Executes one plan. Adds the nodes that gain shards to `changed`.
     async fn repair_stripe(&self, stripe: StripeId, plan: Plan, changed: &mut BTreeSet<NodeId>) -> Outcome {
         let repair = self.repair;
         let view = self.view;
@@ -169,10 +172,10 @@ impl Round<'_> {
             Ok(Ok(header)) => Arc::new(header),
             _ => return Outcome::Partly,
         };
-        let lacked = to_rebuild.len();
+        let missing_at_start = to_rebuild.len();
         let (done, slots) = self.await_turn(&header, &mut to_rebuild, changed).await;
-        let lacks = lacked - done;
-        if to_rebuild.len() < lacks {
+        let still_missing = missing_at_start - done;
+        if to_rebuild.len() < still_missing {
             outcome = Outcome::Partly;
         }
         let Some(Slots { memory: _memory, fetch: turn, first }) = slots else { return outcome };
@@ -199,7 +202,7 @@ impl Round<'_> {
                 placed
             }
             // With several shards, the first may be this node's own work.
-            () = self.overtaken(&header, first), if lacks == 1 && self.is_shared(&header) => {
+            () = self.overtaken(&header, first), if still_missing == 1 && self.is_shared(&header) => {
                 changed.insert(first.1);
                 Outcome::Whole
             }
@@ -207,12 +210,13 @@ impl Round<'_> {
         if placed == Outcome::Whole { outcome } else { placed }
     }
 
+    /// Returns how many slots a stripe of this size takes.
     fn slots(&self, header: &SignedHeader) -> u32 {
         self.lines.lock().slots(header.data_len.into())
     }
 
     fn permits_of(&self, target: NodeId) -> Arc<Semaphore> {
-        self.targets.lock().entry(target).or_insert_with(|| Arc::new(Semaphore::new(PLACED_ON_ONE))).clone()
+        self.targets.lock().entry(target).or_insert_with(|| Arc::new(Semaphore::new(MAX_PLACEMENTS_PER_TARGET))).clone()
     }
 
     /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
@@ -239,12 +243,12 @@ impl Round<'_> {
                     return Err(Outcome::Partly);
                 }
             }
-            let unsound = unsound(repair, header, &siblings).await;
-            if unsound.is_empty() {
+            let corrupt_siblings = corrupt_siblings(repair, header, &siblings).await;
+            if corrupt_siblings.is_empty() {
                 tracing::error!(%stripe, "malformed: its shards match their hashes, but the rebuilt ones do not match the header");
                 return Err(Outcome::Malformed);
             }
-            for (node, index) in unsound {
+            for (node, index) in corrupt_siblings {
                 tracing::warn!(from = %node.short(), %stripe, index, "a node gave wrong bytes");
                 if node != view.me {
                     repair.scores.audited(node, false);
@@ -285,9 +289,9 @@ impl Round<'_> {
                 let _turn = self.places.acquire_many(self.slots(header)).await;
                 // A refused shard costs budget too, since it was sent.
                 repair.throttle.pace_transfer(shard_cost(shard.len()), urgent).await;
-                let piece = Piece { header, index, shard: &shard, tree: &tree, is_precaution };
+                let to_place = ShardToPlace { header, index, shard: &shard, tree: &tree, is_precaution };
                 let sent = Instant::now();
-                let is_taken = place(repair, view, self.slow, piece, target).await;
+                let is_taken = place(repair, view, self.slow, to_place, target).await;
                 self.lines.lock().transferred(sent.elapsed(), deadline(shard.len()), Instant::now());
                 if !is_taken {
                     continue;
@@ -346,7 +350,7 @@ async fn rebuild(
     Ok(rebuilt.await??)
 }
 
-/// Whether a node delivers all of a shard, with the right bytes. That costs less than to rebuild the shard.
+/// Returns whether a node delivers a whole shard with the right bytes. That costs less than rebuilding the shard.
 pub(super) async fn is_whole_with(
     repair: &Arc<Repair>,
     view: &View,
@@ -359,18 +363,18 @@ pub(super) async fn is_whole_with(
         repair.scores.evaded(node, Instant::now());
         return false;
     };
-    let is_sound = move || header.shards.get(index).is_some_and(|root| *blake3::hash(&bytes).as_bytes() == root.0);
-    let Ok(is_sound) = repair.ctx.executor.run(is_sound).await else { return false };
-    if !is_sound {
-        // A holder that has not noticed the damage would keep its copy in place of the rebuilt shard.
+    let is_intact = move || header.shards.get(index).is_some_and(|root| *blake3::hash(&bytes).as_bytes() == root.0);
+    let Ok(is_intact) = repair.ctx.executor.run(is_intact).await else { return false };
+    if !is_intact {
+        // A holder that has not noticed the damage would keep its copy instead of accepting the rebuilt shard.
         repair.scores.audited(node, false);
         ask_to_check(repair, view, stripe, node, index).await;
     }
-    is_sound
+    is_intact
 }
 
-/// The node and index of each sibling that does not match its hash in the header.
-async fn unsound(
+/// Returns the node and index of each sibling that does not match its hash in the header.
+async fn corrupt_siblings(
     repair: &Arc<Repair>,
     header: &Arc<SignedHeader>,
     siblings: &Arc<Vec<Sibling>>,
@@ -385,20 +389,21 @@ async fn unsound(
 }
 
 /// A shard that is to be placed.
-struct Piece<'a> {
+struct ShardToPlace<'a> {
     header: &'a Arc<SignedHeader>,
     index: usize,
     shard: &'a Bytes,
     tree: &'a BlockTree,
+    /// The shard replaces one on a node that is only down, so the target may refuse it if space is tight.
     is_precaution: bool,
 }
 
 /// Stores a shard on `target`, which may be this node. Returns whether it is verified and on disk there.
-async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, piece: Piece<'_>, target: NodeId) -> bool {
-    let Piece { header, index, shard, tree, is_precaution } = piece;
+async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, to_place: ShardToPlace<'_>, target: NodeId) -> bool {
+    let ShardToPlace { header, index, shard, tree, is_precaution } = to_place;
     let refused = |refused| repair.refusals.add(target, refused, &view.table, Instant::now());
-    let no_room = Refused::Room { len: header.shard_len };
-    // The receiver must know which live sets the shard outlives.
+    let no_space = Refused::Room { len: header.shard_len };
+    // The receiver must know which live sets the shard survives.
     let live_set = repair.vaults.live_sets.touched(&header.id());
     if target == view.me {
         let shared = repair.clone();
@@ -410,7 +415,7 @@ async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, piece: Piece<'_>,
             Ok(Ok(_)) => true,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "a rebuilt shard cannot be kept here");
-                refused(no_room);
+                refused(no_space);
                 false
             }
             Err(_) => false,
@@ -439,7 +444,7 @@ async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, piece: Piece<'_>,
                 }
                 Some(Code::Quota) => refused(Refused::Quota { vault: header.vault }),
                 // A failing disk counts as full.
-                Some(Code::Full | Code::Internal) => refused(no_room),
+                Some(Code::Full | Code::Internal) => refused(no_space),
                 _ => {}
             }
             false
@@ -447,12 +452,13 @@ async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, piece: Piece<'_>,
     }
 }
 
+/// Has a node take a shard out of its trash and prove it. Returns whether that worked.
 async fn revive(repair: &Arc<Repair>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
     take_from_trash(repair, view, stripe, node, index).await
         && (node == view.me || challenge(repair, view, stripe, node, index).await == AuditResult::Passed)
 }
 
-/// Has a node take a shard out of its trash. Returns whether it says that it has.
+/// Asks a node to take a shard out of its trash. Returns whether it reports the shard as live.
 pub(crate) async fn take_from_trash(
     repair: &Arc<Repair>,
     view: &View,
@@ -463,7 +469,7 @@ pub(crate) async fn take_from_trash(
     if node == view.me {
         let shared = repair.clone();
         let revived = repair.ctx.executor.run(move || {
-            // After a start the set of condemned stripes fills only gradually, so check the header.
+            // After a start, the set of garbage stripes is rebuilt only gradually, so the header is checked.
             let is_condemned = shared.vaults.live_sets.condemns_held(&shared.store.header(&stripe)?);
             if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
         });
@@ -479,7 +485,7 @@ pub(crate) async fn take_from_trash(
         return false;
     };
     if !reply.holdings.first().is_some_and(|holding| holding.live.contains(&(index as u32))) {
-        // The node may have no room to record the revival. The next plan does without this copy.
+        // The node may lack the space to record the revival. The next plan does without this copy.
         repair.failed_audits.add(stripe, node, index);
         return false;
     }
@@ -508,11 +514,12 @@ pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, in
     let Ok(Ok((header, read))) = read.await else { return Sent::Refused };
     repair.throttle.pace_transfer(shard_cost(read.data.len()), repair.record.is_leaving()).await;
     let slow = Slow::default();
-    let piece = Piece { header: &header, index, shard: &read.data, tree: &read.tree, is_precaution: false };
-    if !place(repair, view, &slow, piece, to).await {
+    let to_place = ShardToPlace { header: &header, index, shard: &read.data, tree: &read.tree, is_precaution: false };
+    if !place(repair, view, &slow, to_place, to).await {
         return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
     }
-    // The holder that is first in the walk is charged. The next pass finds the same, but on a slow line hours later.
+    // The holder that is first in the preference list is charged. The next pass finds the same, but perhaps hours
+    // later.
     if view.ring.walk_stripe(&stripe, header.scheme).iter().find(|node| [to, view.me].contains(node)) == Some(to) {
         repair.vaults.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
     }

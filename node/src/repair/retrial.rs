@@ -1,6 +1,6 @@
-//! Claims that have failed an audit. One counts again only after its node has shown the whole shard.
+//! Removes shards that have failed an audit from a census, until their holder has delivered the whole shard.
 //!
-//! A further audit would not do: a node that lacks a small part of the shard would pass it by luck.
+//! A further audit would not suffice: a node that lacks a small part of the shard would pass it by luck.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::census::Answers;
 
-/// Stops counting the claims that have failed an audit. With `retry` each node may first show its shard.
+/// Discounts the claims that have failed an audit. With `retry`, each node may first clear its claim by sending the
+/// shard.
 pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut Answers, retry: bool) {
     // A node that times out, or fails to deliver, is not waited for twice.
     let mut silent = repair.scores.excluded();

@@ -1,7 +1,11 @@
-//! The loop that drives repair: it asks what the [`Ledger`] wants to know, and carries out what it decides.
+//! The survey: the task that drives repair. It gathers the facts that the ledger asks for, and executes its decisions.
 //!
-//! Repairs go in short steps, so news is heard soon however long the queue is. Everything is idempotent: a step that is
-//! cut short or run twice does no harm.
+//! The *ledger* (`policy::ledger`) remembers the stripes that need work. A *pass* visits all local stripes, and puts
+//! the doubtful ones on the ledger's *agenda*. An *assessment* asks peers about a batch of those, and queues the
+//! repairs.
+//!
+//! Repairs run in short steps, so alerts are handled soon however long the queue is. Everything is idempotent: a step
+//! that is cut short or runs twice does no harm.
 
 mod meanwhile;
 mod pass;
@@ -29,19 +33,25 @@ use crate::policy::moves::Assessed;
 pub use crate::policy::moves::STEADY_AFTER;
 use crate::policy::situation::Situation;
 
-/// How long changes of the view are gathered before the pass that they call for.
-const GATHER: Duration = Duration::from_millis(500);
+/// How long changes of the view are batched before the pass that they trigger.
+const VIEW_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// How long the notices of others' repairs are gathered before a look takes them in.
-const MOVES_GATHERED: Duration = Duration::from_secs(10);
+/// How long alerts of other nodes' repairs are batched before an assessment.
+const MOVE_BATCH_DELAY: Duration = Duration::from_secs(10);
 
 const LOOPS: [Loop; 3] = [Loop::Survey, Loop::Repair, Loop::Rebalance];
 
-enum Work {
+/// The next thing that the survey does.
+enum SurveyWork {
+    /// Visit all stripes.
     Pass,
+    /// Bring the published figures up to date.
     CatchUp,
+    /// Assess the stripes that are due.
     Agenda,
+    /// Run one step of queued repairs.
     Repair,
+    /// Go on handing over shards that exceed the capacity.
     Shed,
 }
 
@@ -52,7 +62,7 @@ struct Survey<'a> {
     running: RunningRepairs,
     /// When the survey last turned from repair to other work.
     repaired: Instant,
-    /// No figures are published out of turn before this time.
+    /// The figures are not published again between passes before this time.
     next_update: Instant,
     passed: Option<Passed>,
     /// Some shard has been placed or moved since the last pass began.
@@ -85,27 +95,29 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
 impl<'a> Survey<'a> {
     async fn run(&mut self) {
         let repair = self.repair;
-        LOOPS.into_iter().for_each(|which| repair.ctx.metrics.loop_started(which, repair.ctx.uptime()));
+        for which in LOOPS {
+            repair.ctx.metrics.loop_started(which, repair.ctx.uptime());
+        }
         let mut views = repair.membership.watch();
         let mut view = repair.membership.view();
-        let mut next_pass = Instant::now() + GATHER;
+        let mut next_pass = Instant::now() + VIEW_BATCH_DELAY;
         let mut soonest_pass = next_pass;
         let mut catch_up_due = None;
         loop {
             if self.has_moved && self.ledger.wants_more() {
-                next_pass = next_pass.min(Instant::now() + GATHER);
+                next_pass = next_pass.min(Instant::now() + VIEW_BATCH_DELAY);
             }
             let work = tokio::select! {
                 biased;
-                () = sleep_until(next_pass) => Work::Pass,
+                () = sleep_until(next_pass) => SurveyWork::Pass,
                 _ = views.changed() => {
-                    let at = repair.situation();
-                    if self.ledger.is_pressing(&at, &view) {
-                        next_pass = next_pass.min(at.now + GATHER);
-                    } else if view.up != at.view.up {
-                        catch_up_due = self.sooner(catch_up_due, GATHER);
+                    let situation = repair.situation();
+                    if self.ledger.is_pressing(&situation, &view) {
+                        next_pass = next_pass.min(situation.now + VIEW_BATCH_DELAY);
+                    } else if view.up != situation.view.up {
+                        catch_up_due = self.sooner(catch_up_due, VIEW_BATCH_DELAY);
                     }
-                    view = at.view;
+                    view = situation.view;
                     continue;
                 }
                 () = repair.alerts.pass_wanted.notified() => {
@@ -113,119 +125,130 @@ impl<'a> Survey<'a> {
                     continue;
                 }
                 () = repair.alerts.move_reported.notified(), if self.ledger.has_short() => {
-                    catch_up_due = self.sooner(catch_up_due, MOVES_GATHERED);
+                    catch_up_due = self.sooner(catch_up_due, MOVE_BATCH_DELAY);
                     continue;
                 }
-                () = sleep_until(catch_up_due.unwrap_or(next_pass)) => Work::CatchUp,
-                () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => Work::Agenda,
-                () = repair.alerts.wait() => Work::Agenda,
-                () = std::future::ready(()), if self.has_repairs() => Work::Repair,
-                () = std::future::ready(()), if self.shedding.is_cut_short => Work::Shed,
+                () = sleep_until(catch_up_due.unwrap_or(next_pass)) => SurveyWork::CatchUp,
+                () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => SurveyWork::Agenda,
+                () = repair.alerts.wait() => SurveyWork::Agenda,
+                () = std::future::ready(()), if self.has_repairs() => SurveyWork::Repair,
+                () = std::future::ready(()), if self.shedding.is_cut_short => SurveyWork::Shed,
             };
             let began = Instant::now();
             match work {
-                Work::Pass => {
-                    (view, catch_up_due, self.has_moved) = (repair.membership.view(), None, false);
+                SurveyWork::Pass => {
+                    view = repair.membership.view();
+                    catch_up_due = None;
+                    self.has_moved = false;
                     self.pass().await;
                     repair.ctx.metrics.surveyed(repair.ctx.uptime());
                     soonest_pass = Instant::now() + self.pause();
                     next_pass = Instant::now() + repair.ctx.config.survey_interval.max(self.pause());
                 }
-                Work::CatchUp => {
+                SurveyWork::CatchUp => {
                     catch_up_due = None;
                     self.catch_up().await;
                 }
-                Work::Agenda => self.work_agenda().await,
-                Work::Repair => self.repair_step().await,
-                Work::Shed => self.shed(next_pass.saturating_duration_since(began)).await,
+                SurveyWork::Agenda => self.work_agenda().await,
+                SurveyWork::Repair => self.repair_step().await,
+                SurveyWork::Shed => self.shed(next_pass.saturating_duration_since(began)).await,
             }
-            LOOPS
-                .into_iter()
-                .for_each(|which| repair.ctx.metrics.loop_ran(which, began.elapsed(), repair.ctx.uptime()));
+            for which in LOOPS {
+                repair.ctx.metrics.loop_ran(which, began.elapsed(), repair.ctx.uptime());
+            }
         }
     }
 
-    /// The time of a catching up that is wanted `within` so long, unless one is `due` earlier.
+    /// Returns when to catch up: after `within`, or at `due` if that is earlier.
     fn sooner(&self, due: Option<Instant>, within: Duration) -> Option<Instant> {
         due.into_iter().chain([self.next_update.max(Instant::now() + within)]).min()
     }
 
-    /// Tells the ledger which nodes are up and which shards have moved, and asks returned nodes for their lineage.
+    /// Informs the ledger of the current view and of moved shards, and asks nodes that have returned for their lineage.
     async fn follow(&mut self) -> Situation<'a> {
         let repair = self.repair;
-        let at = self.repair.situation();
+        let situation = self.repair.situation();
         for node in repair.inventory.holders() {
-            let generation = at.view.table.record(&node).map(|record| record.generation);
-            self.ledger.locations.meet(node, || repair.scores.away_since(&node, generation, at.now));
+            let generation = situation.view.table.record(&node).map(|record| record.generation);
+            self.ledger.locations.meet(node, || repair.scores.away_since(&node, generation, situation.now));
         }
-        self.ledger.set_unheard(repair.inventory.unheard(&at.view));
-        let mut back = self.ledger.follow(&at, repair.alerts.take_moved());
-        back.retain(|node| *node != at.view.me);
-        self.ledger.heard(&at, at.view.me, &repair.store.lineage());
-        let mut replies = poll::ask_each(repair, &at.view, back.into_iter().map(|node| (node, Vec::new())));
+        self.ledger.set_unheard(repair.inventory.unheard(&situation.view));
+        let mut returned = self.ledger.follow(&situation, repair.alerts.take_moved());
+        returned.retain(|node| *node != situation.view.me);
+        self.ledger.heard(&situation, situation.view.me, &repair.store.lineage());
+        let mut replies = poll::ask_each(repair, &situation.view, returned.into_iter().map(|node| (node, Vec::new())));
         while let Some((node, _, reply)) = replies.next().await {
-            reply.iter().for_each(|reply| self.ledger.heard(&at, node, &reply.lineage));
+            if let Some(reply) = reply {
+                self.ledger.heard(&situation, node, &reply.lineage);
+            }
         }
         drop(replies);
-        at
+        situation
     }
 
-    /// Looks at all stripes that are due, with a repair step and the moves after each batch.
+    /// Assesses all stripes that are due, with a repair step and the moves after each batch.
     async fn work_agenda(&mut self) {
         self.take_alerts().await;
         while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
             if cause == Cause::Verify && self.ledger.misses_anybody(&self.repair.membership.view()) {
                 let later = Instant::now() + self.repair.ctx.config.survey_interval;
-                stripes.into_iter().for_each(|stripe| self.ledger.agenda.add(stripe, later, cause));
+                for stripe in stripes {
+                    self.ledger.agenda.add(stripe, later, cause);
+                }
                 return;
             }
             let found = self.look(&stripes, cause).await;
             self.publish_if_due();
             self.repair_step().await;
             self.rebalance(&found, cause).await;
-            // Alerts do not follow each other, or a stream of them would keep the pass from ending.
+            // Two batches of alerts never run back to back, or a stream of them would keep the pass from ending.
             if cause != Cause::Loss {
                 self.take_alerts().await;
             }
         }
     }
 
-    /// Puts the stripes that have lost a shard on the agenda. If this node has no other, it alerts the holders instead.
+    /// Puts the stripes that have lost a shard on the agenda. If no live shard is left here, it alerts the holders
+    /// instead.
     async fn take_alerts(&mut self) {
         let repair = self.repair;
         let now = Instant::now();
         let is_held = |stripe: &StripeId| live_indices(&repair.store.held(stripe)).next().is_some();
         let (held, gone): (Vec<_>, Vec<_>) = repair.alerts.take().into_iter().partition(is_held);
-        held.into_iter().for_each(|stripe| self.ledger.agenda.add(stripe, now, Cause::Loss));
+        for stripe in held {
+            self.ledger.agenda.add(stripe, now, Cause::Loss);
+        }
         for batch in gone.chunks(BATCH) {
             notify::lost(repair, &self.ledger, batch).await;
         }
     }
 
-    /// Asks about a batch of stripes and lets the ledger judge the answers.
+    /// Takes a census of a batch of stripes, and lets the ledger plan their repairs.
     async fn look(&mut self, stripes: &[StripeId], cause: Cause) -> Assessed {
         let repair = self.repair;
         let ledger = &mut self.ledger;
-        let at = repair.situation();
-        ledger.follow(&at, repair.alerts.take_moved());
+        let situation = repair.situation();
+        ledger.follow(&situation, repair.alerts.take_moved());
         let is_wanted = |stripe: &&StripeId| !repair.vaults.live_sets.is_given_up(stripe, &repair.store.held(stripe));
         let wanted: Vec<_> = stripes.iter().filter(is_wanted).copied().collect();
         for stripe in &wanted {
             if ledger.locations.scheme(stripe).is_none()
-                && let Some(known) = inventoried(repair, &at.view, *stripe, &repair.store.held(stripe))
+                && let Some(known) = inventoried(repair, &situation.view, *stripe, &repair.store.held(stripe))
             {
-                ledger.remember(&at, known, false);
+                ledger.remember(&situation, known, false);
             }
         }
-        let mut answers =
-            poll::ask(repair, &at.view, &wanted, |stripe, scheme| ledger.whom(&at, stripe, scheme, cause)).await;
+        let mut answers = poll::ask(repair, &situation.view, &wanted, |stripe, scheme| {
+            ledger.whom(&situation, stripe, scheme, cause)
+        })
+        .await;
         if cause.searches() {
             let short = poll::short_of(repair, &answers, |stripe, scheme| ledger.enough(stripe, scheme));
-            poll::ask_everybody(repair, &at.view, &mut answers, &short).await;
+            poll::ask_everybody(repair, &situation.view, &mut answers, &short).await;
         }
-        ledger.complete(&at, &mut answers);
-        retrial::discount(repair, &at.view, &mut answers, cause == Cause::Repair).await;
-        poll::ask_evicted(repair, &at.view, &mut answers).await;
-        ledger.assess(&Situation { view: at.view, ..repair.situation() }, cause, answers)
+        ledger.complete(&situation, &mut answers);
+        retrial::discount(repair, &situation.view, &mut answers, cause == Cause::Repair).await;
+        poll::ask_evicted(repair, &situation.view, &mut answers).await;
+        ledger.assess(&Situation { view: situation.view, ..repair.situation() }, cause, answers)
     }
 }

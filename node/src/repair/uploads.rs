@@ -1,6 +1,6 @@
-//! Remembers the large stripes that writers have lately put here, so that repair leaves them alone for a while.
+//! Remembers the large stripes that clients have recently begun to store here, so that repair leaves them alone.
 //!
-//! On a home's line, the shards of one stripe arrive minutes apart.
+//! Over a home uplink, the shards of one stripe arrive minutes apart. Until then the stripe looks degraded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,13 +12,14 @@ use tokio::time::Instant;
 
 use crate::membership::View;
 
-/// Most stripes that are remembered. A writer has only a few under way.
-const REMEMBERED: usize = 256;
+/// The maximum number of stripes that are remembered. A writer has only a few under way.
+const MAX_UPLOADS: usize = 256;
 
 struct Upload {
     stripe: StripeId,
-    /// Even the slowest line has delivered all shards by then.
+    /// By this time, even the slowest supported link has delivered all shards.
     until: Instant,
+    /// The view when the upload began.
     view: Arc<View>,
 }
 
@@ -26,19 +27,19 @@ struct Upload {
 pub(crate) struct Uploads(Mutex<VecDeque<Upload>>);
 
 impl Uploads {
-    /// Notes a stripe whose shards have so many `bytes` together.
+    /// Records a stripe whose shards have `bytes` in total.
     pub(crate) fn add(&self, stripe: StripeId, bytes: usize, view: Arc<View>) {
         let mut all = self.0.lock();
         all.retain(|upload| upload.until > Instant::now());
         if all.iter().any(|upload| upload.stripe == stripe) {
             return;
         }
-        all.truncate(REMEMBERED - 1);
+        all.truncate(MAX_UPLOADS - 1);
         all.push_front(Upload { stripe, until: Instant::now() + frame_time(bytes), view });
     }
 
-    /// Until when a stripe's missing shards may be on their way. If a node has gone or restarted since, they may as
-    /// well be lost.
+    /// Returns until when a stripe's missing shards may still be on their way. Returns `None` if a node has gone down
+    /// or restarted since, because they may then be lost.
     pub(crate) fn until(&self, stripe: &StripeId, now: &View) -> Option<Instant> {
         let all = self.0.lock();
         let Upload { until, view: then, .. } = all.iter().find(|upload| upload.stripe == *stripe)?;

@@ -1,6 +1,7 @@
-//! The calls that let a stranger in: invites, claims, key bundles and recovery.
+//! The calls that admit new nodes, vaults and devices, and that let an owner recover a vault.
 //!
-//! Only the node that made an invite redeems it. Other members forward to that node.
+//! An invite has a long token, whose secret is sent (`Redeem`), or a short one, which signs a *claim* (`Claim`). Only
+//! the node that issued an invite redeems it, and other members forward the call to that node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use potluck_proto::invite::{
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::{MemberTable, SignedRecord, Standing};
 use potluck_proto::vote::Vote;
-use potluck_proto::wire::{self, Code, admin, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, admin, reply, request};
 use rand::Rng;
 
 use crate::config::zone;
@@ -28,17 +30,17 @@ use crate::membership::join::why;
 use crate::membership::{Membership, View};
 use crate::vaults::key_bundles::KeyBundles;
 
-/// Timeout for forwarding an invite to the inviter.
-const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
+/// The timeout for forwarding an invite to the inviter.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time in which a machine must answer, or it can be replaced.
-const PROBE_DEADLINE: Duration = Duration::from_secs(4);
+/// A node that does not answer within this time may be replaced.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Longest validity of an invite.
-const VALID_LIMIT_S: u64 = 366 * 86_400;
+/// The longest validity of an invite.
+const MAX_VALIDITY_S: u64 = 366 * 86_400;
 
-/// How long a successor's invite lasts after each request for it.
-const SUCCESSOR_VALID_S: u64 = 86_400;
+/// How long the invite for a lost node's successor is valid after each request for it.
+const SUCCESSOR_VALIDITY_S: u64 = 86_400;
 
 /// The state of the calls that admit new nodes, vaults and devices.
 pub(crate) struct Admission {
@@ -67,7 +69,7 @@ fn internal(error: impl ToString) -> wire::Error {
     wire::Error::new(Code::Internal, error.to_string())
 }
 
-/// The key with which this node admits others, if it may.
+/// Returns the key with which this node admits others. Fails if it has no right to invite.
 fn issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
     let node = admission.ctx.identity.node();
     match (admission.ctx.identity.usable_cluster_key(), table.delegations().delegation(&node)) {
@@ -92,17 +94,17 @@ fn issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer
     }
 }
 
-/// Gossip takes a while to notice a death, so a machine that counts as up is asked.
+/// Returns whether a node is down. Gossip takes a while to detect a failure, so a node that counts as up is probed.
 async fn is_absent(admission: &Admission, node: NodeId) -> bool {
     let view = admission.membership.view();
     let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node)) else { return true };
     let call = request::Kind::Status(wire::Status::default());
     let is_silence = |error: CallError| error.code().is_none();
-    node != view.me && admission.ctx.endpoint.call(&peer, call, Vec::new(), PROBE_DEADLINE).await.is_err_and(is_silence)
+    node != view.me && admission.ctx.endpoint.call(&peer, call, Vec::new(), PROBE_TIMEOUT).await.is_err_and(is_silence)
 }
 
-/// Votes that the other machine of two is lost. Only a person may ask for that: by a timer, two machines that cannot
-/// see each other would retire each other.
+/// Votes that the other node of a two-node cluster is lost. Only a person may ask for that: by a timer, two nodes that
+/// cannot reach each other would each declare the other lost.
 pub(super) async fn retire_partner(admission: &Arc<Admission>, node: NodeId) -> Result<(), wire::Error> {
     let view = admission.membership.view();
     let record = view.table.record(&node).filter(|_| view.table.partner(view.me) == Some(node));
@@ -120,7 +122,7 @@ pub(super) async fn retire_partner(admission: &Arc<Admission>, node: NodeId) -> 
     admission.blocking(|admission| admission.membership.persist()).await.map_err(internal)?.map_err(internal)
 }
 
-/// Makes an invite for the operator.
+/// Issues an invite for the operator.
 pub(super) async fn invite(
     admission: &Arc<Admission>,
     mut call: admin::Invite,
@@ -145,7 +147,7 @@ pub(super) async fn invite(
     admission.ctx.rng().fill_bytes(&mut secret);
     let cluster = view.table.cluster();
     let now_s = admission.ctx.now_ms() / 1000;
-    let expires_s = now_s + call.valid_for_s.clamp(1, VALID_LIMIT_S);
+    let expires_s = now_s + call.valid_for_s.clamp(1, MAX_VALIDITY_S);
     let part = |mark, kind| match kind {
         InviteKind::Node => {
             let mut invite = Invite::new(mark, kind, &call.zone, call.capacity, expires_s);
@@ -180,10 +182,10 @@ fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
     ShortToken { opens, cluster: view.table.cluster(), secret, doors }
 }
 
-/// Makes the invite for a machine in place of one that the words of `vault` have reported lost.
+/// Issues the invite for a node that replaces one which the owner of `vault` has reported lost.
 ///
-/// Until another machine of that member runs, each request gets the same token. So it admits only one, however often
-/// it is asked for. It admits no further vault, which would have no quota.
+/// Until another node of that member runs, each request gets the same token. So it admits only one node, however often
+/// it is requested. It admits no further vault, which would have no quota.
 pub(super) async fn invite_successor(
     admission: &Arc<Admission>,
     vault: VaultId,
@@ -197,13 +199,13 @@ pub(super) async fn invite_successor(
             wire::Error::new(Code::Forbidden, "that member has no lost machine whose place a new one may take unasked")
         })?;
     let zone = former.cert.zone();
-    let machines = view.table.records().filter(|record| record.cert.zone() == zone).count() as u64;
+    let nodes_in_zone = view.table.records().filter(|record| record.cert.zone() == zone).count() as u64;
     let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
-    hasher.update(&admission.ctx.identity.key.seed()[..]).update(&machines.to_le_bytes()).update(zone.as_bytes());
+    hasher.update(&admission.ctx.identity.key.seed()[..]).update(&nodes_in_zone.to_le_bytes()).update(zone.as_bytes());
     let token = short_token(&view, hasher.finalize().as_bytes().as_chunks().0[0]);
     let mark = Mark::of_name(token.name());
     let now_s = now_ms / 1000;
-    let node = Invite::new(mark, InviteKind::Node, zone, former.cert.capacity_limit(), now_s + SUCCESSOR_VALID_S);
+    let node = Invite::new(mark, InviteKind::Node, zone, former.cert.capacity_limit(), now_s + SUCCESSOR_VALIDITY_S);
     let cert = cert.clone();
     let added = admission.blocking(move |admission| admission.invites.add_successor(node, &cert, now_s));
     added.await.map_err(internal)?.map_err(internal)?;
@@ -276,14 +278,14 @@ pub(super) async fn claim(
     forward(admission, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call })).await
 }
 
-/// Issues the certificate for an invite of this node. A vault that `returns` keeps the one that it has.
+/// Issues the certificate for an invite of this node. If `is_returning`, the vault exists and keeps its certificate.
 async fn admit(
     admission: &Arc<Admission>,
     mark: Mark,
     kind: InviteKind,
     key: PublicKey,
-    wished: String,
-    returns: bool,
+    requested_zone: String,
+    is_returning: bool,
 ) -> Result<reply::Kind, wire::Error> {
     if admission.ctx.identity.usable_cluster_key().is_none() {
         // A delegate that was off may have been dismissed meanwhile.
@@ -299,7 +301,7 @@ async fn admit(
             .table
             .admin_records()
             .owner(&key.into())
-            .filter(|_| returns)
+            .filter(|_| is_returning)
             .and_then(|it| it.node),
     };
     let absent = match former {
@@ -313,10 +315,10 @@ async fn admit(
         if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
             view.table.exchange().check_room()?;
         }
-        let kept = view.table.vault(&key.into()).filter(|_| returns);
+        let kept = view.table.vault(&key.into()).filter(|_| is_returning);
         let cert = admission.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
             InviteKind::Node => {
-                let zone = match (invite.zone.as_str(), wished.as_str()) {
+                let zone = match (invite.zone.as_str(), requested_zone.as_str()) {
                     ("", "") => identity::default_zone(key.into()),
                     ("", named) | (named, _) => {
                         let known = view.table.members().map(|record| record.cert.zone().into());
@@ -337,9 +339,10 @@ async fn admit(
             admission.membership.learn_vault(VaultCert::decode(&cert)?);
         }
         let owner = admission.invites.owners().into_iter().find(|(of, ..)| *of == mark);
-        let rulings = rulings(&view, absent, owner.map(|(_, vault, owner)| (vault, owner)), returns);
-        let decreed = admission.membership.merge(&view.table.admin_records().admin_record(issuer, rulings)).news > 0;
-        if (kind == InviteKind::Vault || decreed)
+        let rulings = rulings(&view, absent, owner.map(|(_, vault, owner)| (vault, owner)), is_returning);
+        let has_new_records =
+            admission.membership.merge(&view.table.admin_records().admin_record(issuer, rulings)).news > 0;
+        if (kind == InviteKind::Vault || has_new_records)
             && let Err(error) = admission.membership.persist()
         {
             tracing::error!(%error, "the member table cannot be written to disk");
@@ -357,15 +360,15 @@ async fn admit(
     }))
 }
 
-/// What follows from an invite as far as it is redeemed: whose its vault is, and whether its node replaces the
-/// `absent` machine.
-fn rulings(view: &View, absent: Option<NodeId>, owned: Option<(VaultId, Owner)>, returns: bool) -> Vec<Ruling> {
+/// Returns the admin records that follow from the redeemed parts of an invite: who owns its vault, and whether its node
+/// replaces the `absent` one.
+fn rulings(view: &View, absent: Option<NodeId>, owned: Option<(VaultId, Owner)>, is_returning: bool) -> Vec<Ruling> {
     let belongs = owned.filter(|(vault, new)| match view.table.admin_records().owner(vault) {
-        None => !returns || new.node.is_some(),
+        None => !is_returning || new.node.is_some(),
         Some(Owner { node: None, .. }) => new.node.is_some(),
-        Some(Owner { node: old, .. }) => returns && *old == absent && new.node.is_some() && new.node != *old,
+        Some(Owner { node: old, .. }) => is_returning && *old == absent && new.node.is_some() && new.node != *old,
     });
-    let former = absent.filter(|_| !returns || belongs.is_some()).and_then(|node| view.table.record(&node));
+    let former = absent.filter(|_| !is_returning || belongs.is_some()).and_then(|node| view.table.record(&node));
     let replaced = former.map(|record| Ruling::Replaced(record.node(), record.generation));
     belongs.map(|(vault, owner)| Ruling::Belongs(vault, owner)).into_iter().chain(replaced).collect()
 }
@@ -394,7 +397,7 @@ async fn forward(
     let peer = inviter.and_then(|inviter| admission.membership.view().peer(&inviter)).ok_or_else(|| {
         wire::Error::new(Code::InviteUnknown, "the node that made this invite is not known here: ask for a new one")
     })?;
-    match admission.ctx.endpoint.call(&peer, call, Vec::new(), FORWARD_DEADLINE).await {
+    match admission.ctx.endpoint.call(&peer, call, Vec::new(), FORWARD_TIMEOUT).await {
         Ok((redeemed @ reply::Kind::Redeemed(_), _)) => Ok(redeemed),
         Ok(_) => Err(internal("the inviter sent an unexpected reply")),
         Err(CallError::Refused(error)) => Err(error),
@@ -406,7 +409,7 @@ async fn forward(
     }
 }
 
-/// Keeps a key bundle for a new device of `vault`.
+/// Stores a key bundle for a new device of `vault`.
 pub(super) async fn key_bundle(
     admission: &Arc<Admission>,
     vault: VaultId,
@@ -422,7 +425,7 @@ pub(super) async fn key_bundle(
 
 /// Gives a stranger that connects with a vault's key the certificate and table that recovery needs.
 ///
-/// In a cluster of two, that key also retires its own member's machine.
+/// In a cluster of two, that key may also declare its own member's node lost.
 pub(super) async fn fetch_vault(
     admission: &Arc<Admission>,
     caller: &Caller,

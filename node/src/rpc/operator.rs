@@ -1,13 +1,15 @@
-//! The operator's commands.
+//! The `Admin` call, through which `potluck node` commands reach the running node.
 //!
 //! Holding the node's key makes a caller the operator: the command line connects to the node as that same node.
+//! Commands that govern the cluster also need the cluster key, which the node holds or the call carries.
 
 mod leaving;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream;
+use futures_util::stream::StreamExt;
 use potluck_net::Caller;
 use potluck_proto::admin_record::{Owner, Ruling};
 use potluck_proto::cert::VaultCert;
@@ -17,7 +19,8 @@ use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{ADDRESS_LIMIT, MemberTable, Standing, Statement, Verdict};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::wire::{self, Code, admin, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, admin, reply, request};
 
 use super::{Rpc, admission};
 use crate::context::Subsystem;
@@ -25,8 +28,8 @@ use crate::membership::exchange;
 use crate::membership::join::{NO_WAY_IN, why};
 use crate::network::reach;
 
-/// Timeout for asking a node for a vault's usage, and how many nodes are asked at once.
-const USE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(2);
+/// The timeout for asking a node for a vault's usage.
+const USAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 64;
 
 /// The cluster's key for one call: the node's own, or the one that comes with the call.
@@ -41,41 +44,43 @@ impl<'a> Authority<'a> {
     }
 }
 
+/// Answers an `Admin` call.
 pub(super) async fn admin(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Admin) -> Result<wire::AdminReply, wire::Error> {
     if caller.key != rpc.ctx.identity.key.public() {
         return Err(wire::Error::new(Code::Forbidden, "only the node's own operator may do that"));
     }
     let lent = call.cluster_key[..].try_into().ok().map(SecretKey::from_seed);
     let lent = lent.filter(|key| rpc.ctx.identity.cert.cluster() == key.public().into());
-    let by = Authority(lent.as_ref().or(rpc.ctx.identity.usable_cluster_key()));
+    let authority = Authority(lent.as_ref().or(rpc.ctx.identity.usable_cluster_key()));
     match call.kind {
         Some(admin::Kind::Invite(invite)) => admission::invite(&rpc.admission, invite).await,
         Some(admin::Kind::Invites(call)) => admission::invites(&rpc.admission, call).await,
-        Some(admin::Kind::Delegate(state)) => delegate(rpc, by, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Dismiss(state)) => dismiss(rpc, by, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Confirm(state)) => confirm(rpc, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Delegate(state)) => delegate(rpc, authority, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Dismiss(state)) => dismiss(rpc, authority, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Confirm(state)) => confirm(rpc, authority, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(rpc, true).await),
         Some(admin::Kind::Leave(_)) => leaving::leave(rpc).await,
         Some(admin::Kind::Stay(_)) => leaving::stay(rpc).await,
-        Some(admin::Kind::Lost(state)) => declare(rpc, by, &state, true).await,
-        Some(admin::Kind::Evict(state)) => declare(rpc, by, &state, false).await,
-        Some(admin::Kind::Quota(quota)) => set_quota(rpc, by, &quota).await,
-        Some(admin::Kind::End(call)) => state_end(rpc, by, &call, true).await,
-        Some(admin::Kind::Keep(call)) => state_end(rpc, by, &call, false).await,
+        Some(admin::Kind::Lost(state)) => declare(rpc, authority, &state, true).await,
+        Some(admin::Kind::Evict(state)) => declare(rpc, authority, &state, false).await,
+        Some(admin::Kind::Quota(quota)) => set_quota(rpc, authority, &quota).await,
+        Some(admin::Kind::End(call)) => state_end(rpc, authority, &call, true).await,
+        Some(admin::Kind::Keep(call)) => state_end(rpc, authority, &call, false).await,
         Some(admin::Kind::Report(state)) => Ok(super::report::of(rpc, wire::id("node", &state.node)?).await),
         Some(admin::Kind::Meet(call)) => meet(rpc, &call).await,
         Some(admin::Kind::Examine(_)) => {
             reach::examine(&rpc.network).await;
             Ok(wire::AdminReply::default())
         }
-        Some(admin::Kind::Shares(call)) => switch_shares(rpc, by, call.on).await,
-        Some(admin::Kind::Assign(call)) => assign(rpc, by, &call).await,
-        Some(admin::Kind::Scheme(call)) => choose_scheme(rpc, by, call).await,
+        Some(admin::Kind::Shares(call)) => switch_shares(rpc, authority, call.on).await,
+        Some(admin::Kind::Assign(call)) => assign(rpc, authority, &call).await,
+        Some(admin::Kind::Scheme(call)) => choose_scheme(rpc, authority, call).await,
         Some(admin::Kind::Offer(call)) => offer(rpc, call.bytes).await,
         None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
 }
 
+/// Changes the capacity that this node offers, without a restart.
 async fn offer(rpc: &Arc<Rpc>, bytes: u64) -> Result<wire::AdminReply, wire::Error> {
     if bytes == 0 {
         return Err(wire::Error::new(Code::BadRequest, "a node cannot offer nothing: let it leave"));
@@ -87,7 +92,7 @@ async fn offer(rpc: &Arc<Rpc>, bytes: u64) -> Result<wire::AdminReply, wire::Err
     }
 }
 
-/// Finds a member at a new address. The others then hear of it from this node.
+/// Contacts a member at a new address. The other members then learn that address from this node.
 async fn meet(rpc: &Arc<Rpc>, call: &admin::Meet) -> Result<wire::AdminReply, wire::Error> {
     let addresses: Vec<_> = call.addresses.iter().filter_map(|at| at.parse().ok()).take(ADDRESS_LIMIT).collect();
     let node = exchange::at(&rpc.membership, &rpc.swim, &rpc.ctx.endpoint, &addresses).await.map_err(|error| {
@@ -97,9 +102,10 @@ async fn meet(rpc: &Arc<Rpc>, call: &admin::Meet) -> Result<wire::AdminReply, wi
     Ok(wire::AdminReply { text, ..Default::default() })
 }
 
+/// Declares a node lost if `lost` is set, and otherwise evicts it.
 async fn declare(
     rpc: &Arc<Rpc>,
-    by: Authority<'_>,
+    authority: Authority<'_>,
     state: &admin::State,
     lost: bool,
 ) -> Result<wire::AdminReply, wire::Error> {
@@ -111,7 +117,7 @@ async fn declare(
     if node == view.me {
         return Err(wire::Error::new(Code::BadRequest, "that is this node itself: use 'leave'"));
     }
-    if lost && by.0.is_none() && view.table.partner(view.me) == Some(node) {
+    if lost && authority.0.is_none() && view.table.partner(view.me) == Some(node) {
         admission::retire_partner(&rpc.admission, node).await?;
         return Ok(wire::AdminReply { text: "lost".into(), ..Default::default() });
     }
@@ -131,30 +137,30 @@ async fn declare(
     } else {
         Verdict::Evicted
     };
-    // A node that keeps the key dismisses a lost delegate by itself.
+    // A node that holds the cluster key dismisses a lost delegate by itself. With a lent key, it must happen now.
     let is_last_chance = rpc.ctx.identity.usable_cluster_key().is_none() && view.majority();
     if (!lost || is_last_chance) && view.table.delegations().delegation(&node).is_some() {
-        dismiss(rpc, by, node).await?;
+        dismiss(rpc, authority, node).await?;
     }
-    rpc.membership.state(Statement::issue(by.key()?, node, verdict, rpc.ctx.now_ms()));
-    keep_table(rpc).await?;
+    rpc.membership.state(Statement::issue(authority.key()?, node, verdict, rpc.ctx.now_ms()));
+    persist_table(rpc).await?;
     Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
 }
 
 /// Gives a member the right to invite.
-async fn delegate(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
-    let key = by.key()?;
+async fn delegate(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    let key = authority.key()?;
     let view = rpc.membership.view();
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
     rpc.membership.merge(&view.table.delegations().delegation_entry(key, node));
-    keep_table(rpc).await.map(|()| wire::AdminReply::default())
+    persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
-/// Vouches for a new member.
-async fn confirm(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
-    let key = by.key()?;
+/// Marks a new member as vetted at once.
+async fn confirm(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    let key = authority.key()?;
     let view = rpc.membership.view();
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
@@ -162,13 +168,13 @@ async fn confirm(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire
     if !view.table.delegations().confirms(&node) {
         rpc.membership.merge(&MemberTable::confirmation(key, node));
     }
-    keep_table(rpc).await.map(|()| wire::AdminReply::default())
+    persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
-/// Takes the right to invite back. The nodes and vaults that this node knows of stay.
-async fn dismiss(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+/// Revokes a delegate's right to invite. Those of its nodes and vaults that this node knows stay.
+async fn dismiss(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     rpc.membership.informed().await;
-    let key = by.key()?;
+    let key = authority.key()?;
     let view = rpc.membership.view();
     if view.table.delegations().delegation(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
@@ -179,13 +185,17 @@ async fn dismiss(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire
         return Err(wire::Error::new(Code::Overloaded, message));
     }
     rpc.membership.merge(&view.table.delegations().dismissal(key, node));
-    keep_table(rpc).await.map(|()| wire::AdminReply::default())
+    persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node. That also
 /// readmits a vault whose certificate is void.
-async fn set_quota(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
-    let key = by.key()?;
+async fn set_quota(
+    rpc: &Arc<Rpc>,
+    authority: Authority<'_>,
+    call: &admin::Quota,
+) -> Result<wire::AdminReply, wire::Error> {
+    let key = authority.key()?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
     let view = rpc.membership.view();
     let Some(old) = view.table.vault(&vault).or_else(|| view.table.delegations().void_vault(&vault)) else {
@@ -194,7 +204,7 @@ async fn set_quota(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Quota) -> Re
     // The newer certificate wins, so this one must be newer even if a clock was wrong.
     let issued_ms = rpc.ctx.now_ms().max(old.issued_ms() + 1);
     rpc.membership.learn_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
-    keep_table(rpc).await?;
+    persist_table(rpc).await?;
     let used = if call.bytes == 0 { 0 } else { used_by(rpc, vault).await };
     let text = (used > call.bytes && call.bytes > 0).then(|| {
         format!(
@@ -207,8 +217,8 @@ async fn set_quota(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Quota) -> Re
     Ok(wire::AdminReply { text: text.unwrap_or_default(), ..Default::default() })
 }
 
-/// Switches shares. The vaults that an older version has admitted here get their members too.
-async fn switch_shares(rpc: &Arc<Rpc>, by: Authority<'_>, on: bool) -> Result<wire::AdminReply, wire::Error> {
+/// Turns shares on or off. It also records the owners of the vaults that an older version has admitted here.
+async fn switch_shares(rpc: &Arc<Rpc>, authority: Authority<'_>, on: bool) -> Result<wire::AdminReply, wire::Error> {
     let table = rpc.membership.view().table.clone();
     let older = rpc
         .admission
@@ -217,14 +227,15 @@ async fn switch_shares(rpc: &Arc<Rpc>, by: Authority<'_>, on: bool) -> Result<wi
         .into_iter()
         .filter(|(_, vault, owner)| table.admin_records().owner(vault).is_none() && owner.node.is_some());
     let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
-    rpc.membership.merge(&table.admin_records().admin_record(by.key()?.into(), older.chain([Ruling::Shares(on)])));
-    keep_table(rpc).await.map(|()| wire::AdminReply::default())
+    rpc.membership
+        .merge(&table.admin_records().admin_record(authority.key()?.into(), older.chain([Ruling::Shares(on)])));
+    persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
-/// Records a person's choice of the cluster's scheme, once every member can read that.
+/// Records the operator's choice of the cluster's erasure scheme.
 async fn choose_scheme(
     rpc: &Arc<Rpc>,
-    by: Authority<'_>,
+    authority: Authority<'_>,
     call: admin::Scheme,
 ) -> Result<wire::AdminReply, wire::Error> {
     rpc.membership.informed().await;
@@ -232,30 +243,34 @@ async fn choose_scheme(
     let refusal = |why: String| wire::Error::new(Code::BadRequest, format!("nothing was changed: {why}"));
     let scheme = Scheme::new(call.k as usize, call.m as usize).map_err(|why| refusal(why.to_string()))?;
     view.club().check_choice(&view.table, scheme).map_err(|why| refusal(why.to_string()))?;
-    rpc.membership.merge(&view.table.admin_records().choose_scheme(by.key()?, scheme));
-    keep_table(rpc).await.map(|()| wire::AdminReply::default())
+    rpc.membership.merge(&view.table.admin_records().choose_scheme(authority.key()?, scheme));
+    persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
-/// Says whose a vault is.
-async fn assign(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
+/// Records which member owns a vault.
+async fn assign(
+    rpc: &Arc<Rpc>,
+    authority: Authority<'_>,
+    call: &admin::Assign,
+) -> Result<wire::AdminReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let node = wire::id("node", &call.node)?;
     let view = rpc.membership.view();
     let record = view.table.vault(&vault).and(view.table.record(&node));
     let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
     let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
-    rpc.membership.merge(&view.table.admin_records().admin_record(by.key()?.into(), [belongs]));
-    keep_table(rpc).await.map(|()| wire::AdminReply::default())
+    rpc.membership.merge(&view.table.admin_records().admin_record(authority.key()?.into(), [belongs]));
+    persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Ends a vault, or cancels its ending.
 async fn state_end(
     rpc: &Arc<Rpc>,
-    by: Authority<'_>,
+    authority: Authority<'_>,
     call: &admin::Vault,
     ends: bool,
 ) -> Result<wire::AdminReply, wire::Error> {
-    let key = by.key()?;
+    let key = authority.key()?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
     let view = rpc.membership.view();
     if view.table.vault(&vault).is_none() {
@@ -267,17 +282,17 @@ async fn state_end(
     }
     let number = view.table.vault_states().ending(&vault).map_or(0, Ending::number) + 1;
     rpc.membership.state_end(Ending::issue(key, vault, number, ends, rpc.ctx.now_ms()));
-    keep_table(rpc).await?;
+    persist_table(rpc).await?;
     Ok(wire::AdminReply::default())
 }
 
-/// Bytes of a vault's shards on all nodes that answer.
+/// Returns the bytes of a vault's shards on all nodes that answer.
 async fn used_by(rpc: &Arc<Rpc>, vault: VaultId) -> u64 {
     let view = rpc.membership.view();
     let others = view.others_up().filter_map(|node| view.peer(&node));
     let answers = stream::iter(others).map(|peer| async move {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
-        match rpc.ctx.endpoint.call(&peer, call, Vec::new(), USE_DEADLINE).await {
+        match rpc.ctx.endpoint.call(&peer, call, Vec::new(), USAGE_TIMEOUT).await {
             Ok((reply::Kind::VaultUse(reply), _)) => reply.bytes,
             _ => 0,
         }
@@ -286,11 +301,9 @@ async fn used_by(rpc: &Arc<Rpc>, vault: VaultId) -> u64 {
     answers.buffer_unordered(ASKED_AT_ONCE).fold(here, async |sum, bytes| sum.saturating_add(bytes)).await
 }
 
-/// Saves the member table after a statement.
-async fn keep_table(rpc: &Arc<Rpc>) -> Result<(), wire::Error> {
-    let shared = rpc.clone();
-    let written = rpc.ctx.executor.run(move || shared.membership.persist()).await;
-    written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| {
+/// Saves the member table after a change.
+async fn persist_table(rpc: &Arc<Rpc>) -> Result<(), wire::Error> {
+    rpc.blocking(|rpc| rpc.membership.persist()).await.flatten().map_err(|error| {
         tracing::error!(%error, "the member table cannot be written to disk");
         let message = format!("the statement is being sent to other nodes, but cannot be saved on this one: {error}");
         wire::Error::new(Code::Internal, message)

@@ -1,4 +1,6 @@
-//! Applies a vault's quota or share to one put.
+//! Applies a vault's quota or share to one put. The rules are in `vaults::quota`.
+//!
+//! A put is admitted if it fits the quota, if it fits the vault's reserve, or if it repairs an existing stripe.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,23 +19,24 @@ use crate::store::ShardState;
 use crate::vaults::quota::{Account, is_stored, part_of};
 use crate::vaults::shares::Balance;
 
-/// Most nodes asked about a stripe.
-const ASKED: usize = 64;
+/// The maximum number of nodes asked about a stripe.
+const MAX_ASKED_NODES: usize = 64;
 
-/// Timeout for all of them together. The shard's sender waits ten seconds.
-const ASK_TIME: Duration = Duration::from_secs(5);
+/// The timeout for all of them together. The shard's sender waits ten seconds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The grounds on which a put is admitted.
+/// The reason why a put is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Room {
-    /// The quota has room for it.
+    /// It fits the quota.
     Within,
     /// It uses the reserve.
     Reserve,
-    /// It is a repair, which no quota binds.
+    /// It is a repair, which no quota limits.
     Repair,
 }
 
+/// Returns the account of a stripe's vault under its quota, or `None` if it has no quota.
 fn account(rpc: &Rpc, header: &SignedHeader) -> Option<Account> {
     let view = rpc.membership.view();
     let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
@@ -44,7 +47,7 @@ fn account(rpc: &Rpc, header: &SignedHeader) -> Option<Account> {
     })
 }
 
-/// The same for a vault with a share: what it had here, and this node's part of what its member had left.
+/// Returns the account of a vault with a share. It may use what it had here, and this node's part of what is left.
 fn account_by_share(rpc: &Rpc, header: &SignedHeader, Balance { here, taken, allowed, .. }: Balance) -> Account {
     let view = rpc.membership.view();
     let part = match allowed.checked_sub(taken) {
@@ -59,7 +62,7 @@ fn account_by_share(rpc: &Rpc, header: &SignedHeader, Balance { here, taken, all
 pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
     let has_share = rpc.membership.view().table.admin_records().has_share(&header.vault);
     if has_share && by_node {
-        // Nobody could confirm the repair of a last copy, and being beyond a share is no fault.
+        // No other node could confirm the repair of a last copy, and exceeding a share is no abuse.
         return Ok(Room::Repair);
     }
     let balance = has_share.then(|| rpc.vaults.shares.balance(&header.vault)).flatten();
@@ -103,16 +106,16 @@ pub(crate) fn stored(rpc: &Rpc, header: &SignedHeader, room: Room) {
     }
 }
 
-/// If a shard sent by `by` exceeds the quota, finds out whether its stripe was stored before, and caches that for
-/// [`check`]. It asks other nodes, since the sender's word does not count.
-pub(crate) async fn look_for_others(rpc: &Arc<Rpc>, header: &SignedHeader, by: NodeId) -> Result<(), wire::Error> {
+/// If a shard from the node `sender` exceeds the quota, finds out whether its stripe was stored before, and caches that
+/// for `check`. It asks other nodes, because the sender's own claim does not count.
+pub(crate) async fn look_for_others(rpc: &Arc<Rpc>, header: &SignedHeader, sender: NodeId) -> Result<(), wire::Error> {
     let stripe = header.id();
-    let needs_it = account(rpc, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
-    if !needs_it || rpc.vaults.quotas.recall(&stripe).is_some() {
+    let exceeds_quota = account(rpc, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
+    if !exceeds_quota || rpc.vaults.quotas.recall(&stripe).is_some() {
         return Ok(());
     }
     let k = header.scheme.k();
-    let found = tokio::time::timeout(ASK_TIME, async {
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, async {
         let _turn = rpc.vaults.quotas.asking.acquire().await.ok()?;
         let view = rpc.membership.view();
         let mut others: BTreeSet<usize> = rpc.store.held(&stripe).iter().map(|held| held.index).collect();
@@ -123,8 +126,8 @@ pub(crate) async fn look_for_others(rpc: &Arc<Rpc>, header: &SignedHeader, by: N
             .copied()
             .filter(|node| view.is_up(node) && *node != view.me)
             .chain(leaving)
-            .filter(|node| *node != by && rpc.repair.scores.trust(node) != Trust::Excluded)
-            .take(ASKED)
+            .filter(|node| *node != sender && rpc.repair.scores.trust(node) != Trust::Excluded)
+            .take(MAX_ASKED_NODES)
             .collect();
         let mut answers = poll::ask_each(&rpc.repair, &view, asked.into_iter().map(|node| (node, vec![stripe])));
         while !is_stored(k, &others) {

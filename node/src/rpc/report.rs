@@ -9,17 +9,18 @@ use potluck_proto::wire::{self, reply, request};
 
 use super::Rpc;
 
-const DEADLINE: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A node that has run for less may not know yet which members are up.
-const SETTLING: Duration = Duration::from_secs(30);
+/// A node with a shorter uptime may not know yet which members are up.
+const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 
+/// Returns a reply with the status of `node`, or an empty one if it does not answer.
 pub(super) async fn of(rpc: &Rpc, node: NodeId) -> wire::AdminReply {
     let view = rpc.membership.view();
     let mut answer = wire::AdminReply::default();
     let call = request::Kind::Status(wire::Status::default());
-    if let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node) || rpc.ctx.uptime() < SETTLING)
-        && let Ok((reply::Kind::Status(status), _)) = rpc.ctx.endpoint.call(&peer, call, Vec::new(), DEADLINE).await
+    if let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node) || rpc.ctx.uptime() < STARTUP_PERIOD)
+        && let Ok((reply::Kind::Status(status), _)) = rpc.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await
     {
         answer.report = Some(status);
     }

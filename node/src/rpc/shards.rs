@@ -1,5 +1,8 @@
-//! Calls about shards. A shard is verified before it is stored. Reads return it as it is on disk: the reader verifies
-//! every byte anyway, and reports damage. A damaged shard counts as missing in all calls but reads.
+//! The calls that store, read, list, prove and check shards.
+//!
+//! A shard is verified before it is stored. A read returns it as it is on disk, because the reader verifies every byte
+//! anyway and reports damage. A damaged shard counts as missing in all calls but reads. A device sees only the stripes
+//! of its own vault, except through the calls for gifts.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,8 +13,8 @@ use potluck_net::{Answer, Caller, Role};
 use potluck_proto::cert::Rights;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
-use potluck_proto::wire::{self, Code, reply};
-use potluck_proto::{blocks, proof};
+use potluck_proto::wire::{Code, reply};
+use potluck_proto::{blocks, proof, wire};
 
 use super::{Rpc, device_of, quota};
 use crate::context::Subsystem;
@@ -23,10 +26,11 @@ use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, Vau
 use crate::vaults::live_sets::followed::Fate;
 use crate::vaults::live_sets::task::check_named;
 
-/// A shard with so many bytes belongs to an upload that takes the line for a while.
-const LARGE_SHARD: usize = 512 << 10;
+/// A shard of at least this size belongs to an upload that occupies the uplink for a while.
+const LARGE_SHARD_BYTES: usize = 512 << 10;
 
-pub(super) fn refuse(error: StoreError) -> wire::Error {
+/// Converts an error of the store into the error for the caller.
+pub(super) fn store_error(error: StoreError) -> wire::Error {
     let code = match &error {
         StoreError::NotFound => Code::NotFound,
         StoreError::Corrupt(_) | StoreError::Unreadable(_) => Code::Corrupt,
@@ -34,9 +38,10 @@ pub(super) fn refuse(error: StoreError) -> wire::Error {
         StoreError::Range => Code::BadRequest,
         StoreError::Io(io) => {
             tracing::error!(error = %io, "the shard store failed");
-            let why = match crate::os::is_out_of_files(io) {
-                true => "this node has too many open files: its operator should raise the limit ('ulimit -n')",
-                false => "this node's disk failed",
+            let why = if crate::os::is_out_of_files(io) {
+                "this node has too many open files: its operator should raise the limit ('ulimit -n')"
+            } else {
+                "this node's disk failed"
             };
             return wire::Error::new(Code::Internal, why);
         }
@@ -44,10 +49,10 @@ pub(super) fn refuse(error: StoreError) -> wire::Error {
     wire::Error::new(code, error.to_string())
 }
 
-/// As [`refuse`], but tells the sender to retry if space can be reclaimed.
-fn refuse_put(rpc: &Rpc, error: StoreError, bytes: u64) -> wire::Error {
+/// Like `store_error`, but tells the sender to retry if space can be reclaimed.
+fn put_error(rpc: &Rpc, error: StoreError, bytes: u64) -> wire::Error {
     if !matches!(error, StoreError::Full) || !rpc.store.will_take(bytes) {
-        return refuse(error);
+        return store_error(error);
     }
     rpc.storage.space_wanted.notify_one();
     wire::Error::new(Code::Overloaded, "this node is making room for new shards")
@@ -57,7 +62,7 @@ fn condemned() -> wire::Error {
     wire::Error::new(Code::Condemned, "its vault does not need this stripe any more")
 }
 
-/// Runs disk and CPU work of one call.
+/// Runs the disk and CPU work of one call on the executor.
 pub(super) async fn work<T: Send + 'static>(
     rpc: &Arc<Rpc>,
     work: impl FnOnce(&Rpc) -> Result<T, wire::Error> + Send + 'static,
@@ -65,6 +70,7 @@ pub(super) async fn work<T: Send + 'static>(
     rpc.blocking(work).await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?
 }
 
+/// Verifies and stores a shard. The shard is on disk when this returns.
 pub(super) async fn put(
     rpc: &Arc<Rpc>,
     caller: &Caller,
@@ -72,7 +78,7 @@ pub(super) async fn put(
     payload: Bytes,
 ) -> Result<wire::PutShardReply, wire::Error> {
     let device = device_of(caller, Rights::WRITE)?.map(|cert| cert.vault());
-    // A helper's shard meets every check that the device's own would, its quota among them.
+    // A shard from a helper must pass every check that the device's own would, including its quota.
     let writer = match (device, call.header.clone()) {
         (None, header) if call.helped => Some(work(rpc, move |rpc| read_header(rpc, header, None)).await?.vault),
         _ => device,
@@ -80,7 +86,7 @@ pub(super) async fn put(
     if rpc.record.is_leaving() {
         return Err(wire::Error::new(Code::Full, "this node is leaving the cluster"));
     }
-    if device.is_some() && payload.len() >= LARGE_SHARD && rpc.ctx.endpoint.is_in_house(caller.key) {
+    if device.is_some() && payload.len() >= LARGE_SHARD_BYTES && rpc.ctx.endpoint.is_in_house(caller.key) {
         rpc.helping.house_uploads();
     }
     if let Some(vault) = writer {
@@ -89,7 +95,7 @@ pub(super) async fn put(
         check_named(&rpc.vaults, vault, born.max(call.live_set)).await?;
     }
     let known = match &caller.role {
-        // No quota binds repair, but other nodes must confirm that this is a repair.
+        // No quota limits repair, but other nodes must confirm that this is a repair.
         Role::Node(cert) if writer.is_none() => {
             let bytes = call.header.clone();
             let header = work(rpc, move |rpc| read_header(rpc, bytes, None)).await?;
@@ -121,12 +127,12 @@ pub(super) async fn put(
         if device.is_none() && rpc.vaults.live_sets.condemns(&header, call.live_set) {
             return Err(condemned());
         }
-        // A shard that comes again must not put repair off again.
-        if call.enrolls && payload.len() >= LARGE_SHARD && rpc.store.held(&header.id()).is_empty() {
+        // A shard that is sent again must not postpone repair again.
+        if call.enrolls && payload.len() >= LARGE_SHARD_BYTES && rpc.store.held(&header.id()).is_empty() {
             rpc.repair.uploads.add(header.id(), payload.len() * header.scheme.n(), rpc.membership.view());
         }
         let stored = rpc.store.put(&header, index, &payload, &tree, call.live_set);
-        let stored = stored.map_err(|error| refuse_put(rpc, error, extent))?;
+        let stored = stored.map_err(|error| put_error(rpc, error, extent))?;
         if stored {
             quota::stored(rpc, &header, room);
         }
@@ -138,7 +144,7 @@ pub(super) async fn put(
     Ok(wire::PutShardReply { already: !stored.await? })
 }
 
-/// Tells a `node` whether it should rebuild a shard for this one.
+/// Answers whether `node` should rebuild a shard for this one.
 pub(super) fn rebuilding(
     rpc: &Rpc,
     node: NodeId,
@@ -181,10 +187,10 @@ fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Res
     }
 }
 
-/// Whether a local stripe is hidden from the caller. A device sees only its own vault's stripes, and a node sees all. A
-/// hidden stripe is reported as absent.
-fn foreign(rpc: &Rpc, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool, wire::Error> {
-    let Some(vault) = asks else { return Ok(false) };
+/// Returns whether a local stripe is hidden from a device of `caller_vault`. A node (`None`) sees all stripes. A hidden
+/// stripe is reported as absent.
+fn is_hidden(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) -> Result<bool, wire::Error> {
+    let Some(vault) = caller_vault else { return Ok(false) };
     // The header would cost a seek. Only the oldest records name no vault.
     if let Some(held) = rpc.store.held(stripe).iter().find(|held| held.vault != VaultTag::default()) {
         return Ok(held.vault != VaultTag::from(&vault));
@@ -193,10 +199,11 @@ fn foreign(rpc: &Rpc, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool, 
         Ok(header) => Ok(header.vault != vault),
         // With its header unreadable, the stripe is only of use to repair.
         Err(StoreError::NotFound | StoreError::Corrupt(_)) => Ok(true),
-        Err(error) => Err(refuse(error)),
+        Err(error) => Err(store_error(error)),
     }
 }
 
+/// Reads a range of a shard, or its header.
 pub(super) async fn get(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
     let reader = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     if reader.is_some() {
@@ -205,16 +212,17 @@ pub(super) async fn get(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -
     read(rpc, reader, call).await
 }
 
-/// A member's node may read all ciphertext, so that member's devices gain nothing by reading a gift from its holders.
+/// Fails unless the caller's member runs a node. That node may read all ciphertext, so gifts reveal nothing new.
 fn check_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
     let vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
-    match vault.is_some_and(|vault| rpc.membership.view().table.admin_records().serving_zone(&vault).is_some()) {
-        true => Ok(()),
-        false => Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts")),
+    if vault.is_none_or(|vault| rpc.membership.view().table.admin_records().serving_zone(&vault).is_none()) {
+        return Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts"));
     }
+    Ok(())
 }
 
-/// What a prune has left out is there only for its owner to bring back.
+/// Returns whether a prune has dropped a stripe. It is then kept only for its owner to restore, and is no longer a
+/// gift.
 fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
     rpc.vaults.live_sets.has_condemned(stripe)
         || rpc.vaults.live_sets.is_waiting(stripe, &rpc.store.held(stripe))
@@ -225,15 +233,17 @@ fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
             .any(|held| rpc.vaults.live_sets.fate_of_damaged(stripe, held) != Fate::Needed)
 }
 
+/// Like `get`, for the recipient of a gift.
 pub(super) async fn get_given(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
     check_recipient(rpc, caller)?;
     if is_pruned(rpc, &wire::id("stripe", &call.stripe)?) {
-        return Err(refuse(StoreError::NotFound));
+        return Err(store_error(StoreError::NotFound));
     }
     rpc.throttle.note_client_activity();
     read(rpc, None, call).await
 }
 
+/// Like `have`, for the recipient of a gift.
 pub(super) async fn have_given(
     rpc: &Arc<Rpc>,
     caller: &Caller,
@@ -241,11 +251,15 @@ pub(super) async fn have_given(
 ) -> Result<wire::HaveShardsReply, wire::Error> {
     check_recipient(rpc, caller)?;
     let mut reply = holdings(rpc, None, wire::HaveShards { hold: None, ..call }).await?;
-    reply.holdings.iter_mut().filter(|it| it.condemned || it.waiting).for_each(|it| *it = wire::Holding::default());
+    for holding in &mut reply.holdings {
+        if holding.condemned || holding.waiting {
+            *holding = wire::Holding::default();
+        }
+    }
     Ok(reply)
 }
 
-/// Reads a shard of the `reader`'s vault, or of any.
+/// Reads a shard of the `reader`'s vault, or of any vault for `None`.
 async fn read(rpc: &Arc<Rpc>, reader: Option<VaultId>, call: wire::GetShard) -> Result<Answer, wire::Error> {
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
     work(rpc, move |rpc| match read_held(rpc, reader, stripe, &call) {
@@ -264,22 +278,22 @@ fn read_held(
     call: &wire::GetShard,
 ) -> Result<Answer, wire::Error> {
     let held = rpc.store.held(&stripe);
-    let wanted = wanted_shard(&held, call).ok_or_else(|| refuse(StoreError::NotFound))?;
-    if foreign(rpc, &stripe, reader)? {
-        return Err(refuse(StoreError::NotFound));
+    let wanted = wanted_shard(&held, call).ok_or_else(|| store_error(StoreError::NotFound))?;
+    if is_hidden(rpc, &stripe, reader)? {
+        return Err(store_error(StoreError::NotFound));
     }
     if reader.is_none() && rpc.vaults.live_sets.has_condemned(&stripe) {
         return Err(condemned());
     }
     if call.header_only {
-        return Ok(header_answer(wanted, &rpc.store.header(&stripe).map_err(refuse)?));
+        return Ok(header_answer(wanted, &rpc.store.header(&stripe).map_err(store_error)?));
     }
     let key = ShardKey { stripe, index: wanted.index };
     let read = rpc.vaults.live_sets.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
         if error.lost() {
             rpc.storage.report_corrupt(stripe, FoundBy::Read);
         }
-        refuse(error)
+        store_error(error)
     })?;
     Ok(range_answer(wanted, read))
 }
@@ -295,10 +309,10 @@ fn read_damaged(rpc: &Rpc, reader: Option<VaultId>, stripe: StripeId, call: &wir
     Some(range_answer(wanted, rpc.store.read_damaged(key, wanted_range(wanted, call)).ok()?))
 }
 
-/// The damaged shards of a stripe that the caller may see: see [`foreign`].
-fn visible_damaged(rpc: &Rpc, stripe: &StripeId, asks: Option<VaultId>) -> Vec<Held> {
+/// Returns the damaged shards of a stripe that the caller may see. See `is_hidden`.
+fn visible_damaged(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) -> Vec<Held> {
     let mut damaged = rpc.store.damaged(stripe);
-    if let Some(vault) = asks {
+    if let Some(vault) = caller_vault {
         damaged.retain(|held| {
             if held.vault != VaultTag::default() {
                 return held.vault == VaultTag::from(&vault);
@@ -335,6 +349,7 @@ fn range_answer(shard: &Held, ShardRead { header, tree, offset, data }: ShardRea
     Answer { reply: reply::Kind::GetShard(reply), payload: vec![data] }
 }
 
+/// Lists the local shards of some stripes. With a `hold`, it also protects them from the live sets up to that one.
 pub(super) async fn have(
     rpc: &Arc<Rpc>,
     caller: &Caller,
@@ -346,41 +361,43 @@ pub(super) async fn have(
 
 async fn holdings(
     rpc: &Arc<Rpc>,
-    asks: Option<VaultId>,
+    caller_vault: Option<VaultId>,
     call: wire::HaveShards,
 ) -> Result<wire::HaveShardsReply, wire::Error> {
     if call.stripes.len() > wire::HAVE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, format!("more than {} stripes", wire::HAVE_LIMIT)));
     }
     let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
-    if let (Some(vault), Some(live_set)) = (asks, call.hold) {
+    if let (Some(vault), Some(live_set)) = (caller_vault, call.hold) {
         check_named(&rpc.vaults, vault, live_set).await?;
     }
     work(rpc, move |rpc| {
         let view = rpc.membership.view();
         // Peers must not rely on shards that this node is about to hand on.
-        let offers_enough = rpc.record.excess_bytes() == 0;
+        let keeps_its_shards = rpc.record.excess_bytes() == 0;
         let holding = |stripe: &StripeId| {
             let mut held = rpc.repair.local_shards(stripe);
-            if !held.is_empty() && foreign(rpc, stripe, asks)? {
+            if !held.is_empty() && is_hidden(rpc, stripe, caller_vault)? {
                 held.clear();
             }
-            if let (false, Some(live_set)) = (held.is_empty(), call.hold) {
+            if !held.is_empty()
+                && let Some(live_set) = call.hold
+            {
                 match rpc.vaults.live_sets.hold(stripe, live_set) {
                     // A damaged shard is reported as missing below.
-                    Err(error) if !error.lost() => return Err(refuse(error)),
+                    Err(error) if !error.lost() => return Err(store_error(error)),
                     _ => held = rpc.repair.local_shards(stripe),
                 }
             }
             let of = |live: bool| held.iter().filter(move |held| (held.state == ShardState::Live) == live);
-            let home = offers_enough
+            let home = keeps_its_shards
                 && held.first().is_some_and(|held| {
                     view.ring.walk_stripe(stripe, held.scheme).iter().take(held.scheme.n()).any(|node| node == view.me)
                 });
             Ok(wire::Holding {
                 live: of(true).map(|held| held.index as u32).collect(),
                 trash: of(false).map(|held| held.index as u32).collect(),
-                damaged: visible_damaged(rpc, stripe, asks).iter().map(|held| held.index as u32).collect(),
+                damaged: visible_damaged(rpc, stripe, caller_vault).iter().map(|held| held.index as u32).collect(),
                 condemned: rpc.vaults.live_sets.has_condemned(stripe),
                 waiting: rpc.vaults.live_sets.is_waiting(stripe, &held),
                 complete: held.iter().any(|held| held.complete),
@@ -403,11 +420,11 @@ async fn on_shard<T: Send + 'static>(
     index: u32,
     act: impl FnOnce(&Rpc, ShardKey) -> Result<T, wire::Error> + Send + 'static,
 ) -> Result<T, wire::Error> {
-    let asks = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
+    let caller_vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     let stripe: StripeId = wire::id("stripe", stripe)?;
     work(rpc, move |rpc| {
-        if foreign(rpc, &stripe, asks)? {
-            return Err(refuse(StoreError::NotFound));
+        if is_hidden(rpc, &stripe, caller_vault)? {
+            return Err(store_error(StoreError::NotFound));
         }
         act(rpc, ShardKey { stripe, index: index as usize })
     })
@@ -426,19 +443,20 @@ pub(super) async fn prove(
                 if error.lost() {
                     rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
                 }
-                refuse(error)
+                store_error(error)
             },
         )?;
         let chunk = proof::chunk_around(call.offset, read.tree.shard_len());
         let within = (chunk.start - read.offset) as usize..(chunk.end - read.offset) as usize;
         match proof::prove(&read.tree, &read.data, call.offset) {
             Some(siblings) => Ok(wire::ProveShardReply { chunk: read.data.slice(within), siblings: siblings.into() }),
-            None => Err(refuse(StoreError::Range)),
+            None => Err(store_error(StoreError::Range)),
         }
     })
     .await
 }
 
+/// Reads a whole shard again, and reports whether it is intact.
 pub(super) async fn check(
     rpc: &Arc<Rpc>,
     caller: &Caller,
@@ -450,13 +468,14 @@ pub(super) async fn check(
             rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
             Ok(wire::CheckShardReply { sound: false })
         }
-        Err(error) => Err(refuse(error)),
+        Err(error) => Err(store_error(error)),
     })
     .await
 }
 
+/// Accepts a hint that a stripe has lost a shard, or that shards have moved, and passes it to repair.
 pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) -> Result<wire::AlertReply, wire::Error> {
-    let asks = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
+    let caller_vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     if call.moved.len() > wire::HAVE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, format!("more than {} stripes", wire::HAVE_LIMIT)));
     }
@@ -466,7 +485,7 @@ pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) ->
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
         // Only nodes move shards, and only nodes that are up can be asked.
-        if asks.is_none() && !rpc.store.held(&stripe).is_empty() {
+        if caller_vault.is_none() && !rpc.store.held(&stripe).is_empty() {
             rpc.repair.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
     }
@@ -477,7 +496,7 @@ pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) ->
     work(rpc, move |rpc| {
         // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
         let held = rpc.store.held(&stripe);
-        if live_indices(&held).next().is_some() && !foreign(rpc, &stripe, asks)? {
+        if live_indices(&held).next().is_some() && !is_hidden(rpc, &stripe, caller_vault)? {
             rpc.repair.alerts.add(stripe);
         }
         Ok(wire::AlertReply {})

@@ -1,6 +1,8 @@
-//! Helps a device: makes a stripe's parity and passes the shards on, so that the data leaves its house only once.
+//! The `Spread` call, with which this node acts as a device's *helper*.
 //!
-//! Nobody has to trust this. Each holder checks its shard against the device's header, and the device asks for proofs.
+//! The device sends a stripe's data once. The helper computes the parity and sends the shards to their holders, which
+//! saves the device's uplink. The helper need not be trusted: each holder checks its shard against the device's header,
+//! and the device asks for proofs.
 
 pub(crate) mod budget;
 
@@ -15,18 +17,20 @@ use potluck_proto::cert::Rights;
 use potluck_proto::codec::Codec;
 use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::wire::{self, Code, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, request};
 use tokio::time::{Instant, sleep};
 
-use super::shards::{self, read_header, work};
-use super::{Rpc, device_of};
+use super::shards::{read_header, work};
+use super::{Rpc, device_of, shards};
 
-/// Most bytes of all shards of a stripe. Devices make none above 32 MiB.
-const CODED_LIMIT: usize = 40 << 20;
+/// The maximum number of bytes of all shards of a stripe. Devices make none above 32 MiB.
+const MAX_STRIPE_BYTES: usize = 40 << 20;
 
-/// How often a helper checks its pace.
-const LOOK: Duration = Duration::from_secs(4);
+/// How often a helper checks whether it is sending fast enough.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
 
+/// Starts spreading a stripe in the background. A call without `data` only asks whether this node is ready to.
 pub(super) async fn answer(
     rpc: &Arc<Rpc>,
     caller: &Caller,
@@ -56,7 +60,7 @@ pub(super) async fn answer(
     let shards = work(rpc, move |_| code(&header, &data)).await?;
     let rpc = rpc.clone();
     let caller = caller.clone();
-    let patience = Duration::from_millis(call.patience_ms.into());
+    let time_limit = Duration::from_millis(call.patience_ms.into());
     tokio::spawn(async move {
         let own = async {
             if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == rpc.ctx.identity.node()) {
@@ -69,8 +73,8 @@ pub(super) async fn answer(
         let others = async {
             tokio::select! {
                 biased;
-                () = pass_on(&rpc, &put, &shards, &targets) => {}
-                () = falls_behind(&rpc, bytes, patience), if !patience.is_zero() => {
+                () = send_to_holders(&rpc, &put, &shards, &targets) => {}
+                () = falls_behind(&rpc, bytes, time_limit), if !time_limit.is_zero() => {
                     tracing::debug!("this line is too slow to help now");
                 }
             }
@@ -81,10 +85,10 @@ pub(super) async fn answer(
     Ok(wire::SpreadReply { ready: true })
 }
 
-/// The shards to put, each with its node.
+/// Returns the index and the holder of each shard to send. No node gets two.
 fn read_targets(header: &SignedHeader, named: &[Bytes]) -> Result<Vec<(usize, NodeId)>, wire::Error> {
     let n = header.scheme.n();
-    if named.len() != n || header.shard_len as usize > CODED_LIMIT / n {
+    if named.len() != n || header.shard_len as usize > MAX_STRIPE_BYTES / n {
         return Err(wire::Error::new(Code::BadRequest, "the stripe is too large, or has another number of shards"));
     }
     let mut seen = BTreeSet::new();
@@ -98,7 +102,7 @@ fn read_targets(header: &SignedHeader, named: &[Bytes]) -> Result<Vec<(usize, No
     Ok(targets)
 }
 
-/// All shards of a stripe's data, checked against its header.
+/// Encodes a stripe's data into all its shards, and checks them against the header.
 fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
     let wrong = || wire::Error::new(Code::BadRequest, "the data does not match its header");
     let scheme = header.scheme;
@@ -112,25 +116,25 @@ fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
     shards.collect::<Option<_>>().ok_or_else(wrong)
 }
 
-/// Returns once `bytes` will not have left within the device's `patience`. It then sends them itself, and sooner.
-async fn falls_behind(rpc: &Rpc, bytes: u64, patience: Duration) {
+/// Returns once it is clear that `bytes` will not be sent within `time_limit`. The device is faster by itself then.
+async fn falls_behind(rpc: &Rpc, bytes: u64, time_limit: Duration) {
     let began = Instant::now();
     let mut before = rpc.ctx.endpoint.delivered();
     let mut sent = 0;
     loop {
-        sleep(LOOK).await;
+        sleep(PROGRESS_INTERVAL).await;
         let delivered = rpc.ctx.endpoint.delivered();
         // The total drops when a connection closes, and then says nothing.
         sent += delivered.checked_sub(before).unwrap_or(bytes);
         before = delivered;
-        if (sent.min(bytes) as f64) < bytes as f64 * began.elapsed().div_duration_f64(patience) {
+        if (sent.min(bytes) as f64) < bytes as f64 * began.elapsed().div_duration_f64(time_limit) {
             return;
         }
     }
 }
 
 /// Tries each of the other targets once. The device sends whatever is missing then.
-async fn pass_on(rpc: &Rpc, put: &wire::PutShard, shards: &[Bytes], targets: &[(usize, NodeId)]) {
+async fn send_to_holders(rpc: &Rpc, put: &wire::PutShard, shards: &[Bytes], targets: &[(usize, NodeId)]) {
     let view = rpc.membership.view();
     let others = targets.iter().filter(|(_, node)| *node != view.me);
     let sends = others.filter_map(|(index, node)| Some((*index, view.peer(node)?))).map(|(index, peer)| async move {

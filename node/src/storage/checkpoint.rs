@@ -1,4 +1,6 @@
-//! The loop that verifies the store's checkpoint after a start, and then keeps it up to date.
+//! The task that verifies the store's checkpoint after a start, and then keeps it up to date.
+//!
+//! The *checkpoint* holds the record lists of the older segments, so that a start need not open each of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,36 +10,36 @@ use tokio::sync::watch;
 use super::Storage;
 use crate::context::{Subsystem, sleep_unless_stopped};
 
-/// Segments that are compared in one step. Each takes a seek, and another for its inode.
-const VERIFIED_AT_ONCE: usize = 16;
+/// The number of segments that are verified in one step. Each takes a seek, and another for its inode.
+const SEGMENTS_PER_STEP: usize = 16;
 
 /// The pause after each file that was read. It leaves a spinning disk idle for at least a third of the time.
-const PAUSE_A_FILE: Duration = Duration::from_millis(10);
+const PAUSE_PER_FILE: Duration = Duration::from_millis(10);
 
-/// Time between two looks for a file that is due. A look does not touch the disk.
-const INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two checks for work. A check does not touch the disk.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pause after a failure, as on a full disk.
-const RETRY: Duration = Duration::from_secs(5 * 3600);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5 * 3600);
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     let mut pause = Duration::ZERO;
     while sleep_unless_stopped(&mut stop, pause).await {
-        pause = INTERVAL;
+        pause = CHECK_INTERVAL;
         if !storage.store.needs_checkpoint() {
             continue;
         }
-        let step = |storage: &Storage| match storage.store.verify_checkpoint(VERIFIED_AT_ONCE)? {
+        let step = |storage: &Storage| match storage.store.verify_checkpoint(SEGMENTS_PER_STEP)? {
             0 => storage.store.checkpoint_step(),
             compared => Ok(compared),
         };
         match storage.blocking(step).await.flatten() {
             Ok(0) => {}
-            Ok(files) => pause = (PAUSE_A_FILE * files as u32).max(storage.throttle.seek_pause(2 * files as u64)),
+            Ok(files) => pause = (PAUSE_PER_FILE * files as u32).max(storage.throttle.seek_pause(2 * files as u64)),
             Err(error) => {
                 tracing::warn!(%error, "the store's checkpoint cannot be kept up to date: the next start may take longer");
-                pause = RETRY;
+                pause = RETRY_INTERVAL;
             }
         }
     }

@@ -14,22 +14,22 @@ use crate::metrics::label::Loop;
 use crate::store::segments::compaction::Step;
 use crate::store::segments::space::Need;
 
-/// Time between two checks for a segment worth compacting.
-const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two checks for a segment worth compacting.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A look for work goes through all segments. So a large store with enough room looks less often.
-const COMPACT_REST_A_SEGMENT: Duration = Duration::from_millis(2);
+/// A check for work scans all segments. So a store with enough free space pauses this long for each segment.
+const IDLE_PAUSE_PER_SEGMENT: Duration = Duration::from_millis(2);
 
-/// Most finished segments indexed in one step.
-const INDEXED_AT_ONCE: usize = 4;
+/// The maximum number of finished segments indexed in one step.
+const MAX_SEGMENTS_INDEXED: usize = 4;
 
 /// Reclaims the space of dead records and keeps the index up to date, until `stop` is set.
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     storage.ctx.metrics.loop_started(Loop::Compact, storage.ctx.uptime());
-    let mut rests_until = Instant::now();
-    while sleep_unless_stopped(&mut stop, COMPACT_INTERVAL).await {
+    let mut idle_until = Instant::now();
+    while sleep_unless_stopped(&mut stop, CHECK_INTERVAL).await {
         let began = Instant::now();
-        if began < rests_until && storage.store.need() == Need::None {
+        if began < idle_until && storage.store.need() == Need::None {
             continue;
         }
         loop {
@@ -62,10 +62,10 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
             }
         }
         let shared = storage.clone();
-        match storage.ctx.executor.run(move || shared.store.index_segments(INDEXED_AT_ONCE)).await {
+        match storage.ctx.executor.run(move || shared.store.index_segments(MAX_SEGMENTS_INDEXED)).await {
             Ok(0) => {
                 let segments = storage.store.with_table(|table| table.segments().len());
-                rests_until = began + COMPACT_REST_A_SEGMENT * segments as u32;
+                idle_until = began + IDLE_PAUSE_PER_SEGMENT * segments as u32;
             }
             Ok(_) => {}
             Err(error) => tracing::error!(%error, "the index cannot be kept up to date"),

@@ -1,7 +1,7 @@
-//! Notices what a running node loses without a failed read: a whole disk, which ends it, or some files.
+//! The task that notices losses that cause no failed read: a removed disk, which stops the node, and deleted segments.
 //!
-//! Peers remember which shards a node holds, and ask again only when it begins a new life. So a new lineage of the
-//! store is announced as a new life, which gossip carries to all.
+//! The store's *lineage* is an id that changes whenever shards may be gone. Peers remember which shards a node holds,
+//! and ask again only when its record shows a new life. So a new lineage is published as a new life.
 
 pub(crate) mod folders;
 
@@ -19,14 +19,15 @@ use crate::context::{Ended, Subsystem, sleep_unless_stopped};
 use crate::membership::own_record::Renewal;
 use crate::store::segments::vanished::Watch;
 
-/// Time between two looks at the store's folder and lineage. The system answers from its cache, so no disk spins up.
-const INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two checks of the store's folder and lineage. The system answers from its cache, so no disk spins
+/// up.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A disk is gone once so many looks in a row have missed it, because a network drive can fail once and then go on.
-const FAILED_LOOKS: u32 = 3;
+/// A disk is gone once this many checks in a row have missed it. A network drive can fail once and then recover.
+const MAX_FAILED_CHECKS: u32 = 3;
 
-/// The time between those looks.
-const RETRY: Duration = Duration::from_secs(1);
+/// The time between those checks.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches the store until `stop` is set.
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
@@ -35,11 +36,11 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     let mut folder = Watch::default();
     let opened = Arc::new(OpenFolders::of(&storage.ctx.identity.folder));
     let mut failures = 0;
-    while sleep_unless_stopped(&mut stop, if failures > 0 { RETRY } else { INTERVAL }).await {
+    while sleep_unless_stopped(&mut stop, if failures > 0 { RETRY_INTERVAL } else { CHECK_INTERVAL }).await {
         let opened = opened.clone();
         if let Ok(Some(missing)) = storage.blocking(move |_| opened.missing()).await {
             failures += 1;
-            if failures < FAILED_LOOKS {
+            if failures < MAX_FAILED_CHECKS {
                 continue;
             }
             storage.ctx.missing_folder.get_or_init(|| missing);
@@ -49,7 +50,9 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         if let Err(error) = salvage(&storage, &mut folder, &mut reported).await {
             tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
         }
-        storage.store.take_lost().into_iter().for_each(|stripe| storage.alerts.add(stripe));
+        for stripe in storage.store.take_lost() {
+            storage.alerts.add(stripe);
+        }
         let lineage = storage.store.lineage();
         if lineage != announced {
             match storage.blocking(|storage| storage.record.renew(Renewal::NewLife)).await.flatten() {
@@ -60,7 +63,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     }
 }
 
-/// Saves what is left of deleted segments. Each is `reported` once, although a failing disk makes it come up again.
+/// Copies what is still readable of deleted segments. Each is logged once, although a failing disk makes it recur.
 async fn salvage(storage: &Arc<Storage>, folder: &mut Watch, reported: &mut BTreeSet<u64>) -> std::io::Result<()> {
     let mut watch = std::mem::take(folder);
     let (vanished, watch) = storage.blocking(move |storage| (storage.store.vanished_since(&mut watch), watch)).await?;

@@ -22,62 +22,65 @@ use crate::policy::shift;
 use crate::store::segments::format::Kind;
 use crate::store::segments::scrub::{Cursor, Scrubbed};
 
-/// For this long after a start, scrub runs at any hour. The disk is turning, and may have been handled.
-const SCRUB_AT_START: Duration = Duration::from_secs(600);
+/// For this long after a start, scrub runs at any hour. The disk is spinning anyway, and may have been handled.
+const STARTUP_SCRUB_TIME: Duration = Duration::from_secs(600);
 
 /// The cursor's file in the data folder.
-const SCRUB_FILE: &str = "scrub";
+const CURSOR_FILE: &str = "scrub";
 
 /// Reads the whole log once in each period, until `stop` is set.
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     storage.ctx.metrics.loop_started(Loop::Scrub, storage.ctx.uptime());
-    let mut at = read_cursor(&storage.ctx.identity.folder);
-    let mut noted = Instant::now();
+    let mut cursor = read_cursor(&storage.ctx.identity.folder);
+    let mut saved = Instant::now();
     let mut pause = schedule::PAUSE;
     while sleep_unless_stopped(&mut stop, pause).await {
         let stored = storage.store.with_table(|table| table.bytes());
-        let keeps_shifts = schedule::fits_in_shifts(&storage.ctx.config, stored);
-        let scrub_time = schedule::period(&storage.ctx.config, stored) / if keeps_shifts { shift::ONE_IN } else { 1 };
-        if keeps_shifts && storage.ctx.uptime() > SCRUB_AT_START && !shift::is_on(storage.ctx.now_ms()) {
+        let keeps_disk_hours = schedule::fits_in_shifts(&storage.ctx.config, stored);
+        let scrub_time =
+            schedule::period(&storage.ctx.config, stored) / if keeps_disk_hours { shift::ONE_IN } else { 1 };
+        if keeps_disk_hours && storage.ctx.uptime() > STARTUP_SCRUB_TIME && !shift::is_on(storage.ctx.now_ms()) {
             storage.ctx.metrics.loop_ran(Loop::Scrub, Duration::ZERO, storage.ctx.uptime());
             pause = schedule::REST;
             continue;
         }
         let began = Instant::now();
         let shared = storage.clone();
-        let step = storage.ctx.executor.run(move || shared.store.scrub(at, schedule::STEP)).await;
+        let step = storage.ctx.executor.run(move || shared.store.scrub(cursor, schedule::STEP)).await;
         let (next, bytes) = match step {
             Ok(Ok(found)) => {
                 let done = (found.next, found.bytes);
-                take_in_scrubbed(&storage, found).await;
+                handle_findings(&storage, found).await;
                 done
             }
             Ok(Err(error)) => {
                 tracing::error!(%error, "scrub cannot record what it found");
-                (Some(at), 0)
+                (Some(cursor), 0)
             }
             Err(error) => {
                 tracing::error!(%error, "scrub failed");
-                (Some(at), 0)
+                (Some(cursor), 0)
             }
         };
-        // Pause in proportion to the share of the log read. If nothing was, the pass is over or the disk is failing.
+        // Pause in proportion to the part of the log that was read. If none was, the pass is over or the disk is
+        // failing.
         let share = scrub_time.mul_f64(f64::min(bytes as f64 / stored.max(1) as f64, 1.0)).min(schedule::REST);
-        pause = if bytes == 0 && next.is_none_or(|next| next == at) { schedule::REST } else { schedule::PAUSE };
-        at = next.unwrap_or_default();
-        *storage.scrub_cursor.lock() = at;
-        if noted.elapsed() >= shift::SAVE_INTERVAL {
-            note_cursor(&storage, at).await;
-            noted = Instant::now();
+        pause = if bytes == 0 && next.is_none_or(|next| next == cursor) { schedule::REST } else { schedule::PAUSE };
+        cursor = next.unwrap_or_default();
+        *storage.scrub_cursor.lock() = cursor;
+        if saved.elapsed() >= shift::SAVE_INTERVAL {
+            save_cursor(&storage, cursor).await;
+            saved = Instant::now();
         }
         storage.throttle.pace(bytes as usize).await;
         pause = pause.max(share.saturating_sub(began.elapsed())).max(storage.throttle.seek_pause(1));
         storage.ctx.metrics.loop_ran(Loop::Scrub, began.elapsed(), storage.ctx.uptime());
     }
-    note_cursor(&storage, at).await;
+    save_cursor(&storage, cursor).await;
 }
 
-async fn take_in_scrubbed(storage: &Arc<Storage>, found: Scrubbed) {
+/// Reports the damaged shards that a step has found, and rewrites the other damaged records.
+async fn handle_findings(storage: &Arc<Storage>, found: Scrubbed) {
     storage.ctx.metrics.scrubbed_bytes.inc_by(found.bytes);
     storage.ctx.metrics.store_mended.inc_by(found.mended);
     for stripe in found.lost {
@@ -107,10 +110,10 @@ pub(crate) async fn rewrite(storage: &Arc<Storage>, kind: Kind, key: [u8; 32]) {
     }
 }
 
-/// The saved cursor, or the beginning of the log.
+/// Returns the saved cursor, or the beginning of the log.
 fn read_cursor(folder: &Path) -> Cursor {
     let read = || {
-        let bytes = durable::read(&folder.join(SCRUB_FILE)).ok()??;
+        let bytes = durable::read(&folder.join(CURSOR_FILE)).ok()??;
         let mut decoder = Decoder::new(&bytes);
         let cursor = Cursor { segment: decoder.u64("segment").ok()?, offset: decoder.u64("offset").ok()? };
         decoder.finish().ok().map(|()| cursor)
@@ -118,12 +121,12 @@ fn read_cursor(folder: &Path) -> Cursor {
     read().unwrap_or_default()
 }
 
-async fn note_cursor(storage: &Arc<Storage>, at: Cursor) {
-    let path = storage.ctx.identity.folder.join(SCRUB_FILE);
+async fn save_cursor(storage: &Arc<Storage>, cursor: Cursor) {
+    let path = storage.ctx.identity.folder.join(CURSOR_FILE);
     let mut encoder = Encoder::new();
-    encoder.u64(at.segment).u64(at.offset);
-    let noted = storage.ctx.executor.run(move || durable::replace(&path, encoder.as_slice())).await;
-    if let Ok(Err(error)) = noted {
+    encoder.u64(cursor.segment).u64(cursor.offset);
+    let saved = storage.ctx.executor.run(move || durable::replace(&path, encoder.as_slice())).await;
+    if let Ok(Err(error)) = saved {
         tracing::warn!(%error, "scrub's progress cannot be saved: a restart will lose it");
     }
 }

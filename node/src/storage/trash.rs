@@ -1,8 +1,9 @@
-//! Empties the trash. Shards are deleted when their time is up, and condemned ones earlier if space is short.
+//! The task that empties the trash. Shards are deleted after `trash_time`, and garbage earlier if space is short.
 //!
-//! A condemned shard always stays for a day of running time, long enough to notice that the wrong snapshot was
-//! forgotten. After that its space is reclaimable, and a node with such space accepts new shards. A surplus copy stays
-//! for the whole trash time, and is deleted only after another node proves that it holds the shard.
+//! The trash holds two kinds of shards. *Garbage*, which a live set has condemned, always stays for a day of running
+//! time, long enough to notice that the wrong snapshot was forgotten. After that its space is *reclaimable*, and a node
+//! with such space accepts new shards. A *surplus* copy, whose shard has moved to another node, stays for the whole
+//! trash time, and is deleted only after another node proves that it holds the shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,57 +20,57 @@ use crate::repair::{Repair, challenge, poll};
 use crate::store::segments::space::Need;
 use crate::store::{ShardKey, StoreError};
 
-/// Time between two rounds.
-const INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Delay of the first round. By then the node mostly knows which stripes are condemned and which peers are up.
-const START: Duration = Duration::from_secs(30);
+/// The delay of the first round. By then the node mostly knows which stripes are condemned and which peers are up.
+const STARTUP_DELAY: Duration = Duration::from_secs(30);
 
-/// Minimum time between two rounds while puts wait for space.
-const PAUSE: Duration = Duration::from_secs(5);
+/// The minimum time between two rounds while puts wait for space.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a put waits for reclaimable space. Deletion and compaction take seconds, and clients wait for 30.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PUT_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often a waiting put checks for space.
-const LOOK: Duration = Duration::from_millis(500);
+const PUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Most expired shards deleted in one round.
-const AT_ONCE: usize = 1024;
+/// The maximum number of expired shards deleted in one round.
+const MAX_EXPIRED_PER_ROUND: usize = 1024;
 
-/// Most shards picked at once for early deletion.
-const EARLY_AT_ONCE: usize = 8192;
+/// The maximum number of shards picked at once for early deletion.
+const MAX_EARLY_DELETIONS: usize = 8192;
 
 /// Shards scanned per batch.
-const BATCH: usize = 4096;
+const BATCH_SIZE: usize = 4096;
 
 /// Running time for which a condemned shard stays, however short space is.
-const LEAST: Duration = Duration::from_secs(86_400);
+const MIN_GARBAGE_AGE: Duration = Duration::from_secs(86_400);
 
-/// The latest running time at which a shard was trashed if it has been there for `time`; `None` if none can have.
-fn gone_by(running_ms: u64, time: Duration) -> Option<u64> {
+/// Returns the running time that lies `time` in the past, or `None` if the node has not run for that long.
+fn trashed_before(running_ms: u64, time: Duration) -> Option<u64> {
     running_ms.checked_sub(time.as_millis() as u64)
 }
 
-/// Condemned shards that may go as soon as their space is needed.
+/// The garbage that may be deleted as soon as its space is needed.
 #[derive(Debug, Default)]
-struct Ready {
+struct Reclaimable {
     /// Their total size.
     bytes: u64,
     /// The oldest ones by the time when they were trashed, with their bytes.
     oldest: BTreeMap<(u64, ShardKey), u64>,
 }
 
-impl Ready {
+impl Reclaimable {
     fn add(&mut self, since_ms: u64, key: ShardKey, bytes: u64) {
         self.bytes += bytes;
         self.oldest.insert((since_ms, key), bytes);
-        if self.oldest.len() > EARLY_AT_ONCE {
+        if self.oldest.len() > MAX_EARLY_DELETIONS {
             self.oldest.pop_last();
         }
     }
 
-    /// The shards to delete to free `lacking` bytes, oldest first.
+    /// Returns the shards to delete in order to free `lacking` bytes, oldest first.
     fn first(&self, lacking: u64) -> impl Iterator<Item = (ShardKey, u64)> {
         let found = self.oldest.iter().scan(0, move |freed, ((_, key), bytes)| {
             let goes = (*freed < lacking).then_some((*key, *bytes));
@@ -84,8 +85,8 @@ impl Ready {
 pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     storage.ctx.metrics.loop_started(Loop::Trash, storage.ctx.uptime());
     let mut after = None;
-    let mut earliest = Instant::now() + PAUSE;
-    let mut next = Instant::now() + START;
+    let mut earliest = Instant::now() + MIN_ROUND_INTERVAL;
+    let mut next = Instant::now() + STARTUP_DELAY;
     loop {
         let wanted = async {
             tokio::time::sleep_until(earliest).await;
@@ -98,9 +99,12 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
             () = wanted => {}
         }
         let began = Instant::now();
-        (earliest, next) = (began + PAUSE, began + INTERVAL);
-        if let Ok(back) = storage.blocking(move |storage| storage.store.retry_unreadable()).await {
-            back.iter().for_each(|key| storage.alerts.add(key.stripe));
+        earliest = began + MIN_ROUND_INTERVAL;
+        next = began + ROUND_INTERVAL;
+        if let Ok(readable_again) = storage.blocking(move |storage| storage.store.retry_unreadable()).await {
+            for key in readable_again {
+                storage.alerts.add(key.stripe);
+            }
         }
         after = match empty(&storage, &repair, after, &stop).await {
             Ok(after) => after,
@@ -115,14 +119,14 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
 
 /// Waits, for a limited time, while a put of `bytes` needs space that is still to be reclaimed.
 pub(crate) async fn wait_for_room(storage: &Storage, bytes: u64) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + PUT_WAIT_TIMEOUT;
     while storage.store.must_wait(bytes) && Instant::now() < end {
         storage.space_wanted.notify_one();
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(PUT_POLL_INTERVAL).await;
     }
 }
 
-/// One round. Returns where the next one resumes.
+/// Runs one round. Returns the key after which the next round resumes.
 async fn empty(
     storage: &Arc<Storage>,
     repair: &Arc<Repair>,
@@ -135,7 +139,7 @@ async fn empty(
         return Ok(after);
     }
     let after = delete_expired(storage, repair, after).await?;
-    while !*stop.borrow() && make_room(storage).await? {}
+    while !*stop.borrow() && reclaim_space(storage).await? {}
     Ok(after)
 }
 
@@ -146,8 +150,11 @@ async fn delete_expired(
     repair: &Arc<Repair>,
     after: Option<ShardKey>,
 ) -> Result<Option<ShardKey>, StoreError> {
-    let Some(since_ms) = gone_by(storage.ctx.running_ms(), storage.ctx.config.trash_time) else { return Ok(None) };
-    let expired = storage.blocking(move |storage| storage.store.trashed_by(since_ms, after, AT_ONCE)).await?;
+    let Some(since_ms) = trashed_before(storage.ctx.running_ms(), storage.ctx.config.trash_time) else {
+        return Ok(None);
+    };
+    let expired =
+        storage.blocking(move |storage| storage.store.trashed_by(since_ms, after, MAX_EXPIRED_PER_ROUND)).await?;
     let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !storage.vaults.live_sets.has_condemned(stripe));
     let stripes: BTreeSet<StripeId> = needed.collect();
     let at = repair.situation();
@@ -166,13 +173,13 @@ async fn delete_expired(
     for key in &expired {
         let live = answers.stripes.get(&key.stripe).into_iter().flat_map(|census| &census.live);
         let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
-        let mut may_go = storage.vaults.live_sets.has_condemned(&key.stripe);
-        while let (false, Some((node, _))) = (may_go, others.next()) {
-            may_go = challenge::is_safe_with(repair, &view, key.stripe, *node, key.index).await;
+        let mut may_delete = storage.vaults.live_sets.has_condemned(&key.stripe);
+        while !may_delete && let Some((node, _)) = others.next() {
+            may_delete = challenge::is_safe_with(repair, &view, key.stripe, *node, key.index).await;
         }
-        if may_go && delete(storage, *key, since_ms).await? {
+        if may_delete && delete(storage, *key, since_ms).await? {
             deleted += 1;
-            // A write and its sync. While space is short, puts may be waiting for the end of this round.
+            // A deletion costs a write and a sync. It does not yield while space is short, because puts may be waiting.
             if !storage.throttle.seek_pause(2).is_zero() && storage.store.need() == Need::None {
                 storage.throttle.yield_disk(2).await;
             }
@@ -181,17 +188,18 @@ async fn delete_expired(
     if deleted > 0 {
         tracing::info!(shards = deleted, "deleted from the trash");
     }
-    Ok(expired.last().copied().filter(|_| expired.len() == AT_ONCE))
+    Ok(expired.last().copied().filter(|_| expired.len() == MAX_EXPIRED_PER_ROUND))
 }
 
 /// Deletes the oldest condemned shards if space is short, and tells the store how much more is reclaimable. Returns
 /// whether there may be more to do.
-async fn make_room(storage: &Arc<Storage>) -> Result<bool, StoreError> {
-    let Some(since_ms) = gone_by(storage.ctx.running_ms(), LEAST.min(storage.ctx.config.trash_time)) else {
+async fn reclaim_space(storage: &Arc<Storage>) -> Result<bool, StoreError> {
+    let Some(since_ms) = trashed_before(storage.ctx.running_ms(), MIN_GARBAGE_AGE.min(storage.ctx.config.trash_time))
+    else {
         return Ok(false);
     };
     let (ready, lacking) =
-        storage.blocking(move |storage| (find_ready(storage, since_ms), storage.store.lacking())).await?;
+        storage.blocking(move |storage| (find_reclaimable(storage, since_ms), storage.store.lacking())).await?;
     let mut left = ready.bytes;
     let mut deleted = 0;
     storage.store.set_ready(left);
@@ -209,12 +217,12 @@ async fn make_room(storage: &Arc<Storage>) -> Result<bool, StoreError> {
     Ok(deleted > 0)
 }
 
-/// The condemned shards that were trashed at running time `since_ms` or earlier.
-fn find_ready(storage: &Storage, since_ms: u64) -> Ready {
-    let mut ready = Ready::default();
+/// Finds the garbage that was trashed at the running time `since_ms` or earlier.
+fn find_reclaimable(storage: &Storage, since_ms: u64) -> Reclaimable {
+    let mut ready = Reclaimable::default();
     let mut after = None;
     loop {
-        let keys = storage.store.trashed_by(since_ms, after, BATCH);
+        let keys = storage.store.trashed_by(since_ms, after, BATCH_SIZE);
         let Some(last) = keys.last() else { return ready };
         after = Some(*last);
         for key in keys.into_iter().filter(|key| storage.vaults.live_sets.has_condemned(&key.stripe)) {
@@ -244,7 +252,7 @@ mod tests {
 
     #[test]
     fn the_oldest_go_first_and_no_more_than_are_needed() {
-        let mut ready = Ready::default();
+        let mut ready = Reclaimable::default();
         [(30, 1), (10, 2), (20, 3), (40, 4)].into_iter().for_each(|(since, number)| ready.add(since, key(number), 100));
         let first = |lacking| ready.first(lacking).map(|(key, _)| key.stripe.0[0]).collect::<Vec<u8>>();
         assert_eq!(ready.bytes, 400);
@@ -253,18 +261,18 @@ mod tests {
 
     #[test]
     fn of_very_many_the_oldest_are_picked_and_all_are_counted() {
-        let mut ready = Ready::default();
-        let many = 2 * EARLY_AT_ONCE as u64;
+        let mut ready = Reclaimable::default();
+        let many = 2 * MAX_EARLY_DELETIONS as u64;
         (0..many).rev().for_each(|since| ready.add(since, key(since as u8), 7));
-        assert_eq!((ready.bytes, ready.oldest.len()), (7 * many, EARLY_AT_ONCE));
-        assert_eq!(ready.oldest.keys().next_back().map(|(since, _)| *since), Some(EARLY_AT_ONCE as u64 - 1));
+        assert_eq!((ready.bytes, ready.oldest.len()), (7 * many, MAX_EARLY_DELETIONS));
+        assert_eq!(ready.oldest.keys().next_back().map(|(since, _)| *since), Some(MAX_EARLY_DELETIONS as u64 - 1));
     }
 
     #[test]
     fn a_new_setting_counts_for_what_is_there_already() {
-        let day = LEAST.as_millis() as u64;
-        assert_eq!(gone_by(3 * day, 2 * LEAST), Some(day));
-        assert_eq!(gone_by(3 * day, LEAST), Some(2 * day));
-        assert_eq!(gone_by(day, 2 * LEAST), None, "it has not run for so long");
+        let day = MIN_GARBAGE_AGE.as_millis() as u64;
+        assert_eq!(trashed_before(3 * day, 2 * MIN_GARBAGE_AGE), Some(day));
+        assert_eq!(trashed_before(3 * day, MIN_GARBAGE_AGE), Some(2 * day));
+        assert_eq!(trashed_before(day, 2 * MIN_GARBAGE_AGE), None, "it has not run for so long");
     }
 }

@@ -1,8 +1,9 @@
-//! Tracks how much longer this node keeps the shards of vaults that the cluster's key has ended.
+//! The countdowns of *ended* vaults: vaults that the holder of the cluster key has scheduled for deletion.
 //!
-//! Each node counts its own running time since it got the statement, so a wrong clock ends nothing. Until the time is
-//! up, the shards are repaired and served as usual. Then they go to the trash, as if the vault had pruned everything. A
-//! newer statement cancels the ending: the count is dropped, and the shards still in the trash are revived.
+//! Each node counts 90 days of its own running time from when it received the statement, so a wrong clock deletes
+//! nothing. Until then the shards are repaired and served as usual. Then `task` moves them to the trash, as if the
+//! vault had pruned everything. A newer statement cancels the ending, and revives the shards that are still in the
+//! trash.
 
 pub(crate) mod task;
 
@@ -20,13 +21,13 @@ use potluck_sys::durable;
 
 use crate::store::{Held, VaultTag};
 
-/// Most vaults with a countdown.
-const VAULTS: usize = 65_536;
+/// The maximum number of vaults with a countdown.
+const MAX_VAULTS: usize = 65_536;
 
 /// The file's name in the data folder.
 const FILE: &str = "endings";
 
-/// When this node first saw a statement.
+/// The countdown of one vault: when this node first saw the statement that ends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Count {
     /// The statement's number.
@@ -36,17 +37,17 @@ pub struct Count {
 }
 
 impl Count {
-    /// How much longer this node keeps the vault's shards.
+    /// Returns how much longer this node keeps the vault's shards.
     #[must_use]
     pub fn left(&self, running_ms: u64) -> Duration {
         READ_ONLY.saturating_sub(Duration::from_millis(running_ms.saturating_sub(self.since_ms)))
     }
 }
 
-/// Returns the counts of the ending vaults, and the vaults whose time is up.
+/// Returns the updated countdowns of the `stated` vaults, and the vaults whose time is up.
 ///
-/// A count starts when its statement is first seen and lasts as long as the statement. A start in the future means that
-/// the running time was lost, so that count restarts now.
+/// A countdown starts when its statement is first seen, and lasts as long as the statement. A start in the future means
+/// that the running time was lost, so that countdown restarts now.
 #[must_use]
 pub fn judge(
     stated: impl IntoIterator<Item = (VaultId, u64)>,
@@ -58,13 +59,13 @@ pub fn judge(
         let since_ms = known.map_or(running_ms, |count| count.since_ms.min(running_ms));
         (vault, Count { number, since_ms })
     };
-    let counts: BTreeMap<VaultId, Count> = stated.into_iter().take(VAULTS).map(count).collect();
+    let counts: BTreeMap<VaultId, Count> = stated.into_iter().take(MAX_VAULTS).map(count).collect();
     let over = counts.iter().filter(|(_, count)| count.left(running_ms).is_zero());
     let over = over.map(|(vault, _)| *vault).collect();
     (counts, over)
 }
 
-/// The ending vaults in a member table, each with its statement's number.
+/// Returns the vaults that a member table ends, each with the number of its statement.
 pub(crate) fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
     table
         .vault_states()
@@ -96,13 +97,13 @@ impl Endings {
         Ok(Self { file, counts: Mutex::new(counts) })
     }
 
-    /// The count of an ending vault.
+    /// Returns a vault's countdown, if it has one.
     #[must_use]
     pub fn of(&self, vault: &VaultId) -> Option<Count> {
         self.counts.lock().get(vault).copied()
     }
 
-    /// Whether these shards belong to an ending vault.
+    /// Returns whether these shards belong to a vault with a countdown.
     #[must_use]
     pub fn is_ending(&self, held: &[Held]) -> bool {
         let counts = self.counts.lock();
@@ -133,7 +134,7 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, Count>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     decoder.version("endings", 1)?;
     let mut counts = BTreeMap::new();
-    for _ in 0..decoder.count("vaults", VAULTS)? {
+    for _ in 0..decoder.count("vaults", MAX_VAULTS)? {
         let vault = decoder.id("vault")?;
         counts.insert(vault, Count { number: decoder.u64("number")?, since_ms: decoder.u64("since")? });
     }

@@ -1,4 +1,7 @@
-//! Asks for heads, answers with their history, and saves that.
+//! Both sides of the `ReadHeads` call: answering it, and sending it to all head replicas of a vault.
+//!
+//! The reply holds the heads from `heads`, and adds the vault policy, the progress of the deletion grace period, and on
+//! request the head history or a promise (see `promises`).
 
 use std::io;
 use std::sync::Arc;
@@ -16,11 +19,13 @@ use crate::context::Subsystem;
 use crate::membership::View;
 use crate::vaults::history::timeline::Timeline;
 
-/// How long a replica may take to answer, and how many are asked at once.
-const DEADLINE: Duration = Duration::from_secs(10);
-const AT_ONCE: usize = 16;
+/// How long a replica may take to answer.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers a reader of heads, with what the vault's policy and history add.
+/// The maximum number of replicas that are asked at once.
+const MAX_CONCURRENT_CALLS: usize = 16;
+
+/// Answers a `ReadHeads` call.
 pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let history = &vaults.heads.history;
@@ -33,10 +38,13 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
         });
     }
     let mut reply = vaults.heads.read(call).await?;
-    let view;
-    (reply.promised, view) = match call.promise.is_empty() {
-        true => (Bytes::new(), vaults.membership.view()),
-        false => promise(vaults, vault, Promise::decode(&call.promise)?).await?,
+    let view = if call.promise.is_empty() {
+        reply.promised = Bytes::new();
+        vaults.membership.view()
+    } else {
+        let (promised, view) = promise(vaults, vault, Promise::decode(&call.promise)?).await?;
+        reply.promised = promised;
+        view
     };
     let vault_policy = view.table.vault_states().vault_policy(&vault);
     reply.vault_policy_rank = Some(vault_policy.map_or(0, VaultPolicy::rank));
@@ -45,13 +53,13 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     {
         reply.vault_policy = newer.as_bytes().clone();
     }
-    // Nodes of version 0.3 end the delay by a quorum of these.
+    // Peers take a missing value to mean that the grace period is over, so it must be sent whenever there is one.
     reply.delay_elapsed =
         vault_policy.filter(|it| !it.delay.is_zero()).map(|it| it.freed.max(vaults.live_sets.delay_elapsed(&vault)));
     Ok(reply)
 }
 
-/// Returns the greatest promise before this one, and a view whose vault policy is on disk.
+/// Records a promise. Returns the highest earlier promise, and a view whose vault policy is on disk.
 async fn promise(vaults: &Arc<Vaults>, vault: VaultId, promise: Promise) -> Result<(Bytes, Arc<View>), wire::Error> {
     if promise.vault != vault {
         return Err(wire::Error::new(wire::Code::BadRequest, "the promise is for another vault"));
@@ -66,7 +74,7 @@ async fn promise(vaults: &Arc<Vaults>, vault: VaultId, promise: Promise) -> Resu
     })
 }
 
-/// The answers of a vault's head replicas. It takes their vault policy in, which older nodes do not pass on.
+/// Reads the heads from all replicas of a vault, and returns the replies that arrive. Merges any newer vault policy.
 pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
     let list = view.head_list(&vault);
     let call = wire::ReadHeads {
@@ -82,13 +90,13 @@ pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: Vault
                 return read_heads(vaults, &call).await.ok();
             }
             let peer = view.peer(&node)?;
-            match vaults.ctx.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), DEADLINE).await {
+            match vaults.ctx.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), CALL_TIMEOUT).await {
                 Ok((reply::Kind::Heads(heads), _)) => Some(heads),
                 _ => None,
             }
         }
     });
-    let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(AT_ONCE).collect().await;
+    let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(MAX_CONCURRENT_CALLS).collect().await;
     let answers = Vec::from_iter(answers.into_iter().flatten());
     let vault_policies =
         Vec::from_iter(answers.iter().map(|answer| answer.vault_policy.clone()).filter(|it| !it.is_empty()));

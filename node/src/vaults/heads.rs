@@ -1,7 +1,11 @@
-//! This node's head replicas. Heads are synced before they are acknowledged, and resettled when the list changes.
+//! This node's replicas of the vaults' heads. A head is synced to disk before it is acknowledged.
 //!
-//! `potluck_proto::replica` decides what a replica may say and when. This file stores replicas, answers calls and runs
-//! the exchange. Peers reveal a rolled-back data folder (`heads/steps.rs`), and the store reveals lost records.
+//! The ring gives each vault a *list* of head replicas. A replica is *settled*, and counts in quorums, once it has
+//! exchanged heads with enough nodes of its current and past lists. It must settle again after a restart or a change
+//! of the list. A replica that may have lost acknowledged heads has *forgotten*, and says so in its replies.
+//!
+//! `potluck_proto::replica` holds those rules. This file stores the replicas, answers calls, and runs the exchanges.
+//! `steps` detects a data folder that was rolled back, and `digests` avoids exchanges that would change nothing.
 
 mod digests;
 mod stalls;
@@ -38,28 +42,28 @@ use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 
-/// Time between two attempts to settle unsettled replicas.
+/// The time between two attempts to settle unsettled replicas.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time between two exchanges of a settled replica with the others.
+/// The time between two exchanges of a settled replica with the others.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Timeout of one exchange.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// The timeout of one exchange.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a vault's history, which has up to 256 KiB.
-const HISTORY_DEADLINE: Duration = Duration::from_secs(20);
+/// The timeout for a vault's history, which has up to 256 KiB.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Most exchanges of one vault's heads at once.
+/// The maximum number of exchanges of one vault's heads at once.
 const EXCHANGES: usize = 32;
 
 /// Vaults whose heads are exchanged at once.
-const VAULTS_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_VAULTS: usize = 8;
 
-/// Most bytes of former heads in one reply.
-const FORMER_BYTES: usize = 512 << 10;
+/// The maximum number of bytes of former heads in one reply.
+const MAX_FORMER_HEADS_BYTES: usize = 512 << 10;
 
-/// Most nodes that a caller may name as its list.
+/// The maximum number of nodes that a caller may name as its list.
 const LIST_LIMIT: usize = 64;
 
 /// The number of replicas in each state.
@@ -67,7 +71,7 @@ const LIST_LIMIT: usize = 64;
 pub struct HeadCounts {
     /// Replicas that count in quorums.
     pub settled: u64,
-    /// Replicas that must still hear from others.
+    /// Replicas that must still exchange heads with others before they count.
     pub unsettled: u64,
     /// Replicas that may lack acknowledged heads, where the loss has not been accepted.
     pub behind: u64,
@@ -76,7 +80,7 @@ pub struct HeadCounts {
 /// One vault's replica. The lock is held during the disk write, which serialises the vault's writes.
 type Slot = Arc<tokio::sync::Mutex<Replica>>;
 
-/// All replicas of this node.
+/// All head replicas on this node.
 pub struct Heads {
     store: Arc<SegmentStore>,
     executor: Executor,
@@ -84,18 +88,21 @@ pub struct Heads {
     clock: WallClock,
     slots: Mutex<BTreeMap<VaultId, Slot>>,
     counts: Mutex<HeadCounts>,
+    /// The step counters that detect a rollback.
     memory: Mutex<Memory>,
-    /// The nodes that were asked since the start.
+    /// The nodes with which this node has tried to exchange heads since its start.
     met: Mutex<BTreeSet<NodeId>>,
     compared: Mutex<BTreeMap<NodeId, LastComparison>>,
     stalls: Mutex<Stalls>,
-    /// See [`Heads::take_rollback`].
+    /// Set when a rollback is detected, and cleared by `take_rollback`.
     is_rolled_back: AtomicBool,
     pub(crate) history: History,
 }
 
 impl Heads {
-    /// Loads the replicas from the store. Each is unsettled until it has exchanged heads again. `leap` is random.
+    /// Loads the replicas from the store. Each is unsettled until it has exchanged heads again.
+    ///
+    /// `leap` is a random number, by which the step counter jumps at this start.
     pub fn open(
         store: Arc<SegmentStore>,
         executor: Executor,
@@ -123,38 +130,38 @@ impl Heads {
                 }
                 Err(error) => {
                     tracing::error!(%vault, %error, "the stored heads are damaged: asking the other replicas");
-                    slots.insert(vault, forgetful(me));
+                    slots.insert(vault, lost_replica(me));
                 }
             }
         }
         if !store.found().lacking.is_empty() {
             // A vault's only record may be among the lost ones.
-            let vaults = view.table.vaults().map(|cert| cert.vault());
-            vaults.filter(|vault| view.head_list(vault).contains(&me)).for_each(|vault| {
-                slots.entry(vault).or_insert_with(|| forgetful(me));
-            });
+            for vault in view.table.vaults().map(|cert| cert.vault()) {
+                if view.head_list(&vault).contains(&me) {
+                    slots.entry(vault).or_insert_with(|| lost_replica(me));
+                }
+            }
         }
         let memory = Mutex::new(remember(&store, me, leap)?);
         let slots = slots.into_iter().map(|(vault, replica)| (vault, Arc::new(tokio::sync::Mutex::new(replica))));
         let slots = Mutex::new(slots.collect());
-        let (counts, met, compared, stalls, is_rolled_back, history) = Default::default();
         Ok(Self {
             store,
             executor,
             membership,
             clock,
             slots,
-            counts,
             memory,
-            met,
-            compared,
-            stalls,
-            is_rolled_back,
-            history,
+            counts: Mutex::default(),
+            met: Mutex::default(),
+            compared: Mutex::default(),
+            stalls: Mutex::default(),
+            is_rolled_back: AtomicBool::new(false),
+            history: History::default(),
         })
     }
 
-    /// Reads the history from the data folder, before the node answers calls. It may lack the present heads.
+    /// Reads the head history from the data folder, and adds the current heads. Call it before the node answers calls.
     pub(crate) fn load_history(&self, folder: &Path) {
         let slots = self.slots.lock();
         self.history.load(folder, slots.keys().copied());
@@ -163,8 +170,8 @@ impl Heads {
         }
     }
 
-    /// Persists the steps. Only then may peers hear of them.
-    async fn keep_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
+    /// Persists the step counters. Only then may they be sent to peers.
+    async fn persist_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
         let store = self.store.clone();
         let me = self.membership.view().me;
         let written = self.executor.run(move || store.keep(Kind::Head, me.0, &bytes)).await;
@@ -179,18 +186,18 @@ impl Heads {
         }
     }
 
-    /// The number of replicas in each state, as of the last round.
+    /// Returns the number of replicas in each state, as of the last round.
     #[must_use]
     pub fn counts(&self) -> HeadCounts {
         *self.counts.lock()
     }
 
-    /// The replicas that wait for absent machines.
+    /// Returns the replicas that cannot settle because nodes are down.
     pub(crate) fn stalls(&self) -> Vec<wire::Stall> {
         self.stalls.lock().to_wire()
     }
 
-    /// A vault's slot. Only the cluster's vaults get one, so strangers cannot fill memory.
+    /// Returns a vault's slot. Only the cluster's vaults get one, so that strangers cannot fill the memory.
     fn slot(&self, view: &View, vault: &VaultId) -> Result<Slot, wire::Error> {
         if view.table.vault(vault).is_none() {
             return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
@@ -199,7 +206,7 @@ impl Heads {
     }
 
     /// Persists a replica. Only then may its new state appear in a reply.
-    async fn write_down(&self, vault: VaultId, replica: &Replica) -> Result<(), wire::Error> {
+    async fn persist(&self, vault: VaultId, replica: &Replica) -> Result<(), wire::Error> {
         let store = self.store.clone();
         let bytes = replica.encode();
         let written = self.executor.run(move || store.keep(Kind::Head, vault.0, &bytes)).await;
@@ -225,17 +232,17 @@ impl Heads {
         let slot = self.slots.lock().get(&vault).cloned();
         let Some(slot) = slot else { return Ok(()) };
         let replica = slot.lock().await;
-        self.write_down(vault, &replica).await
+        self.persist(vault, &replica).await
     }
 
-    /// Brings a replica into line with the ring.
+    /// Updates a replica's list from the current ring.
     fn follow(view: &View, vault: &VaultId, replica: &mut Replica) {
         let list = view.head_list(vault);
         let before = replica.list().is_empty().then(|| view.head_list_before(vault));
         replica.follow(&list, before.as_ref());
     }
 
-    fn describe(replica: &Replica, accepted: bool) -> wire::HeadsReply {
+    fn build_reply(replica: &Replica, accepted: bool) -> wire::HeadsReply {
         let list_of = |list: &ReplicaList| wire::ReplicaList { members: list.members().map(id_bytes).collect() };
         wire::HeadsReply {
             heads: replica.heads().iter().map(|head| head.bytes().clone()).collect(),
@@ -251,7 +258,7 @@ impl Heads {
         }
     }
 
-    /// Answers a reader.
+    /// Answers a `ReadHeads` call.
     pub async fn read(&self, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
         let vault = wire::id("vault", &call.vault)?;
         let view = self.membership.view();
@@ -263,20 +270,20 @@ impl Heads {
             replica.begin();
             self.stalls.lock().end(&vault);
         }
-        let mut reply = Self::describe(&replica, false);
+        let mut reply = Self::build_reply(&replica, false);
         if call.former {
             let mut bytes = 0;
             let all = replica.former().map(|head| head.bytes().clone());
             let fits = |head: &Bytes| {
                 bytes += head.len();
-                bytes <= FORMER_BYTES
+                bytes <= MAX_FORMER_HEADS_BYTES
             };
             reply.former = all.take_while(fits).collect();
         }
         Ok(reply)
     }
 
-    /// Answers a writer. A head is accepted only once it is on disk.
+    /// Answers a `WriteHead` call. A head is accepted only once it is on disk.
     pub async fn write(&self, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
         let vault = wire::id("vault", &call.vault)?;
         let view = self.membership.view();
@@ -292,13 +299,13 @@ impl Heads {
         match changed.write(head) {
             Ok(true) => {
                 changed.remember(&replica, (self.clock)());
-                self.write_down(vault, &changed).await?;
+                self.persist(vault, &changed).await?;
                 *replica = changed;
                 self.memory.lock().moves();
-                Ok(Self::describe(&replica, true))
+                Ok(Self::build_reply(&replica, true))
             }
-            Ok(false) => Ok(Self::describe(&replica, true)),
-            Err(RefusedHead::Dominated) => Ok(Self::describe(&replica, false)),
+            Ok(false) => Ok(Self::build_reply(&replica, true)),
+            Err(RefusedHead::Dominated) => Ok(Self::build_reply(&replica, false)),
             Err(error @ RefusedHead::LiveSet) => Err(wire::Error::new(Code::StaleSweep, error.to_string())),
             Err(error @ RefusedHead::Concurrent) => Err(wire::Error::new(Code::Overloaded, error.to_string())),
         }
@@ -325,7 +332,7 @@ impl Heads {
         Ok(head)
     }
 
-    /// Answers another replica: merges its heads and returns all known ones.
+    /// Answers an `ExchangeHeads` call: merges the caller's heads, and returns all known ones.
     pub async fn exchange(&self, caller: NodeId, call: &wire::ExchangeHeads) -> Result<wire::HeadsReply, wire::Error> {
         if !call.digest.is_empty() {
             return Ok(self.answer_digest(caller, call).await);
@@ -338,7 +345,7 @@ impl Heads {
         }
         let view = self.membership.view();
         let slot = self.slot(&view, &vault)?;
-        let mut heads = self.genuine(&view, &vault, &call.heads);
+        let mut heads = self.valid_heads(&view, &vault, &call.heads);
         let mut replica = slot.lock().await;
         // Any member may call, even one that holds a revoked device's key. So a revoked device's heads are learned only
         // by asking the other replicas.
@@ -352,16 +359,16 @@ impl Heads {
         changed.remember(&replica, (self.clock)());
         if changed != *replica {
             // Persist a new list before reporting it. From then on no head is accepted under an earlier list.
-            self.write_down(vault, &changed).await?;
+            self.persist(vault, &changed).await?;
             *replica = changed;
         }
         let step = call.steps.as_ref().map_or(0, |steps| self.memory.lock().hear(caller, steps));
         let memory = Some(wire::Memory { step, forgotten: replica.forgotten() });
-        Ok(wire::HeadsReply { memory, ..Self::describe(&replica, false) })
+        Ok(wire::HeadsReply { memory, ..Self::build_reply(&replica, false) })
     }
 
-    /// Keeps the validly signed heads of this vault and cluster, including those of devices revoked since.
-    fn genuine(&self, view: &View, vault: &VaultId, heads: &[Bytes]) -> Vec<SignedHead> {
+    /// Returns the validly signed heads of this vault and cluster, including those of devices that were revoked since.
+    fn valid_heads(&self, view: &View, vault: &VaultId, heads: &[Bytes]) -> Vec<SignedHead> {
         let decoded =
             heads.iter().take(potluck_proto::head::CONCURRENT_LIMIT * 2).map(|head| SignedHead::decode(head.clone()));
         let cluster = view.table.cluster();
@@ -383,7 +390,7 @@ impl Heads {
             if refresh {
                 refreshed = Instant::now();
             }
-            self.look(&endpoint, refresh).await;
+            self.run_round(&endpoint, refresh).await;
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
@@ -393,13 +400,16 @@ impl Heads {
         }
     }
 
-    /// Notes that this node may lack heads that it acknowledged. Its replicas must hear the others before they count.
+    /// Marks all replicas as possibly lacking acknowledged heads. They must settle again before they count.
     pub async fn have_forgotten(&self) {
         self.is_rolled_back.store(true, Ordering::Relaxed);
         let view = self.membership.view();
-        let vaults = view.table.vaults().map(|cert| cert.vault());
-        // An older copy of the folder may lack some vaults entirely.
-        vaults.filter(|vault| view.head_list(vault).contains(&view.me)).for_each(|vault| _ = self.slot(&view, &vault));
+        // An older copy of the folder may lack some vaults entirely, so their slots are created here.
+        for vault in view.table.vaults().map(|cert| cert.vault()) {
+            if view.head_list(&vault).contains(&view.me) {
+                _ = self.slot(&view, &vault);
+            }
+        }
         let slots: Vec<_> = self.slots.lock().iter().map(|(vault, slot)| (*vault, slot.clone())).collect();
         for (vault, slot) in slots {
             let mut replica = slot.lock().await;
@@ -409,43 +419,44 @@ impl Heads {
             if changed == *replica {
                 continue;
             }
-            if let Err(error) = self.write_down(vault, &changed).await {
+            if let Err(error) = self.persist(vault, &changed).await {
                 tracing::warn!(%vault, error = error.message, "cannot record that the replica must resettle");
             }
             *replica = changed;
         }
     }
 
-    /// Whether this node has learned since the last call that its folder is an older copy.
+    /// Returns whether this node has learned since the last call that its data folder is an older copy.
     pub(crate) fn take_rollback(&self) -> bool {
         self.is_rolled_back.swap(false, Ordering::Relaxed)
     }
 
     /// Runs one round over all vaults. Settled replicas exchange heads only if `refresh` is set.
-    async fn look(&self, endpoint: &Endpoint, refresh: bool) {
+    async fn run_round(&self, endpoint: &Endpoint, refresh: bool) {
         let next = self.memory.lock().next_after_forgotten();
         if let Some(next) = next {
             tracing::warn!(
                 "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
             );
-            // The shards of the forgotten time are gone too.
+            // The shards that were stored after the copy was made are gone too.
             self.store.renew_lineage(next.0.to_wire().now);
             self.have_forgotten().await;
-            self.keep_steps(next).await;
+            self.persist_steps(next).await;
         }
         let next = if refresh { self.memory.lock().next() } else { None };
         if let Some(next) = next {
-            self.keep_steps(next).await;
+            self.persist_steps(next).await;
         }
         let view = self.membership.view();
         let vaults: BTreeSet<VaultId> =
             view.table.vaults().map(|cert| cert.vault()).chain(self.slots.lock().keys().copied()).collect();
         let agreed = if refresh { self.compare_digests(endpoint, &view).await } else { Agreed::new() };
         // Run several at once, because one silent member delays each vault by seconds.
-        let looks = vaults.into_iter().map(|vault| self.look_at(endpoint, vault, refresh, &agreed)).collect::<Vec<_>>();
-        let mut looks = stream::iter(looks).buffer_unordered(VAULTS_AT_ONCE);
+        let updates =
+            vaults.into_iter().map(|vault| self.update_replica(endpoint, vault, refresh, &agreed)).collect::<Vec<_>>();
+        let mut updates = stream::iter(updates).buffer_unordered(MAX_CONCURRENT_VAULTS);
         let mut counts = HeadCounts::default();
-        while let Some(replica) = looks.next().await {
+        while let Some(replica) = updates.next().await {
             let Some((settled, behind)) = replica else { continue };
             counts.settled += u64::from(settled);
             counts.unsettled += u64::from(!settled);
@@ -455,7 +466,7 @@ impl Heads {
     }
 
     /// Updates one vault's replica, if this node has one. Returns whether it is settled and whether it may be behind.
-    async fn look_at(
+    async fn update_replica(
         &self,
         endpoint: &Endpoint,
         vault: VaultId,
@@ -474,23 +485,24 @@ impl Heads {
             Self::follow(view, &vault, &mut replica);
             (replica.settled(), replica.list().clone(), !replica.heads().is_empty())
         };
-        // The quorum that has settled this replica may lack the only node that knows its folder to be an older copy.
-        let is_unmet = |node: NodeId| node != view.me && view.is_up(&node) && !self.met.lock().contains(&node);
-        let is_due = refresh || list.members().any(is_unmet);
+        // Ask every replica at least once: the quorum that settled this one may lack the only node that knows of a
+        // rollback.
+        let is_unasked = |node: NodeId| node != view.me && view.is_up(&node) && !self.met.lock().contains(&node);
+        let is_due = refresh || list.members().any(is_unasked);
         // Any request creates a replica, but only nodes on the list need to keep theirs fresh. So does a leaving node:
         // its shards count as spare, and are worth nothing without a head.
         let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
-        // And so does a former replica that new machines have pushed off the list.
-        let stands_by = || has_heads && view.has_vetted_nodes() && list.members().any(|node| !view.is_vetted(&node));
+        // So does a former replica that nodes which are not yet vetted have pushed off the list.
+        let is_displaced = || has_heads && view.has_vetted_nodes() && list.members().any(|node| !view.is_vetted(&node));
         let may_settle = !settled && (refresh || !self.stalls.lock().is_pausing(view, &vault));
-        if may_settle || (is_due && (list.contains(&view.me) || is_leaving || stands_by())) {
+        if may_settle || (is_due && (list.contains(&view.me) || is_leaving || is_displaced())) {
             self.settle(endpoint, view, vault, &slot, agreed).await;
         }
         let replica = slot.lock().await;
         Some((replica.settled(), replica.behind()))
     }
 
-    /// Exchanges heads with every node that the replica must hear, and settles it if enough answer.
+    /// Exchanges heads with every node that the replica depends on, and settles it if enough of them answer.
     async fn settle(&self, endpoint: &Endpoint, view: &Arc<View>, vault: VaultId, slot: &Slot, agreed: &Agreed) {
         let before = slot.lock().await.clone();
         let mut ask: BTreeSet<NodeId> = before.list().members().collect();
@@ -509,7 +521,7 @@ impl Heads {
             asked.extend(&now);
             let mut learned = Vec::new();
             for (node, heard, heads) in self.ask(endpoint, view, vault, &before, now).await {
-                // An unsettled peer names past lists, which this node must hear too.
+                // An unsettled peer names past lists, whose nodes must be asked too.
                 if !heard.settled {
                     ask.extend(heard.past.iter().flat_map(|list| list.members()));
                 }
@@ -531,7 +543,7 @@ impl Heads {
             let told = changed.learn(learned);
             changed.remember(&replica, (self.clock)());
             if changed != *replica {
-                if self.write_down(vault, &changed).await.is_err() {
+                if self.persist(vault, &changed).await.is_err() {
                     return;
                 }
                 *replica = changed;
@@ -561,13 +573,13 @@ impl Heads {
             && !matches!(before.settling(view.me, &answers, |node| view.gone(node), unheard), Settling::Missing { .. })
         {
             let has_vetted_nodes = view.has_vetted_nodes();
-            let tellers = answers.keys().copied().filter(|node| !has_vetted_nodes || view.is_vetted(node));
-            self.fetch_history(endpoint, view, vault, tellers).await;
+            let sources = answers.keys().copied().filter(|node| !has_vetted_nodes || view.is_vetted(node));
+            self.fetch_history(endpoint, view, vault, sources).await;
         }
         let mut replica = slot.lock().await;
-        let must_hear = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
-        if must_hear(&replica) != must_hear(&before) || self.memory.lock().has_forgotten() {
-            // The replica changed meanwhile and must hear more nodes.
+        let requirements = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
+        if requirements(&replica) != requirements(&before) || self.memory.lock().has_forgotten() {
+            // The replica has changed meanwhile, and needs answers from more nodes.
             return;
         }
         let behind = match replica.settling(view.me, &answers, |node| view.gone(node), unheard) {
@@ -583,15 +595,12 @@ impl Heads {
         };
         self.stalls.lock().end(&vault);
         let mut changed = replica.clone();
-        if changed.settle(before.list(), behind)
-            && changed != *replica
-            && self.write_down(vault, &changed).await.is_ok()
-        {
+        if changed.settle(before.list(), behind) && changed != *replica && self.persist(vault, &changed).await.is_ok() {
             *replica = changed;
         }
     }
 
-    /// Adopts what these nodes know of the time before this one was a replica.
+    /// Fetches the head history from before this node became a replica.
     async fn fetch_history(
         &self,
         endpoint: &Endpoint,
@@ -602,7 +611,7 @@ impl Heads {
         let call =
             wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), history: true, ..Default::default() };
         let ask = async |peer| match endpoint
-            .call(&peer, request::Kind::ReadHeads(call.clone()), Vec::new(), HISTORY_DEADLINE)
+            .call(&peer, request::Kind::ReadHeads(call.clone()), Vec::new(), HISTORY_TIMEOUT)
             .await
         {
             Ok((reply::Kind::Heads(reply), _)) if !reply.history.is_empty() => Some(reply.history),
@@ -610,7 +619,7 @@ impl Heads {
         };
         let asked = Vec::from_iter(nodes.filter_map(|node| view.peer(&node)).take(HEAD_REPLICAS_LIMIT).map(ask));
         let told = Vec::from_iter(futures_util::future::join_all(asked).await.into_iter().flatten());
-        self.history.adopt(vault, dated(told, |head| self.genuine(view, &vault, &[head]).pop()));
+        self.history.adopt(vault, dated(told, |head| self.valid_heads(view, &vault, &[head]).pop()));
     }
 
     /// Exchanges heads with those of `nodes` that are up, and returns their answers.
@@ -639,7 +648,7 @@ impl Heads {
                 let permits = &permits;
                 async move {
                     let _permit = permits.acquire().await.ok()?;
-                    let (reply, _) = endpoint.call(&peer, call, Vec::new(), DEADLINE).await.ok()?;
+                    let (reply, _) = endpoint.call(&peer, call, Vec::new(), EXCHANGE_TIMEOUT).await.ok()?;
                     let reply::Kind::Heads(reply) = reply else { return None };
                     Some((node, reply))
                 }
@@ -650,13 +659,13 @@ impl Heads {
             let Some((node, reply)) = answer else { continue };
             self.memory.lock().is_told(node, reply.memory.map_or(0, |memory| memory.step));
             let Some(heard) = Heard::read(&reply) else { continue };
-            answers.push((node, heard, self.genuine(view, &vault, &reply.heads)));
+            answers.push((node, heard, self.valid_heads(view, &vault, &reply.heads)));
         }
         answers
     }
 }
 
-/// Whether the log has a loss after the vault's head record, which may hide a newer one.
+/// Returns whether the log has lost records after the vault's head record, which may have included a newer one.
 fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
     let found = store.found();
     let fact = store.with_table(|table| table.fact(Kind::Head, vault.0));
@@ -666,14 +675,14 @@ fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
         || gaps.any(|gap| (gap.segment, gap.offset) > (place.segment, place.offset))
 }
 
-/// An empty replica for a vault whose record this node has lost.
-fn forgetful(me: NodeId) -> Replica {
+/// Returns an empty replica for a vault whose record this node has lost.
+fn lost_replica(me: NodeId) -> Replica {
     let mut replica = Replica::default();
     replica.has_forgotten(me);
     replica
 }
 
-/// Loads the steps from the store, and persists the first step of this run.
+/// Loads the step counters from the store, and persists the first step of this run.
 fn remember(store: &SegmentStore, me: NodeId, leap: u32) -> io::Result<Memory> {
     let found = match store.kept(Kind::Head, me.0) {
         Ok(bytes) => Some(bytes),
@@ -693,6 +702,7 @@ fn remember(store: &SegmentStore, me: NodeId, leap: u32) -> io::Result<Memory> {
     Ok(memory)
 }
 
+/// Fails if the caller has named a replica list, and it differs from this node's.
 fn check_list(replica: &Replica, theirs: &Bytes) -> Result<(), wire::Error> {
     if theirs.is_empty() || theirs[..] == replica.list().id().as_bytes()[..] {
         return Ok(());

@@ -1,4 +1,6 @@
-//! The sealed keys that vaults' owners have left for new devices. This node cannot open them.
+//! Stores *key bundles*: a new device's keys, which a vault's owner has sealed and left on this node.
+//!
+//! The device fetches its bundle with a short token. This node cannot open a bundle.
 //!
 //! A key bundle stays after it is fetched, because several machines may share a token that only reads. Layout:
 //! FORMAT.md, "Parcels".
@@ -16,14 +18,14 @@ use potluck_sys::durable;
 
 const VERSION: u16 = 1;
 
-/// Longest key bundle, in bytes: twice what a device's keys need.
-const SEALED_LIMIT: usize = 4096;
+/// The longest key bundle, in bytes: twice what a device's keys need.
+const MAX_SEALED_BYTES: usize = 4096;
 
-/// Most key bundles of one vault. A further one replaces its oldest.
-const VAULT_LIMIT: usize = 16;
+/// The maximum number of key bundles of one vault. A further one replaces its oldest.
+const MAX_BUNDLES_PER_VAULT: usize = 16;
 
-/// Most key bundles in all.
-const LIMIT: usize = 2048;
+/// The maximum number of key bundles in all.
+const MAX_BUNDLES: usize = 2048;
 
 #[derive(Clone)]
 struct KeyBundle {
@@ -50,18 +52,18 @@ impl KeyBundles {
         Ok(Self { path, key_bundles: Mutex::new(key_bundles) })
     }
 
-    /// Keeps a key bundle; durable on return.
+    /// Stores a key bundle; durable on return.
     pub fn leave(&self, vault: VaultId, name: PublicKey, sealed: &[u8]) -> Result<(), wire::Error> {
         let mut key_bundles = self.key_bundles.lock();
-        if sealed.len() > SEALED_LIMIT || key_bundles.iter().any(|old| old.name == name && old.vault != vault) {
+        if sealed.len() > MAX_SEALED_BYTES || key_bundles.iter().any(|old| old.name == name && old.vault != vault) {
             return Err(wire::Error::new(Code::BadRequest, "the parcel is too long, or has the name of another"));
         }
         let mut changed: Vec<KeyBundle> = key_bundles.iter().filter(|old| old.name != name).cloned().collect();
         let own: Vec<usize> = (0..changed.len()).filter(|at| changed[*at].vault == vault).collect();
-        if own.len() >= VAULT_LIMIT {
+        if own.len() >= MAX_BUNDLES_PER_VAULT {
             changed.remove(own[0]);
         }
-        if changed.len() >= LIMIT {
+        if changed.len() >= MAX_BUNDLES {
             return Err(wire::Error::new(Code::Full, "this node keeps too many parcels"));
         }
         changed.push(KeyBundle { vault, name, sealed: Bytes::copy_from_slice(sealed) });
@@ -73,7 +75,7 @@ impl KeyBundles {
         Ok(())
     }
 
-    /// The sealed bytes of the key bundle with this name.
+    /// Returns the sealed bytes of the key bundle with this name.
     pub fn get(&self, name: PublicKey) -> Option<Bytes> {
         self.key_bundles
             .lock()
@@ -96,13 +98,13 @@ fn decode(bytes: &[u8]) -> Result<Vec<KeyBundle>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     decoder.version("parcels", VERSION)?;
     let mut key_bundles = Vec::new();
-    for _ in 0..decoder.count("parcels", LIMIT)? {
+    for _ in 0..decoder.count("parcels", MAX_BUNDLES)? {
         let vault = decoder.id("vault")?;
         let name = decoder.id("name")?;
         key_bundles.push(KeyBundle {
             vault,
             name,
-            sealed: Bytes::copy_from_slice(decoder.bytes("sealed", SEALED_LIMIT)?),
+            sealed: Bytes::copy_from_slice(decoder.bytes("sealed", MAX_SEALED_BYTES)?),
         });
     }
     decoder.finish().map(|()| key_bundles)
@@ -121,8 +123,9 @@ mod tests {
         let documented = [&[1, 0, 1][..], &[1; 32], &[100; 32], b"\x05ann's"].concat();
         assert_eq!(std::fs::read(&key_bundles.path).unwrap(), documented);
         assert!(key_bundles.leave(VaultId([2; 32]), name(100), b"bob's").is_err());
-        assert!(key_bundles.leave(VaultId([2; 32]), name(0), &[0; SEALED_LIMIT + 1]).is_err());
-        (0..=VAULT_LIMIT as u8).for_each(|number| key_bundles.leave(VaultId([2; 32]), name(number), b"bob's").unwrap());
+        assert!(key_bundles.leave(VaultId([2; 32]), name(0), &[0; MAX_SEALED_BYTES + 1]).is_err());
+        (0..=MAX_BUNDLES_PER_VAULT as u8)
+            .for_each(|number| key_bundles.leave(VaultId([2; 32]), name(number), b"bob's").unwrap());
         let key_bundles = KeyBundles::open(folder.path()).unwrap();
         assert_eq!(
             [100, 0, 1].map(|number| key_bundles.get(name(number))),

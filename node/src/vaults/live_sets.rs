@@ -1,9 +1,13 @@
-//! Tracks each vault's current live set, and the local stripes that it condemns.
+//! Garbage collection: each vault's newest live set, and which local stripes are garbage under it.
 //!
-//! A node follows a live set only after hearing it directly from a quorum of the vault's settled head replicas. They
-//! accepted it only with a head that includes all the heads they held. So the live set lists everything acknowledged
-//! earlier, and every later writer knows it. Condemned shards go to the trash and expire there, unless a caller revives
-//! them by naming a newer live set. A vault with a delay keeps them live until then: see `followed`.
+//! A prune publishes a numbered *live set*, the list of the stripes that the vault still needs. A stripe is
+//! *condemned* (garbage) if the live set omits it and is newer than any live set that a writer has named for the
+//! stripe. Condemned shards go to the trash, after the vault's deletion grace period if it has one (`followed`). A
+//! writer revives them with a *hold*, which names a newer live set.
+//!
+//! A node *follows* a live set only if a quorum of the vault's settled head replicas report it directly. They accepted
+//! it only with a head that includes all the heads that they held. So the live set lists everything that was
+//! acknowledged earlier, and every later writer knows it.
 
 pub(crate) mod claims;
 pub(crate) mod followed;
@@ -35,29 +39,29 @@ use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, Vau
 const ENDED: u64 = u64::MAX;
 
 #[derive(Default)]
-struct State {
+struct GcState {
     followed: BTreeMap<VaultId, Followed>,
-    /// The stripes that a live set has trashed, with their vaults.
+    /// The stripes that a live set has moved to the trash, with their vaults.
     condemned: BTreeMap<StripeId, VaultId>,
     /// Vaults that are reported to have a newer live set.
-    told: BTreeSet<VaultId>,
-    /// Vaults whose stripes are all condemned, whatever their live sets list ([`super::endings`]).
+    hinted: BTreeSet<VaultId>,
+    /// The vaults that have ended, so that all their stripes are condemned whatever their live sets list.
     ended: BTreeSet<VaultId>,
 }
 
-impl State {
+impl GcState {
     /// See [`LiveSets::condemns`].
     fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         self.fate(header, touched) == Fate::Condemned
     }
 
-    /// The live set and the mark of a stripe that only its vault's delay keeps.
+    /// Returns the live set and the stripe's `last_needed` number, if only the grace period still keeps the stripe.
     fn waiting(&self, stripe: &StripeId, held: &[Held]) -> Option<(&Followed, u64)> {
         let held = held.iter().max_by_key(|held| held.touched)?;
         let (_, own) = self.followed.iter().find(|(vault, it)| it.waits() && VaultTag::from(*vault) == held.vault)?;
         match own.fate(stripe, held.touched) {
             Fate::Needed => None,
-            Fate::Waiting(mark) => Some((own, mark)),
+            Fate::Waiting(last_needed) => Some((own, last_needed)),
             Fate::Condemned => Some((own, held.touched)),
         }
     }
@@ -74,8 +78,9 @@ impl State {
 /// The live sets that this node follows.
 pub struct LiveSets {
     store: Arc<SegmentStore>,
-    state: Mutex<State>,
+    state: Mutex<GcState>,
     pub(crate) claims: Claims,
+    /// Wakes the task when a newer live set is reported.
     pub(crate) wake: Notify,
 }
 
@@ -83,15 +88,12 @@ impl LiveSets {
     /// Reads the followed live sets from the store. A damaged list is fetched again.
     #[must_use]
     pub fn open(store: Arc<SegmentStore>) -> Self {
-        let mut state = State::default();
+        let mut state = GcState::default();
         // A crash may have brought trashed shards back to life. In that case all live sets are applied again.
         let done = !store.with_table(Table::doubts);
         for vault in store.kept_keys(Kind::LiveSet).into_iter().map(VaultId) {
-            match store
-                .kept(Kind::LiveSet, vault.0)
-                .map_err(|error| error.to_string())
-                .and_then(|kept| Followed::decode(&kept).map_err(|error| error.to_string()))
-            {
+            let record = store.kept(Kind::LiveSet, vault.0).map_err(|error| error.to_string());
+            match record.and_then(|bytes| Followed::decode(&bytes).map_err(|error| error.to_string())) {
                 Ok(followed) => state.followed.entry(vault).or_insert(followed).done &= done,
                 Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: fetching it again"),
             }
@@ -99,32 +101,32 @@ impl LiveSets {
         Self { store, state: Mutex::new(state), claims: Claims::default(), wake: Notify::new() }
     }
 
-    /// Whether a stripe's shards here are in the trash because of a live set.
+    /// Returns whether a live set has moved a stripe's local shards to the trash.
     #[must_use]
     pub fn has_condemned(&self, stripe: &StripeId) -> bool {
         self.state.lock().condemned.contains_key(stripe)
     }
 
-    /// Whether the followed live set condemns a stripe. `touched` is the newest live set named for the stripe.
+    /// Returns whether the followed live set condemns a stripe. `touched` is the newest live set named for the stripe.
     #[must_use]
     pub fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         self.state.lock().condemns(header, touched)
     }
 
-    /// As [`LiveSets::condemns`], with the live set recorded for the local shards.
+    /// Like `condemns`, with the live set that is recorded for the local shards.
     #[must_use]
     pub fn condemns_held(&self, header: &SignedHeader) -> bool {
         self.condemns(header, self.touched(&header.id()))
     }
 
-    /// Whether a vault no longer needs a stripe that it needed at `live_set`.
+    /// Returns whether a vault no longer needs a stripe that it needed at `live_set`.
     pub(crate) fn has_dropped(&self, vault: &VaultId, stripe: &StripeId, live_set: u64) -> bool {
         let state = self.state.lock();
         state.ended.contains(vault)
             || state.followed.get(vault).is_some_and(|it| it.live_set.condemns(stripe, live_set, live_set))
     }
 
-    /// The fate of a damaged shard's stripe, judged without its header, which may be damaged too.
+    /// Returns the liveness of a damaged shard's stripe, without reading its header, which may be damaged too.
     pub(crate) fn fate_of_damaged(&self, stripe: &StripeId, held: &Held) -> Fate {
         let state = self.state.lock();
         let is_owner = |vault: &VaultId| VaultTag::from(vault) == held.vault;
@@ -142,40 +144,43 @@ impl LiveSets {
         if is_condemned { self.store.peek(key, range, check) } else { self.store.read(key, range, check) }
     }
 
-    /// The number of the followed live set; 0 if there is none.
+    /// Returns the number of the followed live set, or 0 if there is none.
     #[must_use]
     pub fn number(&self, vault: &VaultId) -> u64 {
         self.state.lock().followed.get(vault).map_or(0, |followed| followed.live_set.number())
     }
 
-    /// The newest followed live set that has outlasted the vault's delay.
+    /// Returns the number of the newest live set whose grace period is over.
     pub(crate) fn delay_elapsed(&self, vault: &VaultId) -> u64 {
         self.state.lock().followed.get(vault).map_or(0, Followed::delay_elapsed)
     }
 
-    /// Whether only its vault's delay keeps a stripe with these local shards.
+    /// Returns whether only the grace period still keeps a stripe with these local shards.
     pub(crate) fn is_waiting(&self, stripe: &StripeId, held: &[Held]) -> bool {
         self.state.lock().waiting(stripe, held).is_some()
     }
 
-    /// Whether a stripe is to be neither repaired nor moved: it is condemned here, or only kept while most other nodes
-    /// have condemned it.
+    /// Returns whether a stripe must be neither repaired nor moved: it is condemned here, or its grace period is
+    /// already over on most other nodes.
     pub(crate) fn is_given_up(&self, stripe: &StripeId, held: &[Held]) -> bool {
         let state = self.state.lock();
         state.condemned.contains_key(stripe)
-            || state.waiting(stripe, held).is_some_and(|(followed, mark)| mark < followed.delay_elapsed_elsewhere)
+            || state
+                .waiting(stripe, held)
+                .is_some_and(|(followed, last_needed)| last_needed < followed.delay_elapsed_elsewhere)
     }
 
-    /// Takes a hint that a live set with this number exists, or is ripe.
+    /// Accepts a hint that the live set with this number exists, or that its grace period is over. The task verifies
+    /// it.
     pub fn tell(&self, vault: VaultId, number: u64) {
         let mut state = self.state.lock();
         if state.followed.get(&vault).map_or(0, Followed::delay_elapsed) < number {
-            state.told.insert(vault);
+            state.hinted.insert(vault);
             self.wake.notify_one();
         }
     }
 
-    /// This node's progress with a vault's live set.
+    /// Returns how far this node has applied a vault's live set.
     #[must_use]
     pub fn progress(&self, vault: &VaultId) -> wire::FollowLiveSetReply {
         let (followed, condemned) = {
@@ -215,7 +220,7 @@ impl LiveSets {
         }
     }
 
-    /// Whether a vault has ended, so that none of its shards are needed.
+    /// Returns whether a vault has ended, so that none of its shards are needed.
     #[must_use]
     pub fn has_ended(&self, vault: &VaultId) -> bool {
         self.state.lock().ended.contains(vault)
@@ -234,7 +239,7 @@ impl LiveSets {
         Ok(())
     }
 
-    /// The newest live set named for any local shard of a stripe.
+    /// Returns the newest live set that was named for any local shard of a stripe.
     #[must_use]
     pub fn touched(&self, stripe: &StripeId) -> u64 {
         self.store.held(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
@@ -271,7 +276,7 @@ impl LiveSets {
                 }
             };
             if let Some(header) = &header {
-                *sorted.waiting.entry(header.vault).or_default() += self.mark_if_waiting(header, &held)?;
+                *sorted.waiting.entry(header.vault).or_default() += self.save_last_needed(header, &held)?;
             }
             let Some(header) = header.filter(|header| self.condemns_held(header)) else {
                 self.forget(stripe);
@@ -291,13 +296,13 @@ impl LiveSets {
         Ok(sorted)
     }
 
-    /// Saves the mark of a stripe that only the delay keeps, and returns its live bytes. Blocks on the disk.
-    fn mark_if_waiting(&self, header: &SignedHeader, held: &[Held]) -> Result<u64, StoreError> {
+    /// Saves the `last_needed` number of a stripe in its grace period, and returns its live bytes. Blocks on the disk.
+    fn save_last_needed(&self, header: &SignedHeader, held: &[Held]) -> Result<u64, StoreError> {
         let touched = self.touched(&header.id());
         let mut bytes = 0;
-        let Fate::Waiting(mark) = self.state.lock().fate(header, touched) else { return Ok(0) };
+        let Fate::Waiting(last_needed) = self.state.lock().fate(header, touched) else { return Ok(0) };
         for held in held.iter().filter(|held| held.state == ShardState::Live) {
-            self.store.hold(ShardKey { stripe: header.id(), index: held.index }, mark)?;
+            self.store.hold(ShardKey { stripe: header.id(), index: held.index }, last_needed)?;
             bytes += u64::from(held.len);
         }
         Ok(bytes)
@@ -313,38 +318,40 @@ impl LiveSets {
         Ok(self.sort_out(vaults, stripes, running_ms)?.gone)
     }
 
-    /// The followed live sets of these vaults. An ended vault gets an empty list.
+    /// Returns the followed live sets of these vaults.
     fn lists(&self, vaults: &BTreeSet<VaultId>) -> Lists {
         vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), self.list(vault)?))).collect()
     }
 
-    /// The same for one vault.
+    /// Returns a vault's followed live set. An ended vault gets an empty one.
     pub(crate) fn list(&self, vault: &VaultId) -> Option<Arc<LiveSet>> {
         let state = self.state.lock();
-        match state.ended.contains(vault) {
-            true => Some(Arc::new(LiveSet::new(ENDED, &[]))),
-            false => state.followed.get(vault).map(|followed| followed.live_set.clone()),
+        if state.ended.contains(vault) {
+            return Some(Arc::new(LiveSet::new(ENDED, &[])));
         }
+        state.followed.get(vault).map(|followed| followed.live_set.clone())
     }
 
-    /// The version of each vault's followed live set. With `undone`, only the live sets still to be applied.
-    pub(crate) fn following(&self, undone: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
+    /// Returns the version of each vault's followed live set. With `only_pending`, it omits those that are applied.
+    pub(crate) fn following(&self, only_pending: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
         let state = self.state.lock();
-        let some = state.followed.iter().filter(|(_, followed)| !undone || !followed.done);
+        let some = state.followed.iter().filter(|(_, followed)| !only_pending || !followed.done);
         some.map(|(vault, followed)| (*vault, followed.version())).collect()
     }
 
     /// Takes the vaults that are reported to have a newer live set.
     pub(crate) fn take_told(&self) -> BTreeSet<VaultId> {
-        std::mem::take(&mut self.state.lock().told)
+        std::mem::take(&mut self.state.lock().hinted)
     }
 
-    /// Notes that all local stripes have met their fate by this `version` of a live set, and that so many bytes are
-    /// `waiting`. Returns false if the live set has changed meanwhile.
+    /// Records that this `version` of a live set is applied to all local stripes, and that `waiting` bytes are in their
+    /// grace period. Returns false if the live set has changed meanwhile.
     pub(crate) fn applied(&self, vault: &VaultId, version: (StripeId, u64), waiting: u64) -> bool {
         let mut state = self.state.lock();
         let followed = state.followed.get_mut(vault).filter(|followed| followed.version() == version);
-        followed.map(|followed| followed.applied(waiting)).is_some()
+        let Some(followed) = followed else { return false };
+        followed.applied(waiting);
+        true
     }
 
     /// Reads or changes a vault's followed live set.
@@ -358,8 +365,8 @@ impl LiveSets {
         followed.encode().map_or(Ok(()), |record| self.store.keep(Kind::LiveSet, vault.0, &record))
     }
 
-    /// Whether a live set differs from the followed one and is not older. Two devices may make live sets with the same
-    /// number at once. The replicas then agree on the one whose writer has merged the other.
+    /// Returns whether a live set differs from the followed one and is not older. Two devices may make live sets with
+    /// the same number at once. The replicas then agree on the one whose writer has merged the other.
     pub(crate) fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
@@ -382,20 +389,21 @@ impl LiveSets {
     }
 }
 
+/// The result of applying live sets to a batch of stripes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SortedOut {
-    /// Shards that went to the trash.
+    /// The number of shards that went to the trash.
     pub(crate) gone: u64,
-    /// Headers read.
+    /// The number of headers that were read.
     pub(crate) read: u64,
-    /// Bytes that only a delay keeps.
+    /// The bytes that only a grace period still keeps.
     pub(crate) waiting: BTreeMap<VaultId, u64>,
 }
 
 /// Live sets by vault.
 type Lists = BTreeMap<VaultTag, Arc<LiveSet>>;
 
-/// A stripe's status, judged by the lists alone.
+/// What the live sets alone say about a stripe, without its header.
 #[derive(Debug, PartialEq, Eq)]
 enum ByLists {
     /// It belongs to none of their vaults.
@@ -405,9 +413,9 @@ enum ByLists {
     Unlisted,
 }
 
-/// Judges a stripe by the lists and its shards' vault tags. Reading all headers would take a disk hours.
-fn by_lists(lists: &Lists, stripe: &StripeId, mut noted: impl Iterator<Item = VaultTag>) -> ByLists {
-    let needed = match noted.find(|vault| *vault != VaultTag::default()) {
+/// Classifies a stripe by the live sets and its shards' vault tags. Reading all headers would take a disk hours.
+fn by_lists(lists: &Lists, stripe: &StripeId, mut tags: impl Iterator<Item = VaultTag>) -> ByLists {
+    let needed = match tags.find(|vault| *vault != VaultTag::default()) {
         Some(vault) => match lists.get(&vault) {
             Some(live_set) => live_set.lists(stripe),
             None => return ByLists::Foreign,
@@ -418,8 +426,8 @@ fn by_lists(lists: &Lists, stripe: &StripeId, mut noted: impl Iterator<Item = Va
     if needed { ByLists::Needed } else { ByLists::Unlisted }
 }
 
-/// The live set that a quorum agrees on, and the stripe with its list, given the live sets in each settled replica's
-/// heads.
+/// Returns the number of the live set that a quorum agrees on, and the stripe that contains it. `replicas` has, for
+/// each settled replica, the live sets that its heads name.
 ///
 /// A replica whose heads name different live sets has no vote: one head may have been acknowledged earlier and need
 /// stripes that the list lacks. Once all its heads follow a live set, a replica never accepts a head with an older one.

@@ -1,5 +1,7 @@
-//! The greatest promise that this replica has made for each vault's next vault policy. It is kept with its signature,
-//! so that no replica can invent one. See [`Promise`].
+//! The *promises* that this head replica has made, which serialize concurrent changes of a vault policy.
+//!
+//! As in Paxos, a device first has a quorum of replicas promise a rank for the next policy. Each replica keeps the
+//! highest promise for each vault, with the device's signature, so that no replica can invent one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,6 +15,7 @@ use potluck_sys::durable;
 
 const FILE: &str = "promises";
 
+/// The highest promise for each vault, mirrored in a file.
 pub(crate) struct Promises {
     path: PathBuf,
     made: Mutex<BTreeMap<VaultId, Promise>>,
@@ -26,7 +29,9 @@ impl Promises {
         Ok(Self { made: Mutex::new(made.map(|promise| (promise.vault, promise)).collect()), path })
     }
 
-    /// Returns the greatest promise before this one, and what `read` finds before the next is made. Blocks on the disk.
+    /// Records `promise` if its rank is the highest so far. Blocks on the disk.
+    ///
+    /// Returns the highest earlier promise, and the result of `read`, which runs before any later promise is recorded.
     pub(crate) fn make<T>(&self, promise: Promise, read: impl FnOnce() -> T) -> io::Result<(Bytes, T)> {
         let mut made = self.made.lock();
         let (rank, before) = made.get(&promise.vault).map(|old| (old.rank, old.bytes.clone())).unwrap_or_default();

@@ -1,9 +1,10 @@
-//! Quotas: how much of a vault this node accepts, and from whom.
+//! The rules of quotas: how many bytes of a vault this node accepts, and from whom. `rpc::quota` applies them to a put.
 //!
-//! A quota binds devices, never repair. A node may bring a shard beyond the quota if other nodes hold enough of its
-//! stripe. That shows that the stripe was stored before, so nobody can add new data this way. A quota never locks a
-//! vault either: deleting files writes some bytes too, so each vault has a reserve, however much it stores. Space that
-//! the vault frees refills the reserve.
+//! A quota limits devices, never repair. A node may send a shard beyond the quota if other nodes hold enough of its
+//! stripe. That shows that the stripe was stored before, so nobody can add new data this way.
+//!
+//! Deleting files writes some bytes too, so a full vault gets a *reserve*. The reserve counts from a *baseline*: the
+//! vault's usage when it began to use the reserve. Space that the vault frees refills the reserve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,25 +26,25 @@ const RESERVE: u64 = 32 << 20;
 /// Extra bytes for stripes written for the next live set, so that a vault with no reserve left can still be pruned.
 const PRUNE_RESERVE: u64 = 16 << 20;
 
-/// Each new epoch adds this much to a reserve, up to [`EPOCHS`] times. A thief may have used up both reserves.
+/// Each new key epoch adds this much to a reserve, up to `MAX_EPOCHS` times. A thief may have used up both reserves.
 const EPOCH_RESERVE: u64 = PRUNE_RESERVE + (8 << 20);
-const EPOCHS: u16 = 16;
+const MAX_EPOCHS: u16 = 16;
 
-/// A reserve is saved again once it has changed by this many bytes.
-const NOTED: u64 = 8 << 20;
+/// A baseline is saved again once it has changed by this many bytes.
+const SAVE_THRESHOLD: u64 = 8 << 20;
 
-/// Most vaults whose reserve is tracked.
-const VAULTS: usize = 65_536;
+/// The maximum number of vaults whose reserve is tracked.
+const MAX_VAULTS: usize = 65_536;
 
-/// Most stripes asked about at once.
-const ASKED_AT_ONCE: usize = 16;
+/// The maximum number of stripes asked about at once.
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// How long to cache that peers hold a stripe, and that they do not.
-const KNOWN_FOR: Duration = Duration::from_secs(600);
-const UNKNOWN_FOR: Duration = Duration::from_secs(60);
+const POSITIVE_CACHE_LIFETIME: Duration = Duration::from_secs(600);
+const NEGATIVE_CACHE_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Most stripes in that cache.
-const REMEMBERED: usize = 16_384;
+/// The maximum number of stripes in that cache.
+const MAX_CACHED_STRIPES: usize = 16_384;
 
 /// The file's name in the data folder.
 const FILE: &str = "reserves";
@@ -51,11 +52,11 @@ const FILE: &str = "reserves";
 /// A vault's usage and allowance on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Account {
-    /// Bytes of shards that its quota allows here.
+    /// The bytes of shards that the quota allows on this node.
     pub(crate) part: u64,
-    /// Bytes of shards that it has here.
+    /// The bytes of shards that the vault has on this node.
     pub(crate) owned: u64,
-    /// Its usage when its devices began to use the reserve, or the lowest usage since.
+    /// The vault's usage when its devices began to use the reserve, or its lowest usage since.
     pub(crate) ground: Option<u64>,
 }
 
@@ -66,46 +67,50 @@ impl Account {
         self.ground.map_or(self.owned, |ground| ground.min(self.owned)).max(self.part)
     }
 
-    /// Whether `bytes` more fit the quota.
+    /// Returns whether `bytes` more fit the quota.
     pub(crate) fn is_within(&self, bytes: u64) -> bool {
         self.owned.saturating_add(bytes) <= self.part
     }
 
-    /// Whether a device may store `bytes` more.
+    /// Returns whether a device may store `bytes` more, counting the reserve. `prunes` is true for the stripes of a
+    /// prune.
     pub(crate) fn takes(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
-        let renewed = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(EPOCHS));
+        let renewed = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(MAX_EPOCHS));
         let reserve = RESERVE + renewed + if prunes { PRUNE_RESERVE } else { 0 };
         self.owned.saturating_add(bytes) <= self.ground().saturating_add(reserve)
     }
 }
 
-/// A node's part of a vault's quota, in bytes. It is twice the node's share of the ring, so that the node can stand in
-/// for absent ones, and at least enough for one shard of each stripe.
+/// Returns a node's part of a vault's quota, in bytes. It is twice the node's share of the ring, so that the node can
+/// be a fallback for absent ones, and at least enough for one shard of each stripe.
 pub(crate) fn part_of(quota: u64, share: f64, scheme: Scheme) -> u64 {
     let part = (2.0 * share).max(1.0 / scheme.n() as f64).min(1.0);
     (quota as f64 * part) as u64
 }
 
-/// Whether a stripe was stored before, given the indices that nodes other than the sender claim. The sender's shard
-/// counts as one of the k that a repair needs. It never suffices alone, or anybody could make up a stripe with k = 1.
+/// Returns whether a stripe was stored before, given the indices that nodes other than the sender claim. The sender's
+/// shard counts as one of the k that a repair needs. It never suffices alone, or anybody could make up a stripe with k
+/// = 1.
 pub(crate) fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
     others.len() >= k.saturating_sub(1).max(1)
 }
 
+/// The baseline of each vault that is using its reserve.
 #[derive(Debug, Default)]
-struct Grounds {
+struct Baselines {
     now: BTreeMap<VaultId, u64>,
     /// The values on disk.
-    noted: BTreeMap<VaultId, u64>,
+    saved: BTreeMap<VaultId, u64>,
 }
 
 /// This node's state for vaults that have reached their quota.
 #[derive(Debug)]
 pub struct Quotas {
     file: PathBuf,
-    grounds: Mutex<Grounds>,
+    baselines: Mutex<Baselines>,
     /// Whether peers hold enough of a stripe, and when that answer expires.
     stored: Mutex<BTreeMap<StripeId, (bool, Instant)>>,
+    /// Limits how many stripes peers are asked about at once.
     pub(crate) asking: Semaphore,
 }
 
@@ -113,71 +118,76 @@ impl Quotas {
     /// Reads the reserves saved in `folder`. If the file is damaged, they start out full.
     pub fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
-        let noted = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
-            Some(Ok(noted)) => noted,
+        let saved = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
+            Some(Ok(saved)) => saved,
             Some(Err(error)) => {
                 tracing::warn!(%error, "the file of quota reserves is damaged: all reserves start out full");
                 BTreeMap::new()
             }
             None => BTreeMap::new(),
         };
-        let grounds = Mutex::new(Grounds { now: noted.clone(), noted });
-        Ok(Self { file, grounds, stored: Mutex::default(), asking: Semaphore::new(ASKED_AT_ONCE) })
+        let baselines = Mutex::new(Baselines { now: saved.clone(), saved });
+        Ok(Self { file, baselines, stored: Mutex::default(), asking: Semaphore::new(MAX_CONCURRENT_LOOKUPS) })
     }
 
-    /// Sets the level from which a vault's reserve counts; `None` if it is within its quota. Blocks on the disk after a
+    /// Sets a vault's baseline, or clears it with `None` if the vault is within its quota. Blocks on the disk after a
     /// large change.
     pub(crate) fn set_ground(&self, vault: VaultId, ground: Option<u64>) {
-        let mut grounds = self.grounds.lock();
+        let mut baselines = self.baselines.lock();
         match ground {
-            Some(ground) if grounds.now.len() < VAULTS || grounds.now.contains_key(&vault) => {
-                grounds.now.insert(vault, ground);
+            Some(ground) if baselines.now.len() < MAX_VAULTS || baselines.now.contains_key(&vault) => {
+                baselines.now.insert(vault, ground);
             }
-            _ => _ = grounds.now.remove(&vault),
+            _ => _ = baselines.now.remove(&vault),
         }
-        let now = grounds.now.get(&vault);
-        let noted = grounds.noted.get(&vault);
-        let is_noted = match (now, noted) {
-            (Some(now), Some(noted)) => now.abs_diff(*noted) < NOTED,
-            (now, noted) => now == noted,
+        let now = baselines.now.get(&vault);
+        let saved = baselines.saved.get(&vault);
+        let is_saved = match (now, saved) {
+            (Some(now), Some(saved)) => now.abs_diff(*saved) < SAVE_THRESHOLD,
+            (now, saved) => now == saved,
         };
-        if is_noted {
+        if is_saved {
             return;
         }
         // The lock stays held, so that a later write is always newer.
-        match durable::replace(&self.file, &encode(&grounds.now)) {
-            Ok(()) => grounds.noted = grounds.now.clone(),
+        match durable::replace(&self.file, &encode(&baselines.now)) {
+            Ok(()) => baselines.saved = baselines.now.clone(),
             Err(error) => tracing::warn!(%error, "a vault's quota reserve cannot be saved"),
         }
     }
 
-    /// What a vault had here when it began to use its reserve.
+    /// Returns a vault's baseline, if it is using its reserve.
     pub(crate) fn ground(&self, vault: &VaultId) -> Option<u64> {
-        self.grounds.lock().now.get(vault).copied()
+        self.baselines.lock().now.get(vault).copied()
     }
 
+    /// Returns the cached answer to whether peers hold enough of a stripe.
     pub(crate) fn recall(&self, stripe: &StripeId) -> Option<bool> {
         let stored = self.stored.lock();
         stored.get(stripe).filter(|(_, until)| Instant::now() < *until).map(|(stored, _)| *stored)
     }
 
+    /// Caches whether peers hold enough of a stripe.
     pub(crate) fn remember(&self, stripe: StripeId, is_stored: bool) {
         let mut stored = self.stored.lock();
         let now = Instant::now();
-        if stored.len() >= REMEMBERED {
+        if stored.len() >= MAX_CACHED_STRIPES {
             stored.retain(|_, (_, until)| now < *until);
         }
-        if stored.len() >= REMEMBERED {
+        if stored.len() >= MAX_CACHED_STRIPES {
             stored.clear();
         }
-        stored.insert(stripe, (is_stored, now + if is_stored { KNOWN_FOR } else { UNKNOWN_FOR }));
+        stored.insert(
+            stripe,
+            (is_stored, now + if is_stored { POSITIVE_CACHE_LIFETIME } else { NEGATIVE_CACHE_LIFETIME }),
+        );
     }
 }
 
-fn encode(grounds: &BTreeMap<VaultId, u64>) -> Vec<u8> {
+fn encode(baselines: &BTreeMap<VaultId, u64>) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    encoder.u16(1).varint(grounds.len() as u64);
-    for (vault, ground) in grounds {
+    encoder.u16(1).varint(baselines.len() as u64);
+    for (vault, ground) in baselines {
         encoder.raw(vault.as_bytes()).u64(*ground);
     }
     encoder.as_slice().to_vec()
@@ -186,11 +196,11 @@ fn encode(grounds: &BTreeMap<VaultId, u64>) -> Vec<u8> {
 fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, u64>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     decoder.version("reserves", 1)?;
-    let count = decoder.count("vaults", VAULTS)?;
-    let grounds = (0..count).map(|_| Ok((decoder.id("vault")?, decoder.u64("ground")?)));
-    let grounds = grounds.collect::<Result<_, DecodeError>>()?;
+    let count = decoder.count("vaults", MAX_VAULTS)?;
+    let baselines = (0..count).map(|_| Ok((decoder.id("vault")?, decoder.u64("ground")?)));
+    let baselines = baselines.collect::<Result<_, DecodeError>>()?;
     decoder.finish()?;
-    Ok(grounds)
+    Ok(baselines)
 }
 
 #[cfg(test)]
@@ -256,8 +266,8 @@ mod tests {
         quotas.set_ground(vault(2), None);
         quotas.set_ground(vault(1), Some((100 << 20) - 1));
         let again = Quotas::open(folder.path()).unwrap();
-        assert_eq!(again.grounds.lock().now, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
+        assert_eq!(again.baselines.lock().now, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();
-        assert!(Quotas::open(folder.path()).unwrap().grounds.lock().now.is_empty());
+        assert!(Quotas::open(folder.path()).unwrap().baselines.lock().now.is_empty());
     }
 }

@@ -1,6 +1,7 @@
-//! Keeps this node's vote on the cluster's scheme current. [`potluck_proto::club`] has the rules.
+//! The task that keeps this node's vote on the cluster's erasure scheme current. The rules are in `potluck-proto`.
 //!
-//! It reads the other nodes' books only while the table shows a better scheme that the members' data may stand against.
+//! A scheme with more parity takes more space. So before it votes for a better scheme, the node reads the other nodes'
+//! usage reports, and checks that the members' data would still fit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,30 +15,32 @@ use super::Vaults;
 use super::shares::task::gather;
 use crate::membership::View;
 
-/// Shortest and longest time between two looks. Data and merits change without a word in the table.
-const PAUSE: Duration = Duration::from_millis(500);
-const INTERVAL: Duration = Duration::from_secs(3600);
+/// The shortest time between two checks.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A move that the books have stood against is looked at again after this time, or with other machines.
-const RETRY: Duration = Duration::from_secs(600);
+/// The longest time between two checks. Usage and peer scores change without any change of the member table.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// If too few nodes have shown their books, they are asked again after this time.
-const UNANSWERED: Duration = Duration::from_secs(60);
+/// A change of scheme that the usage reports have ruled out is checked again after this time, or when the ring changes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(600);
+
+/// If too few nodes have sent their usage reports, they are asked again after this time.
+const UNANSWERED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = follow(&vaults) => {}
+        () = keep_voting(&vaults) => {}
     }
 }
 
-async fn follow(vaults: &Vaults) {
+async fn keep_voting(vaults: &Vaults) {
     let mut views = vaults.membership.watch();
     let mut refused: Option<(Arc<View>, Instant)> = None;
     let mut replacing: Option<Instant> = None;
-    // A vote must not count machines as vetted before their ages are read.
+    // A vote must not count nodes as vetted before their ages have been read.
     vaults.membership.ages_are_known().await;
     loop {
         if vaults.membership.view().table.records().nth(1).is_some() {
@@ -45,23 +48,23 @@ async fn follow(vaults: &Vaults) {
         }
         let view = views.borrow_and_update().clone();
         // The planner takes long for a large cluster, whose table changes all the time.
-        if view.ring.nodes().iter().filter(|node| votes(&view, node)).count() > VOTERS_LIMIT {
+        if view.ring.nodes().iter().filter(|node| is_voter(&view, node)).count() > VOTERS_LIMIT {
             if vaults.membership.rival().is_none() {
                 vaults.membership.vote_on_scheme(None);
             }
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
             continue;
         }
         let mut club = view.club().clone();
         refused.take_if(|(then, at)| {
-            at.elapsed() >= RETRY || !Arc::ptr_eq(&then.ring, &view.ring) || then.aged != view.aged
+            at.elapsed() >= RETRY_INTERVAL || !Arc::ptr_eq(&then.ring, &view.ring) || then.aged != view.aged
         });
-        let mut wait = INTERVAL;
+        let mut wait = MAX_CHECK_INTERVAL;
         let may_move = refused.is_none() && view.majority() && club.has_heard_all(|node| view.is_up(node));
         if may_move && club.has_better_scheme() {
             match with_books(vaults, &view).await {
-                // The move has won meanwhile, and the books count by its scheme. Weighed against the old one, they
-                // could make this node take its vote back.
+                // The new scheme has won meanwhile, and the reports already count by it. Compared with the old scheme,
+                // they could make this node withdraw its vote.
                 Some(_) if vaults.membership.view().club().scheme() != club.scheme() => continue,
                 Some(informed) => {
                     club = informed;
@@ -70,35 +73,38 @@ async fn follow(vaults: &Vaults) {
                 }
                 None => {
                     tracing::debug!("too few nodes have shown their books for a new scheme");
-                    wait = UNANSWERED;
+                    wait = UNANSWERED_RETRY_INTERVAL;
                 }
             }
         }
         replacing = awaits_replacement(&view, vaults.ctx.now_ms()).then(|| replacing.unwrap_or_else(Instant::now));
         // Two processes with one key would supersede each other forever.
-        let may_vote = vaults.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= INTERVAL);
+        let may_vote =
+            vaults.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= MAX_CHECK_INTERVAL);
         if may_vote && vaults.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
             tracing::debug!(scheme = %club.scheme(), "voted on the club's scheme");
         }
         if view.table.advertisement(&view.me).is_some() {
-            sleep(PAUSE).await;
+            sleep(MIN_CHECK_INTERVAL).await;
         }
         let _ = timeout(wait, views.changed()).await;
     }
 }
 
-fn votes(view: &View, node: &NodeId) -> bool {
+/// Returns whether a node's vote counts. While there are enough vetted nodes, only theirs do.
+fn is_voter(view: &View, node: &NodeId) -> bool {
     !view.has_vetted_nodes() || view.is_vetted(node)
 }
 
-/// A machine that is replaced, or was just reported lost, leaves the ring before its successor runs. A vote for the
-/// narrower scheme of that moment would outlast it, so votes wait for up to one [`INTERVAL`].
+/// Returns whether a node was replaced or just reported lost, and its successor does not run yet.
+///
+/// A vote for the narrower scheme of that moment would outlast it, so votes wait for up to `MAX_CHECK_INTERVAL`.
 fn awaits_replacement(view: &View, now_ms: u64) -> bool {
     let table = &view.table;
     let recent = table
         .losses()
         .reported_lost()
-        .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < INTERVAL.as_millis());
+        .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < MAX_CHECK_INTERVAL.as_millis());
     let gone = Vec::from_iter(
         table.admin_records().replaced().map(|(node, _)| node).chain(recent.map(|report| report.record.node())),
     );
@@ -106,13 +112,14 @@ fn awaits_replacement(view: &View, now_ms: u64) -> bool {
     !zones.all(|zone| table.records().any(|record| record.cert.zone() == zone && !gone.contains(&record.node())))
 }
 
-/// `None` unless most nodes have answered. While shares are off, there are no books to wait for.
+/// Returns the cluster's layout with the nodes' usage, or `None` unless most nodes report it. Without shares, none is
+/// needed.
 async fn with_books(vaults: &Vaults, view: &View) -> Option<Club> {
     if !view.table.admin_records().has_shares() {
         return Some(view.club().clone());
     }
     let mut books = gather(vaults, view).await;
-    books.retain(|(node, _)| votes(view, node));
-    let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| votes(view, node)).count();
+    books.retain(|(node, _)| is_voter(view, node));
+    let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| is_voter(view, node)).count();
     are_enough.then(|| view.club().clone().with_books(&view.table, books.iter().map(|(node, books)| (*node, books))))
 }

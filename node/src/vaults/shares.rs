@@ -1,5 +1,7 @@
-//! This node's part in the members' shares. `history` makes its figures change slowly, and
-//! [`self::task`] asks the other nodes while devices store here. The quotas then enforce the result.
+//! *Shares*: each member may store as much in the cluster as its nodes contribute.
+//!
+//! Each node makes a usage report (`usage_report`), smoothed by daily samples (`history`). While devices store here,
+//! `task` collects the other nodes' reports and computes each vault's `Balance`. `rpc::quota` then enforces it.
 
 pub(crate) mod history;
 pub(crate) mod task;
@@ -19,35 +21,38 @@ use self::history::History;
 use crate::membership::View;
 use crate::store::{Held, VaultTag};
 
-/// No share claims one part in so many of a disk.
-const UNCLAIMED: u64 = 5;
+/// One part in this many of each disk belongs to no share.
+const UNCLAIMED_DIVISOR: u64 = 5;
 
-/// The pause between two rounds of asking.
+/// The pause between two rounds of collecting usage reports.
 pub(crate) const PAUSE: Duration = Duration::from_secs(10);
 
-/// How a vault stood at the last round, in bytes.
+/// A vault's usage and allowance at the last round, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Balance {
-    /// What it had on this node.
+    /// The vault's usage on this node.
     pub(crate) here: u64,
-    /// What its member had on all nodes, and was allowed there.
+    /// Its member's usage on all nodes.
     pub(crate) taken: u64,
+    /// Its member's allowance on all nodes.
     pub(crate) allowed: u64,
     pub(crate) at: Instant,
 }
 
 impl Balance {
-    /// Whether a put may be refused for good on these figures.
+    /// Returns whether these figures are recent enough to refuse a put permanently.
     pub(crate) fn is_current(&self) -> bool {
         self.at.elapsed() < 2 * PAUSE
     }
 }
 
+/// This node's state for enforcing shares.
 pub(crate) struct Bookkeeper {
     pub(crate) history: Mutex<History>,
-    /// As of the last pass, with the moves since.
+    /// As of repair's last pass, adjusted for the shards that have moved since.
     pub(crate) uncharged: Mutex<Uncharged>,
     pub(crate) balances: Mutex<BTreeMap<VaultId, Balance>>,
+    /// Notified to request a new round.
     pub(crate) wanted: Notify,
 }
 
@@ -57,26 +62,29 @@ impl Bookkeeper {
         Ok(Self { history, uncharged: Mutex::default(), balances: Mutex::default(), wanted: Notify::new() })
     }
 
-    /// How a vault that is storing here stands, if that is known. This also asks for a new round.
+    /// Returns a vault's balance if it is known, and requests a new round.
     pub(crate) fn balance(&self, vault: &VaultId) -> Option<Balance> {
         self.wanted.notify_one();
         self.balances.lock().get(vault).copied()
     }
 }
 
-/// The bytes here that no member pays for: second copies that the nodes keep for their own reasons, such as vetting,
-/// and a founder's first backups after they have been stored again with parity.
+/// The local bytes that count towards no member's share: extra copies that nodes keep for their own reasons, such as
+/// vetting, and a founder's first backups without parity after they have been stored again with parity.
 #[derive(Debug, Default)]
 pub(crate) struct Uncharged {
     by_vault: BTreeMap<VaultTag, u64>,
-    /// Any member could write data without parity and prune it. So that takes only the room that no share claims.
-    left_for_first_forms: u64,
+    /// Any member could write data without parity and prune it. So such data is free only up to the unclaimed space.
+    left_for_parityless: u64,
 }
 
 impl Uncharged {
     pub(crate) fn new(view: &View) -> Self {
         let own = view.table.record(&view.me).filter(|_| view.ring.len() > 1);
-        Self { by_vault: BTreeMap::new(), left_for_first_forms: own.map_or(0, |record| record.weight() / UNCLAIMED) }
+        Self {
+            by_vault: BTreeMap::new(),
+            left_for_parityless: own.map_or(0, |record| record.weight() / UNCLAIMED_DIVISOR),
+        }
     }
 
     pub(crate) fn add(&mut self, vault: VaultTag, bytes: u64) {
@@ -87,10 +95,10 @@ impl Uncharged {
         self.by_vault.entry(copy.vault).and_modify(|bytes| *bytes = bytes.saturating_sub(copy.len.into()));
     }
 
-    /// Adds a shard without parity that only its vault's delay keeps.
+    /// Adds a shard without parity that only its vault's grace period still keeps.
     pub(crate) fn add_first_form(&mut self, shard: &Held) {
-        let bytes = self.left_for_first_forms.min(shard.len.into());
-        self.left_for_first_forms -= bytes;
+        let bytes = self.left_for_parityless.min(shard.len.into());
+        self.left_for_parityless -= bytes;
         self.add(shard.vault, bytes);
     }
 

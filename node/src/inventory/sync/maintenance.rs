@@ -1,5 +1,7 @@
-//! The inventory's work on the disk: loading and saving it, carrying live sets out, and listing the stripes that no
-//! writer has named.
+//! The inventory's work on the disk: loading it, saving it, applying live sets, and adopting stripes.
+//!
+//! To *adopt* a local stripe is to list it although no writer has named it, because enough nodes hold it or an audit
+//! has proved it. The candidates are the *nominees*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,13 +20,13 @@ use crate::policy::shift;
 use crate::store::{Held, VaultTag};
 
 /// Shards that are read from the store's table at once.
-const PAGE: usize = 4096;
+const PAGE_SIZE: usize = 4096;
 
-/// The holders are saved at a stop, and at most this often in case of a crash.
-const SAVED_EVERY: Duration = Duration::from_secs(4 * 3600);
+/// The holders are saved at shutdown, and at most this often in between, in case of a crash.
+const SAVE_INTERVAL: Duration = Duration::from_secs(4 * 3600);
 
-/// The shortest time between two looks at all stripes for such as must be listed, for each stripe.
-const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
+/// The pause after a scan of all stripes for nominees, for each stripe scanned.
+const PAUSE_PER_STRIPE: Duration = Duration::from_micros(100);
 
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let inventory = &sync.inventory;
@@ -33,7 +35,8 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     if let Err(error) = sync.blocking(load).await {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
-    [&inventory.following_due, &inventory.sharing_due].into_iter().for_each(|due| due.notify_one());
+    inventory.following_due.notify_one();
+    inventory.sharing_due.notify_one();
     let mut saved = Instant::now();
     let mut adopt_from = Instant::now();
     loop {
@@ -48,7 +51,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         if inventory.has_unwritten() {
             let _ = sync.blocking(|sync| sync.inventory.write_lines()).await;
         }
-        if saved.elapsed() >= SAVED_EVERY && shift::is_time_to_save(sync.ctx.now_ms(), saved.elapsed()) {
+        if saved.elapsed() >= SAVE_INTERVAL && shift::is_time_to_save(sync.ctx.now_ms(), saved.elapsed()) {
             saved = Instant::now();
             if let Err(error) = sync.blocking(|sync| sync.inventory.save()).await.flatten() {
                 tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");
@@ -62,7 +65,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     }
 }
 
-/// Blocks on the disk.
+/// Loads the inventory, and returns the memory that loading took to the system. Blocks on the disk.
 fn load(sync: &InventorySync) {
     sync.inventory.load();
     memory::give_back();
@@ -76,7 +79,7 @@ fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
 }
 
 /// Lists the nominees that have as many holders as an acknowledged put, or that an audit has proved. Returns the pause
-/// that this calls for.
+/// before the next call.
 async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
     let own = &sync.inventory.own;
     let counted = Arc::new(sync.inventory.counted());
@@ -94,19 +97,20 @@ async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
     let mut after = None;
     let mut pause = Duration::ZERO;
     while !counted.is_empty() {
-        let page = sync.store.page(after, PAGE);
+        let page = sync.store.page(after, PAGE_SIZE);
         let Some((last, _)) = page.last() else { break };
-        (after, pause) = (Some(*last), pause + PAUSE_A_STRIPE * page.len() as u32);
+        after = Some(*last);
+        pause += PAUSE_PER_STRIPE * page.len() as u32;
         let unlisted = page.into_iter().filter(|(stripe, held)| !sync.inventory.lists(held[0].vault, stripe));
         adopt_all(unlisted.map(|(stripe, held)| (stripe, held.into_vec())).collect()).await;
     }
     pause
 }
 
-/// Returns the stripes that may yet get enough holders. Blocks on the disk.
+/// Lists those of `stripes` that qualify, and returns those that may yet get enough holders. Blocks on the disk.
 fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -> Vec<StripeId> {
     let mut new = BTreeMap::<VaultTag, Vec<Enrolled>>::new();
-    let mut open = Vec::new();
+    let mut undecided = Vec::new();
     for (stripe, held) in stripes {
         let Some(Shards { bytes, live_set, .. }) = Shards::among(held) else { continue };
         let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
@@ -116,9 +120,11 @@ fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<H
             Some(known) if known.is_placed || held.iter().any(|held| held.complete) => {
                 new.entry(vault).or_default().push(Enrolled { stripe: *stripe, live_set: live_set.into(), bytes });
             }
-            _ => open.push(*stripe),
+            _ => undecided.push(*stripe),
         }
     }
-    new.iter().for_each(|(vault, stripes)| _ = sync.inventory.list(*vault, stripes));
-    open
+    for (vault, stripes) in &new {
+        sync.inventory.list(*vault, stripes);
+    }
+    undecided
 }

@@ -1,4 +1,6 @@
-//! Calls the nodes that count a vault, when this node's shards of it have changed.
+//! Notifies a vault's head replicas when this node's shards of that vault have changed, so that they poll it.
+//!
+//! Nothing depends on the notification: replicas also poll periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,28 +17,28 @@ use super::{CALL_DEADLINE, InventorySync, for_each_due};
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// How long changes are gathered before a call.
-const GATHER: Duration = Duration::from_secs(1);
+/// How long changes are batched before a notification.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
-    let untold = &Mutex::new(BTreeSet::new());
+    let pending = &Mutex::new(BTreeSet::new());
     let mut next = 0;
     let mut due = || {
         let view = sync.membership.view();
         let changed = take_changes(sync, &mut next);
-        let mut untold = untold.lock();
+        let mut pending = pending.lock();
         if !changed.is_empty() {
-            untold.extend(counters(&view, &changed));
+            pending.extend(counting_nodes(&view, &changed));
         }
-        untold.retain(|node| !view.gone(node));
-        untold.iter().copied().filter(|node| view.is_up(node)).collect()
+        pending.retain(|node| !view.gone(node));
+        pending.iter().copied().filter(|node| view.is_up(node)).collect()
     };
     let work = |node| {
         let work = async move {
-            sleep(GATHER).await;
-            untold.lock().remove(&node);
-            if !tell(sync, node).await {
-                untold.lock().insert(node);
+            sleep(BATCH_DELAY).await;
+            pending.lock().remove(&node);
+            if !notify_node(sync, node).await {
+                pending.lock().insert(node);
             }
             node
         };
@@ -45,7 +47,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     for_each_due(&sync.inventory.own.changed, &mut due, &work).await;
 }
 
-/// Takes in the store's changes from the number `next` on, and returns their vaults.
+/// Processes the store's changes from the number `next` on, and returns their vaults.
 fn take_changes(sync: &InventorySync, next: &mut u64) -> BTreeSet<VaultTag> {
     let own = &sync.inventory.own;
     let now = Instant::now();
@@ -54,7 +56,7 @@ fn take_changes(sync: &InventorySync, next: &mut u64) -> BTreeSet<VaultTag> {
         *next = table.changes().next();
         table.changes().since(first).map(|since| Vec::from_iter(since.copied()))
     });
-    // The last change of each vault that took a shard.
+    // For each changed vault, the number of the last change that removed a shard.
     let mut changed: BTreeMap<VaultTag, Option<u64>> = BTreeMap::new();
     if let Some(changes) = changes {
         for (change, number) in changes.iter().zip(first..) {
@@ -67,22 +69,23 @@ fn take_changes(sync: &InventorySync, next: &mut u64) -> BTreeSet<VaultTag> {
         changed.extend(view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), next.checked_sub(1))));
         own.nominate_all();
     }
-    changed
-        .iter()
-        .filter_map(|(vault, loss)| Some((*vault, (*loss)?)))
-        .for_each(|(it, loss)| own.note_loss(it, loss, now));
+    for (vault, loss) in &changed {
+        if let Some(loss) = loss {
+            own.note_loss(*vault, *loss, now);
+        }
+    }
     changed.into_keys().collect()
 }
 
-/// The replicas of these vaults, and the leaving nodes.
-fn counters(view: &View, vaults: &BTreeSet<VaultTag>) -> BTreeSet<NodeId> {
+/// Returns the nodes that count these vaults: their head replicas, and the leaving nodes.
+fn counting_nodes(view: &View, vaults: &BTreeSet<VaultTag>) -> BTreeSet<NodeId> {
     let vaults = view.table.vaults().map(|cert| cert.vault()).filter(|vault| vaults.contains(&vault.into()));
     let leaving = view.table.members().filter(|record| record.leaving).map(|record| record.node());
     vaults.flat_map(|vault| view.ring.head_replicas(&vault)).chain(leaving).collect()
 }
 
-/// Returns whether the node has heard it, or has no use for it.
-async fn tell(sync: &InventorySync, node: NodeId) -> bool {
+/// Notifies one node. Returns false if that must be tried again.
+async fn notify_node(sync: &InventorySync, node: NodeId) -> bool {
     let view = sync.membership.view();
     if node == view.me {
         sync.inventory.ask(&node);

@@ -1,4 +1,7 @@
-//! Asks the nodes what they hold of the vaults that are counted here.
+//! Polls the nodes for their holdings of the vaults that are counted here.
+//!
+//! A poll normally fetches the changes since the last one. After a restart, after too many changes, and once a day, it
+//! compares checksums of all ranges of stripe ids instead, and fetches the ranges that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,62 +22,63 @@ use crate::inventory::stripes::Prefix;
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// A node is asked at least this often. That finds changes whose notice was lost, and nodes that no longer answer.
-const ASKED_EVERY: Duration = Duration::from_secs(3600);
+/// A node is polled at least this often. That finds changes whose notification was lost, and nodes that do not answer.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// All that a node holds is compared this often, although its changes have been followed.
-const COMPARED_EVERY: Duration = Duration::from_secs(86_400);
+/// All holdings of a node are compared this often, even if no change was missed.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// How long one question may take with all its calls. The next one skips the ranges that this one has settled.
-const QUESTION_DEADLINE: Duration = Duration::from_secs(3600);
+/// How long one poll may take with all its calls. The next poll skips the ranges that this one has brought up to date.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A reply with lines may take so long on a slow line.
-const COMPARE_DEADLINE: Duration = Duration::from_secs(60);
+/// The timeout of a comparison, whose reply may be large.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node whose replies lead nowhere is asked again only after this pause, and so many rounds without one.
-const PAUSE: Duration = Duration::from_secs(1);
-const ROUNDS_AT_ONCE: u32 = 4;
+/// The pause between calls to a node whose replies make no progress.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The number of calls in a poll before that pause applies.
+const CALLS_WITHOUT_PAUSE: u32 = 4;
 
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
-    let period = ASKED_EVERY.min(sync.max_holdings_age);
+    let period = MAX_POLL_INTERVAL.min(sync.max_holdings_age);
     let mut due = || sync.inventory.due(&sync.membership.view(), period);
     for_each_due(&sync.inventory.question_due, &mut due, &|node| ask(sync, node).map(move |()| node).boxed()).await;
 }
 
 async fn ask(sync: &Arc<InventorySync>, node: NodeId) {
     let view = sync.membership.view();
-    let Some(question) = sync.inventory.begin(&view, &node) else { return sleep(backoff(1)).await };
-    let asking = Asking { sync, view: &view, node, vaults: sync.inventory.counted() };
+    let Some(poll) = sync.inventory.begin(&view, &node) else { return sleep(backoff(1)).await };
+    let poller = Poller { sync, view: &view, node, vaults: sync.inventory.counted() };
     let mut views = sync.membership.watch();
     let answered = tokio::select! {
         biased;
-        answered = timeout(QUESTION_DEADLINE, asking.ask(&question)) => answered.ok().flatten(),
-        // The answer of a node that has gone or restarted will not come.
-        _ = views.wait_for(|now| !question.is_current(now, &node)) => None,
+        answered = timeout(POLL_TIMEOUT, poller.ask(&poll)) => answered.ok().flatten(),
+        // A node that has gone down or restarted will not answer.
+        _ = views.wait_for(|now| !poll.is_current(now, &node)) => None,
     };
-    match sync.inventory.end(&node, &question, answered) {
+    match sync.inventory.end(&node, &poll, answered) {
         0 => {}
         failures => sleep(backoff(failures)).await,
     }
 }
 
-/// A question under way.
-struct Asking<'a> {
+/// A poll of one node.
+struct Poller<'a> {
     sync: &'a Arc<InventorySync>,
     view: &'a View,
     node: NodeId,
     vaults: Vec<VaultTag>,
 }
 
-impl Asking<'_> {
-    async fn ask(&self, question: &Question) -> Option<Answered> {
-        let last = question.last.as_ref().filter(|last| last.live_sets.keys().eq(&self.vaults));
-        let current = last.filter(|last| last.compared.elapsed() < COMPARED_EVERY);
+impl Poller<'_> {
+    async fn ask(&self, poll: &Question) -> Option<Answered> {
+        let last = poll.last.as_ref().filter(|last| last.live_sets.keys().eq(&self.vaults));
+        let current = last.filter(|last| last.compared.elapsed() < COMPARE_INTERVAL);
         let (mut cursor, mut compared) =
             current.map_or((Cursor::default(), Instant::now()), |it| (it.cursor, it.compared));
         for round in 0.. {
-            if round >= ROUNDS_AT_ONCE {
-                sleep(PAUSE).await;
+            if round >= CALLS_WITHOUT_PAUSE {
+                sleep(RETRY_PAUSE).await;
             }
             let reply = self.call(cursor, None).await.filter(|reply| reply.run != 0)?;
             cursor = Cursor { run: reply.run, next: reply.next };
@@ -94,6 +98,7 @@ impl Asking<'_> {
         None
     }
 
+    /// Compares the checksums of all ranges, and replaces the holdings in those that differ.
     async fn compare(&self) -> Option<()> {
         let mut next = Some(0);
         let mut has_lost = false;
@@ -110,7 +115,7 @@ impl Asking<'_> {
             next = reply.last.min(last).checked_add(1);
             // A reply ends early only when it is full.
             if reply.last < last && reply.lines.len() < STRIPES_A_REPLY {
-                sleep(PAUSE).await;
+                sleep(RETRY_PAUSE).await;
             }
         }
         if has_lost {
@@ -119,7 +124,7 @@ impl Asking<'_> {
         Some(())
     }
 
-    /// Returns whether a needed stripe has lost a shard.
+    /// Applies a reply to the inventory. Returns whether a needed stripe has lost a shard.
     async fn hear(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<bool> {
         if reply.lines.is_empty() && replaced.is_empty() {
             return Some(false);
@@ -127,14 +132,14 @@ impl Asking<'_> {
         let nodes = (self.node, self.view.me);
         let vaults = self.vaults.clone();
         let lines = reply.lines.clone();
-        let heard = self.sync.blocking(move |sync| {
+        let applied = self.sync.blocking(move |sync| {
             let all = holdings::decode(&vaults, &lines).inspect_err(|error| tracing::debug!(%error, "bad holdings"));
             sync.inventory.hear((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))
         });
-        heard.await.ok()?
+        applied.await.ok()?
     }
 
-    /// Has this node follow the live sets that the other does. Until then, pruned stripes look as if they were lost.
+    /// Makes this node follow the live sets that the peer follows. Until it does, pruned stripes look lost.
     fn catch_up_with(&self, live_sets: &BTreeMap<VaultTag, u64>) {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
             let theirs = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
@@ -148,7 +153,7 @@ impl Asking<'_> {
 
     /// Sends one `Holdings` request. Returns `None` if the node gives no valid reply.
     async fn call(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Option<HoldingsReply> {
-        let deadline = if compare.is_some() { COMPARE_DEADLINE } else { CALL_DEADLINE };
+        let deadline = if compare.is_some() { COMPARE_TIMEOUT } else { CALL_DEADLINE };
         let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
         let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };
         if self.node == self.view.me {

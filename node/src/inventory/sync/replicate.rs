@@ -1,13 +1,18 @@
-//! How stripes get listed: writers name them with their heads, and head replicas pass them on to each other.
+//! Adds stripes to the list of acknowledged stripes, and replicates that list between a vault's head replicas.
+//!
+//! A writer *enrolls* its stripes together with its head. Replicas then compare their lists by 256 checksums, one for
+//! each first byte of a stripe id, and send each other the parts that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream;
+use futures_util::stream::StreamExt;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
-use potluck_proto::wire::{self, Code, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, reply, request};
 use tokio::time::{Instant, sleep};
 
 use super::{CALL_DEADLINE, InventorySync};
@@ -17,16 +22,16 @@ use crate::inventory::{Enrolled, replicated};
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// How long heads wait for their stripes. The replica that has asked for them waits five seconds.
-const HEAD_START: Duration = Duration::from_secs(1);
+/// How long a reply with heads waits for their stripes to be sent first. The caller waits for five seconds.
+const SEND_AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shortest time between two comparisons with the other replicas. A mount commits every few seconds.
-const PAUSE: Duration = Duration::from_secs(5);
+const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Most comparisons at once.
-const AT_ONCE: usize = 16;
+/// The maximum number of comparisons at once.
+const MAX_CONCURRENT_COMPARISONS: usize = 16;
 
-/// Lists those of `stripes` that no live set has condemned. Returns whether all have found room.
+/// Lists those of `stripes` that no live set has made garbage. Returns false if the inventory's limit left some out.
 pub(crate) async fn enroll(
     sync: &Arc<InventorySync>,
     vault: VaultId,
@@ -40,7 +45,7 @@ pub(crate) async fn enroll(
     listed.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
 
-/// Answers another replica, or a device.
+/// Answers an `Enroll` call. `replica` is the calling node, or `None` for a device.
 pub(crate) async fn answer(
     sync: &Arc<InventorySync>,
     replica: Option<NodeId>,
@@ -52,13 +57,17 @@ pub(crate) async fn answer(
         return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
     }
     let tag = VaultTag::from(&vault);
-    let is_all = enroll(sync, vault, stripes.clone()).await?;
+    let has_listed_all = enroll(sync, vault, stripes.clone()).await?;
     if call.lacking {
         let is_held = |stripe: &StripeId| sync.store.held(stripe).iter().any(|held| held.vault == tag);
-        stripes.iter().map(|it| it.stripe).filter(is_held).for_each(|stripe| sync.alerts.add(stripe));
+        for enrolled in &stripes {
+            if is_held(&enrolled.stripe) {
+                sync.alerts.add(enrolled.stripe);
+            }
+        }
         sync.inventory.ask_all();
     }
-    let own = if call.sums.is_empty() { Some(Vec::new()) } else { sync.inventory.sums(tag).filter(|_| is_all) };
+    let own = if call.sums.is_empty() { Some(Vec::new()) } else { sync.inventory.sums(tag).filter(|_| has_listed_all) };
     let filling = || wire::Error::new(Code::Overloaded, "this node is still filling its inventory");
     let own = own.ok_or_else(filling)?;
     if let Some(replica) = replica.filter(|_| !own.is_empty() && own == call.sums) {
@@ -66,7 +75,7 @@ pub(crate) async fn answer(
     }
     let differing = (0..).zip(own.iter().zip(&call.sums)).filter(|(_, (own, theirs))| own != theirs);
     let differing: Vec<u32> = differing.map(|(first, _)| first).collect();
-    // A new node needs each list only once.
+    // A new node needs each list only once, so it accepts it from one replica at a time.
     let is_taken = |replica| sync.inventory.is_filled_by_another(tag, replica, !stripes.is_empty());
     if differing.len() == own.len() && replica.filter(|_| !own.is_empty()).is_some_and(is_taken) {
         return Err(filling());
@@ -74,27 +83,29 @@ pub(crate) async fn answer(
     Ok(wire::EnrollReply { differing, is_whole: sync.inventory.is_whole() })
 }
 
-/// Fills the list of a replica that is about to get newer heads. If this node then lost its disk, nobody else might
-/// miss their stripes. What does not arrive in time follows with the next comparison.
+/// Sends a vault's list to a replica that is about to get newer heads.
+///
+/// Otherwise, if this node then lost its disk, no other replica might miss the stripes of those heads. What does not
+/// arrive in time follows with the next comparison.
 pub(crate) async fn tell_ahead(sync: &Arc<InventorySync>, node: NodeId, vault: VaultId) {
     let view = sync.membership.view();
     if view.head_list(&vault).contains(&node) {
-        _ = tokio::time::timeout(HEAD_START, tell(sync, &view, node, vault)).await;
+        _ = tokio::time::timeout(SEND_AHEAD_TIMEOUT, send_list(sync, &view, node, vault)).await;
     }
 }
 
 /// Compares a vault's list with another replica's whenever it has changed, or that replica has returned or restarted.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let mut views = sync.membership.watch();
-    // For each replica and vault: the list's fingerprint and epoch, and the replica's uptime and life, when it was last
-    // told.
-    let mut told: BTreeMap<(NodeId, VaultId), (u64, u64, Instant, u64)> = BTreeMap::new();
+    // For each replica and vault, the state at the last successful comparison: the list's checksum and epoch, the time
+    // when the replica came up, and its life.
+    let mut compared: BTreeMap<(NodeId, VaultId), (u64, u64, Instant, u64)> = BTreeMap::new();
     loop {
         views.mark_unchanged();
         let view = sync.membership.view();
         let epoch = sync.inventory.epoch();
         let mut due = Vec::new();
-        told.retain(|(node, _), _| view.is_up(node));
+        compared.retain(|(node, _), _| view.is_up(node));
         // A leave can last for days, and the leaving nodes may be the only ones that are up.
         let leaving: Vec<NodeId> = view.table.members().filter(|it| it.leaving).map(|it| it.node()).collect();
         for vault in replicated(&view) {
@@ -103,18 +114,22 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
             for node in view.head_list(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {
                 let Some((since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
                 let state = (all, epoch, *since, record.life);
-                due.extend((told.get(&(node, vault)) != Some(&state)).then_some(((node, vault), state)));
+                if compared.get(&(node, vault)) != Some(&state) {
+                    due.push(((node, vault), state));
+                }
             }
         }
         let view = &view;
         let count = due.len();
-        let tell =
-            |(key @ (node, vault), state)| async move { tell(sync, view, node, vault).await.map(|()| (key, state)) };
-        let done: Vec<_> = stream::iter(due).map(tell).buffer_unordered(AT_ONCE).collect().await;
+        let send_list = |(key @ (node, vault), state)| async move {
+            send_list(sync, view, node, vault).await.map(|()| (key, state))
+        };
+        let done: Vec<_> =
+            stream::iter(due).map(send_list).buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
         let is_done = done.iter().all(Option::is_some);
-        told.extend(done.into_iter().flatten());
+        compared.extend(done.into_iter().flatten());
         if count > 0 {
-            sleep(PAUSE).await;
+            sleep(MIN_COMPARE_INTERVAL).await;
         }
         if is_done {
             tokio::select! {
@@ -126,9 +141,10 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     }
 }
 
-/// Sends a node the parts of a vault's list in which its own differs, until the two are the same. The newest stripes go
-/// first, as a sleeper lacks only those. `None` if the node is silent.
-async fn tell(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: VaultId) -> Option<()> {
+/// Sends a node the parts of a vault's list in which its own differs. Returns `None` if the node does not answer.
+///
+/// The newest stripes go first, because a node that was down lacks only those.
+async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: VaultId) -> Option<()> {
     let peer = view.peer(&node)?;
     let tag = VaultTag::from(&vault);
     let send = async |stripes| {
@@ -143,11 +159,9 @@ async fn tell(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: Vault
     let lines = if reply.differing.is_empty() { 0 } else { sync.blocking(|sync| sync.inventory.lines()).await.ok()? };
     for page in pages(0..lines) {
         let mut differs = [false; 256];
-        reply
-            .differing
-            .iter()
-            .filter_map(|first| u8::try_from(*first).ok())
-            .for_each(|it| differs[usize::from(it)] = true);
+        for first_byte in reply.differing.iter().filter_map(|first| u8::try_from(*first).ok()) {
+            differs[usize::from(first_byte)] = true;
+        }
         if !differs.contains(&true) {
             break;
         }

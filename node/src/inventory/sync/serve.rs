@@ -1,4 +1,7 @@
-//! Tells a replica what this node holds: the changes since its last question, or the ranges in which it is mistaken.
+//! Answers the `Holdings` call, with which a head replica polls this node.
+//!
+//! The reply has either the store's changes since the caller's last poll, or the full holdings in those ranges of
+//! stripe ids where the caller's checksums differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +15,9 @@ use crate::inventory::stripes::{Prefix, lowest, prefix};
 use crate::store::{Held, VaultTag};
 
 /// Shards that are read from the store's table at once.
-const PAGE: usize = 1024;
+const PAGE_SIZE: usize = 1024;
 
+/// Answers a `Holdings` call.
 pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) -> Result<HoldingsReply, wire::Error> {
     let vaults: Vec<VaultTag> = call.vaults.iter().map(|vault| VaultTag(vault.to_le_bytes())).collect();
     let has_many_ranges = call.compare.as_ref().is_some_and(|it| !(1..=RANGES_A_CALL).contains(&it.sums.len()));
@@ -28,7 +32,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
             Some(ranges) => compare(sync, &vaults, ranges),
             None => changes(sync, &vaults, &call),
         };
-        // Read last, so that the caller learns of each live set that has taken one of these shards.
+        // Read the live sets last, so that the caller learns of each one that has removed one of these shards.
         let view = sync.membership.view();
         let known = view
             .table
@@ -41,6 +45,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
     answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
 
+/// Returns the holdings of the stripes that have changed since the caller's cursor.
 fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Holding>, HoldingsReply) {
     let own = &sync.inventory.own;
     let (changes, end) = sync.store.with_table(|table| {
@@ -58,45 +63,45 @@ fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> 
     (wanted.map(holding).collect(), HoldingsReply { next, has_more: next < end, ..HoldingsReply::default() })
 }
 
-/// Lists the ranges whose sums differ, until the reply is full.
+/// Returns the holdings in the ranges whose checksums differ, until the reply is full.
 fn compare(sync: &InventorySync, vaults: &[VaultTag], ranges: &wire::Ranges) -> (Vec<Holding>, HoldingsReply) {
     let mut all = Vec::<Holding>::new();
     let mut reply = HoldingsReply::default();
     let mut own = live_from(sync, vaults, ranges.first).peekable();
-    for (((_, last), theirs), place) in holdings::bounds(ranges).zip(&ranges.sums).zip(0..) {
+    for (((_, last), their_sum), position) in holdings::bounds(ranges).zip(&ranges.sums).zip(0..) {
         let before = all.len();
         let mut sum = 0_u64;
         while let Some(holding) = own.next_if(|holding| holding.prefix <= last) {
             if all.len() == STRIPES_A_REPLY {
                 // A range that fills a reply by itself is sent in parts.
                 match before {
-                    0 => (reply.differing, reply.last) = (vec![place], all[STRIPES_A_REPLY - 1].prefix),
+                    0 => (reply.differing, reply.last) = (vec![position], all[STRIPES_A_REPLY - 1].prefix),
                     _ => all.truncate(before),
                 }
                 return (all, reply);
             }
             if let Some(Shards { scheme, indices, .. }) = &holding.shards {
-                indices
-                    .iter()
-                    .for_each(|it| sum = sum.wrapping_add(summand(holding.vault, holding.prefix, *scheme, *it)));
+                for index in indices {
+                    sum = sum.wrapping_add(summand(holding.vault, holding.prefix, *scheme, *index));
+                }
             }
             all.push(holding);
         }
-        if sum == *theirs {
+        if sum == *their_sum {
             all.truncate(before)
         } else {
-            reply.differing.push(place)
+            reply.differing.push(position)
         }
         reply.last = last;
     }
     (all, reply)
 }
 
-/// The stripes of these vaults with live shards here, in order.
+/// Returns the stripes of these vaults that have live shards here, in order, from the prefix `first` on.
 fn live_from(sync: &InventorySync, vaults: &[VaultTag], first: Prefix) -> impl Iterator<Item = Holding> {
     let mut after = (first > 0).then(|| lowest(first));
     let pages = std::iter::from_fn(move || {
-        let page = sync.store.page(after, PAGE);
+        let page = sync.store.page(after, PAGE_SIZE);
         after = Some(page.last()?.0);
         let holding = |(stripe, held): &(_, smallvec::SmallVec<[Held; 1]>)| {
             let vault = sync.inventory.own.vault_of(stripe, held[0].vault);

@@ -1,8 +1,8 @@
-//! The capacity that a node announces, and how full it reports itself.
+//! Computes the capacity and the fill level that a node publishes in its record.
 //!
-//! The ring weighs nodes by capacity, so every change moves shards. Without a configured capacity, the value is
-//! measured and saved. It changes at most once per day of running time, and only when it is clearly wrong. FORMAT.md
-//! describes the file. A configured capacity is cut only if the disk clearly lacks the room, and for hours.
+//! The ring weighs nodes by capacity, so every change moves shards, and both values change reluctantly. Without a
+//! configured capacity, it is measured and saved (FORMAT.md). It then changes at most once per day of running time, and
+//! only if it is clearly wrong. A configured capacity is cut only if the disk has clearly been too small for hours.
 
 use std::io;
 use std::path::Path;
@@ -13,12 +13,12 @@ use potluck_proto::member::FILL_PARTS;
 use potluck_sys::durable;
 
 /// Least running time between two changes of the announced capacity.
-pub(super) const KEEP_TIME: Duration = Duration::from_secs(86_400);
+pub(super) const MIN_CHANGE_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The announced capacity changes only if the measured one differs by more than this percentage.
 const CHANGE_PERCENT: u64 = 10;
 
-/// A disk must lack room for so long before the offer is cut. A download or a backup may fill it for a while.
+/// A disk must be too small for this long before the capacity is cut. A download or a backup may fill it for a while.
 const SHORTAGE_TIME: Duration = Duration::from_secs(3 * 3600);
 
 /// The file's name in the data folder.
@@ -34,12 +34,13 @@ pub(super) struct Announced {
 }
 
 impl Announced {
-    /// The capacity to announce with room for `measured` bytes. Keeps `old` while it is recent or close enough.
+    /// Returns the capacity to announce if the disk offers `measured` bytes. Keeps `old` while it is recent or close
+    /// enough.
     #[must_use]
     pub(super) fn next(old: Option<Self>, measured: u64, running_ms: u64) -> Self {
         let new = Self { bytes: measured, since_ms: running_ms };
         let Some(old) = old else { return new };
-        let recent = running_ms.saturating_sub(old.since_ms) < KEEP_TIME.as_millis() as u64;
+        let recent = running_ms.saturating_sub(old.since_ms) < MIN_CHANGE_INTERVAL.as_millis() as u64;
         let near = measured.abs_diff(old.bytes) <= old.bytes / 100 * CHANGE_PERCENT;
         if recent || near { old } else { new }
     }
@@ -67,7 +68,7 @@ impl Announced {
     }
 }
 
-/// Whether a disk that `holds` so many bytes is clearly too small for this `capacity`.
+/// Returns whether a disk that `holds` so many bytes is clearly too small for this `capacity`.
 pub(crate) fn falls_short(holds: u64, capacity: u64) -> bool {
     holds < capacity - capacity / 100 * CHANGE_PERCENT
 }
@@ -80,7 +81,8 @@ pub(crate) struct OfferCap {
 }
 
 impl OfferCap {
-    /// The capacity to announce. `before` is that of the node's last record.
+    /// Returns the capacity to announce. `before` is that of the node's last record, and `holds` what the disk can
+    /// hold.
     pub(crate) fn next(&mut self, before: Option<u64>, offered: u64, holds: u64, running_ms: u64) -> u64 {
         let announced = before.unwrap_or(offered).min(offered);
         let real = holds.clamp(1, offered.max(1));
@@ -111,11 +113,11 @@ mod tests {
 
     #[test]
     fn how_full_a_node_is_changes_only_clearly() {
-        let told = |before, percent: u64| fill(before, percent * 10, 1_000);
-        assert_eq!([0, 6, 7, 50, 99, 100, 300].map(|percent| told(None, percent)), [0, 0, 1, 8, 15, 15, 15]);
+        let reported = |before, percent: u64| fill(before, percent * 10, 1_000);
+        assert_eq!([0, 6, 7, 50, 99, 100, 300].map(|percent| reported(None, percent)), [0, 0, 1, 8, 15, 15, 15]);
         // Part 8 spans 50 to 56.25 %, and holds for half a part beyond that.
-        assert_eq!([46, 47, 50, 59, 60].map(|percent| told(Some(8), percent)), [7, 8, 8, 8, 9]);
-        assert_eq!([told(Some(3), 0), told(Some(0), 3), told(Some(0), 100)], [0, 0, 15]);
+        assert_eq!([46, 47, 50, 59, 60].map(|percent| reported(Some(8), percent)), [7, 8, 8, 8, 9]);
+        assert_eq!([reported(Some(3), 0), reported(Some(0), 3), reported(Some(0), 100)], [0, 0, 15]);
         assert_eq!(fill(None, 5, 0), 15);
     }
 

@@ -1,6 +1,7 @@
-//! Measures how much of the time this node runs, for the planner. Layout of its file: FORMAT.md.
+//! Measures the percentage of the time in which this node runs. The cluster's choice of a scheme depends on it.
 //!
-//! It compares the node's running time with the calendar. A wrong clock spoils one sample, which weighs a week at most.
+//! Once a day it compares the running time with the wall clock. A wrong clock spoils one sample, which counts for at
+//! most a week. Layout of the file: FORMAT.md.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,17 +14,17 @@ const FILE: &str = "attendance";
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Nothing is said before so much was measured, and one absence counts for no more.
+/// No figure is published before this much time was measured, and one sample counts for no more.
 const WEEK_MS: u64 = 7 * DAY_MS;
 
-/// Older samples fade, so that all together weigh this much.
+/// Older samples fade, so that all of them together count for this much time.
 const MEMORY_MS: u64 = 60 * DAY_MS;
 
-/// The published figure changes by at least so many percent, or schemes would change from day to day.
-const STEP: u8 = 5;
+/// The published figure changes by at least this many percent, or schemes would change from day to day.
+const MIN_CHANGE_PERCENT: u8 = 5;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Measured {
+struct UptimeSamples {
     /// The time of day and the running time at the last sample.
     at_ms: u64,
     running_ms: u64,
@@ -33,7 +34,7 @@ struct Measured {
     percent: Option<u8>,
 }
 
-impl Measured {
+impl UptimeSamples {
     fn next(self, at_ms: u64, running_ms: u64) -> Self {
         if self.at_ms == 0 || at_ms < self.at_ms || running_ms < self.running_ms {
             return Self { at_ms, running_ms, ..self };
@@ -47,7 +48,10 @@ impl Measured {
         let seen_ms = kept + seen;
         let up_ms = kept_up as u64 + seen.min(running_ms - self.running_ms);
         let now = ((100 * up_ms + seen_ms / 2) / seen_ms) as u8;
-        let percent = self.percent.filter(|said| said.abs_diff(now) < STEP).or((seen_ms >= WEEK_MS).then_some(now));
+        let percent = self
+            .percent
+            .filter(|published| published.abs_diff(now) < MIN_CHANGE_PERCENT)
+            .or((seen_ms >= WEEK_MS).then_some(now));
         Self { at_ms, running_ms, seen_ms, up_ms, percent }
     }
 
@@ -64,14 +68,14 @@ impl Measured {
 
 pub(crate) struct Attendance {
     file: PathBuf,
-    measured: Mutex<Measured>,
+    measured: Mutex<UptimeSamples>,
 }
 
 impl Attendance {
     /// Measuring begins anew if the file is missing or damaged.
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
-        let measured = durable::read(&file)?.and_then(|bytes| Measured::decode(&bytes)).unwrap_or_default();
+        let measured = durable::read(&file)?.and_then(|bytes| UptimeSamples::decode(&bytes)).unwrap_or_default();
         Ok(Self { file, measured: Mutex::new(measured) })
     }
 

@@ -1,4 +1,6 @@
-//! Finds events by comparing two states of a node. It reads no clock and writes no log.
+//! Derives the events of the activity history by comparing two snapshots of a node's state. This file does no I/O.
+//!
+//! Right after a start, peers that have not answered yet are *awaited* rather than down, so a restart causes no events.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +9,8 @@ use potluck_proto::id::NodeId;
 
 use super::history::{Event, Level};
 
-/// Most machines that one event names.
-const NAMED: usize = 5;
+/// The maximum number of nodes that one event names.
+const MAX_NAMED_NODES: usize = 5;
 
 /// The facts whose changes are events. The default is a node without trouble.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -16,7 +18,7 @@ pub(super) struct State {
     pub is_full: bool,
     /// The node reaches at most half of the ring.
     pub is_cut_off: bool,
-    /// Unreadable stripes among those that it looks after.
+    /// The number of unreadable stripes among those that it is responsible for.
     pub unreadable: u64,
     /// Shards found damaged since its start.
     pub damaged: u64,
@@ -25,7 +27,7 @@ pub(super) struct State {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Presence {
-    /// This node has just started, and has not heard from it yet.
+    /// This node has just started, and has had no contact with the peer yet.
     Awaited,
     Up,
     Away,
@@ -37,18 +39,24 @@ pub(super) enum Presence {
 impl State {
     /// The state at a node's start: it has no trouble yet, and awaits the members that it does not see.
     pub(super) fn at_start(mut self) -> Self {
-        self.others.values_mut().filter(|seen| **seen == Presence::Away).for_each(|seen| *seen = Presence::Awaited);
+        for presence in self.others.values_mut() {
+            if *presence == Presence::Away {
+                *presence = Presence::Awaited;
+            }
+        }
         Self { others: self.others, ..Self::default() }
     }
 
-    /// The state that follows on what is `seen` now. A node that `is_starting` draws no conclusion from silence.
+    /// Returns the state that follows from what is `seen` now. A node that `is_starting` draws no conclusion from
+    /// silence.
     pub(super) fn next(&self, mut seen: Self, is_starting: bool) -> Self {
         let mut awaits = false;
         seen.others.retain(|node, presence| {
             let before = self.others.get(node);
             let is_silent = *presence == Presence::Away;
             if is_silent && is_starting && matches!(before, None | Some(Presence::Awaited)) {
-                (*presence, awaits) = (Presence::Awaited, true);
+                *presence = Presence::Awaited;
+                awaits = true;
             }
             // A newcomer's record arrives before its first sign of life.
             before.is_some() || !is_silent || is_starting
@@ -56,9 +64,9 @@ impl State {
         if awaits { Self { is_cut_off: self.is_cut_off, unreadable: self.unreadable, ..seen } } else { seen }
     }
 
-    /// What has happened since `before`, causes first.
+    /// Returns the events since `before`, causes first.
     pub(super) fn events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
-        let mut events = self.comings_and_goings(before, labels);
+        let mut events = self.membership_events(before, labels);
         let mut add = |level, text: &str| events.push(Event::new(level, text));
         match (before.is_full, self.is_full) {
             (false, true) => add(Level::Warn, "This node is full and takes no new data. Offer more space."),
@@ -74,7 +82,7 @@ impl State {
             (true, false) => add(Level::Info, "The majority is back: this node reaches most of the machines."),
             _ => {}
         }
-        // A growing count is told again each time it gains a digit.
+        // A growing count is reported again each time it gains a digit.
         let has_grown = |of: fn(&Self) -> u64| of(self).checked_ilog10() > of(before).checked_ilog10();
         if has_grown(|state| state.damaged) {
             let pieces = many(self.damaged, "damaged piece", "damaged pieces");
@@ -98,8 +106,8 @@ impl State {
         }
     }
 
-    /// One event for all machines that have changed in the same way.
-    fn comings_and_goings(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
+    /// Returns one event for each group of peers that have changed in the same way.
+    fn membership_events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
         let mut groups = BTreeMap::<_, Vec<NodeId>>::new();
         for (node, now) in &self.others {
             let be = ["is", "are"];
@@ -123,16 +131,20 @@ impl State {
     }
 }
 
-/// `The machines "attic" and "barn" are away`. The `verb` comes for one and for several.
+/// Builds a sentence like `The machines "attic" and "barn" are away`. `verb` has the singular and the plural.
 fn sentence(nodes: &[NodeId], labels: &BTreeMap<NodeId, String>, verb: [&str; 2], what: &str) -> String {
     let mut names: Vec<_> = nodes.iter().map(|node| labels.get(node).cloned().unwrap_or(node.short())).collect();
     names.sort();
-    names.truncate(NAMED);
-    let last =
-        if nodes.len() > NAMED { format!("{} more", nodes.len() - NAMED) } else { names.pop().unwrap_or_default() };
-    match names.is_empty() {
-        true => format!("The machine {last} {} {what}", verb[0]),
-        false => format!("The machines {} and {last} {} {what}", names.join(", "), verb[1]),
+    names.truncate(MAX_NAMED_NODES);
+    let last = if nodes.len() > MAX_NAMED_NODES {
+        format!("{} more", nodes.len() - MAX_NAMED_NODES)
+    } else {
+        names.pop().unwrap_or_default()
+    };
+    if names.is_empty() {
+        format!("The machine {last} {} {what}", verb[0])
+    } else {
+        format!("The machines {} and {last} {} {what}", names.join(", "), verb[1])
     }
 }
 

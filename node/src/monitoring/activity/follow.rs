@@ -1,4 +1,5 @@
-//! The loop that looks at the node every few seconds, and writes what has changed to the history and the log.
+//! The task that samples the node's state every few seconds, and writes the changes to the activity history and the
+//! log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,46 +11,49 @@ use tokio::time::Instant;
 
 use super::changes::{Presence, State};
 use super::history::{Event, Hour, Level};
-use crate::context::sleep_unless_stopped;
+use crate::context::{Subsystem, sleep_unless_stopped};
 use crate::metrics::label::AuditResult;
 use crate::monitoring::Monitor;
 use crate::policy::shift;
 
-/// Time between two looks. A shorter change may go untold.
-const TICK: Duration = Duration::from_secs(5);
+/// The time between two samples. A shorter change may be missed.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time that the other nodes get to answer after a start.
-const STARTING: Duration = Duration::from_secs(30);
+const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 
-/// Time between two lines about repair.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two lines about repair.
+const REPAIR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the history until `stop` is set.
 pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) {
-    let mut state = look(&monitor).at_start();
+    let mut state = sample(&monitor).at_start();
     let mut counted = Hour::default();
     let mut repair = RepairTotals::default();
     let mut saved = Instant::now();
-    let mut summed = Instant::now();
+    let mut repair_logged_at = Instant::now();
     let mut could_save = true;
     note(&monitor, Event::routine("This node has started."));
     count(&monitor, &mut counted);
-    while sleep_unless_stopped(&mut stop, TICK).await {
-        let next = state.next(look(&monitor), monitor.ctx.uptime() < STARTING);
+    while sleep_unless_stopped(&mut stop, SAMPLE_INTERVAL).await {
+        let next = state.next(sample(&monitor), monitor.ctx.uptime() < STARTUP_PERIOD);
         let events =
             if next == state { vec![] } else { next.events(&state, &monitor.membership.view().table.names().labels()) };
-        let matters = events.iter().any(|event| !event.routine);
-        events.into_iter().for_each(|event| note(&monitor, event));
+        let is_important = events.iter().any(|event| !event.routine);
+        for event in events {
+            note(&monitor, event);
+        }
         state = next;
         count(&monitor, &mut counted);
-        if summed.elapsed() >= REPAIR_INTERVAL {
-            summed = Instant::now();
+        if repair_logged_at.elapsed() >= REPAIR_LOG_INTERVAL {
+            repair_logged_at = Instant::now();
             if !repair.log(&monitor) {
                 repair.note(&monitor);
             }
         }
-        if matters || shift::is_time_to_save(monitor.ctx.now_ms(), saved.elapsed()) {
-            (could_save, saved) = (save(&monitor, could_save).await, Instant::now());
+        if is_important || shift::is_time_to_save(monitor.ctx.now_ms(), saved.elapsed()) {
+            could_save = save(&monitor, could_save).await;
+            saved = Instant::now();
         }
     }
     count(&monitor, &mut counted);
@@ -59,7 +63,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) 
     save(&monitor, could_save).await;
 }
 
-fn look(monitor: &Monitor) -> State {
+fn sample(monitor: &Monitor) -> State {
     let view = monitor.membership.view();
     let others = view.table.records().map(|record| record.node()).filter(|node| *node != view.me);
     let presence = |node| match view.table.standing(&node) {
@@ -103,18 +107,17 @@ fn note(monitor: &Monitor, event: Event) {
     monitor.activity.history().note(monitor.ctx.now_ms(), event);
 }
 
-/// Returns whether it worked. Only the first of several failures in a row is logged.
+/// Saves the history, and returns whether that worked. Only the first of several failures in a row is logged.
 async fn save(monitor: &Arc<Monitor>, worked_before: bool) -> bool {
-    let shared = monitor.clone();
-    let written = monitor.ctx.executor.run(move || shared.activity.write(&shared.ctx.identity.folder)).await;
-    let Err(error) = written.map_err(std::io::Error::other).flatten() else { return true };
+    let written = monitor.blocking(|monitor| monitor.activity.write(&monitor.ctx.identity.folder));
+    let Err(error) = written.await.flatten() else { return true };
     if worked_before {
         tracing::warn!(%error, "the history of this node's activity cannot be saved: a restart will lose it");
     }
     false
 }
 
-/// Repair's counters as they were last told: shards rebuilt, their bytes, and shards moved.
+/// Repair's counters as they were last logged and last added to the history: shards rebuilt, their bytes, shards moved.
 #[derive(Default)]
 struct RepairTotals {
     logged: [u64; 3],
@@ -124,7 +127,7 @@ struct RepairTotals {
 impl RepairTotals {
     /// Logs the work since the last line. Returns whether there was any.
     fn log(&mut self, monitor: &Monitor) -> bool {
-        let [rebuilt, rebuilt_bytes, moved] = Self::news(monitor, &mut self.logged);
+        let [rebuilt, rebuilt_bytes, moved] = Self::increase(monitor, &mut self.logged);
         if rebuilt + moved > 0 {
             let queued = monitor.ctx.metrics.repair_queue.get();
             tracing::info!(rebuilt, rebuilt_bytes, moved, queued, "shards that repair handled in the last minute");
@@ -132,9 +135,9 @@ impl RepairTotals {
         rebuilt + moved > 0
     }
 
-    /// Sums up a whole spell of work in the history.
+    /// Adds one summary of a whole period of repair to the history.
     fn note(&mut self, monitor: &Monitor) {
-        let [rebuilt, bytes, moved] = Self::news(monitor, &mut self.noted);
+        let [rebuilt, bytes, moved] = Self::increase(monitor, &mut self.noted);
         let pieces = |count| many(count, "piece of data", "pieces of data");
         if rebuilt > 0 {
             note(monitor, Event::routine(format!("This node has rebuilt {} ({}).", pieces(rebuilt), rough(bytes))));
@@ -144,10 +147,10 @@ impl RepairTotals {
         }
     }
 
-    fn news(monitor: &Monitor, told: &mut [u64; 3]) -> [u64; 3] {
+    fn increase(monitor: &Monitor, last: &mut [u64; 3]) -> [u64; 3] {
         let metrics = &monitor.ctx.metrics;
         let now = [metrics.repaired_shards.get(), metrics.repaired_bytes.get(), metrics.rebalanced_shards.get()];
-        let before = std::mem::replace(told, now);
+        let before = std::mem::replace(last, now);
         std::array::from_fn(|at| now[at] - before[at])
     }
 }

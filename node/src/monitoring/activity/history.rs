@@ -1,21 +1,23 @@
-//! The last hours and events, within fixed bounds. It reads no clock. Layout: FORMAT.md, "Activity".
+//! The data of the activity history: figures for the last hours, and the last events, within fixed bounds.
+//!
+//! The caller supplies all times. Layout of the file: FORMAT.md, "Activity".
 
 use std::io::{self, BufReader, Read};
 
 use serde::{Deserialize, Serialize};
 
-/// Most hours kept: two days.
+/// The maximum number of hours kept: two days.
 const HOURS: usize = 48;
 
-/// Most events kept.
+/// The maximum number of events kept.
 const EVENTS: usize = 100;
 
-/// Longest file, in bytes: several times what the longest events fill.
+/// The longest file, in bytes: several times what the longest events fill.
 const FILE_LIMIT: u64 = 1 << 20;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// What is remembered, oldest first.
+/// The hours and the events with their times, oldest first.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct History {
     hours: Vec<Hour>,
@@ -40,7 +42,7 @@ pub(crate) struct Hour {
 pub(crate) struct Event {
     pub level: Level,
     pub text: String,
-    /// It happens every day, and the log has its own line for it.
+    /// An everyday event. It is not logged, because the log has its own line for it.
     pub routine: bool,
 }
 
@@ -93,7 +95,7 @@ impl History {
         }
     }
 
-    /// Adds an event. Routine ones never push the others out of their half of the room.
+    /// Adds an event. Routine events never push the others out of their half of the list.
     pub(crate) fn note(&mut self, time_ms: u64, event: Event) {
         self.events.push((time_ms, event));
         if self.events.len() > EVENTS {

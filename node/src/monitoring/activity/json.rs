@@ -1,4 +1,4 @@
-//! The node's activity as the page reads it.
+//! Formats the node's activity as JSON, for `/api/v1/activity` and the node's web page.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::store::segments::scrub::Cursor;
 use crate::store::segments::table::SegmentFacts;
 
 impl Monitor {
-    /// This node's disk, hours and events. Damage and audits are counted since its start.
+    /// Returns this node's disk usage, hourly figures and events. Damage and audits are counted since its start.
     #[must_use]
     pub fn activity_json(&self) -> Value {
         let status = self.status();
@@ -40,7 +40,7 @@ impl Monitor {
     }
 }
 
-/// The share of the log that lies before scrub's cursor.
+/// Returns the fraction of the log that lies before scrub's cursor.
 fn progress(segments: &BTreeMap<u64, SegmentFacts>, at: Cursor) -> Option<f64> {
     let all: u64 = segments.values().map(|facts| facts.bytes).sum();
     let before: u64 = segments.range(..at.segment).map(|(_, facts)| facts.bytes).sum();

@@ -1,4 +1,6 @@
-//! The overview in Prometheus' text format.
+//! Formats the cluster overview as Prometheus metrics, for `/metrics/cluster`.
+//!
+//! One scrape of any node thus describes the whole cluster. All names begin with `potluck_cluster_`.
 
 mod machines;
 mod repair;
@@ -16,11 +18,11 @@ use potluck_proto::verdict::{Answer, Member, Overview, Verdict};
 use crate::monitoring::Monitor;
 use crate::monitoring::overview::Gathered;
 
-/// Most vaults that have series about their backups.
-const NAMED_VAULTS: usize = 256;
+/// The maximum number of vaults that have series about their backups.
+const MAX_VAULTS_WITH_SERIES: usize = 256;
 
 impl Monitor {
-    /// The body of `/metrics/cluster`. See [`Monitor::await_overview`].
+    /// Returns the body of `/metrics/cluster`. Call `await_overview` first.
     #[must_use]
     pub fn cluster_metrics(&self) -> String {
         let last = self.look();
@@ -34,20 +36,21 @@ impl Monitor {
     }
 }
 
-/// The verdict in words.
+/// Returns the metric that carries the verdict's text.
 fn headline(last: &Gathered) -> String {
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &last.view.table.cluster().short()));
     let verdict = last.wording.clone().map_or_else(|| last.overview.verdict.clone(), Verdict::from);
-    let words = label("text", &line(&verdict.text)).and("advice", &line(verdict.advice.as_deref().unwrap_or_default()));
+    let words = label("text", &single_line(&verdict.text))
+        .and("advice", &single_line(verdict.advice.as_deref().unwrap_or_default()));
     gauges.add("verdict_info", "The verdict in words, and what to do.", [(words, 1)]);
     gauges.into_text()
 }
 
-fn line(text: &str) -> String {
+fn single_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// How each member's backups stand. Vaults that have been ended, or whose members have left, are not among them.
+/// Returns the metrics of each vault's backups. It omits vaults that were ended, or whose members have left.
 fn backups(last: &Gathered) -> String {
     let table = &last.view.table;
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
@@ -57,13 +60,15 @@ fn backups(last: &Gathered) -> String {
             && table.admin_records().owner(vault).is_some_and(|it| !has_machine(&it.zone))
     };
     let vaults = || {
-        last.by_vault.iter().filter(|(vault, _)| !has_left(vault)).take(NAMED_VAULTS).map(|(vault, verdict)| {
-            let name = table
-                .admin_records()
-                .owner_name(vault)
-                .map_or_else(|| format!("vault {}", vault.short()), String::from);
-            (label("vault", &vault.short()).and("member", &line(&name)), vault, verdict)
-        })
+        last.by_vault.iter().filter(|(vault, _)| !has_left(vault)).take(MAX_VAULTS_WITH_SERIES).map(
+            |(vault, verdict)| {
+                let name = table
+                    .admin_records()
+                    .owner_name(vault)
+                    .map_or_else(|| format!("vault {}", vault.short()), String::from);
+                (label("vault", &vault.short()).and("member", &single_line(&name)), vault, verdict)
+            },
+        )
     };
     let times = vaults().map(|(named, vault, _)| (named, last.backed_up_ms.get(vault).map_or(0, |ms| ms / 1000)));
     gauges.add("vault_backup_time_seconds", "When its last backup was made; 0 if none is known.", times);
@@ -85,10 +90,11 @@ fn backups(last: &Gathered) -> String {
     gauges.into_text()
 }
 
-/// Whose each vault is, and the accounts. An account goes by its first vault, since names need not differ.
+/// Returns each vault's owner and each member's share. A share is labelled by its first vault, as names need not
+/// differ.
 fn shares(table: &MemberTable, shares: &Shares) -> String {
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
-    let named = |vault: &VaultId, name: &str| label("vault", &vault.short()).and("member", &line(name));
+    let named = |vault: &VaultId, name: &str| label("vault", &vault.short()).and("member", &single_line(name));
     let owned = table
         .vaults()
         .map(VaultCert::vault)
@@ -103,7 +109,7 @@ fn shares(table: &MemberTable, shares: &Shares) -> String {
     gauges.into_text()
 }
 
-/// The label `machine`, which a selector can name. The label `name` is for sentences, and has quotes.
+/// Returns the value of the label `machine`, for use in selectors. The label `name` is for sentences, and has quotes.
 pub(super) fn plain_name(member: &Member) -> String {
     member.name.clone().unwrap_or_else(|| member.id.short())
 }
@@ -146,9 +152,9 @@ fn text(cluster: ClusterId, overview: &Overview, vaults_without_quorum: usize, a
 
     let members = || members.iter().map(|member| (label("id", &member.id.short()), member));
     let infos = members().map(|(id, member)| {
-        let named = id.and("name", &line(&member.label)).and("machine", &line(&plain_name(member)));
-        let placed = named.and("zone", &line(&member.zone)).and("state", member.state.name());
-        (placed.and("reached", &line(member.reached.as_deref().unwrap_or_default())), 1)
+        let named = id.and("name", &single_line(&member.label)).and("machine", &single_line(&plain_name(member)));
+        let placed = named.and("zone", &single_line(&member.zone)).and("state", member.state.name());
+        (placed.and("reached", &single_line(member.reached.as_deref().unwrap_or_default())), 1)
     });
     gauges.add("member_info", "A member and its state.", infos);
     let used = members().map(|(id, member)| (id, member.used_bytes));
@@ -189,6 +195,9 @@ mod tests {
         println!("{} bytes in {:?}", text.len(), began.elapsed());
         assert!(text.len() <= 300_000);
         assert_eq!(text.matches(r#",zone="\\\"} 1 upz"#).count(), 300);
-        assert!(text.lines().all(|line| line.starts_with("# ") || line.starts_with("potluck_cluster_")));
+        assert!(
+            text.lines()
+                .all(|single_line| single_line.starts_with("# ") || single_line.starts_with("potluck_cluster_"))
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The overview as JSON: for the API, and as Prometheus' list of targets.
+//! Formats the cluster overview as JSON: for the HTTP API, and as the list of targets for Prometheus' HTTP discovery.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -97,8 +97,10 @@ impl Monitor {
     }
 }
 
-/// Where a scraper finds a member's `page`, given the addresses in the member's record and in this node's `own`. A
-/// scraper that `is_local` runs on this machine, and so also reaches the loopback pages of the members here.
+/// Returns the address at which a scraper reaches a member's HTTP server, which listens on `page`.
+///
+/// `theirs` and `own` are the addresses in the member's and this node's records. A scraper that `is_local` runs on this
+/// machine, and so also reaches the loopback addresses of other members here.
 fn target(page: SocketAddr, theirs: &[IpAddr], own: &[IpAddr], is_local: bool) -> Option<SocketAddr> {
     let is_here = !theirs.is_empty() && theirs.iter().all(|ip| own.contains(ip));
     if page.ip().is_loopback() {

@@ -129,6 +129,6 @@ async fn publish(network: &Arc<Network>, family: Family, state: State) {
     if !network.mapping.set(family, state) {
         return;
     }
-    crate::network::reach::tell_addresses(network).await;
+    network.publish_addresses().await;
     tracing::info!("port mapping for {family}: {state}");
 }

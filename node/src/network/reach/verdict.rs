@@ -1,4 +1,7 @@
-//! Concludes from other members' knocks how this node is reached, and words the result. It does no I/O.
+//! Concludes how this node is reached, and explains the result to its operator. This file does no I/O.
+//!
+//! The input comes from *witnesses*: members that have tried to dial this node, and report the address at which they
+//! see it. The result is a `Way`: direct, through a mapped port, by hole punching, or relayed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +17,7 @@ use crate::network::mapping::{Failure, State};
 const KEPT_OUT: &str = "a router or firewall keeps others out";
 const CHANGING: &str = "its router has another port for each destination";
 
-/// Everything known about the way to this node.
+/// Everything that is known about how this node can be reached.
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) listening: SocketAddr,
@@ -30,19 +33,19 @@ pub(super) struct Facts {
     /// The connected rendezvous nodes, and how many of them relay.
     pub(super) rendezvous_nodes: u64,
     pub(super) relays: u64,
-    /// The members that anybody can dial.
+    /// The number of publicly reachable members.
     pub(super) open: usize,
 }
 
 impl Facts {
-    /// The witnesses that count: those outside the local network, if the node was ever seen from there, IPv4 first.
+    /// Returns the witnesses that count: those outside the LAN if the node was ever seen from there, preferring IPv4.
     fn farthest(&self) -> Vec<&Witness> {
         let nearness = |witness: &Witness| {
-            let is_same_house = match (witness.at.ip(), witness.sees.ip()) {
+            let is_same_lan = match (witness.at.ip(), witness.sees.ip()) {
                 (IpAddr::V6(there), IpAddr::V6(here)) => there.segments()[..4] == here.segments()[..4],
                 (there, here) => there == here,
             };
-            (is_same_house || !is_global(witness.sees.ip()), witness.sees.is_ipv6())
+            (is_same_lan || !is_global(witness.sees.ip()), witness.sees.is_ipv6())
         };
         let least = self
             .witnesses
@@ -53,7 +56,7 @@ impl Facts {
         self.witnesses.iter().filter(|witness| Some(nearness(witness)) == least).collect()
     }
 
-    /// Whether others would dial the address at which a witness has knocked.
+    /// Returns whether the address that a witness has dialled is one that this node publishes.
     fn is_known(&self, witness: &Witness) -> bool {
         self.has_names || self.addresses.iter().any(|address| address.ip() == witness.sees.ip())
     }
@@ -62,7 +65,7 @@ impl Facts {
         matches!(self.mapping[usize::from(witness.sees.is_ipv6())], State::Opened { .. })
     }
 
-    /// Whether packets leave by an address other than the advertised one. Witnesses may not knock at the latter.
+    /// Returns whether packets leave by another address than the advertised one, which witnesses then cannot test.
     fn is_untried(&self) -> bool {
         let is_outside = self.addresses.iter().any(|address| is_global(address.ip()));
         self.is_advertised && is_outside && !self.farthest().iter().any(|witness| self.is_known(witness))

@@ -1,4 +1,6 @@
-//! Rebuilds one shard row by row, from whichever blocks of its stripe are intact. Uses no clock, disk or network.
+//! Rebuilds one shard row by row, from whichever blocks of its stripe are intact. This file does no I/O.
+//!
+//! A *row* is the blocks of 64 KiB at one offset in all shards. Any k intact blocks of a row give the missing one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,7 +12,7 @@ use potluck_proto::stripe::SignedHeader;
 
 const ROW_LEN: u64 = BLOCK_LEN as u64;
 
-/// Most bytes in one request. Each answer repeats the shard's chaining values.
+/// The maximum number of bytes in one request. Each answer repeats the shard's chaining values.
 const REQUEST_BYTES: u64 = 16 * ROW_LEN;
 
 /// Unverified blocks of one shard.
@@ -38,7 +40,7 @@ impl RowRebuild {
         Self { shard: vec![0; header.shard_len as usize], header, index, missing }
     }
 
-    /// The ranges of shard `index` that would help.
+    /// Returns the byte ranges of shard `index` that would help to rebuild the missing rows.
     pub(super) fn wanted_from(&self, index: usize) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for (row, _) in self.missing.iter().filter(|(_, siblings)| !siblings.contains_key(&index)) {
@@ -53,7 +55,7 @@ impl RowRebuild {
         ranges
     }
 
-    /// Takes in those of the blocks that match the stripe's header.
+    /// Adds those of the blocks that match the stripe's header.
     pub(super) fn with(mut self, blocks: &Blocks) -> Self {
         let Ok(tree) = BlockTree::from_bytes(&blocks.tree, self.header.shard_len.into()) else { return self };
         if self.header.shards.get(blocks.index) == Some(&tree.root()) {

@@ -1,4 +1,7 @@
-//! Fetches the shards that a repair needs, from the holders that will deliver first.
+//! Fetches the k shards that a rebuild needs, from the holders that are expected to deliver first.
+//!
+//! If a large shard arrives much more slowly than another holder could send one, the request is *hedged*: that holder
+//! is asked too, and the first k shards win.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,33 +22,33 @@ use crate::repair::Repair;
 use crate::repair::challenge::ask_to_check;
 use crate::store::{Check, ShardKey};
 
-/// How often a fetch looks for a slow source.
-const LOOK: Duration = Duration::from_secs(2);
+/// How often a fetch checks for a slow source.
+const HEDGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A smaller shard costs calls and seeks rather than time on a line.
-const LARGE: u32 = 1 << 20;
+/// Smaller shards are not hedged. They cost calls and seeks rather than bandwidth.
+const MIN_HEDGED_SHARD_LEN: u32 = 1 << 20;
 
-/// With fewer bytes from its source, a request may still wait for this node's own budget.
-const FLOWING: u64 = 16 << 10;
+/// With fewer bytes from its source, a request may still be waiting for this node's own budget.
+const MIN_BYTES_TO_JUDGE: u64 = 16 << 10;
 
-/// A request that its line owes until this is dropped.
-struct Owed<'a> {
+/// A request in flight. Dropping it, even by cancellation, records its result in the estimate of the source's link.
+struct PendingFetch<'a> {
     round: &'a Round<'a>,
     fetch: ShardFetch,
-    /// What had been received from its node before.
+    /// The bytes that had been received from its node before.
     before: u64,
     is_delivered: bool,
     is_hedged: bool,
 }
 
-impl Owed<'_> {
-    /// The node's other answers count too, so this may be too many bytes.
+impl PendingFetch<'_> {
+    /// Returns the bytes that have arrived. The node's other replies count too, so this may be too many.
     fn arrived(&self) -> u64 {
         self.round.repair.ctx.endpoint.received_from(self.fetch.node.into()).saturating_sub(self.before)
     }
 }
 
-impl Drop for Owed<'_> {
+impl Drop for PendingFetch<'_> {
     fn drop(&mut self) {
         let arrived = if self.is_delivered { u64::MAX } else { self.arrived() };
         self.round.lines.lock().end(self.fetch, arrived, Instant::now());
@@ -66,7 +69,7 @@ impl Round<'_> {
         let shard_len = u64::from(header.shard_len);
         let now = Instant::now();
         let delivers_in = |node: &NodeId| self.lines.lock().delivers_in(node, shard_len, now);
-        // A relayed shard takes a second member's line too.
+        // A relayed shard also takes the bandwidth of a second member.
         let cost =
             |node: &NodeId| (self.slow.is(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node));
         let mut sources = self.found.placement(&repair.situation(), &header.id()).sources(cost);
@@ -76,9 +79,9 @@ impl Round<'_> {
         let mut asked: BTreeSet<usize> = BTreeSet::new();
         let mut got: BTreeMap<usize, Sibling> = BTreeMap::new();
         let mut calls = FuturesUnordered::new();
-        let mut owed: BTreeMap<(NodeId, usize), Owed<'_>> = BTreeMap::new();
+        let mut pending: BTreeMap<(NodeId, usize), PendingFetch<'_>> = BTreeMap::new();
         loop {
-            while got.len() + owed.values().filter(|it| !it.is_hedged).count() < k {
+            while got.len() + pending.values().filter(|it| !it.is_hedged).count() < k {
                 let next = sources.next().or_else(|| waiting.pop());
                 let Some((node, index)) = next else { break };
                 if got.contains_key(&index) {
@@ -91,22 +94,32 @@ impl Round<'_> {
                 }
                 let fetch = self.lines.lock().ask(node, shard_len, Instant::now());
                 let before = repair.ctx.endpoint.received_from(node.into());
-                owed.insert((node, index), Owed { round: self, fetch, before, is_delivered: false, is_hedged: false });
+                pending.insert(
+                    (node, index),
+                    PendingFetch { round: self, fetch, before, is_delivered: false, is_hedged: false },
+                );
                 calls.push(async move { (node, index, self.fetch_one(header, (node, index), urgent).await) });
             }
-            let Ok(ended) = timeout(LOOK, calls.next()).await else {
-                if let Some((further, _)) = sources.as_slice().first().filter(|_| header.shard_len >= LARGE) {
-                    let mut running = owed.values_mut().filter(|it| !it.is_hedged && it.fetch.node != self.view.me);
-                    let is_slow = |it: &&mut Owed<'_>| {
+            let Ok(ended) = timeout(HEDGE_CHECK_INTERVAL, calls.next()).await else {
+                if let Some((further, _)) =
+                    sources.as_slice().first().filter(|_| header.shard_len >= MIN_HEDGED_SHARD_LEN)
+                {
+                    let mut running = pending.values_mut().filter(|it| !it.is_hedged && it.fetch.node != self.view.me);
+                    let is_slow = |it: &&mut PendingFetch<'_>| {
                         let arrived = it.arrived();
-                        arrived >= FLOWING && self.lines.lock().hedges(it.fetch, arrived, further, Instant::now())
+                        arrived >= MIN_BYTES_TO_JUDGE
+                            && self.lines.lock().hedges(it.fetch, arrived, further, Instant::now())
                     };
-                    running.find(is_slow).into_iter().for_each(|slow| slow.is_hedged = true);
+                    if let Some(slow) = running.find(is_slow) {
+                        slow.is_hedged = true;
+                    }
                 }
                 continue;
             };
             let Some((node, index, shard)) = ended else { break };
-            owed.remove(&(node, index)).into_iter().for_each(|mut owed| owed.is_delivered = shard.is_some());
+            if let Some(mut request) = pending.remove(&(node, index)) {
+                request.is_delivered = shard.is_some();
+            }
             match shard {
                 Some(bytes) => {
                     repair.ctx.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
@@ -130,9 +143,9 @@ impl Round<'_> {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
-        let whole = header.shard_len as usize;
+        let shard_len = header.shard_len as usize;
         if node == view.me {
-            repair.throttle.pace_transfer(shard_cost(whole), urgent).await;
+            repair.throttle.pace_transfer(shard_cost(shard_len), urgent).await;
             let shared = repair.clone();
             let read = repair
                 .ctx
@@ -155,32 +168,32 @@ pub(super) async fn download(
     urgent: bool,
 ) -> Option<Bytes> {
     let stripe = header.id();
-    let whole = header.shard_len as usize;
+    let shard_len = header.shard_len as usize;
     let peer = view.peer(&node)?;
-    let mut pieces = Vec::new();
-    let mut had = 0;
-    let mut left = deadline(whole);
-    while had < whole {
-        let length = stretch(whole - had, repair.throttle.since_client());
+    let mut parts = Vec::new();
+    let mut received = 0;
+    let mut time_left = deadline(shard_len);
+    while received < shard_len {
+        let length = stretch(shard_len - received, repair.throttle.since_client());
         repair.throttle.pace_transfer(shard_cost(length), urgent).await;
         let call = request::Kind::GetShard(wire::GetShard {
             header_only: false,
             stripe: Bytes::copy_from_slice(stripe.as_bytes()),
             index: Some(index as u32),
-            offset: had as u64,
+            offset: received as u64,
             length: length as u64,
         });
         let asked = Instant::now();
-        let answer = repair.ctx.endpoint.call(&peer, call, Vec::new(), left).await;
-        left = left.saturating_sub(asked.elapsed());
-        let (_, piece) = answer.inspect_err(|error| slow.note(node, error)).ok()?;
-        if piece.len() != length {
+        let answer = repair.ctx.endpoint.call(&peer, call, Vec::new(), time_left).await;
+        time_left = time_left.saturating_sub(asked.elapsed());
+        let (_, part) = answer.inspect_err(|error| slow.note(node, error)).ok()?;
+        if part.len() != length {
             tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
             ask_to_check(repair, view, stripe, node, index).await;
             return None;
         }
-        had += length;
-        pieces.push(piece);
+        received += length;
+        parts.push(part);
     }
-    Some(if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() })
+    Some(if parts.len() == 1 { parts.swap_remove(0) } else { parts.concat().into() })
 }

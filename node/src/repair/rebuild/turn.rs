@@ -1,4 +1,7 @@
-//! Asks a shard's new holder whether this node is the one to rebuild it. The rules are in [`sharing`].
+//! Keeps several holders from rebuilding the same large shard.
+//!
+//! Before it fetches, a node asks the shard's new holder, the *target*, whether it is its turn. The target lets one
+//! node go ahead, unless another expects to be much faster. The rules are in `policy::sharing`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,17 +19,17 @@ use crate::policy::sharing;
 use crate::repair::challenge::{CALL_DEADLINE, challenge_by};
 
 /// How often a node asks whether another one is done with a shard.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 enum Turn {
     Ours,
-    /// Another holder is at it.
+    /// Another holder is rebuilding the shard.
     Theirs,
     /// Another holder has done it, and the target has proved that.
     Done,
 }
 
-/// What a repair holds once its turn has come.
+/// The permits that a repair holds once its turn has come.
 pub(super) struct Slots<'a> {
     pub(super) memory: Result<SemaphorePermit<'a>, AcquireError>,
     pub(super) fetch: Result<SemaphorePermit<'a>, AcquireError>,
@@ -35,8 +38,10 @@ pub(super) struct Slots<'a> {
 }
 
 impl Round<'_> {
-    /// Waits until this node is to rebuild the first of the `lacking` shards. It takes out those without a target, and
-    /// those that other holders place. Returns the number of the latter, and no slots if no shard is left.
+    /// Waits until it is this node's turn to rebuild the first of the `lacking` shards.
+    ///
+    /// Shards without a target, and those that other holders place, are removed from `lacking`. Returns the number of
+    /// the latter, and the permits unless no shard is left.
     pub(super) async fn await_turn(
         &self,
         header: &SignedHeader,
@@ -55,11 +60,13 @@ impl Round<'_> {
             let first @ (_, target) = (*index, targets[0]);
             let pause = match self.turn(header, first, waits_since).await {
                 Turn::Ours => return (done, Some(Slots { memory, fetch, first })),
-                Turn::Theirs => POLL,
+                Turn::Theirs => POLL_INTERVAL,
                 Turn::Done => {
                     changed.insert(target);
                     lacking.remove(0);
-                    lacking.iter_mut().for_each(|(_, targets)| targets.retain(|node| *node != target));
+                    for (_, targets) in lacking.iter_mut() {
+                        targets.retain(|node| *node != target);
+                    }
                     done += 1;
                     if lacking.is_empty() {
                         return (done, None);
@@ -75,33 +82,35 @@ impl Round<'_> {
         }
     }
 
+    /// Returns whether all holders of this stripe compete for its repair.
     pub(super) fn is_shared(&self, header: &SignedHeader) -> bool {
         sharing::is_large(header.shard_len)
     }
 
-    /// Returns once a faster holder has brought a shard to its target, so that a slow line is free for other work.
+    /// Returns once a faster holder has brought a shard to its target, so that a slow link is free for other work.
     pub(super) async fn overtaken(&self, header: &SignedHeader, (index, target): (usize, NodeId)) {
         loop {
-            sleep(5 * POLL).await;
+            sleep(5 * POLL_INTERVAL).await;
             if matches!(self.turn(header, (index, target), None).await, Turn::Done) {
                 return;
             }
         }
     }
 
-    /// In any doubt it is this node's turn. So a false answer delays a repair, but does not prevent it.
+    /// Asks whose turn it is. If that is unclear it is this node's, so a false answer can delay a repair but not
+    /// prevent it.
     async fn turn(
         &self,
         header: &SignedHeader,
         (index, target): (usize, NodeId),
         waits_since: Option<Instant>,
     ) -> Turn {
-        let takes = self.lines.lock().repair_time(header.shard_len);
-        let Some(reply) = self.ask(header, index, target, takes).await else { return Turn::Ours };
+        let duration = self.lines.lock().repair_time(header.shard_len);
+        let Some(reply) = self.ask(header, index, target, duration).await else { return Turn::Ours };
         if reply.is_held && self.is_proved(header, index, target, waits_since.is_some()).await {
             return Turn::Done;
         }
-        let is_overdue = waits_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overdue(takes));
+        let is_overdue = waits_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overdue(duration));
         if is_overdue {
             // An honest target would have let this node overtake long ago.
             self.slow.add(target);
@@ -114,7 +123,7 @@ impl Round<'_> {
         header: &SignedHeader,
         index: usize,
         target: NodeId,
-        takes: Duration,
+        duration: Duration,
     ) -> Option<wire::RebuildingReply> {
         let repair = self.repair;
         let stripe = header.id();
@@ -122,12 +131,12 @@ impl Round<'_> {
             return None;
         }
         if target == self.view.me {
-            return Some(repair.assign_rebuild((stripe, index), target, takes));
+            return Some(repair.assign_rebuild((stripe, index), target, duration));
         }
         let call = request::Kind::Rebuilding(wire::Rebuilding {
             stripe: Bytes::copy_from_slice(stripe.as_bytes()),
             index: index as u32,
-            takes_ms: u32::try_from(takes.as_millis()).unwrap_or(u32::MAX),
+            takes_ms: u32::try_from(duration.as_millis()).unwrap_or(u32::MAX),
         });
         let answer = repair.ctx.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_DEADLINE).await;
         let (reply::Kind::Rebuilding(reply), _) = answer.inspect_err(|error| self.slow.note(target, error)).ok()?
@@ -137,18 +146,20 @@ impl Round<'_> {
         Some(reply)
     }
 
-    /// A node that has failed an audit of this stripe could pass the next one by luck. So it must show all of the
-    /// shard, which is worth the traffic only if another holder `was_at_it`.
-    async fn is_proved(&self, header: &SignedHeader, index: usize, target: NodeId, was_at_it: bool) -> bool {
+    /// Returns whether the target proves that it has the shard.
+    ///
+    /// A node that has failed an audit of this stripe could pass the next one by luck. So it must send the whole shard,
+    /// which is worth the traffic only if another holder was rebuilding it.
+    async fn is_proved(&self, header: &SignedHeader, index: usize, target: NodeId, was_being_rebuilt: bool) -> bool {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
-        let is_believed = repair.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
+        let has_clean_record = repair.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
         if target == view.me {
-            return is_believed;
+            return has_clean_record;
         }
-        (is_believed || was_at_it)
+        (has_clean_record || was_being_rebuilt)
             && challenge_by(repair, view, header, target, index).await == AuditResult::Passed
-            && (is_believed || is_whole_with(repair, view, stripe, target, index).await)
+            && (has_clean_record || is_whole_with(repair, view, stripe, target, index).await)
     }
 }

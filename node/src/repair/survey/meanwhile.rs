@@ -1,6 +1,6 @@
 //! Keeps the survey's figures current between two passes.
 //!
-//! On a low budget a single repair or move takes minutes. So the node goes on looking at losses while it waits.
+//! On a low budget, a single repair or move takes minutes. So the survey goes on assessing losses while it waits.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,12 +12,13 @@ use tokio::time::{Instant, sleep_until};
 use super::Survey;
 use crate::policy::agenda::Cause;
 
-/// The shortest time between two updates out of turn, and what each short stripe adds to it.
-const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
+/// The shortest time between two updates of the figures.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that each short stripe adds to that.
+const UPDATE_INTERVAL_PER_STRIPE: Duration = Duration::from_micros(100);
 
 impl Survey<'_> {
-    /// Waits for `work`, and looks at the losses that are reported meanwhile.
+    /// Waits for `work`, and assesses the losses that are reported meanwhile.
     pub(super) async fn heeding<T>(&mut self, work: impl Future<Output = T>) -> T {
         let repair = self.repair;
         let mut work = pin!(work);
@@ -44,15 +45,15 @@ impl Survey<'_> {
         }
     }
 
-    /// Looks at the stripes that have lost a shard, or that others have repaired. It repairs and moves nothing.
+    /// Assesses the stripes that have lost a shard, or that others have repaired. It repairs and moves nothing.
     pub(super) fn catch_up(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let view = self.follow().await.view;
             self.take_alerts().await;
             let lost = self.ledger.agenda.take_for(Cause::Loss, Instant::now());
             for (stripes, cause) in [(lost, Cause::Loss), (self.ledger.unsettled(&view), Cause::Change)] {
-                let found = self.look(&stripes, cause).await;
-                self.ledger.moves(&self.repair.situation(), &found, Cause::Repair, false);
+                let batch = self.look(&stripes, cause).await;
+                self.ledger.moves(&self.repair.situation(), &batch, Cause::Repair, false);
             }
             self.publish(false);
         })
@@ -65,11 +66,11 @@ impl Survey<'_> {
         }
     }
 
-    /// Figures that `are_interim` come before looks that are due.
+    /// Publishes the work that is left. `are_interim` marks figures that assessments which are due may still change.
     pub(super) fn publish(&mut self, are_interim: bool) {
         let progress = self.ledger.progress(&self.repair.situation(), self.repair.store.usage().shards, are_interim);
         self.repair.progress.send_replace(Some(Arc::new(progress)));
         let short = u32::try_from(self.ledger.short()).unwrap_or(u32::MAX);
-        self.next_update = Instant::now() + SHORTEST_PAUSE.max(PAUSE_A_STRIPE * short);
+        self.next_update = Instant::now() + MIN_UPDATE_INTERVAL.max(UPDATE_INTERVAL_PER_STRIPE * short);
     }
 }

@@ -1,6 +1,7 @@
-//! A pass: visits every stripe held here, and publishes how they stand.
+//! A *pass* of the survey: visits every local stripe, and publishes how many are in each condition.
 //!
-//! It costs a few microseconds for each stripe. So a large node makes fewer, and none while nothing changes.
+//! It checks each stripe against the inventory, without the network, and leaves the doubtful ones to an assessment.
+//! That costs a few microseconds per stripe. So a large node makes fewer passes, and skips them while nothing changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,27 +21,30 @@ use crate::repair::{Repair, departure};
 use crate::store::Held;
 use crate::vaults::shares::Uncharged;
 
-/// The pause between two passes, for each shard held: while things change, and while they do not.
-const PAUSE_A_SHARD: Duration = Duration::from_micros(200);
-const REST_A_SHARD: Duration = Duration::from_millis(2);
+/// The pause between two passes for each local shard, while things change.
+const PAUSE_PER_SHARD: Duration = Duration::from_micros(200);
+/// The same while nothing changes.
+const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_millis(2);
 
 /// The shortest pause between a pass and one that a caller wants.
-const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The longest pause. Counts that are older than ten minutes are taken to be stale.
-const LONGEST_PAUSE: Duration = Duration::from_secs(480);
+const MAX_PAUSE: Duration = Duration::from_secs(480);
 
-/// How long a pass waits for the inventory to hear all nodes, and what each shard held adds to that.
-const SETTLING: Duration = Duration::from_secs(3);
-const SETTLING_A_SHARD: Duration = Duration::from_micros(50);
+/// How long a pass waits for the inventory to poll all nodes.
+const INVENTORY_WAIT: Duration = Duration::from_secs(3);
+/// The time that each local shard adds to that.
+const INVENTORY_WAIT_PER_SHARD: Duration = Duration::from_micros(50);
 
-/// The last pass, with all that its counts depend on besides the time.
+/// The last pass, with everything that its counts depend on besides the time.
 pub(super) struct Passed {
     counts: Counts,
     view: Arc<View>,
     /// The inventory's version, and the number of the store's next change.
     versions: (u64, u64),
-    had_unheard: bool,
+    /// Some nodes had not reported their holdings to the inventory.
+    had_unreported: bool,
     at: Instant,
 }
 
@@ -48,11 +52,12 @@ fn versions(repair: &Repair) -> (u64, u64) {
     (repair.inventory.version(), repair.store.with_table(|table| table.changes().next()))
 }
 
-fn for_each_shard(repair: &Repair, time: Duration) -> Duration {
+fn times_shard_count(repair: &Repair, time: Duration) -> Duration {
     time * u32::try_from(repair.store.usage().shards).unwrap_or(u32::MAX)
 }
 
-/// A local stripe as the inventory knows it; `None` if it is not counted here, or its put may still be running.
+/// Returns a local stripe as the inventory knows it, or `None` if it is not counted here or its put may still be
+/// running.
 pub(super) fn inventoried(repair: &Repair, view: &View, stripe: StripeId, held: &[Held]) -> Option<Inventoried> {
     let first = *held.first()?;
     let mut known = repair.inventory.known(repair.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
@@ -69,21 +74,24 @@ pub(super) fn inventoried(repair: &Repair, view: &View, stripe: StripeId, held: 
 }
 
 impl Survey<'_> {
-    /// The pause between a pass and one that a caller wants.
+    /// Returns the shortest pause between a pass and one that a caller requests.
     pub(super) fn pause(&self) -> Duration {
-        for_each_shard(self.repair, PAUSE_A_SHARD).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+        times_shard_count(self.repair, PAUSE_PER_SHARD).clamp(MIN_PAUSE, MAX_PAUSE)
     }
 
-    /// The counts of the last pass, if another would find the same.
+    /// Returns the counts of the last pass, if another would find the same.
     fn unchanged(&self) -> Option<Counts> {
         let repair = self.repair;
         let view = self.repair.membership.view();
-        let last = self.passed.as_ref().filter(|last| last.at.elapsed() < for_each_shard(repair, REST_A_SHARD))?;
+        let last =
+            self.passed.as_ref().filter(|last| last.at.elapsed() < times_shard_count(repair, IDLE_PAUSE_PER_SHARD))?;
         let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(repair);
         let is_idle = self.ledger.is_idle(Instant::now()) && !repair.alerts.has_moved() && !repair.record.is_leaving();
-        (is_same && is_idle && !last.had_unheard && repair.inventory.unheard(&view).is_empty()).then_some(last.counts)
+        (is_same && is_idle && !last.had_unreported && repair.inventory.unheard(&view).is_empty())
+            .then_some(last.counts)
     }
 
+    /// Runs a pass, and then hands over excess shards and completes a departure.
     pub(super) async fn pass(&mut self) {
         let repair = self.repair;
         let (counts, up) = match self.unchanged() {
@@ -102,19 +110,23 @@ impl Survey<'_> {
     }
 
     async fn visit_all(&mut self) -> Passed {
-        sync::settle(&self.repair.inventory_sync, SETTLING + for_each_shard(self.repair, SETTLING_A_SHARD)).await;
+        sync::settle(
+            &self.repair.inventory_sync,
+            INVENTORY_WAIT + times_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD),
+        )
+        .await;
         let versions = versions(self.repair);
         let at = self.follow().await;
         let repair = self.repair;
         let ledger = &mut self.ledger;
-        let had_unheard = !repair.inventory.unheard(&at.view).is_empty();
+        let had_unreported = !repair.inventory.unheard(&at.view).is_empty();
         let resume = ledger.resume();
         let is_full = repair.store.full();
         if ledger.begin_pass(&at) {
             self.shedding.retry_now();
         }
         let mut uncharged = Uncharged::new(&at.view);
-        // From where the last pass ran out of room to the end, then from the beginning to there.
+        // Start where the last pass filled the ledger's window, and wrap around.
         for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
             loop {
                 let mut page = repair.store.page(after, BATCH);
@@ -125,14 +137,16 @@ impl Survey<'_> {
                     page.iter().filter(|(stripe, held)| !repair.vaults.live_sets.is_given_up(stripe, held))
                 {
                     ledger.note_live(&at, *stripe, held);
-                    let is_first_form =
+                    let is_pruned_without_parity =
                         held.iter().any(|it| it.scheme.m() == 0) && repair.vaults.live_sets.is_waiting(stripe, held);
-                    if is_first_form {
-                        held.iter().for_each(|shard| uncharged.add_first_form(shard));
+                    if is_pruned_without_parity {
+                        for shard in held {
+                            uncharged.add_first_form(shard);
+                        }
                     }
                     match inventoried(repair, &at.view, *stripe, held) {
                         Some(known) => {
-                            if !is_first_form {
+                            if !is_pruned_without_parity {
                                 uncharged.add(known.held.vault, known.copied_bytes(&at.view));
                             }
                             ledger.triage(&at, known, is_full);
@@ -145,14 +159,15 @@ impl Survey<'_> {
         }
         *repair.vaults.shares.uncharged.lock() = uncharged;
         for stripe in ledger.draw() {
-            let known = inventoried(repair, &at.view, stripe, &repair.store.held(&stripe));
-            known.into_iter().for_each(|known| ledger.admit(&at, known, is_full));
+            if let Some(known) = inventoried(repair, &at.view, stripe, &repair.store.held(&stripe)) {
+                ledger.admit(&at, known, is_full);
+            }
         }
         self.work_agenda().await;
         let counts = self.ledger.end_pass(|stripe| {
             let held = repair.store.held(stripe);
             !held.is_empty() && !repair.vaults.live_sets.is_given_up(stripe, &held)
         });
-        Passed { counts, view: at.view, versions, had_unheard, at: at.now }
+        Passed { counts, view: at.view, versions, had_unreported, at: at.now }
     }
 }

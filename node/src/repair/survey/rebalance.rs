@@ -1,4 +1,6 @@
-//! Sends misplaced shards home, and trashes the copies whose home has proved its own.
+//! Rebalancing: sends misplaced shards to their homes, and trashes the local copy once the home has proved its own.
+//!
+//! The survey calls this after each assessment. Sending and trashing happen in separate assessments.
 
 use std::collections::BTreeSet;
 
@@ -13,39 +15,41 @@ use crate::repair::rebuild::{self, Sent};
 use crate::repair::{challenge, departure, notify};
 
 impl Survey<'_> {
-    pub(super) async fn rebalance(&mut self, found: &Assessed, cause: Cause) {
+    /// Moves the misplaced shards of an assessed batch, or all its shards if this node is leaving.
+    pub(super) async fn rebalance(&mut self, batch: &Assessed, cause: Cause) {
         let repair = self.repair;
-        if !found.view.majority() {
+        if !batch.view.majority() {
             return;
         }
         let moved = if repair.record.is_leaving() {
-            self.heeding(departure::hand_on(repair, found)).await
+            self.heeding(departure::hand_on(repair, batch)).await
         } else {
-            let moves = self.ledger.moves(&repair.situation(), found, cause, repair.store.full());
-            self.move_all(found, moves).await
+            let moves = self.ledger.moves(&repair.situation(), batch, cause, repair.store.full());
+            self.move_all(batch, moves).await
         };
         self.has_moved |= moved.values().any(|changed| !changed.is_empty());
-        notify::moved(repair, &mut self.ledger, found, moved).await;
+        notify::moved(repair, &mut self.ledger, batch, moved).await;
     }
 
-    async fn move_all(&mut self, found: &Assessed, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
+    /// Executes `moves`, and returns the nodes whose shards have changed.
+    async fn move_all(&mut self, batch: &Assessed, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
         let repair = self.repair;
-        let view = &found.view;
+        let view = &batch.view;
         let was_full = self.repair.store.full();
-        repair.ctx.metrics.moving_shards.set(moves.iter().filter(|(.., what)| what.is_send()).count() as i64);
+        repair.ctx.metrics.moving_shards.set(moves.iter().filter(|(.., action)| action.is_send()).count() as i64);
         // A home that does not answer, or fails its proof, is skipped for the rest of the batch.
         let mut moved = NodesByStripe::new();
         let mut skipped = BTreeSet::new();
-        for (stripe, index, what) in moves {
+        for (stripe, index, action) in moves {
             // The moves were chosen for a full disk, which drops copies sooner.
-            let home = what.home();
+            let home = action.home();
             let is_outdated = was_full && !repair.store.full();
             if self.yield_to_repair().await || is_outdated || skipped.contains(&home) {
-                // The doubt brings the stripe back in the next pass.
+                // The recheck brings the stripe back in the next pass.
                 self.ledger.locations.doubt(stripe, [home]);
-            } else if what.is_send() {
+            } else if action.is_send() {
                 // A home that once failed an audit may have the shard by now.
-                let claims_it = has(&found.stripes[&stripe].evicted, &home, index);
+                let claims_it = has(&batch.stripes[&stripe].evicted, &home, index);
                 let has_it = claims_it && challenge::is_safe_with(repair, view, stripe, home, index).await;
                 let send = rebuild::send(repair, view, stripe, index, home);
                 match if has_it { Sent::Taken } else { self.heeding(send).await } {
@@ -61,7 +65,7 @@ impl Survey<'_> {
             } else {
                 skipped.insert(home);
             }
-            repair.ctx.metrics.moving_shards.sub(what.is_send().into());
+            repair.ctx.metrics.moving_shards.sub(action.is_send().into());
         }
         moved
     }

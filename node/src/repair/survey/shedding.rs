@@ -1,7 +1,8 @@
-//! Hands this node's excess shards to other nodes, some after each pass. [`crate::policy::excess`] decides how.
+//! *Shedding*: hands shards to other nodes when this node holds more than its capacity, because that was lowered.
 //!
-//! The new holder proves each shard before the local copy goes to the trash. Meanwhile this node counts as full and
-//! never calls itself a home ([`crate::rpc`]), so peers neither send shards back nor rely on it.
+//! Some shards move after each pass, as `policy::excess` decides. The new holder proves each one before the local copy
+//! goes to the trash. Meanwhile this node counts as full and never reports itself as a home, so peers neither send
+//! shards back nor rely on it.
 
 use std::time::Duration;
 
@@ -16,48 +17,50 @@ use crate::policy::refusals;
 use crate::repair::{departure, notify, rebuild};
 
 /// How long shedding runs before it yields to the next pass. Counts older than ten minutes say little.
-const SHED_TIME: Duration = Duration::from_secs(240);
+const MAX_SHED_TIME: Duration = Duration::from_secs(240);
 
 /// Smallest batch, so that there is some choice of the least harmful move.
-const LOOKED_AT_LEAST: usize = 32;
+const MIN_BATCH: usize = 32;
 
 /// The progress of shedding.
 #[derive(Debug, Default)]
 pub(super) struct Shedding {
-    /// The last stripe that was looked at.
+    /// The last stripe that was assessed.
     after: Option<StripeId>,
     /// Whether any shard has moved in this lap over all stripes.
     has_moved: bool,
-    /// Laps in a row that moved nothing, and the end of the pause after the last.
+    /// The number of consecutive laps that moved nothing.
     failures: u32,
+    /// The end of the pause after such a lap.
     retry: Option<Instant>,
     /// It has run out of time, and may go on.
     pub is_cut_short: bool,
 }
 
 impl Shedding {
-    /// Ends the pause, because a node has arrived or gained room.
+    /// Ends the pause, because a node has come up or gained free space.
     pub(super) fn retry_now(&mut self) {
         self.retry = None;
     }
 
-    /// Whether no node takes the excess.
+    /// Returns whether no node takes the excess.
     pub(super) fn is_stuck(&self) -> bool {
         self.failures > 0
     }
 
     /// Ends a lap.
-    fn lap(&mut self, now: Instant, interval: Duration) {
+    fn end_lap(&mut self, now: Instant, interval: Duration) {
         self.failures = if self.has_moved { 0 } else { self.failures + 1 };
         self.retry = (self.failures > 0).then(|| now + refusals::pause(interval, self.failures));
-        (self.after, self.has_moved) = (None, false);
+        self.after = None;
+        self.has_moved = false;
     }
 }
 
 impl Survey<'_> {
-    /// Hands on excess shards for so much `time`, but no more than [`SHED_TIME`].
+    /// Hands over excess shards for `time`, but for at most `MAX_SHED_TIME`.
     pub(super) async fn shed(&mut self, time: Duration) {
-        let until = Instant::now() + time.min(SHED_TIME);
+        let until = Instant::now() + time.min(MAX_SHED_TIME);
         self.shed_until(until).await;
         self.shedding.is_cut_short = !time.is_zero() && Instant::now() >= until;
     }
@@ -78,10 +81,9 @@ impl Survey<'_> {
         while repair.record.excess_bytes() > 0 && Instant::now() < until {
             let usage = repair.store.usage();
             let enough = repair.record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
-            let stripes =
-                repair.store.stripes(self.shedding.after, (2 * enough as usize).clamp(LOOKED_AT_LEAST, BATCH));
+            let stripes = repair.store.stripes(self.shedding.after, (2 * enough as usize).clamp(MIN_BATCH, BATCH));
             let Some(last) = stripes.last().copied() else {
-                self.shedding.lap(Instant::now(), repair.ctx.config.survey_interval);
+                self.shedding.end_lap(Instant::now(), repair.ctx.config.survey_interval);
                 return;
             };
             let is_live = |stripe: &StripeId| live_indices(&repair.store.held(stripe)).next().is_some();
@@ -95,21 +97,21 @@ impl Survey<'_> {
 
     /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
     async fn hand_on(&mut self, stripes: &[StripeId], until: Instant) -> bool {
-        let found = self.look(stripes, Cause::Verify).await;
+        let batch = self.look(stripes, Cause::Verify).await;
         let repair = self.repair;
-        let view = &found.view;
-        let at = self.repair.situation();
+        let view = &batch.view;
+        let situation = self.repair.situation();
         let mut reliefs: Vec<_> =
-            found.stripes.keys().flat_map(|stripe| found.placement(&at, stripe).reliefs()).collect();
+            batch.stripes.keys().flat_map(|stripe| batch.placement(&situation, stripe).reliefs()).collect();
         reliefs.sort_unstable();
         let mut moved = NodesByStripe::new();
-        let mut goes_on = true;
+        let mut is_finished = true;
         for (relief, stripe, index) in reliefs {
             if repair.record.excess_bytes() == 0 {
                 break;
             }
             if self.yield_to_repair().await || Instant::now() >= until {
-                goes_on = false;
+                is_finished = false;
                 break;
             }
             let keeper = match relief {
@@ -124,11 +126,12 @@ impl Survey<'_> {
                 moved.entry(stripe).or_default().insert(keeper);
                 if rebuild::hand_over(repair, view, stripe, index, keeper).await {
                     moved.entry(stripe).or_default().insert(view.me);
-                    (self.shedding.has_moved, self.shedding.failures) = (true, 0);
+                    self.shedding.has_moved = true;
+                    self.shedding.failures = 0;
                 }
             }
         }
-        notify::moved(repair, &mut self.ledger, &found, moved).await;
-        goes_on
+        notify::moved(repair, &mut self.ledger, &batch, moved).await;
+        is_finished
     }
 }

@@ -1,7 +1,7 @@
-//! Takes repairs from the queue in short steps, and books their results.
+//! Takes repairs from the queue in short *steps*, orders them from `rebuild`, and records their results.
 //!
-//! The next step is looked at while the last stripes of a step are under way, so the lines never wait for a look or for
-//! one slow stripe.
+//! The next step is assessed while the last stripes of the current one are still being transferred, so the links never
+//! wait for an assessment or for one slow stripe.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,18 +24,19 @@ use crate::repair::{Repair, notify};
 /// One step repairs as much as the background budget allows in this time.
 const REPAIR_STEP: Duration = Duration::from_secs(4);
 
-/// The repairs that have been ordered, and whose results are not booked yet.
+/// The repairs that have been ordered, and whose results are not recorded yet.
 pub(super) struct RunningRepairs {
     orders: mpsc::Sender<RepairOrder>,
     stripes: BTreeSet<StripeId>,
     results: FuturesUnordered<oneshot::Receiver<RepairResult>>,
-    /// Since when their time counts for the speed of repair, and the number of the user's pauses until then.
+    /// The start of the current speed measurement.
     since: Instant,
+    /// The throttle's pause count at that start.
     pauses: u64,
 }
 
 impl RunningRepairs {
-    /// None yet. Their orders go to the receiver, which has room for all that can be running.
+    /// Returns an empty set, and the receiver of its orders. The channel holds all repairs that can be running.
     pub(super) fn new() -> (Self, mpsc::Receiver<RepairOrder>) {
         let (orders, ordered) = mpsc::channel(TOGETHER + STRIPES_AT_ONCE);
         let results = FuturesUnordered::new();
@@ -53,10 +54,12 @@ impl Survey<'_> {
         !self.running.results.is_empty() || !self.ledger.queue.is_empty()
     }
 
-    /// Repairs the stripes that can wait least. If more are queued, it returns before the last ones are done.
+    /// Repairs the most urgent stripes. If more are queued, it returns before the last ones are done.
     pub(super) async fn repair_step(&mut self) {
-        // A look may have queued a stripe again while it is being repaired.
-        self.running.stripes.iter().for_each(|stripe| self.ledger.queue.remove(stripe));
+        // An assessment may have queued a stripe again while it is being repaired.
+        for stripe in &self.running.stripes {
+            self.ledger.queue.remove(stripe);
+        }
         let due = self.ledger.queue.take(self.repair.ctx.config.background_budget * REPAIR_STEP.as_secs());
         if !due.is_empty() {
             self.order(&due).await;
@@ -65,12 +68,12 @@ impl Survey<'_> {
             // On a low budget one stripe takes minutes, and a more urgent one must not wait behind many.
             let left =
                 if self.ledger.queue.is_empty() { 0 } else { STRIPES_AT_ONCE.min((2 * due.len()).saturating_sub(1)) };
-            self.book_results(left).await;
+            self.record_results(left).await;
         }
         self.repaired = Instant::now();
     }
 
-    /// Takes the last look at these stripes, and orders the repairs that they still need.
+    /// Assesses these stripes a last time, and orders the repairs that they still need.
     async fn order(&mut self, stripes: &[StripeId]) {
         let repair = self.repair;
         if self.running.results.is_empty() {
@@ -94,20 +97,20 @@ impl Survey<'_> {
         }
     }
 
-    /// Waits until only so many repairs are `left`. Tells the ledger and the peers of the others.
-    async fn book_results(&mut self, left: usize) {
+    /// Waits until only `left` repairs are running. Reports the finished ones to the ledger and to peers.
+    async fn record_results(&mut self, left: usize) {
         let repair = self.repair;
         let mut results = std::mem::take(&mut self.running.results);
         let count = results.len().saturating_sub(left);
         let ended: Vec<_> = self.heeding(results.by_ref().take(count).collect()).await;
         self.running.results = results;
         let ended = Vec::from_iter(ended.into_iter().flatten());
-        let bytes = ended.iter().map(|result| self.book(result)).sum();
+        let bytes = ended.iter().map(|result| self.record_result(result)).sum();
         repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
         let changes = Vec::from_iter(ended.iter().map(|it| (&it.batch.found, it.stripe, it.changed.clone())));
         notify::moved_after_looks(repair, &mut self.ledger, changes).await;
         self.publish_if_due();
-        // A failure or a user's pause says nothing about the lines.
+        // A failure or a pause by the user says nothing about the speed of the links.
         if bytes > 0 && repair.throttle.pause_count() == self.running.pauses {
             repair.speed.lock().add(bytes, self.running.since.elapsed());
         }
@@ -116,8 +119,8 @@ impl Survey<'_> {
         }
     }
 
-    /// Returns the bytes that the repair has moved, as the budget counts them.
-    fn book(&mut self, result: &RepairResult) -> u64 {
+    /// Records one result in the ledger. Returns the bytes that the repair has moved, as the budget counts them.
+    fn record_result(&mut self, result: &RepairResult) -> u64 {
         let &RepairResult { ref batch, stripe, outcome, ref changed } = result;
         if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
             self.repair.ctx.metrics.repair_seconds.observe(took.as_secs_f64());
@@ -130,7 +133,7 @@ impl Survey<'_> {
         rebuilds.map_or(0, |(_, plan)| repair_cost(&batch.found.stripes[&stripe], plan.steps.len()))
     }
 
-    /// Moves can take hours, so repair gets a step now and then. Returns whether a loss needs a look first.
+    /// Runs a repair step now and then, because moves can take hours. Returns whether a loss must be assessed first.
     pub(super) async fn yield_to_repair(&mut self) -> bool {
         if self.repaired.elapsed() >= REPAIR_STEP {
             self.repair_step().await;

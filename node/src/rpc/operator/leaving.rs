@@ -1,4 +1,4 @@
-//! The operator's calls about leaving: start it, call it off, and tell beforehand whether the node can become empty.
+//! The operator's calls about leaving the cluster: start it, cancel it, and check whether the node can become empty.
 //!
 //! Nothing here moves a shard: `repair/departure.rs` does that.
 
@@ -19,17 +19,17 @@ use crate::policy::moves::{holders_to_forgo, is_left_behind};
 use crate::rpc::{Rpc, report};
 use crate::store::{Held, ShardState, VaultTag};
 
-/// Most stripes whose width is checked, so that the operator gets an answer in seconds.
-const SCAN: usize = 100_000;
+/// The maximum number of stripes whose width is checked, so that the operator gets an answer in seconds.
+const MAX_SCANNED_STRIPES: usize = 100_000;
 
 /// Stripes per batch of that check.
-const PAGE: usize = 1024;
+const PAGE_SIZE: usize = 1024;
 
-/// Most vaults that a warning names.
-const VAULTS_NAMED: usize = 12;
+/// The maximum number of vaults that a warning names.
+const MAX_NAMED_VAULTS: usize = 12;
 
-/// Time for counting the room on the other nodes. The operator's command waits ten seconds for the whole answer.
-const COUNT_DEADLINE: Duration = Duration::from_secs(7);
+/// The time for counting the free space on the other nodes. The operator's command waits ten seconds for the answer.
+const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// After a join, the copies that have moved can fill a disk for as long as they lie in its trash.
 const WAIT_FOR_TRASH: &str =
@@ -44,7 +44,7 @@ pub(super) async fn leave(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Erro
     Ok(weigh(rpc, false).await)
 }
 
-/// Calls a leave off. It does no harm to a node that is not leaving.
+/// Cancels a departure. It does no harm to a node that is not leaving.
 pub(super) async fn stay(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error> {
     match rpc.repair.stay().await {
         Ok(true) => Ok(wire::AdminReply::default()),
@@ -59,14 +59,15 @@ pub(super) async fn stay(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error
     }
 }
 
-/// The reply's text names anything that would keep this node from becoming empty. With `now`, nodes that are away or
-/// full count as missing. Room is always counted on the nodes that answer.
+/// Returns a reply whose text names anything that would keep this node from becoming empty.
+///
+/// With `now`, nodes that are down or full count as missing. Free space is always counted on the nodes that answer.
 pub(super) async fn weigh(rpc: &Arc<Rpc>, now: bool) -> wire::AdminReply {
     let unknown = |why: String| format!("cannot check whether all shards have somewhere to go: {why}");
-    let text = match rpc.blocking(holdings).await {
-        Ok(kinds) => match too_wide(rpc, &kinds, now) {
+    let text = match rpc.blocking(group_stripes).await {
+        Ok(groups) => match width_warning(rpc, &groups, now) {
             Some(text) => text,
-            None => match tokio::time::timeout(COUNT_DEADLINE, too_large(rpc, &kinds)).await {
+            None => match tokio::time::timeout(SPACE_CHECK_TIMEOUT, space_warning(rpc, &groups)).await {
                 Ok(text) => text.unwrap_or_default(),
                 Err(_) => unknown("the other nodes answer too slowly".into()),
             },
@@ -76,80 +77,80 @@ pub(super) async fn weigh(rpc: &Arc<Rpc>, now: bool) -> wire::AdminReply {
     wire::AdminReply { text, ..Default::default() }
 }
 
-/// The stripes here that have one vault and one scheme.
-struct StripeKind {
+/// The local stripes that have the same vault and scheme.
+struct StripeGroup {
     vault: VaultTag,
     scheme: Scheme,
     stripes: usize,
-    /// Of one shard of each.
+    /// The total size of one shard of each stripe.
     bytes: u64,
 }
 
-/// Sorts the first [`SCAN`] stripes. Ids are hashes, so they are a fair sample.
-fn holdings(rpc: &Rpc) -> Vec<StripeKind> {
-    let mut kinds = BTreeMap::new();
+/// Groups the first `MAX_SCANNED_STRIPES` local stripes. Ids are hashes, so they are a fair sample.
+fn group_stripes(rpc: &Rpc) -> Vec<StripeGroup> {
+    let mut groups = BTreeMap::new();
     let mut after = None;
-    for _ in 0..SCAN.div_ceil(PAGE) {
-        let page = rpc.store.stripes(after, PAGE);
+    for _ in 0..MAX_SCANNED_STRIPES.div_ceil(PAGE_SIZE) {
+        let page = rpc.store.stripes(after, PAGE_SIZE);
         let Some(last) = page.last() else { break };
         after = Some(*last);
         let live = |stripe| rpc.store.held(stripe).into_iter().find(|held| held.state == ShardState::Live);
         for Held { vault, scheme, len, .. } in page.iter().filter_map(live) {
-            let new = StripeKind { vault, scheme, stripes: 0, bytes: 0 };
-            let kind = kinds.entry((vault, scheme.k(), scheme.m())).or_insert(new);
-            kind.stripes += 1;
-            kind.bytes += u64::from(len);
+            let new = StripeGroup { vault, scheme, stripes: 0, bytes: 0 };
+            let group = groups.entry((vault, scheme.k(), scheme.m())).or_insert(new);
+            group.stripes += 1;
+            group.bytes += u64::from(len);
         }
     }
-    kinds.into_values().collect()
+    groups.into_values().collect()
 }
 
-/// A warning about stripes that need more nodes than are left; `None` if there are none.
-fn too_wide(rpc: &Rpc, kinds: &[StripeKind], now: bool) -> Option<String> {
+/// Returns a warning if some stripes need more nodes than would remain.
+fn width_warning(rpc: &Rpc, groups: &[StripeGroup], now: bool) -> Option<String> {
     let view = rpc.membership.view();
     let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
     let left = view.ring.nodes().iter().filter(helps).count();
     let how = if now { " up and with room" } else { "" };
     let ring = view.ring.nodes().iter().filter(|node| **node != view.me && view.table.takes_shards(node)).count();
-    let needed = |kind: &StripeKind| match holders_to_forgo(kind.scheme, ring) {
-        Some(holders) if holders > ring && is_left_behind(&view.table, kind.vault) => 1,
-        holders => holders.unwrap_or(kind.scheme.n()),
+    let needed = |group: &StripeGroup| match holders_to_forgo(group.scheme, ring) {
+        Some(holders) if holders > ring && is_left_behind(&view.table, group.vault) => 1,
+        holders => holders.unwrap_or(group.scheme.n()),
     };
-    let wide: usize = kinds.iter().filter(|kind| needed(kind) > left).map(|kind| kind.stripes).sum();
-    let widest = kinds.iter().map(needed).max()?;
-    let vaults = BTreeSet::from_iter(kinds.iter().filter(|kind| needed(kind) > ring).map(|kind| kind.vault));
+    let wide: usize = groups.iter().filter(|group| needed(group) > left).map(|group| group.stripes).sum();
+    let widest = groups.iter().map(needed).max()?;
+    let vaults = BTreeSet::from_iter(groups.iter().filter(|group| needed(group) > ring).map(|group| group.vault));
     let is_any_full = now && view.ring.nodes().iter().any(|node| *node != view.me && !view.table.takes_shards(node));
     (wide > 0).then(|| {
         format!(
             "Without this node {left} remain{how}, but {wide} of the stripes here need as many as {widest} nodes: \
              some of their shards have no other place, and this node cannot become empty before enough other nodes \
              join{}{}",
-            ways_to_narrow(&view.table, &vaults, ring),
+            advice_to_narrow(&view.table, &vaults, ring),
             if is_any_full { WAIT_FOR_TRASH } else { "" }
         )
     })
 }
 
-/// Sentences on how the data of these vaults stops needing more than the `ring` that remains.
-fn ways_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -> String {
+/// Returns advice on how the owners of these vaults can make their data fit on the `ring` nodes that remain.
+fn advice_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -> String {
     let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| ring > 1 && tags.contains(&vault.into()));
     let way = |vault| {
         let name = table.admin_records().owner_name(&vault);
         let name = name.map_or_else(|| format!("Vault {}", VaultId::short(&vault)), |name| format!("{name:?}"));
-        // Otherwise a locked vault's old stripes stay for a month, and take the room of its next backups.
+        // Otherwise a locked vault's old stripes stay for a month, and take the space of its next backups.
         format!(
             ". {name} can follow a narrower scheme with 'potluck vault recode', and then 'potluck prune --now', which \
              frees its deleted data at once and for good"
         )
     };
-    vaults.take(VAULTS_NAMED).map(way).collect()
+    vaults.take(MAX_NAMED_VAULTS).map(way).collect()
 }
 
-/// A warning if the data does not fit on the other nodes that answer.
-async fn too_large(rpc: &Rpc, kinds: &[StripeKind]) -> Option<String> {
+/// Returns a warning if the data does not fit on the other nodes that answer.
+async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
     let view = rpc.membership.view();
-    let sampled: u64 = kinds.iter().map(|kind| kind.bytes).sum();
-    let width = kinds.iter().map(|kind| kind.bytes * kind.scheme.n() as u64).sum::<u64>().checked_div(sampled)?;
+    let sampled: u64 = groups.iter().map(|group| group.bytes).sum();
+    let width = groups.iter().map(|group| group.bytes * group.scheme.n() as u64).sum::<u64>().checked_div(sampled)?;
     let others = stream::iter(view.others_up().filter(|node| view.ring.contains(node)).collect::<Vec<_>>());
     let reports = others.map(|node| async move { Some((node, report::of(rpc, node).await.report?)) });
     let reports: Vec<_> = reports.buffer_unordered(super::ASKED_AT_ONCE).filter_map(std::future::ready).collect().await;

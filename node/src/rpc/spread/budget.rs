@@ -1,4 +1,6 @@
-//! Keeps a node's help for devices within its memory and its owner's budget. It sends nothing.
+//! Limits a helper's work to its memory and to its owner's daily upload budget. This file does no I/O.
+//!
+//! A *helper* encodes and distributes a stripe for a device. It declines while a device on its own LAN is uploading.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,39 +9,39 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// With so many stripes a node asks for no more, as they would only share its uplink. It still takes one that was on
-/// its way already.
-const AT_ONCE: usize = 2;
+/// With this many stripes a helper reports itself busy, because more would only share its uplink. It still accepts one
+/// that was already on its way.
+const MAX_STRIPES: usize = 2;
 
-/// The house counts as uploading for this long after a device in it has sent a large shard.
-const UPLOADING: Duration = Duration::from_secs(45);
+/// The LAN counts as uploading for this long after a device in it has sent a large shard.
+const LAN_UPLOAD_WINDOW: Duration = Duration::from_secs(45);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
 pub(crate) struct Helping {
     /// Bytes per day. A day begins with the first stripe after a start, or after the last day.
     budget: u64,
-    work: watch::Sender<Work>,
+    work: watch::Sender<HelperLoad>,
 }
 
 #[derive(Default)]
-struct Work {
+struct HelperLoad {
     stripes: BTreeSet<StripeId>,
     /// When the day began, and the bytes since.
     day: Option<(Instant, u64)>,
-    house_uploaded: Option<Instant>,
+    last_lan_upload: Option<Instant>,
 }
 
-impl Work {
-    /// The day after a stripe of `bytes` more; `None` if that is too much.
+impl HelperLoad {
+    /// Returns the day's start and total after `bytes` more, or `None` if that exceeds a limit.
     fn with(&self, bytes: u64, budget: u64) -> Option<(Instant, u64)> {
         let (began, spent) = self.day.filter(|(began, _)| began.elapsed() < DAY).unwrap_or((Instant::now(), 0));
-        (self.stripes.len() <= AT_ONCE && bytes <= budget - spent).then(|| (began, spent + bytes))
+        (self.stripes.len() <= MAX_STRIPES && bytes <= budget - spent).then(|| (began, spent + bytes))
     }
 }
 
 /// A stripe that is being spread, until this is dropped.
-pub(crate) struct Job(watch::Sender<Work>, StripeId);
+pub(crate) struct Job(watch::Sender<HelperLoad>, StripeId);
 
 impl Drop for Job {
     fn drop(&mut self) {
@@ -52,22 +54,23 @@ impl Helping {
         Self { budget, work: watch::Sender::default() }
     }
 
-    /// Waits until a stripe is not being spread. Returns whether `bytes` could then be.
+    /// Waits until `stripe` is no longer being spread. Returns whether another stripe of `bytes` would then be
+    /// accepted.
     pub(crate) async fn is_ready_after(&self, stripe: StripeId, bytes: u64) -> bool {
         let mut work = self.work.subscribe();
         let after = work.wait_for(|work| !work.stripes.contains(&stripe)).await;
         after.is_ok_and(|work| {
-            let is_line_free = work.house_uploaded.is_none_or(|time| time.elapsed() >= UPLOADING);
-            is_line_free && work.stripes.len() < AT_ONCE && work.with(bytes, self.budget).is_some()
+            let is_uplink_free = work.last_lan_upload.is_none_or(|time| time.elapsed() >= LAN_UPLOAD_WINDOW);
+            is_uplink_free && work.stripes.len() < MAX_STRIPES && work.with(bytes, self.budget).is_some()
         })
     }
 
-    /// Notes that a device in this house is uploading. Help would take from its line as much as it gives to others.
+    /// Records that a device on this LAN is uploading. Helping would take as much of its uplink as it saves others.
     pub(crate) fn house_uploads(&self) {
-        self.work.send_modify(|work| work.house_uploaded = Some(Instant::now()));
+        self.work.send_modify(|work| work.last_lan_upload = Some(Instant::now()));
     }
 
-    /// Charges a stripe to the budget; `None` if it does not fit, or is being spread already.
+    /// Charges a stripe to the budget. Returns `None` if it does not fit, or is being spread already.
     pub(crate) fn begin(&self, stripe: StripeId, bytes: u64) -> Option<Job> {
         let begun = self.work.send_if_modified(|work| {
             let day = work.with(bytes, self.budget).filter(|_| work.stripes.insert(stripe));
@@ -94,12 +97,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_declines_while_its_own_house_uploads() {
+    async fn a_node_declines_while_a_device_on_its_lan_uploads() {
         let helping = Helping::new(100);
         let stripe = StripeId([1; 32]);
         helping.house_uploads();
         assert!(!helping.is_ready_after(stripe, 1).await);
-        tokio::time::advance(UPLOADING).await;
+        tokio::time::advance(LAN_UPLOAD_WINDOW).await;
         assert!(helping.is_ready_after(stripe, 1).await);
     }
 }

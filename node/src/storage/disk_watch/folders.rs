@@ -1,14 +1,14 @@
-//! Tells whether a disk of the running node was pulled out, or its folder deleted. The node must stop then.
+//! Detects that a disk of the running node was unplugged, or that its folder was deleted. The node must then stop.
 //!
-//! The process could not take the disk back: its open files and its service's sandbox hold on to the dead file system.
-//! Peers would count its shards as safe while those files stay readable, and as lost afterwards. They wait some days
-//! for a node that is only away.
+//! The process could not use the disk again: its open files and its service's sandbox keep the dead file system alive.
+//! Peers would count its shards as safe while those files stay readable, and as lost afterwards. For a node that is
+//! only down, they wait some days before they rebuild.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::store::segments::disk::STORE_FOLDER;
-use crate::store::segments::disk::shelves::{self, SHELF};
+use crate::store::segments::disk::shelves::SHELF;
+use crate::store::segments::disk::{STORE_FOLDER, shelves};
 use crate::{identity, os};
 
 /// A folder of the store, with the device that it was on at the start.
@@ -22,13 +22,14 @@ impl Folder {
         Self { device: os::device_entry(&path), path }
     }
 
-    /// The files alone do not tell: Linux goes on showing a folder that was written just before its disk was pulled.
+    /// The files alone do not show this: Linux goes on listing a folder that was written just before its disk was
+    /// pulled.
     fn has_lost_device(&self) -> bool {
         self.device.as_ref().is_some_and(|device| matches!(device.try_exists(), Ok(false)))
     }
 }
 
-/// The folders that a node has opened. A shelf that is added later is not used before the next start.
+/// The folders that the node has opened. A further disk that is added later is not used before the next start.
 pub(crate) struct OpenFolders {
     data: PathBuf,
     store: Folder,
@@ -46,10 +47,10 @@ impl OpenFolders {
         Self { data: data.into(), store: Folder::new(store), shelves }
     }
 
-    /// The first that is gone. The system answers from its cache, so no disk spins up.
+    /// Returns the first folder that is gone. The system answers from its cache, so no disk spins up.
     pub(crate) fn missing(&self) -> Option<PathBuf> {
         let Self { data, store, shelves } = self;
-        // The store's own folder has no mark. A working file system answers "not found", and a dead one fails.
+        // The store's own folder has no marker file. A working file system answers "not found", and a dead one fails.
         let is_dead =
             store.path.join(SHELF).try_exists().is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied);
         if is_dead || store.has_lost_device() {
@@ -59,7 +60,7 @@ impl OpenFolders {
             return Some(data.clone());
         }
         let is_gone = |shelf: &&Folder| shelf.has_lost_device() || fs::metadata(shelf.path.join(SHELF)).is_err();
-        // A shelf that was emptied leaves the list before it loses its mark.
+        // A further disk that was emptied leaves the list before it loses its marker file.
         let is_listed = |shelf: &PathBuf| shelves::listed(&store.path).is_ok_and(|listed| listed.contains(shelf));
         shelves.iter().filter(is_gone).map(|shelf| shelf.path.clone()).find(is_listed)
     }

@@ -1,41 +1,44 @@
-//! How fast scrub reads the log.
+//! Decides how fast scrub reads the log.
+//!
+//! Scrub reads in small steps with pauses between them. If the log is small enough, it reads only in the *disk hours*,
+//! the part of the day in which all background work runs, so that the disk can spin down for the rest.
 
 use std::time::Duration;
 
 use crate::config::{Config, SCRUB_TIME};
 use crate::policy::shift;
 
-/// Longest pause between two steps, so that a nearly empty node still notices new shards.
+/// The longest pause between two steps, so that a nearly empty node still notices new shards.
 pub(crate) const REST: Duration = Duration::from_secs(60);
 
-/// Shortest pause between two steps, so that scrub never monopolises the disk.
+/// The shortest pause between two steps, so that scrub never monopolises the disk.
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 
 /// Bytes read per step. Other reads wait about a millisecond for it.
 pub(crate) const STEP: u64 = 1 << 20;
 
 /// The most bytes per second that these steps and pauses allow.
-const RATE: u64 = STEP * 1000 / PAUSE.as_millis() as u64;
+const MAX_RATE: u64 = STEP * 1000 / PAUSE.as_millis() as u64;
 
-/// Bytes per second that a desktop disk bears for good. That is 47 TB a year, and such disks are made for 55.
-const LASTING_RATE: u64 = 1_500_000;
+/// The bytes per second that a desktop disk sustains for years. That is 47 TB a year, and such disks are rated for 55.
+const SUSTAINABLE_RATE: u64 = 1_500_000;
 
-/// With a shorter period, scrub cannot wait for the next shift.
-const IN_SHIFTS: Duration = Duration::from_secs(2 * 86_400);
+/// With a shorter period than this, scrub cannot wait for the next disk hours.
+const MIN_PERIOD_FOR_DISK_HOURS: Duration = Duration::from_secs(2 * 86_400);
 
-/// The time in which a log of so many `bytes` is read once. An operator who asks for less than the default gets that.
+/// Returns the time in which a log of this size is read once. A configured time below the default is never stretched.
 pub(crate) fn period(config: &Config, bytes: u64) -> Duration {
-    match config.scrub_time < SCRUB_TIME {
-        true => config.scrub_time,
-        false => config.scrub_time.max(Duration::from_secs(bytes / LASTING_RATE)),
+    if config.scrub_time < SCRUB_TIME {
+        return config.scrub_time;
     }
+    config.scrub_time.max(Duration::from_secs(bytes / SUSTAINABLE_RATE))
 }
 
-/// Whether the shifts suffice to read so many `bytes` in time, with half of the budget.
+/// Returns whether the disk hours suffice to read `bytes` in one period, with half of the background budget.
 pub(crate) fn fits_in_shifts(config: &Config, bytes: u64) -> bool {
     let time = period(config, bytes);
-    let rate = config.background_budget.min(RATE) / 2;
-    time >= IN_SHIFTS && bytes <= (time / shift::ONE_IN).as_secs().saturating_mul(rate)
+    let rate = config.background_budget.min(MAX_RATE) / 2;
+    time >= MIN_PERIOD_FOR_DISK_HOURS && bytes <= (time / shift::ONE_IN).as_secs().saturating_mul(rate)
 }
 
 #[cfg(test)]

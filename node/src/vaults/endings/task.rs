@@ -1,4 +1,4 @@
-//! The loop that counts down ended vaults and moves their shards to the trash when the time is over.
+//! The task that advances the countdowns of ended vaults, and moves their shards to the trash when the time is up.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,66 +12,72 @@ use crate::store::{StoreError, VaultTag};
 use crate::vaults::Vaults;
 use crate::vaults::endings::{judge, stated};
 
-/// Time between two checks of the counts.
-const INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two checks of the countdowns.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Stripes per batch.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 
-/// Cost of reading a stripe's header, in bytes of the background budget.
-const LOOK_BYTES: usize = 4096;
+/// The cost of reading a stripe's header, in bytes of the background budget.
+const HEADER_READ_COST: usize = 4096;
 
 /// Counts down, and trashes the shards of vaults whose time is up, until `stop` is set.
 pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
-    let mut given = BTreeSet::new();
+    let mut trashed = BTreeSet::new();
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            looked = look(&vaults, &mut given) => if let Err(error) = looked {
+            checked = check(&vaults, &mut trashed) => if let Err(error) = checked {
                 tracing::error!(%error, "a vault's ending cannot be applied: will retry");
             }
         }
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
 
-/// Acts on the current counts. Vaults already `given` to the trash since the start need no new scan.
-async fn look(vaults: &Arc<Vaults>, given: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
+/// Acts on the current countdowns. `trashed` holds the vaults whose shards this run has already moved to the trash.
+async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
     let view = vaults.membership.view();
     let before = vaults.endings.counts.lock().clone();
     let running_ms = vaults.ctx.running_ms();
-    let (counts, over) = judge(stated(&view.table), &before, running_ms);
-    let was_over = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
-    let back: BTreeSet<VaultId> = was_over.filter(|vault| !over.contains(vault)).collect();
-    vaults.live_sets.set_ended(over.clone());
-    given.retain(|vault| over.contains(vault));
-    if !back.is_empty() {
-        let wanted = back.clone();
-        let shards = go_over(vaults, &back, move |vaults, stripes| take_back(vaults, &wanted, stripes)).await?;
-        tracing::info!(vaults = back.len(), shards, "endings were cancelled: the vaults' remaining shards are revived");
+    let (counts, expired) = judge(stated(&view.table), &before, running_ms);
+    let was_expired = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
+    let cancelled: BTreeSet<VaultId> = was_expired.filter(|vault| !expired.contains(vault)).collect();
+    vaults.live_sets.set_ended(expired.clone());
+    trashed.retain(|vault| expired.contains(vault));
+    if !cancelled.is_empty() {
+        let wanted = cancelled.clone();
+        let shards =
+            for_each_batch(vaults, &cancelled, move |vaults, stripes| revive(vaults, &wanted, stripes)).await?;
+        tracing::info!(
+            vaults = cancelled.len(),
+            shards,
+            "endings were cancelled: the vaults' remaining shards are revived"
+        );
     }
     // Saved after the revival, so that a node which is stopped midway resumes it.
     vaults.blocking(move |vaults| vaults.endings.set(counts)).await??;
-    // A node that reaches no more than half of the ring moves nothing.
-    if !over.is_subset(given) && view.majority() {
-        let ended = over.clone();
-        let shards =
-            go_over(vaults, &over, move |vaults, stripes| vaults.live_sets.give_up(&ended, stripes, running_ms))
-                .await?;
-        tracing::info!(vaults = over.len(), shards, "moved the shards of ended vaults to the trash");
-        *given = over;
+    // A node without a majority may have an outdated table, so it trashes nothing.
+    if !expired.is_subset(trashed) && view.majority() {
+        let ended = expired.clone();
+        let shards = for_each_batch(vaults, &expired, move |vaults, stripes| {
+            vaults.live_sets.give_up(&ended, stripes, running_ms)
+        })
+        .await?;
+        tracing::info!(vaults = expired.len(), shards, "moved the shards of ended vaults to the trash");
+        *trashed = expired;
     }
     Ok(())
 }
 
-/// Revives these vaults' shards, except those that their own live sets condemn. Blocks on the disk.
-fn take_back(vaults: &Vaults, vault_ids: &BTreeSet<VaultId>, stripes: &[StripeId]) -> Result<u64, StoreError> {
-    let mut taken = 0;
+/// Revives these vaults' shards, except those that their own live sets make garbage. Blocks on the disk.
+fn revive(vaults: &Vaults, vault_ids: &BTreeSet<VaultId>, stripes: &[StripeId]) -> Result<u64, StoreError> {
+    let mut revived = 0;
     for stripe in stripes {
         match vaults.store.header(stripe) {
             Ok(header) if vault_ids.contains(&header.vault) => vaults.live_sets.hold(stripe, 0)?,
@@ -79,13 +85,13 @@ fn take_back(vaults: &Vaults, vault_ids: &BTreeSet<VaultId>, stripes: &[StripeId
             Err(error) if !error.lost() => return Err(error),
             _ => continue,
         }
-        taken += 1;
+        revived += 1;
     }
-    Ok(taken)
+    Ok(revived)
 }
 
 /// Runs `act` on all local stripes of these vaults, within the background budget, and sums the results.
-async fn go_over(
+async fn for_each_batch(
     vaults: &Arc<Vaults>,
     vault_ids: &BTreeSet<VaultId>,
     act: impl Fn(&Vaults, &[StripeId]) -> Result<u64, StoreError> + Clone + Send + 'static,
@@ -96,11 +102,11 @@ async fn go_over(
     let mut after = None;
     let mut done = 0;
     loop {
-        let mut stripes = vaults.store.stripes(after, BATCH);
+        let mut stripes = vaults.store.stripes(after, BATCH_SIZE);
         let Some(last) = stripes.last() else { return Ok(done) };
         after = Some(*last);
         stripes.retain(|stripe| vaults.store.held(stripe).first().is_some_and(|held| tags.contains(&held.vault)));
-        vaults.throttle.pace(stripes.len() * LOOK_BYTES).await;
+        vaults.throttle.pace(stripes.len() * HEADER_READ_COST).await;
         let act = act.clone();
         done += vaults.blocking(move |vaults| act(vaults, &stripes)).await??;
     }

@@ -1,8 +1,8 @@
-//! Spares settled replicas the exchanges that would change nothing.
+//! Avoids the periodic head exchanges between settled replicas that would change nothing.
 //!
-//! Two nodes compare one digest over all vaults whose heads both replicate. If it differs, the reply has a mark for
-//! each vault, and only those that differ are exchanged. A node that lies here only withholds its heads, as it always
-//! could. Unsettled replicas exchange everything, so the rules of settling know nothing of this.
+//! Two nodes compare one digest over all vaults whose heads both replicate. If it differs, the reply carries a
+//! *fingerprint* of each vault's heads, and only the vaults that differ are exchanged. A node that lies here only
+//! withholds its heads, which it always could. Unsettled replicas skip nothing, so settling does not depend on this.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,20 +13,21 @@ use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::replica::Replica;
 use potluck_proto::wire::{self, reply, request};
 
-use super::{DEADLINE, EXCHANGES, Heads};
+use super::{EXCHANGE_TIMEOUT, EXCHANGES, Heads};
 use crate::membership::View;
 
-/// The vaults of which each peer has the same heads as this node.
+/// The pairs of a peer and a vault for which the peer has the same heads as this node.
 pub(super) type Agreed = BTreeSet<(NodeId, VaultId)>;
 
-/// What lets this node leave the next comparison to a peer. That peer's next head then arrives with its round.
+/// The last comparison with a peer. It lets this node skip its own call if the peer has just made an equal one.
 pub(super) struct LastComparison {
-    /// This node's steps, as that peer has heard them.
+    /// This node's step counter, as it was last sent to that peer.
     told: wire::Steps,
     /// The digest that the peer has sent since this node's last round, if it was the same as here.
     shared: Option<Bytes>,
 }
 
+/// Returns a hash of a replica's list and heads.
 pub(super) fn mark(vault: &VaultId, replica: &Replica) -> u64 {
     let heads = BTreeSet::from_iter(replica.heads().iter().map(|head| head.id().0));
     let bytes = Vec::from_iter([vault.0, replica.list().id().0].into_iter().chain(heads).flatten());
@@ -38,7 +39,7 @@ fn digest(marks: &BTreeMap<VaultId, u64>) -> Bytes {
 }
 
 impl Heads {
-    /// The marks of the vaults that have both nodes on their list.
+    /// Returns the fingerprints of the vaults whose list contains both nodes.
     async fn marks(&self, both: [NodeId; 2]) -> BTreeMap<VaultId, u64> {
         let slots = self.slots.lock().clone();
         let mut marks = BTreeMap::new();
@@ -51,6 +52,7 @@ impl Heads {
         marks
     }
 
+    /// Answers a peer's digest: either "same", or the fingerprints of all shared vaults.
     pub(super) async fn answer_digest(&self, caller: NodeId, call: &wire::ExchangeHeads) -> wire::HeadsReply {
         let marks = self.marks([self.membership.view().me, caller]).await;
         let is_same = digest(&marks) == call.digest;
@@ -64,13 +66,14 @@ impl Heads {
         }
     }
 
+    /// Compares digests with all peers that are up.
     pub(super) async fn compare_digests(&self, endpoint: &Endpoint, view: &View) -> Agreed {
         let calls = Vec::from_iter(view.others_up().map(|node| self.compare_with(endpoint, view, node)));
         let agreed: Vec<_> = stream::iter(calls).buffer_unordered(EXCHANGES).collect().await;
         agreed.into_iter().flatten().flatten().collect()
     }
 
-    /// Nodes up to 0.4 refuse the call, and so agree on nothing.
+    /// Returns the vaults on which this node and a peer agree, or `None` if they share none or the call fails.
     async fn compare_with(&self, endpoint: &Endpoint, view: &View, node: NodeId) -> Option<Agreed> {
         let marks = self.marks([view.me, node]).await;
         let peer = view.peer(&node).filter(|_| !marks.is_empty())?;
@@ -83,7 +86,7 @@ impl Heads {
         let steps = Some(told);
         let call =
             request::Kind::ExchangeHeads(wire::ExchangeHeads { digest: digest(&marks), steps, ..Default::default() });
-        let Ok((reply::Kind::Heads(reply), _)) = endpoint.call(&peer, call, Vec::new(), DEADLINE).await else {
+        let Ok((reply::Kind::Heads(reply), _)) = endpoint.call(&peer, call, Vec::new(), EXCHANGE_TIMEOUT).await else {
             return None;
         };
         self.memory.lock().is_told(node, reply.memory.map_or(0, |memory| memory.step));

@@ -2,10 +2,10 @@
 //!
 //! A replica that has lost acknowledged heads must say so, but cannot notice the loss alone. So a node counts *steps*:
 //! one for each round in which it accepted heads. It persists a step before announcing it, and peers persist the last
-//! step that they heard. After a rollback, a peer names a step that the node does not know.
+//! step that they received. After a rollback, a peer reports a step that the node does not know: a *forgotten* step.
 //!
 //! The log sequence or the member record's generation would not work, because the copy soon reaches the same values. So
-//! the count leaps by a random amount at each startup, and any skipped step must come from a forgotten run.
+//! the counter *leaps* by a random amount at each start, and any skipped step must come from a forgotten run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +13,16 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
 use potluck_proto::wire;
 
-/// Newest version of the stored format.
+/// The newest version of the stored format.
 const VERSION: u16 = 1;
 
-/// Most peers whose last step is kept. In any supported cluster, fewer share a vault's heads with one node.
+/// The maximum number of peers whose last step is kept. In any supported cluster, fewer share a vault's heads with one
+/// node.
 const NODES_LIMIT: usize = 16_384;
 
 /// How far ahead a forgotten step may be; thousands of restarts stay below this. A step beyond it is forged, and would
 /// use up the counter.
-const FARTHEST: u64 = 1 << 48;
+const MAX_STEPS_AHEAD: u64 = 1 << 48;
 
 /// The steps that a node knows to be its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,7 +41,7 @@ impl Steps {
         Self { found, first, now: first }
     }
 
-    /// Whether the node has taken this step.
+    /// Returns whether the node has taken this step.
     pub(super) fn knows(&self, step: u64) -> bool {
         step <= self.found || (self.first..=self.now).contains(&step)
     }
@@ -60,17 +61,17 @@ pub(super) struct Memory {
     /// Its persisted steps, which may be announced.
     own: Steps,
     /// Heads were accepted since the last step.
-    moved: bool,
+    has_new_heads: bool,
     /// The last step of each other node.
     others: BTreeMap<NodeId, u64>,
     /// `others` has unsaved changes.
-    heard: bool,
+    has_unsaved_peers: bool,
     /// The random leap of this run.
     leap: u32,
     /// A step that this node has forgotten.
     forgotten: Option<u64>,
     /// Peers that have reported a forgotten step in this run. Each may do so once, so a liar cannot block settling.
-    tellers: BTreeSet<NodeId>,
+    reporters: BTreeSet<NodeId>,
 }
 
 impl Memory {
@@ -92,12 +93,12 @@ impl Memory {
         self.own
     }
 
-    /// Notes that heads were accepted.
+    /// Records that heads were accepted.
     pub(super) fn moves(&mut self) {
-        self.moved = true;
+        self.has_new_heads = true;
     }
 
-    /// Notes a peer's steps and returns its last remembered step. That advances only if the peer still knows it.
+    /// Records a peer's steps, and returns the step that is remembered for it. That advances only if the peer knows it.
     pub(super) fn hear(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
         let last = self.others.get(&node).copied().unwrap_or(0);
         if steps.now == last || !Steps::from_wire(steps).knows(last) {
@@ -105,53 +106,56 @@ impl Memory {
         }
         if self.others.len() < NODES_LIMIT || last > 0 {
             self.others.insert(node, steps.now);
-            self.heard = true;
+            self.has_unsaved_peers = true;
         }
         steps.now
     }
 
     /// The next steps to announce, and the bytes to persist first. `None` if nothing has changed.
     pub(super) fn next(&mut self) -> Option<(Steps, Vec<u8>)> {
-        let moved = std::mem::take(&mut self.moved);
-        let heard = std::mem::take(&mut self.heard);
-        let next = Steps { now: self.own.now.saturating_add(u64::from(moved)), ..self.own };
-        (moved || heard).then(|| (next, self.encode(next)))
+        let has_new_heads = std::mem::take(&mut self.has_new_heads);
+        let has_unsaved_peers = std::mem::take(&mut self.has_unsaved_peers);
+        let next = Steps { now: self.own.now.saturating_add(u64::from(has_new_heads)), ..self.own };
+        (has_new_heads || has_unsaved_peers).then(|| (next, self.encode(next)))
     }
 
-    /// Notes the last step of this node that the peer `by` remembers.
+    /// Records the last step of this node that the peer `by` remembers.
     pub(super) fn is_told(&mut self, by: NodeId, step: u64) {
-        let is_made_up = step >= self.own.now.saturating_add(FARTHEST);
-        if !self.own.knows(step) && !is_made_up && self.tellers.insert(by) {
+        let is_made_up = step >= self.own.now.saturating_add(MAX_STEPS_AHEAD);
+        if !self.own.knows(step) && !is_made_up && self.reporters.insert(by) {
             self.forgotten = self.forgotten.max(Some(step));
         }
     }
 
-    /// Whether a peer has reported a forgotten step that is not yet handled.
+    /// Returns whether a peer has reported a forgotten step that is not yet handled.
     pub(super) fn has_forgotten(&self) -> bool {
         self.forgotten.is_some()
     }
 
-    /// Like [`Memory::next`], but leaps past the forgotten step. Persist it only after marking all replicas.
+    /// Like `next`, but leaps past the forgotten step. Persist the result only after marking all replicas as forgotten.
     pub(super) fn next_after_forgotten(&self) -> Option<(Steps, Vec<u8>)> {
         let next = Steps::after(self.forgotten?.max(self.own.now), self.leap);
         Some((next, self.encode(next)))
     }
 
-    /// These steps are on disk.
+    /// Records that these steps are on disk.
     pub(super) fn kept(&mut self, steps: Steps) {
         self.own = steps;
         self.forgotten = self.forgotten.filter(|step| !steps.knows(*step));
     }
 
-    /// Notes a failed write, so that it is retried.
+    /// Records a failed write, so that it is retried.
     pub(super) fn not_kept(&mut self) {
-        (self.moved, self.heard) = (true, true);
+        self.has_new_heads = true;
+        self.has_unsaved_peers = true;
     }
 
     pub(super) fn encode(&self, own: Steps) -> Vec<u8> {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION).u64(own.now).varint(self.others.len() as u64);
-        self.others.iter().for_each(|(node, step)| _ = encoder.raw(node.as_bytes()).u64(*step));
+        for (node, step) in &self.others {
+            encoder.raw(node.as_bytes()).u64(*step);
+        }
         encoder.into_bytes()
     }
 }
@@ -177,7 +181,7 @@ mod tests {
         assert_eq!(memory.next(), None);
     }
 
-    /// Whether the other names a step that this one has forgotten.
+    /// Returns whether the other names a step that this one has forgotten.
     fn is_set_back(memory: &mut Memory, other: &mut Memory) -> bool {
         let step = other.hear(ME, &memory.own().to_wire());
         memory.is_told(NodeId([2; 32]), step);
@@ -185,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_goes_on_is_never_told_that_it_has_forgotten() {
+    fn restarts_are_not_taken_for_rollbacks() {
         let mut disk = Vec::new();
         let mut others = [Memory::default(), Memory::default()];
         for life in 0..20 {
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_told_so_by_all_who_remember_more_until_it_knows() {
+    fn peers_report_a_rollback_until_the_node_has_handled_it() {
         let mut disk = Vec::new();
         let mut other = Memory::default();
         let mut away = Memory::default();
@@ -233,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_lies_is_believed_once() {
+    fn a_lying_peer_is_believed_only_once() {
         let mut memory = start(&mut Vec::new(), 0);
         memory.is_told(ME, u64::MAX);
         assert!(!memory.has_forgotten());
@@ -247,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_as_documented() {
+    fn the_stored_format_is_as_documented() {
         let mut memory = Memory::begin(None, 0).unwrap();
         memory.hear(ME, &wire::Steps { found: 0, first: 3, now: 9 });
         let expected = [&[1, 0][..], &1u64.to_le_bytes(), &[1], &ME.0, &9u64.to_le_bytes()].concat();

@@ -1,7 +1,8 @@
-//! The heads of one vault that this replica has held, thinned to a budget. It sends nothing and stores nothing.
+//! The head history of one vault, limited to a byte budget. This file does no I/O. Layout: FORMAT.md, "History".
 //!
-//! Only this node's clocks count, and a head is worth the time between its device's previous and next one. A device
-//! that commits more often therefore only makes its own heads cheaper. Layout: FORMAT.md, "History".
+//! Over the budget, the least valuable heads are dropped. Only this node's clock counts, and a head's value is the time
+//! between the previous and the next head of its device. So a device that floods the vault with commits only makes its
+//! own heads cheaper, and cannot push out the others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,34 +14,34 @@ use potluck_proto::head::{HEAD_LIMIT, SignedHead};
 use potluck_proto::id::DeviceId;
 use potluck_proto::wire;
 
-/// Most bytes of heads: about 600 usual ones.
-const BUDGET: usize = 256 << 10;
+/// The maximum size of a timeline's heads in bytes, which is about 600 typical heads.
+const MAX_BYTES: usize = 256 << 10;
 
-/// Beyond this age in milliseconds, a head is kept only to cover its part of the time: twice the default delay.
+/// Beyond this age, twice the default grace period, a head is kept only to cover its part of the timeline.
 const RECENT_MS: u64 = 60 * 86_400_000;
 
-/// Stands for a time that has not come yet.
-const OPEN: u64 = u64::MAX;
+/// The value of a time that has not come yet.
+const NOT_YET: u64 = u64::MAX;
 
 const VERSION: u16 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Entry {
+struct TimelineEntry {
     head: Bytes,
     device: DeviceId,
     live_set: u64,
     is_guests: bool,
-    /// When its device's previous head came, when it came, and when the next came, in milliseconds since 1970.
-    after_ms: u64,
-    came_ms: u64,
-    went_ms: u64,
-    /// The node's running time when a later live set was ripe.
-    swept_ms: u64,
+    /// When its device's previous head, this head, and its device's next head arrived, in milliseconds since 1970.
+    previous_arrival_ms: u64,
+    arrival_ms: u64,
+    superseded_ms: u64,
+    /// The node's running time when the grace period of a later live set ended.
+    expired_ms: u64,
 }
 
 /// Heads in the order of their arrival.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Timeline(Vec<Entry>);
+pub(crate) struct Timeline(Vec<TimelineEntry>);
 
 impl Timeline {
     /// Adds a head, and returns whether it is new.
@@ -49,25 +50,26 @@ impl Timeline {
             return false;
         }
         let device = head.device.device();
-        let mut after_ms = now_ms;
+        let mut previous_arrival_ms = now_ms;
         if let Some(last) = self.0.iter_mut().rfind(|entry| entry.device == device) {
-            (last.went_ms, after_ms) = (last.went_ms.min(now_ms), last.came_ms);
+            last.superseded_ms = last.superseded_ms.min(now_ms);
+            previous_arrival_ms = last.arrival_ms;
         }
         let live_set = head.live_set;
         let is_guests = head.is_guests();
         let head = head.bytes().clone();
-        self.0.push(Entry {
+        self.0.push(TimelineEntry {
             head,
             device,
             live_set,
             is_guests,
-            after_ms,
-            came_ms: now_ms,
-            went_ms: OPEN,
-            swept_ms: OPEN,
+            previous_arrival_ms,
+            arrival_ms: now_ms,
+            superseded_ms: NOT_YET,
+            expired_ms: NOT_YET,
         });
-        if self.bytes() > BUDGET {
-            self.thin(now_ms);
+        if self.bytes() > MAX_BYTES {
+            self.shrink(now_ms);
         }
         true
     }
@@ -76,15 +78,17 @@ impl Timeline {
         self.0.iter().map(|entry| entry.head.len()).sum()
     }
 
-    /// Half of the budget keeps the recent heads that lasted longest. The rest covers all time, the older more thinly.
-    fn thin(&mut self, now_ms: u64) {
+    /// Drops heads down to 7/8 of the budget. Half of it keeps the recent heads that were current for longest. The rest
+    /// covers the whole timeline, more sparsely with age.
+    fn shrink(&mut self, now_ms: u64) {
         let mut is_kept = self.longest_lasting(now_ms);
-        while self.bytes() > BUDGET / 8 * 7 {
+        while self.bytes() > MAX_BYTES / 8 * 7 {
             let mut last = BTreeMap::new();
             let mut next = BTreeMap::new();
-            let from = Vec::from_iter(self.0.iter().map(|entry| last.insert(entry.device, entry.came_ms).unwrap_or(0)));
+            let from =
+                Vec::from_iter(self.0.iter().map(|entry| last.insert(entry.device, entry.arrival_ms).unwrap_or(0)));
             let worth = self.0.iter().enumerate().rev().map(|(index, entry)| {
-                let until = next.insert(entry.device, entry.came_ms).unwrap_or(now_ms);
+                let until = next.insert(entry.device, entry.arrival_ms).unwrap_or(now_ms);
                 let [gap, age] = [until, now_ms].map(|end| end.abs_diff(from[index]) as f64 + 1.0);
                 (index, gap / age / entry.head.len() as f64)
             });
@@ -95,31 +99,32 @@ impl Timeline {
         }
     }
 
+    /// Returns, for each entry, whether it is among the recent heads that were current for longest.
     fn longest_lasting(&self, now_ms: u64) -> Vec<bool> {
-        let is_recent = |(_, entry): &(usize, &Entry)| now_ms.saturating_sub(entry.went_ms) < RECENT_MS;
+        let is_recent = |(_, entry): &(usize, &TimelineEntry)| now_ms.saturating_sub(entry.superseded_ms) < RECENT_MS;
         let mut recent: Vec<_> = self.0.iter().enumerate().filter(is_recent).collect();
         // By powers of two, so that the older of two similar heads stays.
         recent.sort_by_key(|(_, entry)| {
-            let lasted = entry.went_ms.min(now_ms).saturating_sub(entry.after_ms);
+            let lasted = entry.superseded_ms.min(now_ms).saturating_sub(entry.previous_arrival_ms);
             Reverse((lasted / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
         });
         let mut is_kept = vec![false; self.0.len()];
         let mut bytes = 0;
         for (index, entry) in recent {
             bytes += entry.head.len();
-            is_kept[index] = bytes <= BUDGET / 2;
+            is_kept[index] = bytes <= MAX_BYTES / 2;
         }
         is_kept
     }
 
-    /// Drops the heads that have been older than the `delay_elapsed` live set for the `trash` time. Returns whether
-    /// anything has changed.
+    /// Drops the heads whose data has been garbage for the `trash` time. `delay_elapsed` is the newest live set whose
+    /// grace period is over. Returns whether anything has changed.
     pub(crate) fn advance(&mut self, running_ms: u64, delay_elapsed: u64, trash: Duration) -> bool {
         let mut has_changed = false;
         self.0.retain_mut(|entry| {
-            let since_ms = if entry.live_set < delay_elapsed { entry.swept_ms.min(running_ms) } else { OPEN };
-            let stays = since_ms == OPEN || Duration::from_millis(running_ms - since_ms) < trash;
-            has_changed |= std::mem::replace(&mut entry.swept_ms, since_ms) != since_ms || !stays;
+            let since_ms = if entry.live_set < delay_elapsed { entry.expired_ms.min(running_ms) } else { NOT_YET };
+            let stays = since_ms == NOT_YET || Duration::from_millis(running_ms - since_ms) < trash;
+            has_changed |= std::mem::replace(&mut entry.expired_ms, since_ms) != since_ms || !stays;
             stays
         });
         has_changed
@@ -128,13 +133,15 @@ impl Timeline {
     /// Adds the heads of other nodes' histories. Of two times for one head, the earlier counts.
     pub(crate) fn adopt(&mut self, mut heads: Vec<(u64, SignedHead)>) {
         let own = std::mem::take(&mut self.0).into_iter();
-        heads.extend(own.filter_map(|entry| Some((entry.came_ms, SignedHead::decode(entry.head).ok()?))));
+        heads.extend(own.filter_map(|entry| Some((entry.arrival_ms, SignedHead::decode(entry.head).ok()?))));
         heads.sort_by_key(|(time_ms, _)| *time_ms);
-        heads.iter().for_each(|(time_ms, head)| _ = self.note(head, *time_ms));
+        for (time_ms, head) in &heads {
+            self.note(head, *time_ms);
+        }
     }
 
     pub(crate) fn to_wire(&self) -> Vec<wire::PastHead> {
-        self.0.iter().map(|entry| wire::PastHead { head: entry.head.clone(), time_ms: entry.came_ms }).collect()
+        self.0.iter().map(|entry| wire::PastHead { head: entry.head.clone(), time_ms: entry.arrival_ms }).collect()
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -142,7 +149,7 @@ impl Timeline {
         encoder.u16(VERSION);
         for entry in &self.0 {
             encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.live_set).u8(entry.is_guests.into());
-            encoder.u64(entry.after_ms).u64(entry.came_ms).u64(entry.went_ms).u64(entry.swept_ms);
+            encoder.u64(entry.previous_arrival_ms).u64(entry.arrival_ms).u64(entry.superseded_ms).u64(entry.expired_ms);
         }
         [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
     }
@@ -154,15 +161,15 @@ impl Timeline {
         let mut entries = Vec::new();
         decoder.version("history", VERSION)?;
         while decoder.left() > 0 {
-            entries.push(Entry {
+            entries.push(TimelineEntry {
                 head: Bytes::copy_from_slice(decoder.bytes("head", HEAD_LIMIT)?),
                 device: decoder.id("device")?,
                 live_set: decoder.u64("sweep")?,
                 is_guests: decoder.u8("guest")? == 1,
-                after_ms: decoder.u64("after")?,
-                came_ms: decoder.u64("came")?,
-                went_ms: decoder.u64("went")?,
-                swept_ms: decoder.u64("running time")?,
+                previous_arrival_ms: decoder.u64("after")?,
+                arrival_ms: decoder.u64("came")?,
+                superseded_ms: decoder.u64("went")?,
+                expired_ms: decoder.u64("running time")?,
             });
         }
         Ok(Self(entries))
@@ -201,7 +208,7 @@ mod tests {
             good.iter().zip(1..).for_each(|(head, day)| _ = timeline.note(head, day * 24 * HOUR));
             for number in 0..count {
                 timeline.note(&head(100 + number, number, width), month + number * pause);
-                assert!(timeline.bytes() <= BUDGET);
+                assert!(timeline.bytes() <= MAX_BYTES);
             }
             assert!(good.iter().all(|head| !timeline.note(head, 0)), "{count} heads, {pause} ms apart");
         }
@@ -211,7 +218,7 @@ mod tests {
     fn a_steady_stream_of_commits_leaves_some_of_every_day() {
         let mut timeline = Timeline::default();
         (0..30 * 24 * 6).for_each(|number| _ = timeline.note(&head(number + 1, 0, 1), number * HOUR / 6));
-        let longest = timeline.0.windows(2).map(|two| two[1].came_ms - two[0].came_ms).max().unwrap();
+        let longest = timeline.0.windows(2).map(|two| two[1].arrival_ms - two[0].arrival_ms).max().unwrap();
         assert!(longest < 24 * HOUR, "{} hours", longest / HOUR);
     }
 

@@ -1,8 +1,8 @@
-//! Limits the live set numbers that devices name when they store or hold a stripe.
+//! Limits the live set numbers that devices *claim* when they store or hold a stripe.
 //!
-//! A stripe outlives all live sets up to the one named for it. With a number far ahead, a device could store data that
-//! no prune removes, even after the device is revoked. Nodes are believed: they only pass numbers on, and that saves
-//! stripes with few shards.
+//! A stripe survives all live sets up to the one named for it. With a number far ahead, a device could store data that
+//! no prune removes, even after the device is revoked. So a high number is checked against the head replicas, and their
+//! answer is cached here. Nodes are trusted: they only pass numbers on, which saves stripes that have few shards left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 /// How far a device may be ahead of the newest agreed live set. A pruning device names the next live set before any
 /// head does, and another prune may happen while an answer is cached.
-const AHEAD: u64 = 2;
+const MAX_LEAD: u64 = 2;
 
 /// How long the replicas' answer is cached. It limits how often a device with wrong numbers can have them asked.
-const REMEMBERED: Duration = Duration::from_secs(10);
+const CACHE_LIFETIME: Duration = Duration::from_secs(10);
 
-/// Most vaults in the cache. When it is full, devices are believed.
-const VAULTS: usize = 1024;
+/// The maximum number of vaults in the cache. When it is full, claims are accepted unchecked.
+const MAX_VAULTS: usize = 1024;
 
 /// The latest answer of a vault's head replicas.
 #[derive(Debug, Default)]
@@ -32,17 +32,18 @@ pub(crate) struct Answer {
 
 impl Answer {
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {
-        self.at.is_some_and(|at| now.saturating_duration_since(at) < REMEMBERED)
+        self.at.is_some_and(|at| now.saturating_duration_since(at) < CACHE_LIFETIME)
     }
 
-    /// Whether a number is too far ahead of the quorum's.
+    /// Returns whether a number is too far ahead of the quorum's.
     pub(crate) fn refuses(&self, number: u64) -> bool {
         self.newest.is_some_and(|newest| is_ahead(number, newest))
     }
 }
 
+/// Returns whether a claimed `number` is implausibly far beyond the `newest` known live set.
 pub(crate) fn is_ahead(number: u64, newest: u64) -> bool {
-    number > newest.saturating_add(AHEAD)
+    number > newest.saturating_add(MAX_LEAD)
 }
 
 /// The cached answers.
@@ -50,14 +51,14 @@ pub(crate) fn is_ahead(number: u64, newest: u64) -> bool {
 pub(crate) struct Claims(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<Answer>>>>);
 
 impl Claims {
-    /// A vault's entry, which one task refreshes while others wait; `None` if the cache is full.
+    /// Returns a vault's entry, which one task refreshes while the others wait. Returns `None` if the cache is full.
     pub(crate) fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
         let mut answers = self.0.lock();
-        if answers.len() >= VAULTS && !answers.contains_key(&vault) {
+        if answers.len() >= MAX_VAULTS && !answers.contains_key(&vault) {
             // A locked entry is being refreshed.
             answers.retain(|_, answer| !answer.try_lock().is_ok_and(|answer| !answer.is_fresh(now)));
         }
-        let has_room = answers.len() < VAULTS || answers.contains_key(&vault);
+        let has_room = answers.len() < MAX_VAULTS || answers.contains_key(&vault);
         has_room.then(|| answers.entry(vault).or_default().clone())
     }
 }
@@ -85,12 +86,12 @@ mod tests {
             id[..4].copy_from_slice(&number.to_le_bytes());
             VaultId(id)
         };
-        for number in 0..VAULTS as u32 {
+        for number in 0..MAX_VAULTS as u32 {
             let answer = claims.about(vault(number), now).unwrap();
             *answer.try_lock().unwrap() = Answer { at: Some(now), newest: Some(1) };
         }
         assert!(claims.about(vault(u32::MAX), now).is_none());
         assert!(claims.about(vault(3), now).is_some());
-        assert!(claims.about(vault(u32::MAX), now + REMEMBERED).is_some());
+        assert!(claims.about(vault(u32::MAX), now + CACHE_LIFETIME).is_some());
     }
 }

@@ -1,9 +1,10 @@
-//! The live set that a node follows for one vault, and what the vault's delay still keeps from it. It only decides.
+//! The live set that a node follows for one vault, and the deletion grace period. This file does no I/O.
 //!
-//! A stripe's *mark* is the newest live set under which a state may have needed it: the greater of `born` and
-//! `touched`. A live set that is the first to leave a stripe out raises its mark to the number before its own. The
-//! stripe is condemned once a later live set than its mark is *ripe*: this node has followed that live set for the
-//! whole delay. Marks travel with repaired shards, so a node keeps a date for each live set, and none for a stripe.
+//! Each stripe has a `last_needed` number: the newest live set under which the vault may have needed it, which is the
+//! greater of its `born` and `touched` numbers. The first live set that omits a stripe raises that to the number before
+//! its own. The stripe becomes garbage once this node has followed a later live set for the whole grace period.
+//!
+//! The number travels with repaired shards. So a node needs one date for each live set, and none for each stripe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,46 +14,49 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::StripeId;
 use potluck_proto::live_set::LiveSet;
 
-/// The ripe live set of a vault without a delay.
-const AT_ONCE: u64 = u64::MAX;
+/// The value of `delay_elapsed` for a vault without a grace period.
+const NO_GRACE_PERIOD: u64 = u64::MAX;
 
-/// Precedes the ripe live set's number in a record. Version 0.3 wrote the second, and no dates.
-const WAITS: &[u8; 8] = b"potwaits";
-const DELAYED: &[u8; 8] = b"potdelay";
+/// The tags that precede `delay_elapsed` in a stored record. Version 0.3 wrote the second, and no dates.
+const TAG_WITH_DATES: &[u8; 8] = b"potwaits";
+const TAG_WITHOUT_DATES: &[u8; 8] = b"potdelay";
 
-/// Most live sets with a date of their own. Further ones wait as long as the newest.
-const DATED: usize = 512;
+/// The maximum number of live sets with their own date. Further ones wait as long as the newest.
+const MAX_DATES: usize = 512;
 
+/// A vault's newest live set, and how far this node has applied it.
 #[derive(Debug, Clone)]
 pub(crate) struct Followed {
-    /// The stripe that contains its list.
+    /// The stripe that contains the live set.
     pub(crate) list: StripeId,
     pub(crate) live_set: Arc<LiveSet>,
     /// All local shards that it condemns are in the trash.
     pub(crate) done: bool,
-    /// Bytes of shards that only the delay kept when it was last applied.
+    /// The bytes of shards that were in their grace period when it was last applied.
     pub(crate) waiting: u64,
+    /// The newest live set whose grace period is over.
     delay_elapsed: u64,
-    /// The newest live set that most other nodes call ripe. They would refuse what only it has condemned.
+    /// The same on most other nodes. They would refuse the shards that this live set makes garbage.
     pub(crate) delay_elapsed_elsewhere: u64,
-    /// The later live sets than the ripe one, and since when this node follows each.
+    /// The live sets that are still in their grace period, and since when this node has followed each.
     dated: Vec<(u64, Stamp)>,
-    /// Set until the marks are on disk.
-    unmarked: Option<Unmarked>,
+    /// Set until the raised `last_needed` numbers are on disk.
+    pending_raise: Option<PendingRaise>,
 }
 
+/// The raise of `last_needed` that is still to be saved for the stripes that a new live set omits.
 #[derive(Debug, Clone)]
-struct Unmarked {
-    /// The last live set that was applied. What that one left out has its mark.
+struct PendingRaise {
+    /// The last live set that was applied. The stripes that it omitted already have their number.
     applied: Option<Arc<LiveSet>>,
-    mark: u64,
+    last_needed: u64,
 }
 
-/// What a live set means for a stripe.
+/// Whether a vault still needs a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
     Needed,
-    /// Only the delay keeps it, with this mark.
+    /// The stripe is in its grace period. The value is its `last_needed` number.
     Waiting(u64),
     Condemned,
 }
@@ -61,15 +65,15 @@ impl Followed {
     /// Begins to follow a live set after the `last` one.
     pub(crate) fn after(last: Option<&Self>, list: StripeId, live_set: LiveSet, now: Stamp) -> Self {
         let applied =
-            last.and_then(|last| last.unmarked.as_ref().map_or(Some(&last.live_set), |it| it.applied.as_ref()));
+            last.and_then(|last| last.pending_raise.as_ref().map_or(Some(&last.live_set), |it| it.applied.as_ref()));
         // Another list under the same number must not profit from that number's age.
-        let mark = live_set.number().saturating_sub(1).max(last.map_or(0, |last| last.live_set.number()));
-        let unmarked = Some(Unmarked { applied: applied.cloned(), mark });
+        let last_needed = live_set.number().saturating_sub(1).max(last.map_or(0, |last| last.live_set.number()));
+        let pending_raise = Some(PendingRaise { applied: applied.cloned(), last_needed });
         let (delay_elapsed, delay_elapsed_elsewhere, mut dated) = last
             .map(|last| (last.delay_elapsed(), last.delay_elapsed_elsewhere, last.dated.clone()))
             .unwrap_or_default();
         dated.retain(|(number, _)| *number < live_set.number());
-        dated.truncate(DATED - 1);
+        dated.truncate(MAX_DATES - 1);
         dated.push((live_set.number(), now));
         Self {
             list,
@@ -79,97 +83,106 @@ impl Followed {
             delay_elapsed,
             delay_elapsed_elsewhere,
             dated,
-            unmarked,
+            pending_raise,
         }
     }
 
-    /// The newest live set that need not wait.
+    /// Returns the newest live set whose grace period is over.
     pub(crate) fn delay_elapsed(&self) -> u64 {
         self.delay_elapsed.min(self.live_set.number())
     }
 
-    /// Whether the delay of the newest live set is still running.
+    /// Returns whether the grace period of the newest live set is still running.
     pub(crate) fn waits(&self) -> bool {
         self.delay_elapsed < self.live_set.number()
     }
 
-    /// Ends the wait of the live sets that have outlasted the `delay`, or are `freed`. Returns whether a date has
-    /// changed.
+    /// Ends the grace period of the live sets that are older than `delay`, and of those up to `freed`, which the owner
+    /// has released early. Returns whether a date had to be corrected.
     pub(crate) fn ripen(&mut self, delay: Duration, freed: u64, now: Stamp) -> bool {
-        let mended = self.dated.iter_mut().filter_map(|(_, since)| since.mend(now).then_some(())).count();
+        let corrected = self.dated.iter_mut().filter_map(|(_, since)| since.mend(now).then_some(())).count();
         let lasted = self.dated.iter().filter(|(_, since)| since.has_lasted(delay, now)).map(|(number, _)| *number);
         let delay_elapsed =
-            if delay.is_zero() { AT_ONCE } else { lasted.fold(freed, u64::max).min(self.live_set.number()) };
+            if delay.is_zero() { NO_GRACE_PERIOD } else { lasted.fold(freed, u64::max).min(self.live_set.number()) };
         if delay_elapsed > self.delay_elapsed {
-            (self.delay_elapsed, self.done) = (delay_elapsed, false);
+            self.delay_elapsed = delay_elapsed;
+            self.done = false;
         }
         self.dated.retain(|(number, _)| *number > self.delay_elapsed);
-        mended > 0
+        corrected > 0
     }
 
-    /// How long the newest live set still waits.
+    /// Returns how much of the newest live set's grace period is left.
     pub(crate) fn left(&self, delay: Duration, now: Stamp) -> Duration {
         self.dated.last().map_or(Duration::ZERO, |(_, since)| since.left(delay, now))
     }
 
-    /// Names all that [`Self::fate`] depends on.
+    /// Returns a value that changes whenever the liveness of some stripe may change.
     pub(crate) fn version(&self) -> (StripeId, u64) {
         (self.list, self.delay_elapsed)
     }
 
-    /// Notes that all local stripes have met their fate.
+    /// Records that the live set is applied to all local stripes.
     pub(crate) fn applied(&mut self, waiting: u64) {
-        (self.done, self.unmarked, self.waiting) = (true, None, waiting);
+        self.done = true;
+        self.pending_raise = None;
+        self.waiting = waiting;
     }
 
-    pub(crate) fn fate(&self, stripe: &StripeId, mark: u64) -> Fate {
-        let leaves_out = |live_set: &LiveSet| live_set.condemns(stripe, mark, mark);
+    /// Returns whether the vault needs a stripe with this `last_needed` number.
+    pub(crate) fn fate(&self, stripe: &StripeId, last_needed: u64) -> Fate {
+        let leaves_out = |live_set: &LiveSet| live_set.condemns(stripe, last_needed, last_needed);
         if !leaves_out(&self.live_set) {
             return Fate::Needed;
         }
-        let raised = self.unmarked.as_ref().filter(|it| !it.applied.as_deref().is_some_and(leaves_out));
-        let mark = raised.map_or(mark, |it| it.mark);
-        if mark < self.delay_elapsed { Fate::Condemned } else { Fate::Waiting(mark) }
+        let raised = self.pending_raise.as_ref().filter(|it| !it.applied.as_deref().is_some_and(leaves_out));
+        let last_needed = raised.map_or(last_needed, |it| it.last_needed);
+        if last_needed < self.delay_elapsed { Fate::Condemned } else { Fate::Waiting(last_needed) }
     }
 
-    /// The record for the store, unless a restart from it would skip marks. Layout: FORMAT.md, "History".
+    /// Returns the record for the store. Layout: FORMAT.md, "History".
+    ///
+    /// Returns `None` if a restart from the record would skip raising some `last_needed` numbers.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let mut encoder = Encoder::new();
         encoder.raw(self.list.as_bytes());
         if self.waits() {
-            encoder.raw(WAITS).u64(self.delay_elapsed).varint(self.dated.len() as u64);
-            self.dated.iter().for_each(|(number, since)| since.encode(encoder.u64(*number)));
+            encoder.raw(TAG_WITH_DATES).u64(self.delay_elapsed).varint(self.dated.len() as u64);
+            for (number, since) in &self.dated {
+                since.encode(encoder.u64(*number));
+            }
         }
         encoder.raw(&self.live_set.encode());
-        self.unmarked.as_ref().is_none_or(|it| it.mark < self.delay_elapsed).then(|| encoder.into_bytes())
+        self.pending_raise.as_ref().is_none_or(|it| it.last_needed < self.delay_elapsed).then(|| encoder.into_bytes())
     }
 
     pub(crate) fn decode(kept: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(kept);
-        let mut delay_elapsed = AT_ONCE;
+        let mut delay_elapsed = NO_GRACE_PERIOD;
         let mut dated = Vec::new();
         let list: StripeId = decoder.id("list")?;
-        let [has_dates, has_none] = [WAITS, DELAYED].map(|mark| kept[list.0.len()..].starts_with(mark));
+        let [has_dates, has_none] =
+            [TAG_WITH_DATES, TAG_WITHOUT_DATES].map(|tag| kept[list.0.len()..].starts_with(tag));
         if has_dates || has_none {
-            decoder.raw("mark", WAITS.len())?;
+            decoder.raw("mark", TAG_WITH_DATES.len())?;
             delay_elapsed = decoder.u64("ripe")?;
         }
-        for _ in 0..if has_dates { decoder.count("dates", DATED)? } else { 0 } {
+        for _ in 0..if has_dates { decoder.count("dates", MAX_DATES)? } else { 0 } {
             dated.push((decoder.u64("sweep")?, Stamp::decode(&mut decoder)?));
         }
         let live_set = Arc::new(LiveSet::decode(decoder.raw("sweep", decoder.left())?)?);
-        // Its delay begins anew, once the date is mended.
+        // A record without dates gets an impossible one. Correcting it restarts the grace period.
         dated.extend(has_none.then(|| (live_set.number(), Stamp { wall_ms: None, running_ms: u64::MAX })));
-        // What waits is counted again.
+        // The bytes in their grace period are not stored, so the live set is applied again to count them.
         Ok(Self {
             list,
             live_set,
-            done: delay_elapsed == AT_ONCE,
+            done: delay_elapsed == NO_GRACE_PERIOD,
             waiting: 0,
             delay_elapsed,
             delay_elapsed_elsewhere: 0,
             dated,
-            unmarked: None,
+            pending_raise: None,
         })
     }
 }
@@ -195,7 +208,7 @@ mod tests {
         needed: u64,
         followed: Option<Followed>,
         record: Option<Vec<u8>>,
-        mark: u64,
+        last_needed: u64,
     }
 
     impl World {
@@ -207,7 +220,7 @@ mod tests {
             let (number, was_listed) = self.newest();
             if number + leap > 0 {
                 // A writer holds a stripe before it lists it again.
-                self.mark = if lists && !was_listed { number } else { self.mark };
+                self.last_needed = if lists && !was_listed { number } else { self.last_needed };
                 self.live_sets.push((number + leap, lists));
             }
         }
@@ -225,15 +238,15 @@ mod tests {
 
         fn apply(&mut self) {
             let Some(followed) = &mut self.followed else { return };
-            if let Fate::Waiting(mark) = followed.fate(&STRIPE, self.mark) {
-                self.mark = mark;
+            if let Fate::Waiting(last_needed) = followed.fate(&STRIPE, self.last_needed) {
+                self.last_needed = last_needed;
             }
             followed.applied(0);
             self.record = followed.encode();
         }
 
         fn is_condemned(&self) -> bool {
-            self.followed.as_ref().is_some_and(|followed| followed.fate(&STRIPE, self.mark) == Fate::Condemned)
+            self.followed.as_ref().is_some_and(|followed| followed.fate(&STRIPE, self.last_needed) == Fate::Condemned)
         }
 
         fn explore(mut self, steps: usize) {
@@ -272,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_live_set_that_waited_in_version_0_3_waits_for_a_whole_delay() {
-        let record = [&STRIPE.0[..], DELAYED, &2_u64.to_le_bytes(), &LiveSet::new(5, &[]).encode()].concat();
+        let record = [&STRIPE.0[..], TAG_WITHOUT_DATES, &2_u64.to_le_bytes(), &LiveSet::new(5, &[]).encode()].concat();
         let mut followed = Followed::decode(&record).unwrap();
         let delay_elapsed = [100, 109, 110].map(|running_ms| {
             followed.ripen(Duration::from_millis(10), 0, Stamp { wall_ms: None, running_ms });

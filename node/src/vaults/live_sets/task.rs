@@ -1,18 +1,23 @@
-//! The loop that learns of new live sets from the head replicas and moves what they condemn to the trash.
+//! The garbage collection task: it learns of new live sets from the head replicas, and moves garbage to the trash.
+//!
+//! It checks all vaults every few hours, and a single vault as soon as a device or a peer hints at a new live set.
+//! The handlers for those hints, and for the live set numbers that devices claim, are here too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream;
+use futures_util::stream::StreamExt;
 use potluck_proto::cert::Rights;
 use potluck_proto::codec::Codec;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{Digest, NodeId, StripeId, VaultId};
 use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::wire::{self, Code, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, reply, request};
 use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,38 +30,40 @@ use crate::vaults::live_sets::agreed_on;
 use crate::vaults::live_sets::claims::{Answer, is_ahead};
 use crate::vaults::{Vaults, head_reads};
 
-/// Delay after a start before checking for missed live sets.
-const START: Duration = Duration::from_secs(10);
+/// The delay after a start before checking for missed live sets.
+const STARTUP_DELAY: Duration = Duration::from_secs(10);
 
-/// Time between two checks for unannounced live sets. A check asks all replicas of each vault, so it is rarer with more
-/// than twelve vaults.
-const INTERVAL_A_VAULT: Duration = Duration::from_secs(300);
-const SHORTEST_INTERVAL: Duration = Duration::from_secs(3600);
-const LONGEST_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// The time between two checks for unannounced live sets. A check asks all replicas of each vault, so it is rarer with
+/// more than twelve vaults.
+const INTERVAL_PER_VAULT: Duration = Duration::from_secs(300);
+const MIN_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 /// Time until the next check if work is left.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Stripes per batch, and while clients are served. Each may take three seeks.
-const BATCH: usize = 256;
-const BESIDE_CLIENTS: usize = 16;
+/// The number of stripes in a batch.
+const BATCH_SIZE: usize = 256;
+
+/// The same while clients are being served. Each stripe may take three seeks.
+const BUSY_BATCH_SIZE: usize = 16;
 
 /// Nodes asked at once.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_CALLS: usize = 16;
 
-/// Timeout for a call, not counting the transfer of a list.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// The timeout for a call, not counting the transfer of a list.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cost of reading a stripe's header, in bytes of the background budget.
-const LOOK_BYTES: usize = 4096;
+const HEADER_READ_COST: usize = 4096;
 
-/// Looks for newer live sets and carries them out, until `stop` is set.
+/// Checks for newer live sets and applies them, until `stop` is set.
 pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     vaults.ctx.metrics.loop_started(Loop::LiveSet, vaults.ctx.uptime());
     let mut rng = vaults.ctx.rng();
-    let mut backoff = RETRY;
-    let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
-    if let Err(error) = recall(&vaults).await {
+    let mut backoff = RETRY_INTERVAL;
+    let mut next = Instant::now() + STARTUP_DELAY.mul_f64(rng.random_range(0.5..1.5));
+    if let Err(error) = rebuild_garbage_set(&vaults).await {
         tracing::error!(%error, "cannot determine which trashed shards are condemned");
     }
     loop {
@@ -68,53 +75,55 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
         }
         let began = Instant::now();
         let view = vaults.membership.view();
-        let told = vaults.live_sets.take_told();
-        let everything = began >= next;
+        let hinted = vaults.live_sets.take_told();
+        let is_full_check = began >= next;
         let vault_ids: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
-        let interval = (INTERVAL_A_VAULT * vault_ids.len() as u32).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
+        let interval = (INTERVAL_PER_VAULT * vault_ids.len() as u32).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let mut left = false;
         let mut is_unknown = false;
-        for vault in vault_ids.into_iter().filter(|vault| everything || told.contains(vault)) {
-            let found = look(&vaults, &view, vault).await;
+        for vault in vault_ids.into_iter().filter(|vault| is_full_check || hinted.contains(vault)) {
+            let found = check_vault(&vaults, &view, vault).await;
             // Retry if an announced live set cannot be confirmed.
-            left |= found.is_none() && told.contains(&vault);
+            left |= found.is_none() && hinted.contains(&vault);
             is_unknown |= found.is_none();
         }
-        let undone = |vaults: &Vaults| !vaults.live_sets.following(true).is_empty();
-        if undone(&vaults) && view.majority() {
+        let has_pending = |vaults: &Vaults| !vaults.live_sets.following(true).is_empty();
+        if has_pending(&vaults) && view.majority() {
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
-                carried_out = carry_out(&vaults) => if let Err(error) = carried_out {
+                applied_all = apply_pending(&vaults) => if let Err(error) = applied_all {
                     tracing::error!(%error, "a sweep cannot be carried out");
                 }
             }
         }
-        let pause = match () {
-            () if left || undone(&vaults) => RETRY,
+        let pause = if left || has_pending(&vaults) {
+            RETRY_INTERVAL
+        } else if is_unknown {
             // A node that starts before its peers would count pruned stripes as at risk until its next check.
-            () if is_unknown => backoff,
-            () => interval,
+            backoff
+        } else {
+            interval
         };
-        if everything {
-            backoff = if is_unknown { interval.min(2 * backoff) } else { RETRY };
+        if is_full_check {
+            backoff = if is_unknown { interval.min(2 * backoff) } else { RETRY_INTERVAL };
         }
-        if everything || left || undone(&vaults) {
+        if is_full_check || left || has_pending(&vaults) {
             next = Instant::now() + pause.mul_f64(rng.random_range(0.5..1.5));
         }
         vaults.ctx.metrics.loop_ran(Loop::LiveSet, began.elapsed(), vaults.ctx.uptime());
     }
 }
 
-/// Works out which trashed stripes are condemned, since a restart forgets that.
-async fn recall(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
+/// Works out which trashed stripes are garbage, since a restart loses that set.
+async fn rebuild_garbage_set(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     let mut after = None;
     let vault_ids = Arc::new(BTreeSet::from_iter(vaults.live_sets.following(false).into_keys()));
     let running_ms = vaults.ctx.running_ms();
     while !vault_ids.is_empty() {
         let vault_ids = Arc::clone(&vault_ids);
         let sorted = vaults.blocking(move |vaults| {
-            let trashed = vaults.store.trashed_by(u64::MAX, after, BATCH);
+            let trashed = vaults.store.trashed_by(u64::MAX, after, BATCH_SIZE);
             let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
             vaults.live_sets.sort_out(&vault_ids, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
             Ok::<_, StoreError>(trashed.last().copied())
@@ -128,26 +137,29 @@ async fn recall(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
 }
 
 /// Applies the pending live sets to all local stripes.
-async fn carry_out(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
+async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     let following = vaults.live_sets.following(true);
     let vault_ids: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
     let mut after = None;
     let mut gone = 0;
     let mut waiting = BTreeMap::new();
     loop {
-        let stripes =
-            vaults.store.stripes(after, if vaults.throttle.seek_pause(1).is_zero() { BATCH } else { BESIDE_CLIENTS });
+        let stripes = vaults
+            .store
+            .stripes(after, if vaults.throttle.seek_pause(1).is_zero() { BATCH_SIZE } else { BUSY_BATCH_SIZE });
         let Some(last) = stripes.last() else { break };
         after = Some(*last);
         let vault_ids = vault_ids.clone();
         let running_ms = vaults.ctx.running_ms();
         let sorted =
             vaults.blocking(move |vaults| vaults.live_sets.sort_out(&vault_ids, &stripes, running_ms)).await??;
-        vaults.throttle.pace(sorted.read as usize * LOOK_BYTES).await;
+        vaults.throttle.pace(sorted.read as usize * HEADER_READ_COST).await;
         vaults.throttle.yield_disk(sorted.read + 2 * sorted.gone).await;
         vaults.ctx.metrics.swept_shards.inc_by(sorted.gone);
         gone += sorted.gone;
-        sorted.waiting.into_iter().for_each(|(vault, bytes)| *waiting.entry(vault).or_default() += bytes);
+        for (vault, bytes) in sorted.waiting {
+            *waiting.entry(vault).or_default() += bytes;
+        }
     }
     tracing::info!(shards = gone, "moved condemned shards to the trash");
     for (vault, version) in following {
@@ -158,23 +170,24 @@ async fn carry_out(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Follows a vault's newer live set, if it has one. Returns `None` if that cannot be determined now.
-pub(crate) async fn look(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<()> {
-    let (number, list, delay_elapsed_elsewhere) = agreed(vaults, view, vault).await?;
+/// Follows a vault's newer live set if there is one, and advances its grace period. Returns `None` if that fails now.
+pub(crate) async fn check_vault(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<()> {
+    let (number, list, delay_elapsed_elsewhere) = query_replicas(vaults, view, vault).await?;
     if vaults.live_sets.is_news(&vault, (number, list)) {
         let (header, data) = read_stripe(vaults, view, list).await?;
         let device = &header.device;
         let is_own = header.vault == vault;
-        let may = is_own && device.rights().contains(Rights::LIVE_SET) && !view.table.vault_states().revoked(device);
+        let is_authorized =
+            is_own && device.rights().contains(Rights::LIVE_SET) && !view.table.vault_states().revoked(device);
         match LiveSet::decode(&data) {
-            Ok(live_set) if may && live_set.number() == number => {
+            Ok(live_set) if is_authorized && live_set.number() == number => {
                 vaults.live_sets.follow(vault, list, live_set, vaults.stamp())
             }
             Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
             Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
         }
     }
-    // Only a node that follows the newest live set ends a delay: the data may have been brought back meanwhile.
+    // Only a node that follows the newest live set may end a grace period: the data may have been restored meanwhile.
     if vaults.live_sets.is_news(&vault, (number, list)) {
         return Some(());
     }
@@ -184,7 +197,7 @@ pub(crate) async fn look(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> O
         .vault_policy(&vault)
         .map(|vault_policy| (vault_policy.delay, vault_policy.freed))
         .unwrap_or_default();
-    // A leaving node could hand those stripes to nobody.
+    // A leaving node cannot hand over the stripes that the others have deleted, so it adopts their progress.
     let freed = if vaults.record.is_leaving() { freed.max(delay_elapsed_elsewhere) } else { freed };
     let now = vaults.stamp();
     let has_new_dates = vaults.live_sets.with(&vault, |followed| {
@@ -197,12 +210,14 @@ pub(crate) async fn look(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> O
     Some(())
 }
 
-/// The live set that a quorum of a vault's head replicas name (0 before the first), the stripe with its list, and the
-/// newest live set that most of them call ripe. `None` if no settled quorum agrees.
-async fn agreed(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
+/// Asks a vault's head replicas for its live set. Returns `None` if no settled quorum agrees.
+///
+/// The result is the live set's number (0 before the first), the stripe that contains it, and the newest live set whose
+/// grace period is over on most replicas.
+async fn query_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
     let answers = head_reads::ask_replicas(vaults, view, vault).await;
-    // A node that knows of no delay has condemned everything at once.
+    // A node that reports no grace period has applied every live set at once.
     let mut delay_elapsed = Vec::from_iter(answers.iter().map(|answer| answer.delay_elapsed.unwrap_or(u64::MAX)));
     delay_elapsed.sort_unstable();
     let delay_elapsed = delay_elapsed.iter().rev().nth(list.len() / 2).copied().unwrap_or(0);
@@ -222,7 +237,9 @@ async fn agreed(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<(u6
 async fn read_stripe(vaults: &Arc<Vaults>, view: &View, stripe: StripeId) -> Option<(SignedHeader, Vec<u8>)> {
     let walk: Vec<NodeId> = view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect();
     let holders = walk.into_iter().filter(|node| view.is_up(node));
-    let answers = stream::iter(holders).map(|node| one_shard(vaults, view, node, stripe)).buffer_unordered(AT_ONCE);
+    let answers = stream::iter(holders)
+        .map(|node| fetch_any_shard(vaults, view, node, stripe))
+        .buffer_unordered(MAX_CONCURRENT_CALLS);
     let mut answers = std::pin::pin!(answers);
     let mut shards: BTreeMap<usize, Bytes> = BTreeMap::new();
     while let Some(answer) = answers.next().await {
@@ -245,7 +262,7 @@ async fn read_stripe(vaults: &Arc<Vaults>, view: &View, stripe: StripeId) -> Opt
 }
 
 /// Fetches and verifies any shard of a stripe from one node.
-async fn one_shard(
+async fn fetch_any_shard(
     vaults: &Arc<Vaults>,
     view: &View,
     node: NodeId,
@@ -261,16 +278,17 @@ async fn one_shard(
     } else {
         let stripe = Bytes::copy_from_slice(stripe.as_bytes());
         let call = request::Kind::GetShard(wire::GetShard { stripe, ..Default::default() });
-        let (reply, shard) = vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * DEADLINE).await.ok()?;
+        let (reply, shard) =
+            vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * CALL_TIMEOUT).await.ok()?;
         let reply::Kind::GetShard(reply) = reply else { return None };
         (reply.header, reply.index as usize, shard)
     };
     let header = SignedHeader::decode(header).ok().filter(|header| header.id() == stripe)?;
-    let sound = header.shards.get(index).is_some_and(|hash| Digest::of(&shard) == *hash);
-    sound.then_some((header, index, shard))
+    let is_intact = header.shards.get(index).is_some_and(|hash| Digest::of(&shard) == *hash);
+    is_intact.then_some((header, index, shard))
 }
 
-/// Takes a device's hint of a live set, and tells this node's progress.
+/// Answers a `FollowLiveSet` call: accepts a device's hint of a new live set, and returns this node's progress.
 pub(crate) async fn follow_live_set(
     vaults: &Arc<Vaults>,
     vault: VaultId,
@@ -303,9 +321,11 @@ pub(crate) async fn check_named(vaults: &Arc<Vaults>, vault: VaultId, number: u6
     let Some(answer) = vaults.live_sets.claims.about(vault, Instant::now()) else { return Ok(()) };
     let mut answer = answer.lock().await;
     if !answer.is_fresh(Instant::now()) {
-        let newest = agreed(vaults, &vaults.membership.view(), vault).await.map(|(number, ..)| number);
+        let newest = query_replicas(vaults, &vaults.membership.view(), vault).await.map(|(number, ..)| number);
         *answer = Answer { at: Some(Instant::now()), newest };
-        newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| vaults.live_sets.tell(vault, newest));
+        if let Some(newest) = newest.filter(|newest| *newest > 0) {
+            vaults.live_sets.tell(vault, newest);
+        }
     }
     if !answer.refuses(number) {
         return Ok(());

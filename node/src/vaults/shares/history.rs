@@ -1,4 +1,6 @@
-//! A daily sample of the books, so that a share falls slowly and a vault's growth is known. Layout: FORMAT.md.
+//! A daily sample of this node's usage report. Layout: FORMAT.md.
+//!
+//! It keeps a member's allowance from falling suddenly when a node fails, and measures how fast each vault grows.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,23 +12,24 @@ use potluck_sys::durable;
 const FILE: &str = "shares";
 const VERSION: u16 = 1;
 
-/// Most entries in each list of the file.
+/// The maximum number of entries in each list of the file.
 const ENTRIES_LIMIT: usize = 1 << 20;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// What a member has earned falls by at most one part in so many from one sample to the next: by half in a month.
-const FALL: u64 = 40;
+/// A member's contribution falls by at most one part in this many per sample, which is by half in a month.
+const MAX_FALL_DIVISOR: u64 = 40;
 
 /// Growth is the mean of about so many days.
 const GROWTH_DAYS: u64 = 14;
 
-/// Bytes by the marks of vaults, and of members.
+/// One day's figures, in bytes: the usage by the prefix of each vault's id, and the contribution by each member's hash.
 pub(crate) struct Sample {
     pub(crate) taken: BTreeMap<u64, u64>,
     pub(crate) earned: BTreeMap<u64, u64>,
 }
 
+/// A vault's size at the last sample, and its mean growth per day.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Growth {
     bytes: u64,
@@ -35,11 +38,12 @@ struct Growth {
     days: u64,
 }
 
+/// The smoothed figures as of the last sample.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct History {
     at_ms: u64,
     taken: BTreeMap<u64, Growth>,
-    /// The least that each member counts as having earned.
+    /// The least that each member counts as contributing.
     floors: BTreeMap<u64, u64>,
 }
 
@@ -48,7 +52,7 @@ impl History {
         now_ms.abs_diff(self.at_ms) >= DAY_MS
     }
 
-    /// Raises what members have `earned` to their floors.
+    /// Raises each member's contribution in `earned` to its floor.
     pub(crate) fn raise(&self, earned: &mut BTreeMap<u64, u64>) {
         for (member, floor) in &self.floors {
             let bytes = earned.entry(*member).or_default();
@@ -56,11 +60,13 @@ impl History {
         }
     }
 
+    /// Returns a vault's mean growth in bytes per day.
     pub(crate) fn daily(&self, vault: u64) -> i64 {
         self.taken.get(&vault).map_or(0, |growth| growth.daily)
     }
 
-    /// What a vault has at its first sample is its first backup, and no growth.
+    /// Returns the history after one more sample. A vault's size at its first sample is its first backup, and not
+    /// growth.
     pub(crate) fn next(&self, Sample { taken, mut earned }: Sample, at_ms: u64) -> Self {
         let passed = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
         let grown = |(vault, bytes): (u64, u64)| {
@@ -71,7 +77,7 @@ impl History {
             (vault, Growth { bytes, daily: (old.daily as f64 * (1.0 - weight) + lately * weight).round() as i64, days })
         };
         self.raise(&mut earned);
-        let floors = earned.into_iter().map(|(member, bytes)| (member, bytes - bytes.div_ceil(FALL)));
+        let floors = earned.into_iter().map(|(member, bytes)| (member, bytes - bytes.div_ceil(MAX_FALL_DIVISOR)));
         Self { at_ms, taken: taken.into_iter().map(grown).collect(), floors: floors.filter(|it| it.1 > 0).collect() }
     }
 
@@ -89,7 +95,9 @@ impl History {
             encoder.u64(*vault).u64(growth.bytes).u64(growth.daily.cast_unsigned()).u64(growth.days);
         }
         encoder.varint(self.floors.len() as u64);
-        self.floors.iter().for_each(|(member, floor)| _ = encoder.u64(*member).u64(*floor));
+        for (member, floor) in &self.floors {
+            encoder.u64(*member).u64(*floor);
+        }
         durable::replace(&folder.join(FILE), encoder.as_slice())
     }
 

@@ -1,4 +1,6 @@
-//! Reads the other nodes' books while devices store here. No put waits for that, and an idle cluster sends nothing.
+//! The task that collects the other nodes' usage reports, and computes each vault's balance from them.
+//!
+//! It runs only while devices store here, so an idle cluster sends nothing. No put waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use potluck_proto::id::{ID_LEN, NodeId, VaultId};
 use potluck_proto::shares::{BOOKS_READ, Shares};
-use potluck_proto::wire::{self, Books, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Books, reply, request};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -16,14 +19,14 @@ use crate::vaults::Vaults;
 use crate::vaults::shares::{Balance, PAUSE};
 
 /// The time that a node has to answer.
-const DEADLINE: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     let rounds = async {
         loop {
             vaults.shares.wanted.notified().await;
-            let balances = round(&vaults, &vaults.membership.view()).await;
+            let balances = compute_balances(&vaults, &vaults.membership.view()).await;
             *vaults.shares.balances.lock() = balances;
             sleep(PAUSE).await;
         }
@@ -35,16 +38,16 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// This node's books, and those of the others that answer.
+/// Returns this node's usage report, and those of the peers that answer.
 pub(crate) async fn gather(vaults: &Vaults, view: &View) -> Vec<(NodeId, Books)> {
     let own = vaults.usage_report().map(|books| (view.me, books));
     // Each node asks those that follow it, which spreads the load.
     let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));
-    let answers = join_all(others.take(BOOKS_READ - 1).map(|node| ask(vaults, view, node))).await;
+    let answers = join_all(others.take(BOOKS_READ - 1).map(|node| fetch_report(vaults, view, node))).await;
     own.into_iter().chain(answers.into_iter().flatten()).collect()
 }
 
-async fn round(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, Balance> {
+async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, Balance> {
     let at = Instant::now();
     let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
     let books = gather(vaults, view).await;
@@ -59,9 +62,9 @@ async fn round(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, Balance> {
     balances
 }
 
-async fn ask(vaults: &Vaults, view: &View, node: NodeId) -> Option<(NodeId, Books)> {
+async fn fetch_report(vaults: &Vaults, view: &View, node: NodeId) -> Option<(NodeId, Books)> {
     let call = request::Kind::VaultUse(wire::VaultUse { vault: vec![0; ID_LEN].into() });
-    match vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), DEADLINE).await {
+    match vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), CALL_TIMEOUT).await {
         Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply.books?)),
         _ => None,
     }

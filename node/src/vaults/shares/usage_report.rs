@@ -1,4 +1,6 @@
-//! What each vault takes on this node, and what each member's machines are worth as this node has seen them.
+//! Builds this node's usage report: the space that each vault takes here, and the space that each member contributes.
+//!
+//! A member's contribution is its nodes' usable capacity, reduced by their uptime and audit results as seen from here.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,11 +16,11 @@ use crate::membership::View;
 use crate::vaults::Vaults;
 use crate::vaults::shares::history::Sample;
 
-/// A peer that should hold a shard of so many of this node's stripes is bound to be audited within a month.
-const AUDITED_FROM: f64 = 50.0;
+/// A peer that should hold a shard of this many local stripes is certain to be audited within a month.
+const MIN_STRIPES_FOR_AUDIT: f64 = 50.0;
 
 impl Vaults {
-    /// This node's books; none while shares are off.
+    /// Returns this node's usage report, or `None` while shares are off.
     pub(crate) fn usage_report(&self) -> Option<Books> {
         let Sample { taken, mut earned } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
@@ -33,7 +35,7 @@ impl Vaults {
         Some(Books { taken: largest(taken.collect(), |it| it.bytes), earned: largest(earned.collect(), |it| it.bytes) })
     }
 
-    /// Adds to the history if a day has passed. Blocks on the disk.
+    /// Adds a sample to the history if a day has passed. Blocks on the disk.
     pub(crate) fn record_daily_usage(&self) -> io::Result<()> {
         let before = self.shares.history.lock().clone();
         let now_ms = self.ctx.now_ms();
@@ -49,13 +51,14 @@ impl Vaults {
 
     fn sample(&self, view: &View) -> Option<Sample> {
         let disks = view.table.admin_records().has_shares().then(|| view.club().disks())?;
-        let stripes_a_byte = self.store.usage().shards as f64 / disks.room().max(1) as f64;
+        let stripes_per_byte = self.store.usage().shards as f64 / disks.room().max(1) as f64;
         let mut earned: BTreeMap<u64, u64> = BTreeMap::new();
         let usual = self.scores.usual_uptime(self.record.uptime_percent().map(|percent| f64::from(percent) / 100.0));
         for record in view.table.members() {
             let usable = disks.usable(&record.node());
-            let merit = self.scores.merit(&record.node(), usable as f64 * stripes_a_byte >= AUDITED_FROM, usual);
-            // A machine that takes nothing more gives what it holds, whatever it offers. Shares fill four fifths.
+            let merit =
+                self.scores.merit(&record.node(), usable as f64 * stripes_per_byte >= MIN_STRIPES_FOR_AUDIT, usual);
+            // A full node contributes what it holds, whatever it offers. Shares fill only four fifths of a disk.
             let held = record.used().saturating_add(record.weight() / FILL_PARTS);
             let real = if record.full { held.saturating_add(held / 4) } else { usable };
             let sum = earned.entry(member_mark(record.cert.zone())).or_default();

@@ -1,4 +1,5 @@
-//! Each member's part of the ring and its work, so that Prometheus needs to reach only one node.
+//! The cluster metrics for each member: its part of the ring and its work. Prometheus then needs to reach only one
+//! node.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use potluck_proto::wire::Work;
 use super::plain_name;
 use crate::monitoring::overview::Gathered;
 
-/// The graphs go by the label `machine`, so it tells machines of one name apart.
+/// Returns a member's labels. Graphs group by `machine`, so that gets the id added if several members share the name.
 fn labels(member: &Member, namesakes: usize) -> Labels {
     let name = plain_name(member).replace(char::is_control, " ");
     let id = member.id.short();
@@ -20,7 +21,9 @@ pub(super) fn text(last: &Gathered) -> String {
     let mut gauges = Gauges::new("potluck_cluster_member_", label("cluster", &last.view.table.cluster().short()));
     let members = || last.overview.members.iter();
     let mut namesakes = BTreeMap::<_, usize>::new();
-    members().for_each(|member| *namesakes.entry(&member.name).or_default() += usize::from(member.name.is_some()));
+    for member in members() {
+        *namesakes.entry(&member.name).or_default() += usize::from(member.name.is_some());
+    }
     let labels = |member: &Member| labels(member, namesakes[&member.name]);
     let gone = members().map(|member| (labels(member), u8::from(matches!(member.state, State::Away | State::Lost))));
     gauges.add("away", "1 while a member is away or lost.", gone);

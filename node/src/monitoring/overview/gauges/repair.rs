@@ -1,4 +1,4 @@
-//! When repair will be done, in a few words for a dashboard's tile.
+//! The cluster metric `repair_info`, which says in a few words when repair will be done, for a dashboard's tile.
 
 use potluck_proto::id::ClusterId;
 use potluck_proto::short::Reason;
@@ -21,10 +21,10 @@ pub(super) fn text(cluster: ClusterId, overview: &Overview) -> String {
     gauges.into_text()
 }
 
-/// Reasons that need an operator come first in `stripes.short`, and then the wait for absent machines.
+/// Returns the stage and its text. `stripes.short` is sorted: reasons that need an operator first, then absent nodes.
 fn outlook(stripes: &Stripes, is_known: bool) -> (RepairStage, String) {
     let Some(worst) = stripes.short.first() else {
-        // For some seconds after a machine has gone, the counts are from before that.
+        // For some seconds after a node has gone down, the counts are from before that.
         let is_done = is_known && stripes.unsurveyed == 0 && stripes.whole == stripes.total();
         return if is_done {
             (RepairStage::Done, "It is done".into())
@@ -48,7 +48,7 @@ fn outlook(stripes: &Stripes, is_known: bool) -> (RepairStage, String) {
     (RepairStage::Stuck, lack.into())
 }
 
-/// Coarse, since Prometheus keeps a series for each text.
+/// Rounds a duration up coarsely, because Prometheus keeps a time series for each text.
 fn at_most(ms: u64) -> String {
     let (number, unit) = match ms.div_ceil(60_000).max(1) {
         minutes @ ..=5 => (minutes, "minute"),
