@@ -364,7 +364,7 @@ impl Writer {
     ) -> Result<Stored, SessionError> {
         let old = self.check_file_key(&key).await?;
         let source = self.upload.preparer().prepare(source).await?;
-        self.put_at(key, meta, old, source, progress).await
+        put_at(self, key, meta, old, source, progress).await
     }
 
     /// Starts reading a file on the executor, for [`Writer::put_prepared`]. A few dozen files may be prepared at once;
@@ -399,23 +399,7 @@ impl Writer {
     ) -> Result<Stored, SessionError> {
         let old = self.check_file_key(&key).await?;
         let source = source.ready().await?;
-        self.put_at(key, meta, old, source, progress).await
-    }
-
-    async fn put_at<R: Read + Send + 'static>(
-        &mut self,
-        key: Bytes,
-        meta: Meta,
-        old: Option<Entry>,
-        source: Prepared<R>,
-        progress: &Progress,
-    ) -> Result<Stored, SessionError> {
-        let (mut entry, stored) = self.upload.file(source, old.as_ref(), progress).await?;
-        entry.mode = meta.mode;
-        entry.mtime_ns = meta.mtime_ns;
-        self.change(key, Some(entry)).await?;
-        Progress::add(&progress.files, 1);
-        Ok(stored)
+        put_at(self, key, meta, old, source, progress).await
     }
 
     /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like [`Writer::put_file`].
@@ -552,40 +536,9 @@ impl Writer {
         Ok(self.joined.files.as_ref().map(|root| root.id))
     }
 
-    /// The file at a path or, failing that, the directory and its contents. Includes uncommitted changes.
-    async fn resolve_path(&self, path: &[u8]) -> Result<ResolvedPath, SessionError> {
-        let dir = path::dir(path)?;
-        if !path.ends_with(b"/") && !dir.is_empty() {
-            let key = path::file(path)?;
-            if let Some(entry) = self.get(&key).await? {
-                return Ok(ResolvedPath { entries: BTreeMap::from([(key.clone(), entry)]), key });
-            }
-        }
-        let entries = self.below(&dir).await?;
-        if entries.is_empty() && !dir.is_empty() {
-            return Err(SessionError::NotFound(lossy(path)));
-        }
-        Ok(ResolvedPath { key: dir, entries })
-    }
-
-    async fn below(&self, dir: &Bytes) -> Result<BTreeMap<Bytes, Entry>, SessionError> {
-        let mut scan = tree::Scan::new(&self.session.inner.keys, &self.joined.files, dir.clone());
-        let mut entries = BTreeMap::new();
-        while let Some((key, entry)) = scan.next(&self.upload).await? {
-            entries.insert(key, entry);
-        }
-        for (key, change) in self.changes.range(dir.clone()..).take_while(|(key, _)| key.starts_with(dir)) {
-            match change {
-                Some(entry) => entries.insert(key.clone(), entry.clone()),
-                None => entries.remove(key),
-            };
-        }
-        Ok(entries)
-    }
-
     /// Removes a file or directory and returns the number of entries. A non-empty directory needs `recursive`.
     pub async fn remove(&mut self, path: impl AsRef<[u8]>, recursive: bool) -> Result<u64, SessionError> {
-        let resolved = self.resolve_path(path.as_ref()).await?;
+        let resolved = resolve_path(self, path.as_ref()).await?;
         if !recursive && resolved.entries.keys().any(|key| *key != resolved.key) {
             let is = "a directory that is not empty";
             return Err(SessionError::WrongKind { path: lossy(path.as_ref()), is });
@@ -599,40 +552,87 @@ impl Writer {
 
     /// Renames a file or directory, replacing a file at `to`. Returns the number of entries moved.
     pub async fn rename(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
-        self.transfer(from.as_ref(), to.as_ref(), Transfer::Move).await
+        transfer(self, from.as_ref(), to.as_ref(), Transfer::Move).await
     }
 
     /// Copies a file or directory without transferring data. Returns the number of entries copied.
     pub async fn copy(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
-        self.transfer(from.as_ref(), to.as_ref(), Transfer::Copy).await
+        transfer(self, from.as_ref(), to.as_ref(), Transfer::Copy).await
     }
+}
 
-    async fn transfer(&mut self, from: &[u8], to: &[u8], mode: Transfer) -> Result<u64, SessionError> {
-        let wrong = |path: &[u8], is| Err(SessionError::WrongKind { path: lossy(path), is });
-        let resolved = self.resolve_path(from).await?;
-        let is_dir = resolved.key.is_empty() || resolved.key.ends_with(b"/");
-        let target = if is_dir { path::dir(to)? } else { path::file(to)? };
-        if target == resolved.key {
-            return Ok(0);
+async fn put_at<R: Read + Send + 'static>(
+    writer: &mut Writer,
+    key: Bytes,
+    meta: Meta,
+    old: Option<Entry>,
+    source: Prepared<R>,
+    progress: &Progress,
+) -> Result<Stored, SessionError> {
+    let (mut entry, stored) = writer.upload.file(source, old.as_ref(), progress).await?;
+    entry.mode = meta.mode;
+    entry.mtime_ns = meta.mtime_ns;
+    writer.change(key, Some(entry)).await?;
+    Progress::add(&progress.files, 1);
+    Ok(stored)
+}
+
+/// The file at a path or, failing that, the directory and its contents. Includes uncommitted changes.
+async fn resolve_path(writer: &Writer, path: &[u8]) -> Result<ResolvedPath, SessionError> {
+    let dir = path::dir(path)?;
+    if !path.ends_with(b"/") && !dir.is_empty() {
+        let key = path::file(path)?;
+        if let Some(entry) = writer.get(&key).await? {
+            return Ok(ResolvedPath { entries: BTreeMap::from([(key.clone(), entry)]), key });
         }
-        if is_dir && target.starts_with(&resolved.key) {
-            return wrong(to, "inside the directory itself");
-        }
-        if !self.below(&path::dir(to)?).await?.is_empty() {
-            return wrong(to, "a directory that already exists");
-        }
-        self.place_for(&target).await?;
-        let count = resolved.entries.len() as u64;
-        for (key, entry) in resolved.entries {
-            let moved = Bytes::from([&target, &key[resolved.key.len()..]].concat());
-            path::check_key(&moved)?;
-            self.change(moved, Some(entry)).await?;
-            if mode == Transfer::Move {
-                self.change(key, None).await?;
-            }
-        }
-        Ok(count)
     }
+    let entries = entries_below(writer, &dir).await?;
+    if entries.is_empty() && !dir.is_empty() {
+        return Err(SessionError::NotFound(lossy(path)));
+    }
+    Ok(ResolvedPath { key: dir, entries })
+}
+
+async fn entries_below(writer: &Writer, dir: &Bytes) -> Result<BTreeMap<Bytes, Entry>, SessionError> {
+    let mut scan = tree::Scan::new(&writer.session.inner.keys, &writer.joined.files, dir.clone());
+    let mut entries = BTreeMap::new();
+    while let Some((key, entry)) = scan.next(&writer.upload).await? {
+        entries.insert(key, entry);
+    }
+    for (key, change) in writer.changes.range(dir.clone()..).take_while(|(key, _)| key.starts_with(dir)) {
+        match change {
+            Some(entry) => entries.insert(key.clone(), entry.clone()),
+            None => entries.remove(key),
+        };
+    }
+    Ok(entries)
+}
+
+async fn transfer(writer: &mut Writer, from: &[u8], to: &[u8], mode: Transfer) -> Result<u64, SessionError> {
+    let wrong = |path: &[u8], is| Err(SessionError::WrongKind { path: lossy(path), is });
+    let resolved = resolve_path(writer, from).await?;
+    let is_dir = resolved.key.is_empty() || resolved.key.ends_with(b"/");
+    let target = if is_dir { path::dir(to)? } else { path::file(to)? };
+    if target == resolved.key {
+        return Ok(0);
+    }
+    if is_dir && target.starts_with(&resolved.key) {
+        return wrong(to, "inside the directory itself");
+    }
+    if !entries_below(writer, &path::dir(to)?).await?.is_empty() {
+        return wrong(to, "a directory that already exists");
+    }
+    writer.place_for(&target).await?;
+    let count = resolved.entries.len() as u64;
+    for (key, entry) in resolved.entries {
+        let moved = Bytes::from([&target, &key[resolved.key.len()..]].concat());
+        path::check_key(&moved)?;
+        writer.change(moved, Some(entry)).await?;
+        if mode == Transfer::Move {
+            writer.change(key, None).await?;
+        }
+    }
+    Ok(count)
 }
 
 fn lossy(path: &[u8]) -> String {
