@@ -1,5 +1,8 @@
-//! The command line. It parses arguments, runs one command against the library, prints the result and sets the exit
-//! code. All decisions about data are left to the library.
+//! The command line of `potluck`. It parses the arguments, runs one command against the engine, prints the result and
+//! sets the exit code. All decisions about data are left to the engine.
+//!
+//! To add a command, give it a variant in `Command`, a row in `Command::properties`, an arm in `run`, and a group in
+//! `help`.
 
 mod advice;
 mod agent;
@@ -38,7 +41,6 @@ use potluck_engine::ExitCode;
 use potluck_process::signals::{CommandEnd, die_if_caught};
 
 use self::context::Context;
-use self::failure::Failure;
 pub use self::hosted::Exit;
 use self::options::Options;
 pub use self::process::Hosted;
@@ -174,163 +176,192 @@ enum Command {
     Service(setup::Service),
 }
 
-/// What the agent and the gateway log unless more is asked for.
-const USUAL_LOG: &str =
+/// The log filter of the agent and the gateway, unless `RUST_LOG` sets another.
+const DEFAULT_LOG_FILTER: &str =
     "potluck::agent=warn,potluck::page=warn,potluck_gateway=warn,potluck_engine::session::write::objects=warn";
 
-const ONLY_FOR_READERS: &str = "--from is for commands that read files, such as restore, mount, ls and check";
+const FROM_NOT_ACCEPTED: &str = "--from is for commands that read files, such as restore, mount, ls and check";
 
-/// Threads for a client command's disk and CPU work. Neither needs more at once.
-const BLOCKING_THREADS: usize = 4;
+/// The limit on threads for a client command's disk and CPU work. Each erasure-coding thread keeps its own allocator
+/// arena, so dozens of them would double an upload's memory.
+const MAX_BLOCKING_THREADS: usize = 4;
+
+/// How the process is set up for a command, and how the command ends.
+struct CommandProperties {
+    /// The common options that were given after the command's name.
+    options: Options,
+    on_signal: SignalHandling,
+    threads: ThreadProfile,
+    logging: Logging,
+    /// Whether the command takes `--from`. Commands that write do not, because a copy would hide from them what the
+    /// cluster has lost.
+    accepts_from: bool,
+    /// Whether the command can take hours and then ends by itself. The computer is kept awake meanwhile.
+    is_long_job: bool,
+}
+
+/// What happens at Ctrl-C or another terminating signal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SignalHandling {
+    /// The command's future is dropped. The text tells the user what state that leaves, and may be empty.
+    Cancel(&'static str),
+    /// The command handles the signal itself, or lets it end the process.
+    Own,
+    /// Like `Own`, but a signal is the regular way to stop the command. The agent stops its workers in this way, and
+    /// reads their exit codes.
+    Service,
+}
+
+/// How the Tokio runtime is sized.
+#[derive(Clone, Copy)]
+enum ThreadProfile {
+    /// At most `MAX_BLOCKING_THREADS` blocking threads.
+    Client,
+    /// Two workers. Blocking threads have no cap: each zip download holds one, and the listener bounds those.
+    ResidentAgent,
+    /// Blocking threads have no cap, because a node syncs many shards at once.
+    Node,
+    /// Tokio's defaults.
+    Unrestricted,
+}
+
+/// When the log is written to standard error.
+#[derive(Clone, Copy)]
+enum Logging {
+    /// Only if `RUST_LOG` is set.
+    OnRequest,
+    Always,
+    /// The command sets up its own log.
+    Own,
+}
+
+impl CommandProperties {
+    /// Describes a short command that a signal cancels. The methods below state how a command differs from that.
+    fn new(options: &Options) -> Self {
+        Self {
+            options: options.clone(),
+            on_signal: SignalHandling::Cancel(""),
+            threads: ThreadProfile::Client,
+            logging: Logging::OnRequest,
+            accepts_from: false,
+            is_long_job: false,
+        }
+    }
+
+    fn interrupt_hint(self, hint: &'static str) -> Self {
+        Self { on_signal: SignalHandling::Cancel(hint), ..self }
+    }
+
+    fn own_signals(self) -> Self {
+        Self { on_signal: SignalHandling::Own, ..self }
+    }
+
+    fn service(self) -> Self {
+        Self { on_signal: SignalHandling::Service, ..self }
+    }
+
+    fn threads(self, threads: ThreadProfile) -> Self {
+        Self { threads, ..self }
+    }
+
+    fn logging(self, logging: Logging) -> Self {
+        Self { logging, ..self }
+    }
+
+    fn accepts_from(self) -> Self {
+        Self { accepts_from: true, ..self }
+    }
+
+    fn long_job(self) -> Self {
+        Self { is_long_job: true, ..self }
+    }
+}
 
 impl Command {
-    /// Merges the command's options with `root`, those before its name. The command's own win.
-    fn options_over(&self, root: &Options) -> Options {
-        let own = match self {
-            Self::Join(setup::Join { setup, .. }) | Self::Found(setup) => &setup.options,
-            Self::Invite(command) => &command.options,
-            Self::Recover(command) => &command.options,
-            Self::Leave(command) => &command.options,
-            Self::Status(command) => &command.source.options,
-            Self::Gaps(command) => &command.options,
-            Self::Open(command) => &command.options,
-            Self::Pause(command) => &command.options,
-            Self::Resume(options) => options,
-            Self::Notify(command) => &command.options,
-            Self::Agent(command) => &command.options(),
-            Self::Drill(command) => &command.options,
-            Self::Give(command) => &command.options,
-            Self::Receive(command) => &command.options,
-            Self::Vault(command) => command.options(),
-            Self::Device(command) => command.options(),
-            Self::Backup(command) => &command.options,
-            Self::Snapshots(command) => &command.options,
-            Self::Restore(command) => &command.options,
-            Self::Copy(command) => &command.options,
-            Self::Dump(command) => &command.options,
-            Self::Find(command) => &command.options,
-            Self::Forget(command) => &command.options,
-            Self::Prune(command) => &command.options,
-            Self::Undelete(command) => &command.options,
-            Self::Run(command) => &command.options,
-            Self::Schedule(command) => &command.options,
-            Self::Stats(command) => &command.options,
-            Self::Tag(command) => &command.options,
-            Self::Diff(command) => &command.options,
-            Self::Check(command) => &command.options,
-            Self::Put(command) => &command.options,
-            Self::Get(command) => &command.options,
-            Self::Cat(command) => &command.options,
-            Self::Ls(command) => &command.options,
-            Self::Stat(command) => &command.options,
-            Self::Cp(command) => &command.options,
-            Self::Mv(command) => &command.options,
-            Self::Rm(command) => &command.options,
-            Self::Mount(command) => &command.options,
-            Self::Umount(command) => &command.options,
-            Self::Serve(command) => command.options(),
-            Self::Cluster(command) => command.options(),
-            Self::Dashboard(command) => &command.options,
-            Self::Node(_) | Self::Demo(_) | Self::Service(_) => return root.clone(),
-            Self::Completions { .. } | Self::Manpages { .. } => return root.clone(),
-        };
-        own.over(root)
-    }
+    /// Returns this command's row in the table of properties.
+    fn properties(&self) -> CommandProperties {
+        const ATOMIC: &str = "The change may or may not have been committed, but it is never applied in part.";
+        const NOTHING_LOST: &str = "Nothing is lost: run the same command again to resume.";
+        const WORK_KEPT: &str = "The work so far is kept: run the same command again to resume.";
+        const RESTORE_RESUMES: &str = "Finished files are kept: run the same command again to resume.";
+        const PUT_UNCOMMITTED: &str = "The vault is unchanged since the last commit.";
+        const GET_PARTIAL: &str = "Finished files are kept; the unfinished one was removed.";
+        const STILL_STAGED: &str = "No change is lost: 'potluck mount --status' shows what still waits.";
 
-    /// What to tell the user after Ctrl-C. `None` if the command handles signals itself, or never waits.
-    fn after_interrupt(&self) -> Option<&'static str> {
-        Some(match self {
-            Self::Agent(_)
-            | Self::Serve(_)
-            | Self::Backup(_)
-            | Self::Run(_)
-            | Self::Schedule(_)
-            | Self::Completions { .. } => {
-                return None;
-            }
-            Self::Node(_) | Self::Demo(_) | Self::Dashboard(_) => return None,
-            // These ask questions and wait for other programs, so the signal itself must end them.
-            Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Invite(_) | Self::Leave(_) | Self::Service(_) => {
-                return None;
-            }
-            Self::Mount(command) if command.mounts() => return None,
-            Self::Mount(_) | Self::Umount(_) => "No change is lost: 'potluck mount --status' shows what still waits.",
-            Self::Vault(_) => "The work so far is kept: run the same command again to resume.",
-            Self::Restore(_) => "Finished files are kept: run the same command again to resume.",
-            Self::Prune(_) | Self::Copy(_) => "Nothing is lost: run the same command again to resume.",
-            Self::Put(_) => "The vault is unchanged since the last commit.",
-            Self::Get(_) => "Finished files are kept; the unfinished one was removed.",
-            Self::Device(_)
-            | Self::Forget(_)
-            | Self::Undelete(_)
-            | Self::Tag(_)
-            | Self::Cp(_)
-            | Self::Mv(_)
-            | Self::Rm(_) => "The change may or may not have been committed, but it is never applied in part.",
-            _ => "",
-        })
-    }
-
-    /// Sizes the runtime. Nodes get no cap on blocking threads, because they sync many shards at once.
-    fn limit_threads(&self, builder: &mut tokio::runtime::Builder) {
+        let row = CommandProperties::new;
+        let no_options = &Options::default();
         match self {
-            Self::Node(_) => {
-                builder.worker_threads(node::connection_threads());
-                return;
+            // These commands ask questions and wait for other programs, so the signal itself must end them.
+            Self::Join(setup::Join { setup, .. }) | Self::Found(setup) => row(&setup.options).own_signals().long_job(),
+            Self::Recover(args) => row(&args.options).own_signals().long_job().accepts_from(),
+            Self::Invite(args) => row(&args.options).own_signals(),
+            Self::Leave(args) => row(&args.options).own_signals().long_job(),
+            Self::Service(_) => row(no_options).own_signals(),
+
+            Self::Status(args) => row(&args.source.options),
+            Self::Gaps(args) => row(&args.options),
+            Self::Open(args) => row(&args.options),
+            Self::Pause(args) => row(&args.options),
+            Self::Resume(options) => row(options),
+            Self::Notify(args) => row(&args.options),
+            Self::Agent(args) => {
+                let agent = CommandProperties { is_long_job: args.is_long_job(), ..row(&args.options()).service() };
+                if args.is_resident() {
+                    agent.threads(ThreadProfile::ResidentAgent).logging(Logging::Always)
+                } else {
+                    agent
+                }
             }
-            Self::Demo(_) => return,
-            _ => {}
-        }
-        if self.is_resident() {
-            // Each zip that a browser fetches holds a blocking thread, and the listener bounds those.
-            builder.worker_threads(2);
-            return;
-        }
-        // Each coding thread keeps its own allocator arena. Dozens of them would double an upload's memory.
-        builder.max_blocking_threads(BLOCKING_THREADS);
-    }
 
-    /// Whether it takes `--from`. A copy must not hide from a writer what the cluster has lost.
-    fn reads_folders(&self) -> bool {
-        if matches!(self, Self::Recover(_)) {
-            return true;
+            Self::Vault(args) => {
+                let common = row(args.options()).interrupt_hint(WORK_KEPT);
+                match args {
+                    vault::VaultCommand::Move(_) => common.long_job().accepts_from(),
+                    vault::VaultCommand::Recode(_) => common.long_job(),
+                    _ => common,
+                }
+            }
+            Self::Device(args) => row(args.options()).interrupt_hint(ATOMIC),
+
+            Self::Backup(args) => row(&args.options).own_signals().long_job(),
+            Self::Snapshots(args) => row(&args.options).accepts_from(),
+            Self::Restore(args) => row(&args.options).interrupt_hint(RESTORE_RESUMES).long_job().accepts_from(),
+            Self::Copy(args) => row(&args.options).interrupt_hint(NOTHING_LOST).long_job().accepts_from(),
+            Self::Dump(args) => row(&args.options).long_job().accepts_from(),
+            Self::Find(args) => row(&args.options).accepts_from(),
+            Self::Forget(args) => row(&args.options).interrupt_hint(ATOMIC).long_job(),
+            Self::Prune(args) => row(&args.options).interrupt_hint(NOTHING_LOST).long_job(),
+            Self::Undelete(args) => row(&args.options).interrupt_hint(ATOMIC).long_job(),
+            Self::Run(args) => row(&args.options).own_signals().long_job(),
+            Self::Schedule(args) => row(&args.options).own_signals(),
+            Self::Stats(args) => row(&args.options),
+            Self::Tag(args) => row(&args.options).interrupt_hint(ATOMIC),
+            Self::Diff(args) => row(&args.options).accepts_from(),
+            Self::Check(args) => row(&args.options).long_job().accepts_from(),
+            Self::Drill(args) => row(&args.options).long_job().accepts_from(),
+            Self::Give(args) => row(&args.options),
+            Self::Receive(args) => row(&args.options).long_job(),
+
+            Self::Put(args) => row(&args.options).interrupt_hint(PUT_UNCOMMITTED).long_job(),
+            Self::Get(args) => row(&args.options).interrupt_hint(GET_PARTIAL).long_job().accepts_from(),
+            Self::Cat(args) => row(&args.options).long_job().accepts_from(),
+            Self::Ls(args) => row(&args.options).accepts_from(),
+            Self::Stat(args) => row(&args.options).accepts_from(),
+            Self::Cp(args) => row(&args.options).interrupt_hint(ATOMIC),
+            Self::Mv(args) => row(&args.options).interrupt_hint(ATOMIC),
+            Self::Rm(args) => row(&args.options).interrupt_hint(ATOMIC),
+            Self::Mount(args) if args.mounts() => row(&args.options).service().accepts_from(),
+            Self::Mount(args) => row(&args.options).interrupt_hint(STILL_STAGED).long_job().accepts_from(),
+            Self::Umount(args) => row(&args.options).interrupt_hint(STILL_STAGED).long_job(),
+            Self::Serve(args) => row(args.options()).service().logging(Logging::Always),
+
+            Self::Cluster(args) => row(args.options()),
+            Self::Dashboard(args) => row(&args.options).service(),
+            Self::Node(_) => row(no_options).service().threads(ThreadProfile::Node).logging(Logging::Own),
+            Self::Demo(_) => row(no_options).service().threads(ThreadProfile::Unrestricted),
+            Self::Completions { .. } => row(no_options).own_signals(),
+            Self::Manpages { .. } => row(no_options),
         }
-        use Command::{Cat, Check, Copy, Diff, Drill, Dump, Find, Get, Ls, Mount, Restore, Snapshots, Stat, Vault};
-        matches!(self, Restore(_) | Dump(_) | Get(_) | Cat(_) | Mount(_) | Drill(_) | Check(_) | Copy(_))
-            || matches!(self, Ls(_) | Stat(_) | Snapshots(_) | Find(_) | Diff(_) | Vault(vault::VaultCommand::Move(_)))
-    }
-
-    /// Whether it can take hours, and then ends by itself. A mount or a gateway would keep the machine awake for ever.
-    fn is_long_job(&self) -> bool {
-        use vault::VaultCommand::{Move, Recode};
-        match self {
-            Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Leave(_) => true,
-            Self::Backup(_) | Self::Restore(_) | Self::Run(_) | Self::Copy(_) | Self::Dump(_) | Self::Drill(_) => true,
-            Self::Put(_) | Self::Get(_) | Self::Cat(_) | Self::Umount(_) | Self::Vault(Move(_) | Recode(_)) => true,
-            Self::Check(_) | Self::Prune(_) | Self::Forget(_) | Self::Undelete(_) | Self::Receive(_) => true,
-            Self::Agent(command) => command.is_long_job(),
-            Self::Mount(command) => !command.mounts(),
-            _ => false,
-        }
-    }
-
-    /// Whether a signal is its regular way to end. The agent also stops its workers in that way, and reads their codes.
-    fn is_service(&self) -> bool {
-        match self {
-            Self::Node(_) | Self::Demo(_) | Self::Dashboard(_) => true,
-            Self::Agent(_) | Self::Serve(_) => true,
-            Self::Mount(command) => command.mounts(),
-            _ => false,
-        }
-    }
-
-    fn is_resident(&self) -> bool {
-        matches!(self, Self::Agent(agent) if agent.is_resident())
-    }
-
-    /// A node has its own settings for its log.
-    fn logs_itself(&self) -> bool {
-        matches!(self, Self::Node(_))
     }
 }
 
@@ -345,46 +376,32 @@ fn parse_and_run() -> std::process::ExitCode {
         let printed = process::out(|out| out.write_all(help::all(Arguments::command()).as_bytes()));
         return if printed.is_ok() { std::process::ExitCode::SUCCESS } else { std::process::ExitCode::FAILURE };
     }
-    let command = help::brief(Arguments::command());
-    let command = setup::with_own_node(command);
-    let words =
-        if os::is_double_clicked() { vec!["potluck".into(), "open".into()] } else { std::env::args_os().collect() };
-    let matches = command
-        .try_get_matches_from::<Vec<OsString>, _>(words)
-        .unwrap_or_else(|error| help::with_tip(error, &Arguments::command()).exit());
-    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let root = arguments.options.clone();
+
+    let arguments = parse_arguments();
+    let properties = arguments.command.properties();
     let screen = Screen::real(arguments.all_options());
-    let stays = arguments.command.is_resident() || matches!(arguments.command, Command::Serve(_));
-    if (screen.logs_wanted() || stays) && !arguments.command.logs_itself() {
-        let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| USUAL_LOG.into());
-        // A log that cannot be written, as on a full disk, must not end the program.
-        let log = tracing_subscriber::fmt().log_internal_errors(false).with_ansi(std::io::stderr().is_terminal());
-        log.with_env_filter(filter).with_writer(std::io::stderr).init();
-    }
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.enable_all();
-    arguments.command.limit_threads(&mut builder);
-    let runtime = match builder.build() {
+    start_logging(properties.logging, &screen);
+    let runtime = match build_runtime(properties.threads) {
         Ok(runtime) => runtime,
         Err(error) => {
             screen.error(&format!("cannot start threads: {error}"), ExitCode::Fault);
             return std::process::ExitCode::FAILURE;
         }
     };
-    let awake = arguments.command.is_long_job().then(StayAwake::begin);
-    let is_service = arguments.command.is_service();
-    match &arguments.command {
-        Command::Backup(backup) => die_when_overdue(backup.stop_timeout()),
-        command if command.after_interrupt().is_some() => die_when_overdue(std::time::Duration::ZERO),
-        _ => {}
+
+    let awake = properties.is_long_job.then(StayAwake::begin);
+    if let Command::Backup(backup) = &arguments.command {
+        die_when_overdue(backup.stop_timeout());
+    } else if let SignalHandling::Cancel(_) = properties.on_signal {
+        die_when_overdue(std::time::Duration::ZERO);
     }
-    let code = exit_code(runtime.block_on(run(arguments.command, root, &screen)), &screen);
+    let code = exit_code(runtime.block_on(run(arguments.command, arguments.options, &screen)), &screen);
+
     // Do not wait for threads that are blocked on a disk or a terminal.
     runtime.shutdown_background();
     drop(awake);
     die_if_caught(match code {
-        _ if !is_service => CommandEnd::Job,
+        _ if properties.on_signal != SignalHandling::Service => CommandEnd::Job,
         ExitCode::Interrupted => CommandEnd::Job,
         ExitCode::Success => CommandEnd::ServiceStopped,
         _ => CommandEnd::ServiceFailed,
@@ -392,27 +409,68 @@ fn parse_and_run() -> std::process::ExitCode {
     code.number().into()
 }
 
-/// A command's exit code. Prints its error, if it has one.
-fn exit_code(ended: anyhow::Result<ExitCode>, screen: &Screen) -> ExitCode {
-    ended.unwrap_or_else(|error| {
-        let code = Failure::of(&error).code;
+/// Parses the process's arguments. Exits after printing the help or a usage error.
+fn parse_arguments() -> Arguments {
+    let command = help::brief(Arguments::command());
+    let command = setup::with_own_node(command);
+    let words =
+        if os::is_double_clicked() { vec!["potluck".into(), "open".into()] } else { std::env::args_os().collect() };
+    let matches = command
+        .try_get_matches_from::<Vec<OsString>, _>(words)
+        .unwrap_or_else(|error| help::with_tip(error, &Arguments::command()).exit());
+    Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
+fn start_logging(logging: Logging, screen: &Screen) {
+    let is_wanted = match logging {
+        Logging::OnRequest => screen.logs_wanted(),
+        Logging::Always => true,
+        Logging::Own => false,
+    };
+    if is_wanted {
+        let filter =
+            tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| DEFAULT_LOG_FILTER.into());
+        // A log that cannot be written, as on a full disk, must not end the program.
+        let log = tracing_subscriber::fmt().log_internal_errors(false).with_ansi(std::io::stderr().is_terminal());
+        log.with_env_filter(filter).with_writer(std::io::stderr).init();
+    }
+}
+
+fn build_runtime(threads: ThreadProfile) -> std::io::Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.enable_all();
+    match threads {
+        ThreadProfile::Client => builder.max_blocking_threads(MAX_BLOCKING_THREADS).build(),
+        ThreadProfile::ResidentAgent => builder.worker_threads(2).build(),
+        ThreadProfile::Node => builder.worker_threads(node::connection_threads()).build(),
+        ThreadProfile::Unrestricted => builder.build(),
+    }
+}
+
+/// Returns a command's exit code, after printing its error if it has failed.
+fn exit_code(result: anyhow::Result<ExitCode>, screen: &Screen) -> ExitCode {
+    result.unwrap_or_else(|error| {
+        let code = failure::exit_code(&error);
         screen.fail(failure::message(&error), code);
         code
     })
 }
 
 impl Arguments {
+    /// Merges the options before and after the command's name. Those after it win.
     fn all_options(&self) -> Options {
-        self.command.options_over(&self.options)
+        self.command.properties().options.over(&self.options)
     }
 }
 
+/// Runs `command`. `root` holds the options that were given before its name.
 async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<ExitCode> {
-    let options = command.options_over(&root);
-    anyhow::ensure!(options.sources.is_empty() || command.reads_folders(), failure::Usage(ONLY_FOR_READERS.into()));
+    let properties = command.properties();
+    let options = properties.options.over(&root);
+    anyhow::ensure!(options.sources.is_empty() || properties.accepts_from, failure::Usage(FROM_NOT_ACCEPTED.into()));
+
     let context = || Context::new(options.clone(), screen);
     let brief = || context().map(Context::brief);
-    let remains = command.after_interrupt();
     let work = async {
         match command {
             Command::Join(args) => setup::join(&context()?, args).await,
@@ -474,9 +532,9 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             }
         }
     };
-    match remains {
-        Some(remains) => unless_interrupted(screen, remains, work).await,
-        None => work.await,
+    match properties.on_signal {
+        SignalHandling::Cancel(hint) => unless_interrupted(screen, hint, work).await,
+        SignalHandling::Own | SignalHandling::Service => work.await,
     }
 }
 
@@ -485,21 +543,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn argument_definitions_are_valid_and_unique() {
         // Two arguments with one name take each other's values. clap notices that only in debug builds.
-        fn each_once(command: &clap::Command) {
+        fn assert_unique_ids(command: &clap::Command) {
             let mut names = std::collections::BTreeSet::new();
             for argument in command.get_arguments() {
                 assert!(names.insert(argument.get_id().as_str()), "{}: {}", command.get_name(), argument.get_id());
             }
-            command.get_subcommands().for_each(each_once);
+            command.get_subcommands().for_each(assert_unique_ids);
         }
         Arguments::command().debug_assert();
-        each_once(&Arguments::command());
+        assert_unique_ids(&Arguments::command());
     }
 
     #[test]
-    fn the_help_fits_on_one_screen_and_the_common_options_stand_once() {
+    fn help_fits_on_one_screen_and_lists_common_options_once() {
         let mut command = help::brief(Arguments::command());
         let page = command.render_help().to_string();
         assert!(page.lines().count() <= 23 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
@@ -518,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_before_or_behind_the_command() {
+    fn options_are_accepted_before_and_after_the_command() {
         assert_eq!(parsed("potluck --vault work ls").all_options().vault.as_deref(), Some("work"));
         assert_eq!(parsed("potluck ls --vault work").all_options().vault.as_deref(), Some("work"));
         assert_eq!(parsed("potluck --vault a ls --vault b").all_options().vault.as_deref(), Some("b"));
@@ -526,13 +584,13 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_options_are_its_own() {
+    fn node_commands_have_their_own_options() {
         parsed("potluck node invite --data x --vault --quota 5GB --json");
         parsed("potluck node join potnode1x --data x --listen 127.0.0.1:1 --http off --zone z --capacity 1GB");
     }
 
     #[test]
-    fn the_last_argument_of_put_is_the_place_in_the_vault() {
+    fn last_argument_of_put_is_the_target() {
         let Command::Put(put) = parsed("potluck put a b c/ -r").command else { panic!("not a put") };
         assert_eq!((put.sources().len(), put.target().to_str()), (2, Some("c/")));
     }

@@ -1,7 +1,7 @@
-//! The program `potluck`: its command line and its mount, over the crate [`potluck_engine`].
+//! The program `potluck`: its command line, agent, web UI and mount, built on the crate [`potluck_engine`].
 //!
 //! **To use a vault from your own program, begin at [`potluck_engine`].** It needs neither a terminal nor FUSE. This
-//! crate passes the engine on, and its `examples` are three whole programs:
+//! crate re-exports the engine, and its `examples` are three complete programs:
 //!
 //! | example | what it does |
 //! |---|---|

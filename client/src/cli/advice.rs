@@ -1,4 +1,6 @@
-//! What to type after an error. The library states the fact, and these words follow it.
+//! Advice that is appended to error messages at the terminal, usually the command to run next.
+//!
+//! The engine's errors only state what went wrong, because the web UI shows them too. `failure::text` joins the two.
 
 use potluck_engine::nightly::ProfileError;
 use potluck_engine::session::Absent;
@@ -8,12 +10,13 @@ use potluck_engine::tasks::selection::FEWEST_DIGITS;
 
 use crate::system::{MachineError, Obstacle};
 
-/// The end of the error's message, with its first punctuation. It may be empty.
+/// Returns the text to append to the error's message. It begins with its own punctuation, and is empty if there is no
+/// advice.
 pub(super) fn after(error: &anyhow::Error) -> String {
-    error.downcast_ref().map(after_task).or_else(|| error.downcast_ref().map(after_machine)).unwrap_or_default()
+    error.downcast_ref().map(task_advice).or_else(|| error.downcast_ref().map(system_advice)).unwrap_or_default()
 }
 
-fn after_task(error: &TaskError) -> String {
+fn task_advice(error: &TaskError) -> String {
     match error {
         TaskError::NoMatch(_) => ": 'potluck snapshots' lists all".into(),
         TaskError::NoSnapshot => {
@@ -42,9 +45,9 @@ fn after_task(error: &TaskError) -> String {
     }
 }
 
-/// How to go on when the newest state cannot be read.
+/// Explains how to continue when the vault's newest state cannot be read. `is_partial` means that part of it still can.
 pub(super) fn lost_state_advice(absent: Absent, is_partial: bool) -> String {
-    let way = match absent {
+    let last_resort = match absent {
         Absent::Silent(_) => "If a node is gone for good, run 'potluck node lost' first".into(),
         _ if is_partial => format!(
             "If the state is gone for good, keep all that can still be read with 'potluck prune --accept-loss \
@@ -56,9 +59,10 @@ pub(super) fn lost_state_advice(absent: Absent, is_partial: bool) -> String {
         ),
     };
     let copy = "If you have a copy, 'potluck vault move --from' puts its backups into a new vault";
-    format!("{}. {copy}. {way}", where_to_look(absent))
+    format!("{}. {copy}. {last_resort}", where_to_look(absent))
 }
 
+/// Says which nodes may still have the missing data.
 fn where_to_look(absent: Absent) -> String {
     match absent {
         Absent::Silent(1) => "A node is away and may have that: bring it back".into(),
@@ -71,7 +75,7 @@ fn where_to_look(absent: Absent) -> String {
     }
 }
 
-fn after_machine(error: &MachineError) -> String {
+fn system_advice(error: &MachineError) -> String {
     let advice = match error {
         MachineError::NoSudo(_) => ": 'potluck join --no-service' does without",
         MachineError::NoRights(_) => ". Try again, give no space for now, or run 'potluck join' at a terminal",
@@ -118,7 +122,7 @@ fn after_machine(error: &MachineError) -> String {
         MachineError::NoVaultChosen => ": name it with --vault",
         MachineError::CannotLeave(obstacle) => {
             let force = "--force stops the node all the same, and keeps its data";
-            return format!("{}. Nothing was changed. {force}", after_obstacle(obstacle));
+            return format!("{}. Nothing was changed. {force}", leave_advice(obstacle));
         }
         MachineError::VaultRemains => ": run this again",
         MachineError::NotLeft => ": to go on, keep it running and run 'potluck leave' again",
@@ -127,7 +131,7 @@ fn after_machine(error: &MachineError) -> String {
     advice.into()
 }
 
-fn after_obstacle(obstacle: &Obstacle) -> String {
+fn leave_advice(obstacle: &Obstacle) -> String {
     match obstacle {
         Obstacle::Stopped => ": start it first, with 'potluck join'".into(),
         Obstacle::Alone | Obstacle::CutOff => String::new(),

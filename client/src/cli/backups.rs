@@ -1,4 +1,4 @@
-//! The commands on snapshots: making them, finding files in them, getting those back, and forgetting them.
+//! The commands on snapshots, one in each module: making them, searching them, restoring from them and forgetting them.
 
 pub(crate) mod backup;
 pub(crate) mod drill;

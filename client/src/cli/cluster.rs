@@ -1,4 +1,7 @@
-//! `potluck cluster`: its commands, and `status`, which shows the verdict and every node.
+//! `potluck cluster` and its subcommands. `cluster status` is in this file.
+//!
+//! It collects a status report from every node, and prints the *verdict* on whether the data is safe, a table of the
+//! nodes, and warnings.
 
 pub(crate) mod dashboard;
 mod json;
@@ -58,11 +61,15 @@ async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<E
         found
     };
     if screen.json {
-        json::objects(&reports).iter().try_for_each(|object| screen.object(object))?;
-        // Scripts have always read the verdict from the output, and taken any other code for a failure.
+        for object in &json::objects(&reports) {
+            screen.object(object)?;
+        }
+        // Scripts read the verdict from the output, and take any other exit code for a failure.
         return Ok(ExitCode::Success);
     }
     verdict::print(screen, &reports.overview.verdict, &[tables::nodes(&reports), tables::facts(&reports)])?;
-    risks::warnings(&reports).into_iter().chain(coding_doubt).for_each(|warning| screen.warn(warning));
+    for warning in risks::warnings(&reports).into_iter().chain(coding_doubt) {
+        screen.warn(warning);
+    }
     Ok(ExitCode::of_verdict(&reports.overview.verdict))
 }

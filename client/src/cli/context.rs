@@ -1,4 +1,6 @@
-//! The first steps of every vault command: find the vault, open it, read its state and warn about problems.
+//! The first steps of every vault command: find the vault, open a session, read its state and warn about problems.
+//!
+//! `cli::run` builds one `Context` from the common options and passes it to the command.
 
 pub(super) mod from;
 
@@ -30,23 +32,32 @@ use super::terminal::passphrase;
 use super::terminal::screen::Screen;
 use super::terminal::words::read_words;
 
+/// What a command needs in order to open the selected vault and to report to the user.
 pub(super) struct Context<'a> {
     pub(super) options: Options,
     pub(super) screen: &'a Screen,
+    /// The folder in which this computer keeps the keys and caches of its vaults.
     pub(super) home: Home,
+    /// The engine's clock, executor and network settings.
     pub(super) environment: Environment,
     /// The vault that the user has named, if any.
     pub(super) vault: Option<String>,
-    /// The vault's words, once the user has given them.
+    /// The vault's recovery phrase, once the user has given it. It is asked for at most once.
     pub(super) words: OnceLock<VaultSecret>,
 }
 
 impl<'a> Context<'a> {
     pub(super) fn new(options: Options, screen: &'a Screen) -> Result<Self, SessionError> {
         let home = Home::find(options.home.clone())?;
-        let [upload, download] = [options.limit_upload, options.limit_download].map(|limit| limit.map(|size| size.0));
-        let outside = Hosted::current().map_or_else(Environment::real, |hosted| Ok(hosted.environment()))?;
-        let environment = Environment { speed: Speed { upload, download }, node: options.node.clone(), ..outside };
+        let speed = Speed {
+            upload: options.limit_upload.map(|size| size.0),
+            download: options.limit_download.map(|size| size.0),
+        };
+        let base = match Hosted::current() {
+            Some(hosted) => hosted.environment(),
+            None => Environment::real()?,
+        };
+        let environment = Environment { speed, node: options.node.clone(), ..base };
         let from_environment = || std::env::var(VAULT_VARIABLE).ok().filter(|name| !name.is_empty());
         Ok(Self {
             vault: options.vault.clone().or_else(from_environment),
@@ -58,12 +69,12 @@ impl<'a> Context<'a> {
         })
     }
 
-    /// Tunes the context for a command that moves few bytes.
+    /// Tunes the network settings for a command that transfers little data.
     pub(super) fn brief(self) -> Self {
         Self { environment: Environment { brief: true, ..self.environment }, ..self }
     }
 
-    /// The same context, asking this node first if one is given, and `--node` names none.
+    /// Returns a copy that contacts `node` first, unless `--node` names another.
     pub(super) fn at(&self, node: Option<NodeAddress>) -> Self {
         let environment = Environment { node: self.environment.node.clone().or(node), ..self.environment.clone() };
         let options = self.options.clone();
@@ -72,7 +83,7 @@ impl<'a> Context<'a> {
         Self { options, screen: self.screen, home, environment, vault, words: self.words.clone() }
     }
 
-    /// The folder of the selected vault.
+    /// Returns the local folder of the selected vault.
     pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault.as_deref())?)
     }
@@ -82,21 +93,24 @@ impl<'a> Context<'a> {
         self.open_with(self.passphrase()?).await
     }
 
-    /// Opens the selected vault for work that needs its words, and asks for them if this machine lacks them.
+    /// Opens the selected vault with the owner's rights. Asks for the recovery phrase if this device does not store it.
     pub(super) async fn open_as_owner(&self) -> anyhow::Result<Session> {
         let session = self.open().await?;
         self.unlock(&session)?;
         Ok(session)
     }
 
-    /// The same for a vault that is open.
+    /// Gives an open session the owner's rights, asking for the recovery phrase if necessary.
     pub(super) fn unlock(&self, session: &Session) -> anyhow::Result<()> {
         if session.is_owner() { Ok(()) } else { Ok(session.access().unlock(self.ask_words()?)?) }
     }
 
-    /// The words of `--words`, or from the terminal.
+    /// Returns the recovery phrase, read from `--words` or from the terminal.
     pub(super) fn ask_words(&self) -> anyhow::Result<VaultSecret> {
-        let words = self.words.get().cloned().map_or_else(|| read_words(self.options.words.as_deref()), Ok)?;
+        if let Some(words) = self.words.get() {
+            return Ok(words.clone());
+        }
+        let words = read_words(self.options.words.as_deref())?;
         Ok(self.words.get_or_init(|| words).clone())
     }
 
@@ -107,9 +121,13 @@ impl<'a> Context<'a> {
             _ => Folders::of(self)?.vault_here(self),
         };
         let Some(folder) = folder else { return Ok(None) };
-        (folder.needs_passphrase()? == Some(true)).then(|| passphrase::ask(&self.options, &folder)).transpose()
+        if folder.needs_passphrase()? != Some(true) {
+            return Ok(None);
+        }
+        passphrase::ask(&self.options, &folder).map(Some)
     }
 
+    /// Opens the selected vault with a passphrase that is already known.
     pub(super) async fn open_with(&self, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Session> {
         if !self.options.sources.is_empty() {
             return Box::pin(Folders::of(self)?.open(self, passphrase, true)).await;
@@ -142,18 +160,19 @@ impl<'a> Context<'a> {
 
     /// Warns if this machine's clock disagrees with the nodes' clocks.
     pub(super) fn tell_of_clock(&self, session: &Session) {
-        if let Some(off) = clocks::wrong(session.cluster().clock_ahead_ms((self.environment.clock)())) {
+        if let Some(offset) = clocks::wrong(session.cluster().clock_ahead_ms((self.environment.clock)())) {
             let plain = "This computer's clock differs from the club's. Set it, or backups get wrong times.";
             self.screen.tell(Message::new(
                 plain,
                 format!(
-                    "this machine's clock is {off} of the nodes' clocks: correct it. Until then, new snapshots and \
+                    "this machine's clock is {offset} of the nodes' clocks: correct it. Until then, new snapshots and \
                  expiring device tokens may get wrong times"
                 ),
             ));
         }
     }
 
+    /// Starts a transaction on the vault's newest state, showing a spinner while the nodes answer.
     pub(super) async fn writer(&self, session: &Session) -> Result<Writer, SessionError> {
         waiting(self.screen, "the vault's newest state from enough nodes", session.writer()).await
     }
@@ -168,8 +187,8 @@ impl<'a> Context<'a> {
         if certain && session.copies().fallback_warning().is_some() {
             return Err(NotCertain("this is not the copy's newest state: try it without --certain".into()).into());
         }
-        for doubt in doubts {
-            self.screen.warn(doubt);
+        for warning in doubts {
+            self.screen.warn(warning);
         }
         if session.copies().has_only_folders() {
             self.screen.note(format!(
@@ -181,7 +200,7 @@ impl<'a> Context<'a> {
         Ok(state)
     }
 
-    /// The state at an earlier time if one is given, or else the newest.
+    /// Reads the state as of `at`, in Unix milliseconds, or else the newest state.
     pub(super) async fn state_at(&self, session: &Session, at: Option<u64>, certain: bool) -> anyhow::Result<State> {
         let Some(at) = at else { return self.state(session, certain).await };
         let state =
@@ -200,12 +219,12 @@ impl<'a> Context<'a> {
         Ok(committed)
     }
 
-    /// Names the files that two devices changed at once, and their copies.
+    /// Warns about files that two devices changed concurrently, and names their conflict copies.
     pub(super) fn tell_conflicts(&self, conflicts: &[Conflict]) {
         self.screen.notice(Notice::Conflicts(conflicts));
     }
 
-    /// The readable snapshots. Warns about the others.
+    /// Lists the readable snapshots, and warns about the others.
     pub(super) async fn snapshots(
         &self,
         session: &Session,
@@ -214,7 +233,7 @@ impl<'a> Context<'a> {
         readable_snapshots(session, state, self.screen).await
     }
 
-    /// Prints a hint if a command reads the present files and the vault has only snapshots.
+    /// Prints a hint if a command reads the live files and the vault has only snapshots.
     pub(super) async fn point_to_snapshots(
         &self,
         session: &Session,
@@ -224,12 +243,13 @@ impl<'a> Context<'a> {
         if which.snapshot.is_some() || state.files > 0 {
             return Ok(());
         }
-        let kept = self.snapshots(session, state).await?;
-        if let Some(newest) = latest(&kept, |kept| session.snapshot_list().owns(kept), session.now_ms()) {
+        let snapshots = self.snapshots(session, state).await?;
+        if let Some(newest) = latest(&snapshots, |snapshots| session.snapshot_list().owns(snapshots), session.now_ms())
+        {
             self.screen.note(format!(
                 "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' lists it, \
                  'potluck restore latest --target FOLDER' brings it back",
-                human::count(kept.len() as u64, "snapshot"),
+                human::count(snapshots.len() as u64, "snapshot"),
                 short(&newest.id),
                 human::date(newest.snapshot.time_ms)
             ));
@@ -237,15 +257,15 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// The state that a command is to read: the newest, or a snapshot's.
-    /// 'latest' prefers the snapshots that have these paths.
+    /// Returns the state that `which` selects: the live files or a snapshot. The name 'latest' prefers snapshots that
+    /// contain `paths`.
     pub(super) async fn view_of(&self, session: &Session, which: &Which, paths: &[OsString]) -> anyhow::Result<State> {
         let state = self.state_at(session, which.at, which.certain).await?;
         match &which.snapshot {
             None => Ok(state),
             Some(name) => {
-                let kept = self.snapshots(session, &state).await?;
-                Ok(state.at(&pick_for(self.screen, session, &kept, name, paths)?.snapshot))
+                let snapshots = self.snapshots(session, &state).await?;
+                Ok(state.at(&pick_for(self.screen, session, &snapshots, name, paths)?.snapshot))
             }
         }
     }

@@ -41,14 +41,14 @@ const NAMES: [&str; NODES] =
 /// Assigned to the nodes in turn.
 const ZONES: [&str; 4] = ["north", "east", "south", "west"];
 
-/// Data and parity shards.
+/// The numbers of data and parity shards.
 const SCHEME: (usize, usize) = (5, 3);
 
 /// How long repair may go without making another stripe whole before the demo gives up.
-const REPAIR_DEADLINE: Duration = Duration::from_secs(180);
+const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// How often to poll the shards during repair.
-const REPAIR_LOOK: Duration = Duration::from_millis(200);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The vault's name in the demo's folders.
 const VAULT: &str = "demo";
@@ -72,9 +72,9 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode>
     if demo.keep && !screen.json {
         nodes.size_for(goods.bytes());
     }
-    let remains = "The cluster and its files are gone.";
-    let code = crate::cli::unless_interrupted(screen, remains, async {
-        play(&mut nodes, goods, screen).await?;
+    let hint = "The cluster and its files are gone.";
+    let code = crate::cli::unless_interrupted(screen, hint, async {
+        run_steps(&mut nodes, goods, screen).await?;
         if demo.keep {
             nodes.revive().await?;
             let home = home(&nodes, LAST);
@@ -99,18 +99,19 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode>
     code
 }
 
-/// The client that reads last.
+/// The name of the client that reads last. `--keep` leaves its vault for the user.
 const LAST: &str = "client-3";
 
 fn home(nodes: &Nodes, client: &str) -> Home {
     Home::at(nodes.folder().join(client))
 }
 
-async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Result<()> {
+/// Runs the demo's steps in order, printing each.
+async fn run_steps(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Result<()> {
     let scheme = Scheme::new(SCHEME.0, SCHEME.1).context("the demo's scheme")?;
-    let begun = Instant::now();
-    let mut teller = Teller::new(screen);
-    teller.title(&format!(
+    let start_time = Instant::now();
+    let mut narrator = Teller::new(screen);
+    narrator.title(&format!(
         "Potluck demo: {NODES} nodes in {} zones, every stripe coded {scheme}: any {} nodes may be lost",
         ZONES.len(),
         scheme.m()
@@ -119,7 +120,7 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     let meter = Meter::things(screen, "cluster", NODES as u64);
     nodes.found_and_join(&meter).await?;
     drop(meter);
-    teller.step("cluster", &format!("{NODES} nodes, each with its own key, disk folder and QUIC port"))?;
+    narrator.step("cluster", &format!("{NODES} nodes, each with its own key, disk folder and QUIC port"))?;
 
     let environment = Environment::real()?;
     let meter = Meter::things(screen, "vault", 0);
@@ -127,11 +128,11 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     let folder = home(nodes, "client-1").vault(VAULT)?;
     let (session, sheet) = Session::create(&environment, folder, &token, Protection::Bare, Some(scheme)).await?;
     drop(meter);
-    teller.step("vault", "made with an invite token; its recovery sheet has 24 words and three addresses")?;
+    narrator.step("vault", "made with an invite token; its recovery sheet has 24 words and three addresses")?;
 
     let (stored, put_time) = put(&goods, session, screen).await?;
     let mut census = Census::take(nodes).await?;
-    teller.step(
+    narrator.step(
         "put",
         &format!(
             "{}, {} at {}; on disk: {} stripes, {} shards, {}",
@@ -149,22 +150,22 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
             human::count(stored.left_out, "file")
         ));
     }
-    let doomed = choice::first(&nodes.zones(), nodes.founder(), &on(&sheet), scheme.m());
-    teller.holdings(nodes, &census, &doomed)?;
-    teller.verdict(&nodes.verdict(scheme.m()).await?)?;
+    let victims = choice::first(&nodes.zones(), nodes.founder(), &sheet_nodes(&sheet), scheme.m());
+    narrator.holdings(nodes, &census, &victims)?;
+    narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
 
     let original = census.clone();
     let repaired_before = nodes.repaired_bytes();
     let lost = Instant::now();
-    nodes.kill(&doomed).await?;
-    teller.step("kill", &format!("{} are killed without warning, their disks wiped", names(nodes, &doomed)))?;
-    teller.verdict(&nodes.verdict(0).await?)?;
-    let (first, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut teller, screen).await?;
+    nodes.kill(&victims).await?;
+    narrator.step("kill", &format!("{} are killed without warning, their disks wiped", names(nodes, &victims)))?;
+    narrator.verdict(&nodes.verdict(0).await?)?;
+    let (first, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut narrator, screen).await?;
 
-    let proved = await_repair(nodes, &mut census, screen).await?;
+    let verified_bytes = await_repair(nodes, &mut census, screen).await?;
     let repair_time = lost.elapsed();
     let repaired = nodes.repaired_bytes().saturating_sub(repaired_before);
-    teller.step(
+    narrator.step(
         "repair",
         &format!(
             "whole again {} after the loss, {} rebuilt; checked: {} different shards of every stripe, each read and \
@@ -172,19 +173,19 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
             human::span(repair_time),
             human::size(repaired),
             scheme.n(),
-            human::size(proved)
+            human::size(verified_bytes)
         ),
     )?;
-    teller.verdict(&nodes.verdict(scheme.m()).await?)?;
+    narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
 
-    let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut teller, screen).await?;
-    let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut teller, screen).await?;
+    let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut narrator, screen).await?;
+    let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut narrator, screen).await?;
     if let Freshness::PossiblyStale(why) = &state.freshness {
-        teller
+        narrator
             .note(&format!("with half of the cluster down, the client warns that there may be a newer state: {why}"))?;
     }
 
-    teller.summary(&Summary {
+    narrator.summary(&Summary {
         scheme,
         files: stored.files(),
         bytes: stored.bytes(),
@@ -193,8 +194,8 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
         reads: [first, last],
         repair_time,
         repaired,
-        killed: doomed.len() + second,
-        whole_time: begun.elapsed(),
+        killed: victims.len() + second,
+        whole_time: start_time.elapsed(),
     })?;
     Ok(())
 }
@@ -215,14 +216,15 @@ async fn put(goods: &Goods, session: Session, screen: &Screen) -> anyhow::Result
 /// Waits until every stripe is whole. Returns the bytes of shards that were read to prove it.
 async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> anyhow::Result<u64> {
     let meter = Meter::things(screen, "repair", census.stripes() as u64);
-    let mut most = 0;
-    let mut since = Instant::now();
+    let mut most_whole = 0;
+    let mut last_progress = Instant::now();
     loop {
         census.renew(nodes).await?;
         let whole = census.whole(nodes);
         meter.set(whole as u64);
-        if whole > most {
-            (most, since) = (whole, Instant::now());
+        if whole > most_whole {
+            most_whole = whole;
+            last_progress = Instant::now();
         }
         if whole == census.stripes() {
             meter.say("reading and hashing every shard");
@@ -232,29 +234,29 @@ async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> an
                 Err(error) => tracing::warn!(%error, "a stripe is not whole after all"),
             }
         }
-        if since.elapsed() >= REPAIR_DEADLINE {
+        if last_progress.elapsed() >= REPAIR_STALL_TIMEOUT {
             bail!(
                 "repair has made no progress for {}: {whole} of {} stripes are whole",
-                human::span(REPAIR_DEADLINE),
+                human::span(REPAIR_STALL_TIMEOUT),
                 census.stripes()
             );
         }
-        tokio::time::sleep(REPAIR_LOOK).await;
+        tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
     }
 }
 
-/// Kills more of the original holders, so that reads need rebuilt shards. Returns how many it killed.
+/// Kills more of the original holders, so that reads need rebuilt shards. Returns how many nodes were killed.
 async fn second_loss(
     nodes: &mut Nodes,
     original: &Census,
     census: &Census,
     sheet: &RecoverySheet,
     scheme: Scheme,
-    teller: &mut Teller<'_>,
+    narrator: &mut Teller<'_>,
     screen: &Screen,
 ) -> anyhow::Result<usize> {
     let views = census.views(original, nodes);
-    let Some(second) = choice::second(&nodes.alive(), &views, scheme.m(), &on(sheet)) else {
+    let Some(second) = choice::second(&nodes.alive(), &views, scheme.m(), &sheet_nodes(sheet)) else {
         bail!(
             "no {} of the nodes can be lost without losing more than {} holders of some stripe",
             scheme.m(),
@@ -262,7 +264,7 @@ async fn second_loss(
         );
     };
     nodes.kill(&second.nodes).await?;
-    teller.step(
+    narrator.step(
         "kill",
         &format!(
             "{} too, all original holders: {} of {} stripes can now be read only with rebuilt shards",
@@ -277,14 +279,14 @@ async fn second_loss(
     Ok(second.nodes.len())
 }
 
-/// A new client with nothing but the recovery sheet reads everything and compares it.
+/// Recovers the vault as a new client that has only the recovery sheet, then reads and compares every file.
 async fn read_back(
     nodes: &Nodes,
     environment: &Environment,
     sheet: &RecoverySheet,
     client: &str,
     stored: &goods::Stored,
-    teller: &mut Teller<'_>,
+    narrator: &mut Teller<'_>,
     screen: &Screen,
 ) -> anyhow::Result<(Compared, State)> {
     let meter = Meter::bytes(screen, "get", stored.bytes());
@@ -295,7 +297,7 @@ async fn read_back(
     let compared = stored.compare(&session, &recovered.state, &meter).await?;
     drop(meter);
     session.close().await;
-    teller.step(
+    narrator.step(
         "get",
         &format!(
             "a new client with only the recovery sheet: {}, {} at {}, {}",
@@ -308,11 +310,12 @@ async fn read_back(
     Ok((compared, recovered.state))
 }
 
-/// The nodes on a recovery sheet.
-fn on(sheet: &RecoverySheet) -> Vec<NodeId> {
+/// Returns the nodes that a recovery sheet lists.
+fn sheet_nodes(sheet: &RecoverySheet) -> Vec<NodeId> {
     sheet.nodes.iter().map(|node| node.node).collect()
 }
 
+/// Lists nodes by name, as in "a, b and c".
 fn names(nodes: &Nodes, which: &[NodeId]) -> String {
     let names: Vec<String> = which
         .iter()

@@ -1,4 +1,7 @@
-//! Maps errors to exit codes and messages.
+//! Turns the error that ends a command into an exit code and a message.
+//!
+//! The engine's errors have their own exit codes. The types here are for errors that the command line detects itself:
+//! each selects one exit code.
 
 use std::io::ErrorKind;
 
@@ -22,7 +25,7 @@ use crate::system::MachineError;
 #[error("{0}")]
 pub(super) struct Usage(pub(super) String);
 
-/// A token or recovery sheet is garbled.
+/// A token or recovery phrase is missing or invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NoKey(pub(super) String);
@@ -42,7 +45,7 @@ pub(super) struct Missing(pub(super) String);
 #[error("{0}")]
 pub(super) struct NotCertain(pub(super) String);
 
-/// A signal or the end of the input came at a prompt.
+/// A prompt was interrupted by a signal or by the end of the input.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted")]
 pub(super) struct Interrupted;
@@ -56,11 +59,16 @@ pub(super) struct Failure {
 
 impl Failure {
     pub(super) fn of(error: &anyhow::Error) -> Self {
-        Self { code: error.chain().find_map(code_of).unwrap_or(ExitCode::Fault) }
+        Self { code: exit_code(error) }
     }
 }
 
-/// The exit code that one cause stands for, if it decides that.
+/// Returns the exit code of the outermost cause that has one, or else `ExitCode::Fault`.
+pub(super) fn exit_code(error: &anyhow::Error) -> ExitCode {
+    error.chain().find_map(code_of).unwrap_or(ExitCode::Fault)
+}
+
+/// Returns the exit code for one cause, or `None` if its type does not determine one.
 fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
     #[cfg(unix)]
     if let Some(error) = cause.downcast_ref::<crate::mount::MountError>() {
@@ -95,12 +103,12 @@ fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
         .or_else(|| cause.downcast_ref().and_then(MachineError::exit))
 }
 
-/// Formats an error with its causes. Skips a cause that the message already includes.
+/// Formats an error with its causes, followed by advice. Skips a cause that the message already includes.
 pub(super) fn text(error: &anyhow::Error) -> String {
     explain::text(error.as_ref()) + &advice::after(error)
 }
 
-/// The same for both front ends.
+/// Like `text`, but also with the plain wording that the web UI shows.
 pub(super) fn message(error: &anyhow::Error) -> Message {
     let mut message = explain::failure(error);
     let text = text(error);
@@ -109,7 +117,7 @@ pub(super) fn message(error: &anyhow::Error) -> Message {
     message
 }
 
-/// A [`Usage`] error whose words also suit the page.
+/// Returns a [`Usage`] error whose text is also suitable for the web UI.
 pub(super) fn refusal(text: &str) -> anyhow::Error {
     anyhow::Error::new(Usage(text.into())).context(Message::plain(text))
 }
@@ -121,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cause_is_told_once() {
+    fn each_cause_is_printed_once() {
         let cause = || std::io::Error::from(ErrorKind::IsADirectory);
         let home = potluck_engine::local::home::HomeError::Io { path: "/x/seen".into(), source: cause() };
         let text = text(&anyhow::Error::from(SessionError::from(home)).context("while putting"));
@@ -130,7 +138,7 @@ mod tests {
 
     #[test]
     fn the_cause_decides_the_code() {
-        let code = |error: anyhow::Error| Failure::of(&error).code.number();
+        let code = |error: anyhow::Error| exit_code(&error).number();
         assert_eq!(code(Usage("no".into()).into()), 2);
         assert_eq!(code(anyhow::anyhow!("no")), 1);
         let missing: Result<(), _> = Err(SessionError::NotFound("x".into()));
@@ -140,7 +148,7 @@ mod tests {
         let no_file: Result<(), _> = Err(std::io::Error::from(ErrorKind::NotFound));
         assert_eq!(code(no_file.context("cannot read x").unwrap_err()), 3);
         assert_eq!(code(NoKey("garbled".into()).into()), 4);
-        // Standard output never gives this error, so it is that of a helper's pipe.
+        // Writing to standard output never returns this error, so it comes from the pipe of a child process.
         assert_eq!(code(std::io::Error::from(ErrorKind::BrokenPipe).into()), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! The commands on a vault's present files.
+//! The commands on a vault's *live files*: the tree that `put`, a mount or the gateway changes in place, as opposed to
+//! the snapshots that backups make.
 
 pub(crate) mod change;
 pub(crate) mod get;

@@ -1,4 +1,7 @@
-//! `potluck gaps`: what this computer's backups lack, and the member's word on it.
+//! `potluck gaps`: lists what this computer's backups lack, and records the user's choices about it.
+//!
+//! A *gap* is a path that a backup lacks or may hold incorrectly. It is *open* until it is fixed or the user *accepts*
+//! it. The choices are saved in the vault's local folder, so they apply to this computer only.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +26,7 @@ use super::terminal::screen::Screen;
 use crate::operations::selection::{keep_targets, on_disk};
 use crate::system::agent_folder::AgentFolder;
 
-const UNSAVED: &str = "nothing has changed, as the choice cannot be saved";
+const SAVE_FAILED: &str = "nothing has changed, as the choice cannot be saved";
 
 #[derive(Debug, Args)]
 #[command(
@@ -50,67 +53,60 @@ pub(super) struct Gaps {
     pub(super) options: Options,
 }
 
-/// A typed path as a gap names it. A link stays a link.
-fn stored(typed: &Path) -> String {
+/// Converts a path that the user typed to the form in which gaps store it. A final symbolic link is not resolved.
+fn stored_path(typed: &Path) -> String {
     let [written, _] = absolute(&expanded(typed.into()));
-    let real = written.parent().and_then(|above| potluck_sys::os::canonical(above).ok()).zip(written.file_name());
-    as_stored(&real.map_or_else(|| written.clone(), |(above, name)| above.join(name))).to_string_lossy().into()
+    let real_parent = written.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
+    let resolved = match (real_parent, written.file_name()) {
+        (Some(parent), Some(name)) => parent.join(name),
+        _ => written.clone(),
+    };
+    as_stored(&resolved).to_string_lossy().into()
 }
 
-/// Marks a folder of the present files as one that a program rotates.
+/// Records that another program rotates its own backups in this folder of the live files.
 pub(super) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result<()> {
     let key = path::dir(folder.replace(std::path::MAIN_SEPARATOR, "/")).map_err(|why| Usage(why.to_string()))?;
     anyhow::ensure!(!key.is_empty(), Usage("only a folder can rotate, not the whole vault".into()));
-    Choices::change(vault, |it| _ = it.rotating.insert(String::from_utf8_lossy(&key).into())).context(UNSAVED)
+    Choices::change(vault, |it| _ = it.rotating.insert(String::from_utf8_lossy(&key).into())).context(SAVE_FAILED)
 }
 
+/// Runs `potluck gaps`: saves the choices among the arguments, or else lists the gaps.
 pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.folder()?;
-    args.rotates.iter().try_for_each(|folder| mark_rotating(&vault, folder))?;
+    for folder in &args.rotates {
+        mark_rotating(&vault, folder)?;
+    }
     for path in &args.reopen {
         reopen(&vault, path)?;
         screen.remark(format!("Your choice for {} is taken back.", human::path(path)))?;
     }
     if let Some(is_on) = args.restores_only {
-        Choices::change(&vault, |it| it.restores_only = is_on).context(UNSAVED)?;
+        Choices::change(&vault, |it| it.restores_only = is_on).context(SAVE_FAILED)?;
     }
     for link in &args.keep {
-        for target in keep_targets(&vault, stored(link).as_ref())? {
+        for target in keep_targets(&vault, stored_path(link).as_ref())? {
             screen.remark(format!("From the next backup on, {} is kept too.", human::path(&target)))?;
         }
         AgentFolder::of(&context.home).request(&vault)?;
     }
-    let has_chosen = args.restores_only.is_some() || args.rotates.len() + args.reopen.len() + args.keep.len() > 0;
+    let has_chosen =
+        args.restores_only.is_some() || !args.rotates.is_empty() || !args.reopen.is_empty() || !args.keep.is_empty();
     if has_chosen && args.accept.is_empty() {
-        return Ok(tell_choices(screen, &Choices::of(&vault)).map(|()| ExitCode::Success)?);
+        print_choices(screen, &Choices::of(&vault))?;
+        return Ok(ExitCode::Success);
     }
-    let mut computer = read(context, &vault).await?;
-    for path in args.accept.iter().map(|path| stored(path)) {
-        let found = Vec::from_iter(computer.gaps.all().iter().filter(|gap| gap.touches(&path)));
-        let none =
-            || Missing(format!("there is no gap at {}: 'potluck gaps' lists them", human::name(path.as_bytes())));
-        anyhow::ensure!(!found.is_empty(), none());
-        // Only the paths that the member has seen are accepted, and no later gap beside them.
-        let seen =
-            found.iter().map(|gap| (gap.kind, if gap.path.len() > path.len() { &gap.path } else { &path }.clone()));
-        Choices::change(&vault, |it| it.accepted.extend(seen)).context(UNSAVED)?;
-        for folder in found.iter().filter(|gap| gap.count > 1 && gap.path.len() >= path.len()) {
-            let name = human::name(folder.path.as_bytes());
-            let kind = folder.kind.name();
-            screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
-        }
-        if found.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Exchanged | GapKind::Room))
-            && vault.nightly_profile().exists()
-        {
-            screen.remark("The last run still counts as failed. 'potluck agent now' starts the next one.")?;
-        }
+
+    let mut computer = read_backups(context, &vault).await?;
+    for path in &args.accept {
+        accept(screen, &vault, &computer, stored_path(path))?;
     }
     let choices = Choices::of(&vault);
     computer.gaps = choices.apply(&computer.gaps);
-    tell(screen, &computer, &choices)?;
+    print_gaps(screen, &computer, &choices)?;
     if !screen.json {
-        tell_choices(screen, &choices)?;
+        print_choices(screen, &choices)?;
         for (path, kind) in LocalFacts::of(&vault).omitted_folders {
             screen.remark(format!("Left out with the {kind}: {}", human::name(path.as_bytes())))?;
         }
@@ -118,20 +114,47 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
     Ok(ExitCode::of_left_out(if args.accept.is_empty() { computer.gaps.open().count() as u64 } else { 0 }))
 }
 
+/// Accepts the gaps of `computer` at or below `path`. Fails if there are none.
+fn accept(screen: &Screen, vault: &VaultFolder, computer: &Computer, path: String) -> anyhow::Result<()> {
+    let found = Vec::from_iter(computer.gaps.all().iter().filter(|gap| gap.touches(&path)));
+    anyhow::ensure!(
+        !found.is_empty(),
+        Missing(format!("there is no gap at {}: 'potluck gaps' lists them", human::name(path.as_bytes())))
+    );
+
+    // Accept the narrower of the two paths, so that a gap that appears beside it later is still reported.
+    let narrowest =
+        found.iter().map(|gap| (gap.kind, if gap.path.len() > path.len() { &gap.path } else { &path }.clone()));
+    Choices::change(vault, |it| it.accepted.extend(narrowest)).context(SAVE_FAILED)?;
+
+    for folder in found.iter().filter(|gap| gap.count > 1 && gap.path.len() >= path.len()) {
+        let name = human::name(folder.path.as_bytes());
+        let kind = folder.kind.name();
+        screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
+    }
+    let has_failed_run = found.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Exchanged | GapKind::Room));
+    if has_failed_run && vault.nightly_profile().exists() {
+        screen.remark("The last run still counts as failed. 'potluck agent now' starts the next one.")?;
+    }
+    Ok(())
+}
+
+/// Undoes `--accept` at or below a path, and `--rotates` for it. Fails if that changes nothing.
 fn reopen(vault: &VaultFolder, typed: &Path) -> anyhow::Result<()> {
     let before = Choices::of(vault);
-    let path = stored(typed);
+    let path = stored_path(typed);
     let folder = path::dir(typed.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
     Choices::change(vault, |choices| {
         choices.accepted.retain(|(_, accepted)| !Path::new(accepted).starts_with(&path));
         choices.rotating.retain(|rotating| *rotating != folder);
     })
-    .context(UNSAVED)?;
+    .context(SAVE_FAILED)?;
     let none = format!("nothing was accepted for {}: 'potluck gaps' lists your choices", human::path(typed));
     if Choices::of(vault) == before { Err(Missing(none).into()) } else { Ok(()) }
 }
 
-async fn read(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Computer> {
+/// Reads the state of this computer's backups, as the device that makes the nightly backup.
+async fn read_backups(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Computer> {
     let session = match unattended(vault)? {
         own if own == *vault => context.open().await?,
         nightly => Session::open(&context.environment, nightly, None).await?,
@@ -142,12 +165,13 @@ async fn read(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Comp
     Ok(computer)
 }
 
-/// A gap's path as this machine spells it, and its cause.
+/// Formats a gap as its local path and its cause.
 pub(super) fn line(gap: &Gap) -> String {
     let path = on_disk(gap.path.as_ref()).map_or_else(|| human::name(gap.path.as_bytes()), |path| human::path(&path));
     format!("{path}: {}", gap.text())
 }
 
+/// Explains how to fix a gap of this kind.
 fn remedy(kind: GapKind) -> &'static str {
     match kind {
         GapKind::Disk => "connect the disk, and back up again ('potluck agent now')",
@@ -189,16 +213,19 @@ fn remedy(kind: GapKind) -> &'static str {
     }
 }
 
-fn tell(screen: &Screen, computer: &Computer, choices: &Choices) -> std::io::Result<()> {
+/// Prints the open gaps, grouped by kind, each group with its remedy.
+fn print_gaps(screen: &Screen, computer: &Computer, choices: &Choices) -> std::io::Result<()> {
     if screen.json {
         return computer.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
     }
     let open = Vec::from_iter(computer.gaps.open());
     let remarks = choices.apply(&computer.gaps.remarks());
     let shown = Vec::from_iter(computer.gaps.open().chain(remarks.open()));
-    for some in shown.chunk_by(|one, other| one.kind == other.kind) {
-        some.iter().try_for_each(|gap| screen.line(line(gap)))?;
-        screen.remark(format!("    To mend: {}.", remedy(some[0].kind)))?;
+    for group in shown.chunk_by(|one, other| one.kind == other.kind) {
+        for gap in group {
+            screen.line(line(gap))?;
+        }
+        screen.remark(format!("    To mend: {}.", remedy(group[0].kind)))?;
     }
     screen.remark(match (computer.backed_up_ms, open.is_empty()) {
         (None, _) => "This computer has no backup yet.".into(),
@@ -207,13 +234,19 @@ fn tell(screen: &Screen, computer: &Computer, choices: &Choices) -> std::io::Res
     })
 }
 
-fn tell_choices(screen: &Screen, choices: &Choices) -> std::io::Result<()> {
+fn print_choices(screen: &Screen, choices: &Choices) -> std::io::Result<()> {
     if screen.json {
         return screen.object(&json!(choices));
     }
     let name = |path: &String| human::name(path.as_bytes());
-    let accepted = choices.accepted.iter().map(|(kind, path)| format!("Accepted: {} ({})", name(path), kind.name()));
-    let rotating = choices.rotating.iter().map(|folder| format!("Rotates, without daily snapshots: /{}", name(folder)));
-    let restores_only = choices.restores_only.then(|| "This computer only restores or mounts.".into());
-    accepted.chain(rotating).chain(restores_only).try_for_each(|line| screen.remark(line))
+    for (kind, path) in choices.accepted.iter() {
+        screen.remark(format!("Accepted: {} ({})", name(path), kind.name()))?;
+    }
+    for folder in choices.rotating.iter() {
+        screen.remark(format!("Rotates, without daily snapshots: /{}", name(folder)))?;
+    }
+    if choices.restores_only {
+        screen.remark("This computer only restores or mounts.")?;
+    }
+    Ok(())
 }

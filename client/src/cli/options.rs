@@ -1,4 +1,6 @@
-//! The options that every command on a vault has.
+//! The options that all vault commands share, and those that select which state of the vault a command reads.
+//!
+//! The common options may stand before or after the command's name, or in a profile. `Options::over` merges them.
 
 use std::path::PathBuf;
 
@@ -65,6 +67,7 @@ pub(super) struct Which {
 }
 
 impl Options {
+    /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("passphrase-file", &["passphrase-command"])?;
         Ok(Self {
@@ -82,7 +85,8 @@ impl Options {
         })
     }
 
-    /// The options that a scheduled command needs to open the same vault, including those from the environment.
+    /// Returns the names and values of the options that a scheduled command needs to open the same vault, including
+    /// those from the environment.
     pub(super) fn lasting(&self) -> std::io::Result<Vec<(&'static str, String)>> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let home = self.home.clone().or_else(|| variable(HOME_VARIABLE).map(PathBuf::from));
@@ -98,22 +102,23 @@ impl Options {
         Ok(all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
     }
 
-    /// These options, with unset ones taken from `below`.
-    pub(crate) fn over(&self, below: &Self) -> Self {
-        let says_how = self.passphrase_file.is_some() || self.passphrase_command.is_some();
-        let how = if says_how { self } else { below };
+    /// Returns these options, with unset ones taken from `defaults`.
+    pub(crate) fn over(&self, defaults: &Self) -> Self {
+        let has_passphrase_source = self.passphrase_file.is_some() || self.passphrase_command.is_some();
+        // The two sources of a passphrase exclude each other, so both come from the same side.
+        let passphrase_from = if has_passphrase_source { self } else { defaults };
         Self {
-            vault: self.vault.clone().or_else(|| below.vault.clone()),
-            home: self.home.clone().or_else(|| below.home.clone()),
-            node: self.node.clone().or_else(|| below.node.clone()),
-            passphrase_file: how.passphrase_file.clone(),
-            passphrase_command: how.passphrase_command.clone(),
-            words: self.words.clone().or_else(|| below.words.clone()),
-            sources: [&below.sources[..], &self.sources].concat(),
-            limit_upload: self.limit_upload.or(below.limit_upload),
-            limit_download: self.limit_download.or(below.limit_download),
-            json: self.json || below.json,
-            quiet: self.quiet || below.quiet,
+            vault: self.vault.clone().or_else(|| defaults.vault.clone()),
+            home: self.home.clone().or_else(|| defaults.home.clone()),
+            node: self.node.clone().or_else(|| defaults.node.clone()),
+            passphrase_file: passphrase_from.passphrase_file.clone(),
+            passphrase_command: passphrase_from.passphrase_command.clone(),
+            words: self.words.clone().or_else(|| defaults.words.clone()),
+            sources: [&defaults.sources[..], &self.sources].concat(),
+            limit_upload: self.limit_upload.or(defaults.limit_upload),
+            limit_download: self.limit_download.or(defaults.limit_download),
+            json: self.json || defaults.json,
+            quiet: self.quiet || defaults.quiet,
         }
     }
 }

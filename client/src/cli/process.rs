@@ -1,4 +1,7 @@
-//! What a command takes from its process: surroundings, output and signals. Another program may supply them.
+//! A command's access to its process: the engine's environment, standard output and error, and Ctrl-C.
+//!
+//! Normally these are the real ones. A *hosted* command runs as a task of another program, such as a test, which
+//! supplies the environment and captures the output.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -9,10 +12,11 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 
 tokio::task_local! {
+    /// The host of the command that this task runs, if it is hosted.
     pub(super) static CURRENT: Option<Arc<Hosted>>;
 }
 
-/// The process of a command that runs inside another program.
+/// The substitute for a process, for a command that runs inside another program.
 pub struct Hosted {
     environment: Box<dyn Fn() -> Environment + Send + Sync>,
     pub(super) out: Mutex<Vec<u8>>,
@@ -21,14 +25,14 @@ pub struct Hosted {
 }
 
 impl Hosted {
-    /// A process that calls `environment` for each vault that it opens.
+    /// Creates a host. `environment` is called for each vault that a command opens.
     pub fn new(environment: impl Fn() -> Environment + Send + Sync + 'static) -> Arc<Self> {
         let out = Mutex::default();
         let err = Mutex::default();
         Arc::new(Self { environment: Box::new(environment), out, err, interrupt: Notify::new() })
     }
 
-    /// Does what Ctrl-C does.
+    /// Interrupts the command, as Ctrl-C would.
     pub fn interrupt(&self) {
         self.interrupt.notify_one();
     }
@@ -43,7 +47,7 @@ impl Hosted {
 
     pub(super) async fn interrupted(&self) {
         self.interrupt.notified().await;
-        // The next listener hears it too.
+        // Pass the notification on, so that later calls return at once too.
         self.interrupt();
     }
 }
@@ -56,7 +60,7 @@ pub(super) fn out(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::R
     }
 }
 
-/// Writes a line to this command's standard error. If that is closed, there is nobody left to tell.
+/// Writes a line to this command's standard error. Errors are ignored, as there is nowhere to report them.
 pub(super) fn err(line: impl std::fmt::Display) {
     let _ = match Hosted::current() {
         Some(hosted) => writeln!(hosted.err.lock(), "{line}"),

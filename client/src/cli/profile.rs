@@ -1,6 +1,7 @@
-//! `potluck run` and `schedule`: the nightly routine, written down once in a profile.
+//! `potluck run` runs a profile, and `potluck schedule` sets up a system timer that does so every day.
 //!
-//! A profile's sections are commands and their keys are the commands' options, so it can do all that they can.
+//! A *profile* is a TOML file whose sections are the commands `backup`, `forget`, `prune` and `check`, and whose keys
+//! are their options. The *nightly profile* is the one that `potluck join` writes and the agent runs.
 
 mod recovering;
 mod running;
@@ -29,7 +30,7 @@ use crate::system::job::{Job, program};
 use crate::system::now_ms;
 use crate::system::power::on_battery;
 
-/// The default profile.
+/// The file name of the default profile.
 const FILE: &str = "potluck.toml";
 
 const EXAMPLE: &str = r#"# What 'potluck run' does, in this order. Each section is a command, each key one of its options:
@@ -111,6 +112,7 @@ pub(super) struct Schedule {
     pub(super) options: Options,
 }
 
+/// Returns the absolute path of the named profile, or of the default one.
 fn file(named: Option<PathBuf>, options: &Options) -> anyhow::Result<PathBuf> {
     let path = match named {
         Some(path) => expanded(path),
@@ -119,8 +121,8 @@ fn file(named: Option<PathBuf>, options: &Options) -> anyhow::Result<PathBuf> {
     std::path::absolute(&path).with_context(|| path.display().to_string())
 }
 
-/// How a step went, for the last line.
-fn words(Done { step, ending, took }: &Done) -> String {
+/// Describes a step's result, for the run's last line.
+fn describe_step(Done { step, ending, took }: &Done) -> String {
     match ending.code {
         ExitCode::Success => format!("{step} {}", human::span(*took)),
         _ if ending.lacks_room() => format!("{step} done except for what has no room"),
@@ -144,7 +146,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     run_by_hand(&file(args.file, options)?, args.retry.0, &args.disk_gone, options, screen).await
 }
 
-/// A run that the agent has not started.
+/// Runs a profile outside the agent. For a nightly profile, the result is also entered in the agent's journal.
 pub(super) async fn run_by_hand(
     path: &Path,
     retry: Duration,
@@ -155,17 +157,19 @@ pub(super) async fn run_by_hand(
     let context = &Context::new(options.clone(), screen)?;
     let mut report = ProfileRun { context, path, is_agents: false, retry, disk_gone }.run().await;
     if let Some((_, vault)) = nightly_vault(path) {
-        // Only the agent keeps house, but this run has shown that it could.
+        // Only the agent runs the maintenance step. A good run with a usable key shows that it would succeed.
         if report.outcome().is_good() && !lacks_key(&vault) {
             report.note(StepKind::Housekeeping, ExitCode::Success);
         }
         let mut journal = Journal::read(&vault);
-        if report.enter_findings(&mut journal, (context.environment.clock)()) {
-            journal.write(&vault).unwrap_or_else(|why| screen.warn(why));
+        if report.enter_findings(&mut journal, (context.environment.clock)())
+            && let Err(why) = journal.write(&vault)
+        {
+            screen.warn(why);
         }
     }
     if report.done().iter().all(|done| !matches!(done.step.kind, StepKind::Recover | StepKind::Before)) {
-        let _ = screen.remark(format!("== {}", Vec::from_iter(report.done().iter().map(words)).join(", ")));
+        let _ = screen.remark(format!("== {}", Vec::from_iter(report.done().iter().map(describe_step)).join(", ")));
     }
     Ok(report.exit())
 }
@@ -174,11 +178,12 @@ fn steps(profile: &Path, options: &Options) -> anyhow::Result<Vec<Step>> {
     Ok(Step::all(&Profile::load(profile)?, options)?)
 }
 
-/// Why a profile cannot be run, if it cannot.
+/// Returns the reason why a profile cannot be run, if there is one.
 pub(super) fn flaw(profile: &Path) -> Option<String> {
     steps(profile, &Options::default()).err().map(|error| failure::text(&error))
 }
 
+/// Runs `potluck schedule`: prints or installs the definition of a daily job for systemd, cron or launchd.
 pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     if !crate::os::HAS_TIMERS {
         let why = "on Windows the agent makes the nightly backup ('potluck join'). For another, give 'potluck run \
@@ -211,12 +216,15 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
     if args.install {
         job.install()?;
         let failures = Record::update_all(&job.profile, &backup_vaults(&steps, screen), News::Installed, now_ms());
-        failures.iter().for_each(|why| screen.warn(why));
+        for why in &failures {
+            screen.warn(why);
+        }
     }
     for (place, unit) in job.units()? {
-        match args.install {
-            true => screen.remark(format!("wrote {}", place.display()))?,
-            false => screen.line(format!("# {}\n{unit}", place.display()))?,
+        if args.install {
+            screen.remark(format!("wrote {}", place.display()))?;
+        } else {
+            screen.line(format!("# {}\n{unit}", place.display()))?;
         }
     }
     screen
@@ -225,7 +233,7 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
     Ok(ExitCode::Success)
 }
 
-/// A job name that is unique per profile and vault.
+/// Returns a job name that is unique for each profile and vault.
 fn job(profile: &Path, lasting: &[(&str, String)]) -> String {
     let vault: Vec<_> = lasting.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
     if profile.file_name() == Some(FILE.as_ref()) && vault.is_empty() {
@@ -238,7 +246,7 @@ fn job(profile: &Path, lasting: &[(&str, String)]) -> String {
     format!("{name}-{}", &blake3::hash(all.as_bytes()).to_hex()[..6])
 }
 
-/// Whether the step would stop at a passphrase prompt. False if there is no vault yet.
+/// Returns whether the step would stop at a passphrase prompt, or `false` if there is no vault yet.
 fn asks_for_passphrase(step: &Step, screen: &Screen) -> bool {
     let is_given = step.options.passphrase_file.is_some() || step.options.passphrase_command.is_some();
     !is_given && step.vault(screen).is_some_and(|vault| matches!(vault.needs_passphrase(), Ok(Some(true))))

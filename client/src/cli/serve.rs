@@ -1,4 +1,6 @@
-//! `potluck serve`: runs the gateway, or hands it to the agent.
+//! `potluck serve`: runs the *gateway*, which serves the vault's live files over S3, WebDAV and restic's REST protocol.
+//!
+//! With `--agent`, the settings are saved instead, and the agent runs the gateway from then on.
 
 pub(super) mod drive;
 mod key;
@@ -23,7 +25,7 @@ use super::{open, signalled};
 use crate::system::gateway::Presence;
 
 /// How long the agent may take to start or stop the gateway.
-const PATIENCE: Duration = Duration::from_secs(60);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const OLD_CERTIFICATE: &str = "as below. For one that phones can install, delete the file and start again";
 
@@ -79,6 +81,7 @@ fn protocols() -> impl TypedValueParser<Value = Protocol> {
     PossibleValuesParser::new(Protocol::ALL.map(Protocol::name)).try_map(named)
 }
 
+/// Parses `IP`, `IP:PORT`, or a port on localhost.
 fn address(typed: &str) -> Result<(IpAddr, Option<u16>), &'static str> {
     let typed = text::bare(typed).replace("localhost", "127.0.0.1");
     let with_port = typed.parse::<SocketAddr>().map(|address| (address.ip(), Some(address.port())));
@@ -97,20 +100,23 @@ impl Serve {
         }
     }
 
+    /// Converts the arguments to the gateway's settings, giving each protocol its address.
     fn settings(self) -> anyhow::Result<Settings> {
         let mut settings = Settings::default();
-        for (protocol, place) in self.protocols.iter().zip(0u16..) {
+        for (protocol, index) in self.protocols.iter().zip(0u16..) {
             let (ip, port) = match self.listen[..] {
-                [(ip, port)] => (ip, port.map(|port| if port == 0 { 0 } else { port.saturating_add(place) })),
-                _ if self.listen.len() == self.protocols.len() => self.listen[usize::from(place)],
+                [(ip, port)] => (ip, port.map(|port| if port == 0 { 0 } else { port.saturating_add(index) })),
+                _ if self.listen.len() == self.protocols.len() => self.listen[usize::from(index)],
                 _ => return Err(Usage("give --listen once, or once for each protocol".into()).into()),
             };
             settings.listen.push((*protocol, (ip, port.unwrap_or(protocol.port())).into()));
         }
         let [chain, key] =
             [self.tls_cert, self.tls_key].map(|path| path.map(expanded).map(std::path::absolute).transpose());
-        (settings.append_only, settings.tls) = (self.append_only, self.tls);
-        (settings.certificate, settings.names) = (chain?.zip(key?), self.tls_name);
+        settings.append_only = self.append_only;
+        settings.tls = self.tls;
+        settings.certificate = chain?.zip(key?);
+        settings.names = self.tls_name;
         if !settings.names.is_empty() && !settings.listen.iter().any(|(_, at)| settings.needs_tls(*at)) {
             return Err(Usage("--tls-name needs --tls, or --listen with an address beyond loopback".into()).into());
         }
@@ -124,79 +130,90 @@ pub(super) async fn run(context: &Context<'_>, mut args: Serve) -> anyhow::Resul
         Some(ServeCommand::Key(command)) => key::run(context.screen, &vault, command)?,
         Some(ServeCommand::Stop(_)) => {
             let had_none = matches!(Settings::read(&vault), Ok(None));
-            recall(&vault).await?;
-            context.screen.remark(match had_none {
-                true => "The agent had no gateway. One that runs in a terminal ends with Ctrl-C.",
-                false => "The agent's gateway has ended.",
+            stop_agent_gateway(&vault).await?;
+            context.screen.remark(if had_none {
+                "The agent had no gateway. One that runs in a terminal ends with Ctrl-C."
+            } else {
+                "The agent's gateway has ended."
             })?;
         }
-        None if args.agent => hand_over(context, &vault, args.settings()?).await?,
+        None if args.agent => hand_over_to_agent(context, &vault, args.settings()?).await?,
         None => serve(context, &args.settings()?, || Ok(())).await?,
     }
     Ok(ExitCode::Success)
 }
 
-/// Runs the gateway that the agent was given.
+/// Runs the gateway with the saved settings. The agent starts this in a child process.
 pub(super) async fn as_saved(context: &Context<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
     let presence = Presence::of(&vault)?;
     serve(context, &Settings::read(&vault)?.context("the agent has no gateway to run")?, || presence.show()).await
 }
 
+/// Serves until a signal arrives. Calls `ready` once the ports are open.
 async fn serve(
     context: &Context<'_>,
     settings: &Settings,
     ready: impl Fn() -> std::io::Result<()>,
 ) -> anyhow::Result<()> {
     let session = Box::pin(context.open()).await?;
-    let doors = Doors::open(session.folder(), settings, session.host()).await?;
+    let listeners = Doors::open(session.folder(), settings, session.host()).await?;
     if session.may_change().is_err() {
         context.screen.warn("this device may not change the present files, so programs can only read");
     }
     ready()?;
-    announce(context, &doors.urls(), doors.certificate.as_ref())?;
+    announce(context, &listeners.urls(), listeners.certificate.as_ref())?;
     tokio::select! {
-        Err(error) = Box::pin(potluck_gateway::serve(session.clone(), doors)) => return Err(error.into()),
+        Err(error) = Box::pin(potluck_gateway::serve(session.clone(), listeners)) => return Err(error.into()),
         () = signalled() => session.close().await,
     }
     Ok(())
 }
 
-fn announce(context: &Context<'_>, urls: &[(Protocol, String)], own: Option<&Certificate>) -> anyhow::Result<()> {
+/// Prints the gateway's URLs, and the details of its self-issued certificate if it has one.
+fn announce(
+    context: &Context<'_>,
+    urls: &[(Protocol, String)],
+    self_issued: Option<&Certificate>,
+) -> anyhow::Result<()> {
     let screen = context.screen;
     if Keys::of(&context.folder()?).list()?.is_empty() {
         screen.warn("no program can call it yet: make a key with 'potluck serve key add NAME'");
     }
-    if own.is_some_and(|own| own.is_replaced) {
+    if self_issued.is_some_and(|self_issued| self_issued.is_replaced) {
         screen.warn("the certificate lacked a name, so there is a new one: give it to every client");
     }
     if screen.json {
         let mut object = serde_json::Value::from_iter(urls.iter().map(|(protocol, url)| (protocol.name(), &url[..])));
-        object["certificate"] = json!(own.map(|own| own.file.to_string_lossy()));
-        object["fingerprint"] = json!(own.map(|own| &own.fingerprint));
-        object["authority"] = json!(own.and_then(|own| own.authority.as_ref()));
+        object["certificate"] = json!(self_issued.map(|self_issued| self_issued.file.to_string_lossy()));
+        object["fingerprint"] = json!(self_issued.map(|self_issued| &self_issued.fingerprint));
+        object["authority"] = json!(self_issued.and_then(|self_issued| self_issued.authority.as_ref()));
         return Ok(screen.object(&object)?);
     }
     let mut lines = Vec::from_iter(urls.iter().map(|(protocol, url)| (protocol.name(), url.clone())));
-    if let Some(own) = own {
-        let names = Vec::from_iter(own.names.iter().cloned()).join(", ") + " (--tls-name adds one)";
+    if let Some(self_issued) = self_issued {
+        let names = Vec::from_iter(self_issued.names.iter().cloned()).join(", ") + " (--tls-name adds one)";
         lines.extend([
-            ("certificate", human::path(&own.file)),
-            ("its SHA-256", own.authority.clone().unwrap_or_else(|| OLD_CERTIFICATE.into())),
-            ("fingerprint", own.fingerprint.clone()),
+            ("certificate", human::path(&self_issued.file)),
+            ("its SHA-256", self_issued.authority.clone().unwrap_or_else(|| OLD_CERTIFICATE.into())),
+            ("fingerprint", self_issued.fingerprint.clone()),
             ("valid for", names),
         ]);
     }
-    Ok(lines.iter().try_for_each(|(name, value)| screen.line(format!("{name:<12} {value}")))?)
+    for (name, value) in &lines {
+        screen.line(format!("{name:<12} {value}"))?;
+    }
+    Ok(())
 }
 
-/// Ends the agent's gateway.
-async fn recall(vault: &VaultFolder) -> anyhow::Result<()> {
+/// Clears the saved settings, and waits until the agent has stopped its gateway.
+async fn stop_agent_gateway(vault: &VaultFolder) -> anyhow::Result<()> {
     Settings::default().write(vault)?;
-    until(vault, false).await.context("the agent's gateway does not end: 'potluck agent stop' ends both")
+    wait_for_gateway(vault, false).await.context("the agent's gateway does not end: 'potluck agent stop' ends both")
 }
 
-async fn hand_over(context: &Context<'_>, vault: &VaultFolder, mut settings: Settings) -> anyhow::Result<()> {
+/// Runs `serve --agent`: tests the settings, saves them, and waits until the agent has started the gateway.
+async fn hand_over_to_agent(context: &Context<'_>, vault: &VaultFolder, mut settings: Settings) -> anyhow::Result<()> {
     let refuse = |why: &str| Err(Usage(format!("{why}. Nothing was changed")).into());
     if vault.needs_passphrase()? == Some(true) {
         return refuse("the agent keeps no passphrase: see 'potluck vault lock', or serve without --agent");
@@ -207,36 +224,38 @@ async fn hand_over(context: &Context<'_>, vault: &VaultFolder, mut settings: Set
     if context.options.limit_upload.or(context.options.limit_download).is_some() {
         return refuse("the agent's gateway has no speed limit: set one in the program that calls it");
     }
-    // A slip must not interrupt the gateway that runs.
+    // Check the addresses first, so that a typo does not interrupt a running gateway.
     if let Some((_, address)) =
         settings.listen.iter().find(|(_, at)| std::net::TcpListener::bind((at.ip(), 0)).is_err())
     {
         return Err(anyhow::anyhow!("{} is no address of this machine. Nothing was changed", address.ip()));
     }
-    let before = Settings::read(vault)?.unwrap_or_default();
-    settings.keep(&before)?;
-    recall(vault).await?;
+    let previous = Settings::read(vault)?.unwrap_or_default();
+    settings.keep(&previous)?;
+    stop_agent_gateway(vault).await?;
+    // Open the ports once as a test. If that fails, restore the previous settings.
     let tried = Doors::open(vault, &settings, &potluck_sys::os::host_name().to_string_lossy()).await;
-    let tried = tried.map(|doors| (doors.urls(), doors.certificate));
-    if tried.is_ok() { &settings } else { &before }.write(vault)?;
-    if tried.is_err() && !before.listen.is_empty() {
+    let tried = tried.map(|listeners| (listeners.urls(), listeners.certificate));
+    if tried.is_ok() { &settings } else { &previous }.write(vault)?;
+    if tried.is_err() && !previous.listen.is_empty() {
         context.screen.note("the agent's gateway starts again as it was");
     }
-    let (urls, own) = tried?;
+    let (urls, self_issued) = tried?;
     open::start(context)?;
-    until(vault, true)
+    wait_for_gateway(vault, true)
         .await
         .context("the gateway has not started; the agent keeps trying. Without --agent, it says why")?;
-    announce(context, &urls, own.as_ref())?;
+    announce(context, &urls, self_issued.as_ref())?;
     Ok(context.screen.remark("The agent runs this gateway until 'potluck serve stop'.")?)
 }
 
-async fn until(vault: &VaultFolder, runs: bool) -> anyhow::Result<()> {
-    let looking = async {
-        while Presence::of(vault)?.glance() != runs {
+/// Waits until the agent's gateway is running, or has stopped.
+async fn wait_for_gateway(vault: &VaultFolder, is_running: bool) -> anyhow::Result<()> {
+    let poll = async {
+        while Presence::of(vault)?.glance() != is_running {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())
     };
-    tokio::time::timeout(PATIENCE, looking).await?
+    tokio::time::timeout(AGENT_TIMEOUT, poll).await?
 }

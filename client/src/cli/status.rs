@@ -1,7 +1,8 @@
-//! `potluck status`: the verdict, the last backup, the room left and what waits, on one screen.
+//! `potluck status`: whether the data is safe, the last backup, the free space and pending work, on one screen.
 //!
-//! It adds what only this machine knows: its mounts, its timers and its node. It prints all that it has found out,
-//! and then the error.
+//! The engine's `HealthStatus` is filled in two steps: first from this computer's own files, mounts and timers, then
+//! from the cluster. If the second step fails, what is known is still printed, followed by the error. The agent's
+//! health check uses the same steps.
 
 mod backups;
 mod brief;
@@ -22,17 +23,17 @@ use serde_json::json;
 use super::cluster::reports::{StatusOptions, through_node};
 use super::cluster::verdict;
 use super::context::Context;
-use super::failure::{self, Failure};
+use super::failure;
 use super::terminal::table::{Cell, Table};
 use crate::system::agent_report::Report;
 use crate::system::gateway::Serving;
 use crate::system::{copies, scheduled};
 
-/// Most members in the table of shares. JSON has all.
-const ACCOUNTS_SHOWN: usize = 12;
+/// The most members in the table of shares. JSON has all.
+const MAX_SHOWN_ACCOUNTS: usize = 12;
 
-/// Most gaps on the screen.
-const GAPS_SHOWN: usize = 4;
+/// The most gaps that are listed.
+const MAX_SHOWN_GAPS: usize = 4;
 
 #[derive(Debug, Args)]
 #[command(after_help = verdict::EXIT_CODES)]
@@ -47,7 +48,7 @@ pub(super) struct StatusCommand {
 pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let mut status = Status::default();
-    let asked = if let Some(data) = args.source.node_folder(context)? {
+    let query_result = if let Some(data) = args.source.node_folder(context)? {
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
         status = at_home(context, &context.folder()?).await;
@@ -55,8 +56,8 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyho
         ask(context, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
-    look_for_own_node(context, &mut status);
-    let error = asked.as_ref().err().map(failure::text);
+    check_local_node(context, &mut status);
+    let error = query_result.as_ref().err().map(failure::text);
     let agent = status.vault.as_ref().and_then(|vault| Report::of(vault, status.now_ms).ok()?);
     if screen.json {
         let mut object = json!(status);
@@ -69,20 +70,19 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyho
     } else if screen.is_watched() && !args.all && status.vault.is_some() {
         verdict::print(screen, &status.answer(), &[brief::table(&status, agent.as_ref())])?;
     } else {
-        verdict::print(
-            screen,
-            &status.answer(),
-            &Vec::from_iter([table(&status, agent.as_ref())].into_iter().chain(shares(&status))),
-        )?;
+        let mut tables = vec![table(&status, agent.as_ref())];
+        tables.extend(shares(&status));
+        verdict::print(screen, &status.answer(), &tables)?;
     }
-    let code = status.exit(asked.as_ref().err().map(|error| Failure::of(error).code));
+
+    let code = status.exit(query_result.as_ref().err().map(failure::exit_code));
     if let Some(error) = error {
         screen.error(&error, code);
     }
     Ok(code)
 }
 
-/// What this computer knows of a vault without asking anybody.
+/// Collects what this computer knows about a vault without contacting the cluster.
 pub(super) async fn at_home(context: &Context<'_>, vault: &VaultFolder) -> Status {
     let now_ms = (context.environment.clock)();
     let mut status = Status::at_home(LocalFacts::of(vault), now_ms);
@@ -94,43 +94,46 @@ pub(super) async fn at_home(context: &Context<'_>, vault: &VaultFolder) -> Statu
     status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
     status.waits = staged.into_iter().map(|(line, _)| line).collect();
     status.is_gateway_down = Serving::of(vault).is_some_and(|serving| serving.is_down());
-    let thins = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin);
-    status.is_thinned = thins && vault.needs_passphrase().ok() == Some(Some(false));
+    let applies_retention = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin);
+    status.is_thinned = applies_retention && vault.needs_passphrase().ok() == Some(Some(false));
     status.scheduled = scheduled::of(vault, &context.environment, super::profile::flaw, &mut status.waits).await;
     status.vault = Some(vault.clone());
     status
 }
 
-/// Adds what the cluster and the vault say.
+/// Opens a session, and adds the state of the cluster and the vault to `status`.
 async fn ask(
     context: &Context<'_>,
     open: impl Future<Output = anyhow::Result<Session>>,
     status: &mut Status,
 ) -> anyhow::Result<()> {
     let session = open.await?;
-    let asked = status.ask(&session, context.screen).await;
+    let query_result = status.ask(&session, context.screen).await;
     session.close().await;
-    Ok(asked?)
+    Ok(query_result?)
 }
 
-/// The status as the agent sees it. Its verdict says if a part could not be found out.
+/// Collects the status for the agent, without prompting. If a part cannot be determined, the verdict says so.
 pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>) -> anyhow::Result<Status> {
     let vault = context.folder()?;
     let mut status = at_home(context, &vault).await;
     status.patience = patience;
     status.local.has_asked = !nightly::lacks_key(&vault);
     let open = async { Ok(Session::open(&context.environment, nightly::unattended(&vault)?, None).await?) };
-    ask(context, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
-    look_for_own_node(context, &mut status);
+    if let Err(why) = ask(context, open, &mut status).await {
+        context.screen.warn(failure::text(&why));
+    }
+    check_local_node(context, &mut status);
     Ok(status)
 }
 
-fn look_for_own_node(context: &Context<'_>, status: &mut Status) {
+fn check_local_node(context: &Context<'_>, status: &mut Status) {
     if status.may_miss_a_node() {
         super::machine::note_absent_node(context, status);
     }
 }
 
+/// Returns the full table, for `--all` and for output that is no terminal.
 fn table(status: &Status, agent: Option<&Report>) -> Table {
     let now_ms = status.now_ms;
     let mut table = Table::new(0, &[]);
@@ -144,17 +147,23 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
         table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
     }
     let open = Vec::from_iter(status.computer.iter().flat_map(|computer| computer.gaps.open()));
-    open.iter().take(GAPS_SHOWN).for_each(|gap| table.fact("gap", super::gaps::line(gap)));
-    if open.len() > GAPS_SHOWN {
-        table.fact("", format!("and {} more: 'potluck gaps' lists all", open.len() - GAPS_SHOWN));
+    for gap in open.iter().take(MAX_SHOWN_GAPS) {
+        table.fact("gap", super::gaps::line(gap));
+    }
+    if open.len() > MAX_SHOWN_GAPS {
+        table.fact("", format!("and {} more: 'potluck gaps' lists all", open.len() - MAX_SHOWN_GAPS));
     }
     let accepted = status.computer.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
-    accepted.take(GAPS_SHOWN).for_each(|gap| table.fact("accepted gap", super::gaps::line(gap)));
+    for gap in accepted.take(MAX_SHOWN_GAPS) {
+        table.fact("accepted gap", super::gaps::line(gap));
+    }
     if let Some(agent) = agent {
         let last =
             agent.history().next().map(|(_, outcome, _)| format!(". Last: {} ('potluck agent log')", outcome.text()));
         table.fact("agent", agent.text() + &last.unwrap_or_default());
-        agent.undelivered().iter().for_each(|why| table.fact("", format!("a notice is not delivered yet by {why}")));
+        for why in agent.undelivered().iter() {
+            table.fact("", format!("a notice is not delivered yet by {why}"));
+        }
     }
     if let Some(serving) = status.vault.as_ref().and_then(Serving::of) {
         table.fact("gateway", serving.text());
@@ -175,6 +184,7 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     table
 }
 
+/// Adds the rows on theft protection and on recently forgotten snapshots.
 fn add_history(status: &Status, table: &mut Table) {
     if let Some(guard) = &status.guard {
         table.fact("theft", human::name(guard.text().as_bytes()));
@@ -195,13 +205,14 @@ fn add_history(status: &Status, table: &mut Table) {
     }
 }
 
+/// Adds a row for each problem except the leading one, which the verdict above the table already states.
 fn add_problems(status: &Status, table: &mut Table) {
     let answer = status.answer();
     let problems = status.problems();
     let leading = status.leading(&problems);
     for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
         let label = match problem.kind {
-            // The line "stored data" has these.
+            // The row "stored data" covers these.
             ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown => continue,
             ProblemKind::Deleted => "MUCH IS GONE",
             ProblemKind::Shrunk => "files gone",
@@ -212,18 +223,24 @@ fn add_problems(status: &Status, table: &mut Table) {
         table.fact(label, human::name(problem.line().as_bytes()));
     }
     if problems.iter().all(|problem| problem.kind != ProblemKind::Joined) {
-        status.new_machines().into_iter().for_each(|text| table.fact("new machines", text));
+        for text in status.new_machines() {
+            table.fact("new machines", text);
+        }
     }
     let stored = status.answer_on_stored();
-    let of_all = status.verdict_on_stored();
+    let cluster_verdict = status.verdict_on_stored();
     if answer != stored {
         table.fact("stored data", status.line_on_stored());
     }
-    if of_all.answer != stored.answer {
-        table.fact("others' data", Vec::from_iter([of_all.text].into_iter().chain(of_all.advice)).join(" "));
+    if cluster_verdict.answer != stored.answer {
+        table.fact(
+            "others' data",
+            Vec::from_iter([cluster_verdict.text].into_iter().chain(cluster_verdict.advice)).join(" "),
+        );
     }
 }
 
+/// Names the nodes that publish their address on the DHT.
 fn add_dht(status: &Status, table: &mut Table) {
     let machines = Vec::from_iter(status.machines_on_dht()).join(", ");
     if !machines.is_empty() {
@@ -231,6 +248,7 @@ fn add_dht(status: &Status, table: &mut Table) {
     }
 }
 
+/// Adds the rows on the nodes, the free space, and the estimated availability and durability.
 fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
     table.fact("machines", format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")));
@@ -269,7 +287,8 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     }
 }
 
-/// What the members give and take, parity included: the own account, then the largest.
+/// Returns the table of how much space each member gives and uses, parity included, or `None` if there are no shares.
+/// The user's own account comes first, then the largest.
 fn shares(status: &Status) -> Option<Table> {
     let mut all: Vec<&Account> = status.reports.as_ref()?.shares.accounts().iter().collect();
     all.iter().find(|account| account.share_bytes.is_some())?;
@@ -277,15 +296,15 @@ fn shares(status: &Status) -> Option<Table> {
     all.sort_by_key(|account| (Some(*account) != own, Reverse(account.taken_bytes)));
     let mut table = Table::new(0, &[1, 2, 3, 4]);
     table.head(&["member", "gives", "takes", "share", "allowed now"]);
-    for account in all.iter().take(ACCOUNTS_SHOWN) {
+    for account in all.iter().take(MAX_SHOWN_ACCOUNTS) {
         let name = human::name(account.name.as_bytes()) + if Some(*account) == own { " (you)" } else { "" };
         let sizes = [Some(account.given_bytes), Some(account.taken_bytes), account.share_bytes];
         let sizes = sizes.map(|bytes| bytes.map(human::size).unwrap_or_default());
         let allowed = account.allowed_bytes.map_or("no limit".into(), human::size);
         table.row([name].into_iter().chain(sizes).chain([allowed]).map(Cell::from));
     }
-    if all.len() > ACCOUNTS_SHOWN {
-        table.row([Cell::from(format!("{} more", all.len() - ACCOUNTS_SHOWN))]);
+    if all.len() > MAX_SHOWN_ACCOUNTS {
+        table.row([Cell::from(format!("{} more", all.len() - MAX_SHOWN_ACCOUNTS))]);
     }
     Some(table)
 }

@@ -1,4 +1,4 @@
-//! What a person sees and types: messages, tables, progress, questions and passphrases.
+//! Input and output at the terminal, shared by all commands: messages, tables, progress bars, prompts and signals.
 
 pub(crate) mod console;
 pub(super) mod exposure;

@@ -1,4 +1,4 @@
-//! The commands that look after a whole vault: prune, check and recode.
+//! The maintenance commands, which work on a whole vault: `check`, `copy`, `prune`, `stats` and `vault recode`.
 
 pub(crate) mod check;
 pub(crate) mod copy;

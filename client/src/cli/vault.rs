@@ -1,11 +1,15 @@
-//! `potluck vault`: creates, opens, recovers, joins and inspects vaults.
+//! `potluck vault` and its subcommands, which set a vault up on this computer and manage its keys and its scheme.
+//!
+//! A computer gets a vault in one of three ways: `create` makes a new one from an invite, `join` uses a device token
+//! from the vault's owner, and `recover` uses the recovery sheet. The larger subcommands have their own modules.
 
+mod contents;
 pub(super) mod delete;
 pub(crate) mod device;
-mod holds;
 pub(super) mod lock;
 pub(super) mod moving;
 mod recover;
+mod redundancy;
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -24,26 +28,21 @@ use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::cert::Rights;
 use potluck_proto::invite::{Invitation, Opens, ShortToken, TokenError};
-use potluck_proto::planner::Planner;
-use potluck_proto::scheme::stripes_of_file;
 use potluck_proto::stripe::Scheme;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use self::holds::Holds;
+use self::contents::Holds;
 pub(super) use self::recover::{tell_of_theft, theft_advice};
+use self::redundancy::{planner_for, readability_facts, scheme_object, scheme_text, warn_of_no_parity};
 use super::context::Context;
 use super::failure::{NoKey, Usage};
 use super::options::Options;
 use super::sheet::{self, NewSheet};
 use super::terminal::passphrase;
 use super::terminal::prompt::{self, agree};
-use super::terminal::screen::Screen;
 use super::terminal::table::{Cell, Table};
 use super::upkeep::recode::{self, Recode};
-
-/// The file size, in bytes, for which readability is shown.
-const SAMPLE_FILE: u64 = 1 << 30;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VaultCommand {
@@ -222,7 +221,7 @@ pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow:
     }
 }
 
-/// The folder of a vault to be set up.
+/// Returns the local folder for a vault that is to be set up. Fails if it is in use.
 fn new_folder(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<VaultFolder> {
     let folder = named_folder(context, keeping)?;
     if folder.is_set_up() {
@@ -231,16 +230,18 @@ fn new_folder(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<VaultF
     Ok(folder)
 }
 
+/// Returns the local folder that `--name` or `--vault` selects, or the default one.
 fn named_folder(context: &Context<'_>, keeping: &Keeping) -> Result<VaultFolder, SessionError> {
     let name = keeping.name.clone().or_else(|| context.vault.clone()).unwrap_or_else(|| DEFAULT_VAULT.into());
     Ok(context.home.vault(&name)?)
 }
 
-/// The passphrase for a new key file, unless `--no-passphrase` is given.
+/// Asks for the passphrase of a new key file, unless `--no-passphrase` is given.
 fn choose(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<Option<Zeroizing<String>>> {
     if keeping.no_passphrase { Ok(None) } else { passphrase::choose(&context.options).map(Some) }
 }
 
+/// Returns how a key file is protected, given its optional passphrase.
 pub(super) fn protection(passphrase: &Option<Zeroizing<String>>) -> Protection<'_> {
     match passphrase {
         Some(text) => Protection::Passphrase(text, Cost::DEFAULT),
@@ -250,16 +251,16 @@ pub(super) fn protection(passphrase: &Option<Zeroizing<String>>) -> Protection<'
 
 async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCode> {
     let folder = new_folder(context, &create.keeping)?;
-    let place = || create.sheet.as_deref().map(NewSheet::at).transpose();
+    let create_sheet_file = || create.sheet.as_deref().map(NewSheet::at).transpose();
     // Only test that the file can be created: Ctrl-C at the prompt would leave it behind.
-    drop(place()?);
-    let token: Invitation = create.token.text()?.parse().map_err(garbled)?;
+    drop(create_sheet_file()?);
+    let token: Invitation = create.token.text()?.parse().map_err(invalid_token)?;
     let passphrase = choose(context, &create.keeping)?;
-    let file = place()?;
+    let file = create_sheet_file()?;
     let name = folder.name().to_string();
-    let made = Session::create(&context.environment, folder, token, protection(&passphrase), create.scheme);
-    let made = waiting(context.screen, "nodes to admit the vault and to take its first state", made).await?;
-    let (session, sheet) = made;
+    let created = Session::create(&context.environment, folder, token, protection(&passphrase), create.scheme);
+    let created = waiting(context.screen, "nodes to admit the vault and to take its first state", created).await?;
+    let (session, sheet) = created;
     let scheme = session.scheme();
     let screen = context.screen;
     let written = file.is_some();
@@ -273,7 +274,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCod
             "cluster": session.cluster_id().to_string(),
             "folder": session.folder().path().to_string_lossy(),
         });
-        value["scheme"] = scheme_object(scheme, &machines_of(&session));
+        value["scheme"] = scheme_object(scheme, &planner_for(&session));
         if !written {
             value["recovery_sheet"] = sheet.to_string().into();
         }
@@ -288,8 +289,8 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCod
             screen.paint(&name, Style::new().bold()),
             session.cluster_id().short()
         ))?;
-        screen.remark(scheme_text(scheme, &machines_of(&session)))?;
-        if let (true, Some(path)) = (written, &create.sheet) {
+        screen.remark(scheme_text(scheme, &planner_for(&session)))?;
+        if written && let Some(path) = &create.sheet {
             screen.remark(format!("The recovery sheet is in {}: print it, and delete the file.", path.display()))?;
         }
         if !written {
@@ -308,24 +309,33 @@ impl Token {
     }
 }
 
-fn garbled(error: impl Display) -> NoKey {
+fn invalid_token(error: impl Display) -> NoKey {
     NoKey(error.to_string())
 }
 
+/// A device token as the user has given it.
+enum GivenToken {
+    /// It contains the device's keys.
+    Long(Box<DeviceToken>),
+    /// The device's keys have to be fetched from a node.
+    Short(ShortToken),
+}
 async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     let folder = named_folder(context, &join.keeping)?;
     let text = join.token.text()?;
     let given = match (text.parse::<DeviceToken>(), text.parse::<ShortToken>()) {
-        (Ok(long), _) => Ok(long),
-        (_, Ok(short)) if short.opens == Opens::Device => Err(short),
-        (_, Ok(_)) => return Err(garbled("this token is an invite: give it to 'potluck join'").into()),
-        (Err(DeviceTokenError::Prefix), Err(error)) if error != TokenError::Prefix => return Err(garbled(error).into()),
-        (Err(error), _) => return Err(garbled(error).into()),
+        (Ok(long), _) => GivenToken::Long(Box::new(long)),
+        (_, Ok(short)) if short.opens == Opens::Device => GivenToken::Short(short),
+        (_, Ok(_)) => return Err(invalid_token("this token is an invite: give it to 'potluck join'").into()),
+        (Err(DeviceTokenError::Prefix), Err(error)) if error != TokenError::Prefix => {
+            return Err(invalid_token(error).into());
+        }
+        (Err(error), _) => return Err(invalid_token(error).into()),
     };
     let passphrase = choose(context, &join.keeping)?;
     let token = match given {
-        Ok(long) => long,
-        Err(short) => {
+        GivenToken::Long(long) => *long,
+        GivenToken::Short(short) => {
             waiting(context.screen, "the device's keys", setup::lengthen(&context.environment, short)).await?
         }
     };
@@ -337,11 +347,13 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     }
     let env = &context.environment;
     let protection = protection(&passphrase);
-    let succeeds = folder.is_set_up();
+    // If the vault is set up already, the new device takes over its folder.
+    let replaces_device = folder.is_set_up();
     let found = async {
-        match succeeds {
-            true => Box::pin(Session::succeed(env, folder, &token, protection)).await,
-            false => Session::join_vault(env, folder, &token, protection).await,
+        if replaces_device {
+            Box::pin(Session::succeed(env, folder, &token, protection)).await
+        } else {
+            Session::join_vault(env, folder, &token, protection).await
         }
     };
     let (session, joined) = waiting(context.screen, "a node to show the vault", found).await?;
@@ -357,23 +369,23 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
     let screen = context.screen;
     let name = session.folder().name();
     let may = device::may(session.rights());
-    let holds = Holds::of(context, session, state).await?;
+    let contents = Holds::of(context, session, state).await?;
     if screen.json {
-        let mut value = holds.object();
+        let mut value = contents.object();
         value["name"] = name.into();
         value["may"] = may.into();
         value["vault"] = session.vault_id().to_string().into();
         value["cluster"] = session.cluster_id().to_string().into();
-        value["scheme"] = scheme_object(session.scheme(), &machines_of(session));
+        value["scheme"] = scheme_object(session.scheme(), &planner_for(session));
         screen.object(&value)?;
     } else {
         screen.remark(format!(
             "Vault {} is here: {}, as of {}.",
             screen.paint(name, Style::new().bold()),
-            holds.text(),
+            contents.text(),
             committed_text(state)
         ))?;
-        if let Some(newest) = holds.newest() {
+        if let Some(newest) = contents.newest() {
             screen.remark(format!("The newest snapshot is {newest}: 'potluck snapshots' lists all."))?;
         }
         if let Some(scheme) = session.scheme_choice().chosen().filter(|_| session.rights().contains(Rights::WRITE)) {
@@ -381,11 +393,11 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
                 "New data is coded {scheme}, as its newest data is: 'potluck vault scheme' shows and changes that."
             ))?;
         }
-        screen.remark(format!("Next: {}", holds.advice().unwrap_or("potluck ls, or potluck snapshots")))?;
+        screen.remark(format!("Next: {}", contents.advice().unwrap_or("potluck ls, or potluck snapshots")))?;
     }
     context.tell_of_end(session);
-    for doubt in doubts(state) {
-        screen.warn(doubt);
+    for warning in doubts(state) {
+        screen.warn(warning);
     }
     Ok(())
 }
@@ -398,10 +410,8 @@ async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::R
                    for which it needs your 24 words. Nothing was changed";
         return Err(Usage(why.into()).into());
     }
-    let chosen = match args.no_passphrase {
-        true => None,
-        false => Some(passphrase::choose_another(args.new_passphrase_file.as_deref())?),
-    };
+    let chosen =
+        if args.no_passphrase { None } else { Some(passphrase::choose_another(args.new_passphrase_file.as_deref())?) };
     session.access().protect(protection(&chosen)).await?;
     let screen = context.screen;
     let name = session.folder().name();
@@ -443,14 +453,14 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let up = view.up.len();
     let admitted = view.ring.len();
     let quota = session.capacity().quota().await;
-    let holds = Holds::of(context, &session, &state).await?;
+    let contents = Holds::of(context, &session, &state).await?;
     if screen.json {
-        let mut value = holds.object();
+        let mut value = contents.object();
         value["name"] = session.folder().name().into();
         value["vault"] = session.vault_id().to_string().into();
         value["cluster"] = session.cluster_id().to_string().into();
         value["folder"] = session.folder().path().to_string_lossy().into();
-        value["scheme"] = scheme_object(scheme, &machines_of(&session));
+        value["scheme"] = scheme_object(scheme, &planner_for(&session));
         value["nodes"] = json!({ "up": up, "admitted": admitted });
         value["may"] = device::may(session.rights()).into();
         value["quota"] = quota.map(|quota| json!({ "limit": quota.limit, "used": quota.used })).into();
@@ -465,11 +475,11 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     table.fact("nodes", format!("{up} up of {admitted}"));
     table.fact("this device may", device::may(session.rights()));
     table.fact("folder", session.folder().path().display().to_string());
-    table.fact("holds", holds.text());
-    if let Some(newest) = holds.newest() {
+    table.fact("holds", contents.text());
+    if let Some(newest) = contents.newest() {
         table.fact("last snapshot", newest);
     }
-    if let Some(advice) = holds.advice() {
+    if let Some(advice) = contents.advice() {
         table.fact("to fetch it", advice);
     }
     if let Some(quota) = quota {
@@ -485,20 +495,20 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     if doubts.is_empty() {
         table.fact("newest", Cell::styled("yes: enough nodes agree", Style::new().green()));
     }
-    for doubt in doubts {
-        table.fact("newest", Cell::styled(doubt, Style::new().yellow()));
+    for warning in doubts {
+        table.fact("newest", Cell::styled(warning, Style::new().yellow()));
     }
     let chosen = if session.scheme_choice().chosen().is_some() { "chosen" } else { "by the cluster's size" };
     table.fact("scheme", format!("{scheme}, {chosen}"));
-    for (name, text) in readability_facts(scheme, &machines_of(&session)) {
+    for (name, text) in readability_facts(scheme, &planner_for(&session)) {
         table.fact(name, text);
     }
-    if holds.advice().is_some() && session.folder().profile()?.coded.is_none() {
+    if contents.advice().is_some() && session.folder().profile()?.coded.is_none() {
         table.fact("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
     }
     screen.line(table.render(screen))?;
-    for doubt in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
-        screen.warn(doubt);
+    for warning in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
+        screen.warn(warning);
     }
     session.close().await;
     Ok(ExitCode::Success)
@@ -508,10 +518,11 @@ async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> 
     if sheet.check {
         return lock::check_paper(context);
     }
-    let place = || sheet.output.as_deref().map(NewSheet::at).transpose();
-    drop(place()?);
+    let create_sheet_file = || sheet.output.as_deref().map(NewSheet::at).transpose();
+    // Test that the file can be created before asking for the recovery phrase.
+    drop(create_sheet_file()?);
     let session = context.open_as_owner().await?;
-    let file = place()?;
+    let file = create_sheet_file()?;
     let text = session.access().recovery_sheet()?;
     match file {
         Some(file) => {
@@ -529,6 +540,7 @@ async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> 
 }
 
 async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<ExitCode> {
+    // The outer `None` means "only show the scheme", and the inner one means "auto".
     let wanted = match chosen.scheme.as_deref() {
         None => None,
         Some("auto") => Some(None),
@@ -555,15 +567,16 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
     }
     let scheme = session.scheme();
     if context.screen.json {
-        context.screen.object(&scheme_object(scheme, &machines_of(&session)))?;
+        context.screen.object(&scheme_object(scheme, &planner_for(&session)))?;
     } else {
-        context.screen.line(scheme_text(scheme, &machines_of(&session)))?;
+        context.screen.line(scheme_text(scheme, &planner_for(&session)))?;
     }
     warn_of_no_parity(context.screen, scheme);
     session.close().await;
     Ok(ExitCode::Success)
 }
 
+/// Runs `vault accept-rollback`. A *rollback* is a state in the cluster that is older than one this device has seen.
 async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let screen = context.screen;
@@ -607,7 +620,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
     Ok(ExitCode::Success)
 }
 
-/// When the state was committed and by whom.
+/// Describes when the state was committed, and by which computer.
 fn committed_text(state: &State) -> String {
     match (state.committed_ms, &state.host[..]) {
         (0, _) => "its creation, without any files yet".into(),
@@ -625,71 +638,4 @@ fn state_object(state: &State) -> serde_json::Value {
         "certain": doubts(state).is_empty(),
         "doubts": doubts(state),
     })
-}
-
-fn machines_of(session: &Session) -> Planner {
-    Planner::of(&session.cluster().members().view().table)
-}
-
-fn scheme_object(scheme: Scheme, machines: &Planner) -> serde_json::Value {
-    json!({
-        "scheme": scheme.to_string(),
-        "losses_survived": scheme.m(),
-        "overhead": scheme.n() as f64 / scheme.k() as f64,
-        "assumed_uptime": (machines.uptime() * 1000.0).round() / 1000.0,
-        "stripe_readability": machines.readability(scheme, 1),
-        "file_1gib_readability": machines.readability(scheme, stripes_of_file(SAMPLE_FILE)),
-    })
-}
-
-fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
-    if scheme.m() == 0 {
-        screen.warn(format!(
-            "{scheme} has no parity: files cannot be read while any node is away, and are lost if any node is lost. \
-             Add nodes and choose a scheme with parity, or keep another copy elsewhere"
-        ));
-    }
-}
-
-/// A scheme's tolerated losses, overhead and readability.
-fn readability_facts(scheme: Scheme, machines: &Planner) -> [(&'static str, String); 3] {
-    let stripe = human::percent(machines.readability(scheme, 1));
-    let file = human::percent(machines.readability(scheme, stripes_of_file(SAMPLE_FILE)));
-    [
-        match scheme.m() {
-            0 => ("new files", "have no spare copy: they are gone if one of their nodes is lost".into()),
-            losses => ("new files survive", format!("the loss of {}", human::losses(losses))),
-        },
-        ("stores", format!("{:.2} bytes for each byte", scheme.n() as f64 / scheme.k() as f64)),
-        (
-            "readable",
-            format!(
-                "a small file {stripe}, a file of {} {file} of the time, with nodes that are up {:.0} % of it",
-                human::size(SAMPLE_FILE),
-                machines.uptime() * 100.0
-            ),
-        ),
-    ]
-}
-
-fn scheme_text(scheme: Scheme, machines: &Planner) -> String {
-    let [(_, bears), (_, stores), (_, readable)] = readability_facts(scheme, machines);
-    let bears = if scheme.m() == 0 { "has no spare copy".into() } else { format!("survives {bears}") };
-    format!("New data is coded {scheme}: it {bears} and stores {stores}.\nReadable: {readable}.")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_scheme_is_told_with_its_promises() {
-        let text = scheme_text("5+3".parse().unwrap(), &Planner::of_equals(8, 0.8));
-        assert!(text.contains("survives the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
-        assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1.1 GB 94.3 %"), "{text}");
-        let alone = scheme_text("1+0".parse().unwrap(), &Planner::of_equals(1, 0.8));
-        assert!(alone.contains("it has no spare copy and stores"), "{alone}");
-        let object = scheme_object("4+4".parse().unwrap(), &Planner::of_equals(8, 0.8));
-        assert_eq!((object["losses_survived"].as_u64(), object["overhead"].as_f64()), (Some(4), Some(2.0)));
-    }
 }

@@ -1,4 +1,6 @@
-//! `potluck backup`: its options, and how it reacts to signals.
+//! `potluck backup`: turns the options into a call of the engine's `archive::Backup`, and stops it cleanly at a signal.
+//!
+//! The backup step of a profile, and so the nightly backup, runs the same code.
 
 mod lists;
 mod summary;
@@ -38,7 +40,7 @@ use crate::system::agent::settings;
 const CONCURRENCY_LIMIT: u16 = 256;
 
 /// The highest zstd level that fits a backup's memory budget.
-const LEVEL_LIMIT: u16 = 19;
+const COMPRESSION_LIMIT: u16 = 19;
 
 /// How long a stopped backup may go on uploading. Container runtimes kill after ten seconds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,15 +86,15 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "PATH")]
     pub(crate) disk_gone: Vec<PathBuf>,
     /// Read FOLDER from the file system's SNAPSHOT of it, and record the paths in FOLDER; may be repeated
-    #[arg(long, value_name = "FOLDER=SNAPSHOT", value_parser = folder_and_snapshot)]
+    #[arg(long, value_name = "FOLDER=SNAPSHOT", value_parser = parse_folder_and_snapshot)]
     read_from: Vec<(PathBuf, PathBuf)>,
     /// Number of files to read at once: fewer for a slow disk, more for a network folder
     #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency)]
-    #[arg(value_parser = up_to::<usize, CONCURRENCY_LIMIT>)]
+    #[arg(value_parser = parse_up_to::<usize, CONCURRENCY_LIMIT>)]
     read_concurrency: usize,
     /// Compression level for new data, 1 to 19; data that does not shrink is always stored uncompressed
     #[arg(long, value_name = "LEVEL", default_value_t = ZSTD_LEVEL)]
-    #[arg(value_parser = up_to::<i32, LEVEL_LIMIT>)]
+    #[arg(value_parser = parse_up_to::<i32, COMPRESSION_LIMIT>)]
     compression: i32,
     /// After Ctrl-C or another signal, go on uploading what was already read for at most this long. Default: 5s
     #[arg(long, value_name = "TIME")]
@@ -163,12 +165,14 @@ impl Excludes {
 }
 
 impl Backup {
+    /// Returns how long the backup may go on uploading after a signal.
     pub(crate) fn stop_timeout(&self) -> Duration {
         self.stop_timeout.map_or(STOP_TIMEOUT, |span| span.0)
     }
 
+    /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
-        let concurrency = section.one("read-concurrency", up_to::<_, CONCURRENCY_LIMIT>)?;
+        let concurrency = section.one("read-concurrency", parse_up_to::<_, CONCURRENCY_LIMIT>)?;
         Ok(Self {
             paths: section.all("paths", Section::path)?,
             files_from: section.all("files-from", Section::path)?,
@@ -194,9 +198,9 @@ impl Backup {
             time: section.one("time", dates::parse)?,
             reread: section.switch("reread")?,
             disk_gone: section.all("disk-gone", Section::path)?,
-            read_from: section.all("read-from", folder_and_snapshot)?,
+            read_from: section.all("read-from", parse_folder_and_snapshot)?,
             read_concurrency: concurrency.unwrap_or(BackupOptions::default().read_concurrency),
-            compression: section.one("compression", up_to::<_, LEVEL_LIMIT>)?.unwrap_or(ZSTD_LEVEL),
+            compression: section.one("compression", parse_up_to::<_, COMPRESSION_LIMIT>)?.unwrap_or(ZSTD_LEVEL),
             stop_timeout: section.one("stop-timeout", str::parse)?,
             dry_run: section.switch("dry-run")?,
             setup: None,
@@ -204,6 +208,7 @@ impl Backup {
         })
     }
 
+    /// Returns what to back up: the paths from the arguments and lists, or standard input.
     fn source<'a>(&self, context: &Context<'_>, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
         let disks = &MountedDisks::now();
         let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path, disks)).collect();
@@ -217,35 +222,38 @@ impl Backup {
             paths.push("-".into());
         }
         match &paths[..] {
-            [] => {
-                let nightly = context.folder().ok().map(|vault| vault.nightly_profile()).filter(|path| path.exists());
-                let has_agent = context.folder().is_ok_and(|vault| settings(&vault).is_ok_and(|it| it.enabled));
-                let command =
-                    |path: PathBuf| if has_agent { "agent now".into() } else { format!("run {}", human::path(&path)) };
-                let hint = nightly.map(|path| format!(", or start the nightly backup now: potluck {}", command(path)));
-                Err(Usage(format!("name the files or folders to back up{}", hint.unwrap_or_default())).into())
-            }
+            [] => Err(no_paths_error(context).into()),
             [only] if only == Path::new("-") => Ok(Source::stream(self.stdin_name.as_bytes(), stdin)?),
             all if all.iter().any(|path| path == Path::new("-")) => {
                 Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
             }
             all => {
-                let source = Source::files(all)?.without_disks(&self.disk_gone);
-                Ok(self
-                    .read_from
-                    .iter()
-                    .try_fold(source, |source, (folder, image)| source.reading_from(folder, image))?)
+                let mut source = Source::files(all)?.without_disks(&self.disk_gone);
+                for (folder, image) in &self.read_from {
+                    source = source.reading_from(folder, image)?;
+                }
+                Ok(source)
             }
         }
     }
 }
 
-fn up_to<T: From<u16>, const LIMIT: u16>(typed: &str) -> Result<T, String> {
+/// Returns the error for a backup without paths. If a nightly backup is set up, it says how to start that.
+fn no_paths_error(context: &Context<'_>) -> Usage {
+    let profile = context.folder().ok().map(|vault| vault.nightly_profile()).filter(|path| path.exists());
+    let has_agent = context.folder().is_ok_and(|vault| settings(&vault).is_ok_and(|it| it.enabled));
+    let command = |path: PathBuf| if has_agent { "agent now".into() } else { format!("run {}", human::path(&path)) };
+    let hint = profile.map(|path| format!(", or start the nightly backup now: potluck {}", command(path)));
+    Usage(format!("name the files or folders to back up{}", hint.unwrap_or_default()))
+}
+
+/// Parses a number from 1 to `LIMIT`.
+fn parse_up_to<T: From<u16>, const LIMIT: u16>(typed: &str) -> Result<T, String> {
     let number = typed.parse::<u16>().ok().filter(|number| (1..=LIMIT).contains(number));
     number.map(T::from).ok_or_else(|| format!("write a whole number from 1 to {LIMIT}"))
 }
 
-fn folder_and_snapshot(typed: &str) -> Result<(PathBuf, PathBuf), &'static str> {
+fn parse_folder_and_snapshot(typed: &str) -> Result<(PathBuf, PathBuf), &'static str> {
     let (folder, snapshot) = typed.split_once('=').ok_or("write it like /srv=/srv/.snapshot")?;
     Ok((expanded(folder.trim().into()), expanded(snapshot.trim().into())))
 }
@@ -266,14 +274,14 @@ struct StopHandle {
     warn: Box<dyn Fn(&str) + Send + Sync>,
 }
 
-/// Only a dry run and a backup that was cut off have no result.
+/// Runs a backup. The `BackupResult` is `None` only after a dry run, or if the backup was aborted.
 ///
-/// At a signal the backup reads no further, and commits an incomplete snapshot. If the uplink is too slow for that, or
-/// a second signal comes, it is cut off. The next backup then finds the uploaded stripes through the catalog.
+/// At a signal the backup stops reading, and commits an incomplete snapshot. If the uplink is too slow for that, or a
+/// second signal arrives, it is aborted. The next backup then finds the uploaded stripes through the catalog.
 pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<(Ending, Option<BackedUp>)> {
     let handle = OnceLock::<StopHandle>::new();
     let timeout = args.stop_timeout();
-    let cut_off = async {
+    let abort = async {
         // The backup first reads its lists of files, which blocks. Until then a signal may simply end the process.
         tokio::task::yield_now().await;
         signalled().await;
@@ -287,14 +295,15 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     tokio::select! {
         // Ctrl-C also ends a program that feeds the backup. The end of its output must not count as a whole file.
         biased;
-        () = cut_off => {}
-        ended = Box::pin(store(context, args, &handle)) => return ended,
+        () = abort => {}
+        ended = Box::pin(run_backup(context, args, &handle)) => return ended,
     }
-    let remains = "The data that was uploaded is kept: run the same command again to resume.";
-    Ok((Ending::of_error(interruption::report(context.screen, remains)), None))
+    let hint = "The data that was uploaded is kept: run the same command again to resume.";
+    Ok((Ending::of_error(interruption::report(context.screen, hint)), None))
 }
 
-async fn store(
+/// Does the backup itself. Sets `handle` as soon as the backup can be stopped cleanly.
+async fn run_backup(
     context: &Context<'_>,
     args: Backup,
     handle: &OnceLock<StopHandle>,
@@ -315,7 +324,7 @@ async fn store(
     let is_nightly = args.setup.is_some();
     let backup = archive::Backup::new(&session, &source, options).describing(args.setup);
     let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
-    let begun = Instant::now();
+    let start_time = Instant::now();
     // This walk blocks, and can take minutes.
     let (total, _) = if screen.measures() { source.size_while(|| StopSignal::caught().is_none()) } else { (0, false) };
     backup.progress.total.store(total, Ordering::Relaxed);
@@ -336,7 +345,8 @@ async fn store(
                 .get_or_init(|| StopHandle { stop: backup.stop.clone(), warn: Box::new(console.meter.warner(screen)) });
         }
         Event::Patterns(mut warnings) if is_nightly => {
-            // An excluded file is often meant to go, as the recovery sheet is. A folder may only have a new name.
+            // Do not warn about an excluded file that is gone: often it was meant to be deleted, like a recovery sheet.
+            // A missing folder may have been renamed.
             warnings.unmatched.retain(|it| !it.is_path || Path::new(&it.text).extension().is_none());
             console.report(Event::Patterns(warnings));
         }
@@ -344,12 +354,12 @@ async fn store(
     };
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
-    // One with a date of its own, such as an import, does not show that backups go on.
+    // A backup with an explicit time, such as an import, is no evidence that regular backups are running.
     if done.complete && args.time.is_none() {
         session.maintenance().tell_of_backup().await;
     }
     context.tell_conflicts(&done.committed.conflicts);
-    print_summary(context, &session, &done, begun.elapsed())?;
+    print_summary(context, &session, &done, start_time.elapsed())?;
     session.close().await;
     Ok((Ending::of_backup(&done), Some(done)))
 }

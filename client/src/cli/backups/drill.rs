@@ -1,4 +1,7 @@
-//! `potluck drill`: restores some random files of the latest snapshot, compares them, and says how long that took.
+//! `potluck drill`: a restore test. It restores random files of the latest snapshot into a temporary folder, compares
+//! them with their originals, and estimates how long a full restore would take.
+//!
+//! With `--sheet`, it first recovers the vault from the recovery sheet alone, as a new computer would.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -40,25 +43,26 @@ pub(crate) struct Drill {
 }
 
 pub(crate) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<ExitCode> {
-    let (context, screen) = (&context.at(args.at), context.screen);
-    let paper = args.sheet.map(|file| Paper::read(context, Some(&file))).transpose()?;
-    let passphrase = if paper.is_none() { context.passphrase()? } else { None };
-    let begun = Instant::now();
-    let by_sheet = paper.is_some();
+    let screen = context.screen;
+    let context = &context.at(args.at);
+    let sheet = args.sheet.map(|file| Paper::read(context, Some(&file))).transpose()?;
+    let passphrase = if sheet.is_none() { context.passphrase()? } else { None };
+    let start_time = Instant::now();
+    let by_sheet = sheet.is_some();
     let scratch = tempfile::Builder::new().prefix("potluck-drill-").tempdir().context("no temporary folder")?;
-    let session = match paper {
+    let session = match sheet {
         None => context.open_with(passphrase).await?,
-        Some(paper) => {
-            // The key file may outlive a kill, so nobody must know its passphrase.
-            let unknown = Zeroizing::new(human::hex(&rand::random::<[u8; 16]>()));
+        Some(sheet) => {
+            // The temporary key file stays behind if the process is killed, so protect it with a random passphrase.
+            let random_passphrase = Zeroizing::new(human::hex(&rand::random::<[u8; 16]>()));
             let folder = Home::at(scratch.path().join("keys")).vault(DEFAULT_VAULT)?;
-            paper.recover(context, folder, Protection::Passphrase(&unknown, Cost::DEFAULT)).await?.0
+            sheet.recover(context, folder, Protection::Passphrase(&random_passphrase, Cost::DEFAULT)).await?.0
         }
     };
     let state = context.state(&session, false).await?;
     let drill = task::Drill::draw(&session, &state, args.files.into(), args.largest.0, screen).await?;
     let console = Console::new(screen, Job::Restore { dry_run: false }, drill.bytes());
-    let tally = match drill.run(&session, &context.home, scratch.path(), begun, &console).await {
+    let tally = match drill.run(&session, &context.home, scratch.path(), start_time, &console).await {
         Err(TaskError::NoScratchRoom(error)) => return Err(explain(*error)),
         tally => tally?,
     };

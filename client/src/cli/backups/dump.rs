@@ -65,16 +65,17 @@ pub(crate) struct Dump {
     pub(crate) options: Options,
 }
 
+/// Runs `potluck dump`. A file with a regular `--target` is restored there. Everything else is streamed.
 pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Result<ExitCode> {
     dump.target = dump.target.map(expanded);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let kept = dump.filter.filter().among(&context.snapshots(&session, &state).await?)?;
-    let picked = pick_for(context.screen, &session, &kept, &dump.snapshot, std::slice::from_ref(&dump.source))?;
+    let snapshots = dump.filter.filter().among(&context.snapshots(&session, &state).await?)?;
+    let picked = pick_for(context.screen, &session, &snapshots, &dump.snapshot, std::slice::from_ref(&dump.source))?;
     let reader = session.reader(&state.at(&picked.snapshot));
     let (key, entry) = find_of_machine(&reader, &dump.source).await?;
     if dump.snapshot == "latest" {
-        tell_of_others(context.screen, &kept, picked, std::slice::from_ref(&dump.source));
+        tell_of_others(context.screen, &snapshots, picked, std::slice::from_ref(&dump.source));
     }
     let is_dir = entry.kind == Kind::Dir;
     if is_dir && dump.target.is_none() && io::stdout().is_terminal() {
@@ -83,43 +84,51 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     }
     let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
     let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
-    let cannot = |place: &PathBuf| format!("cannot write {}", place.display());
+    let write_error = |target_path: &PathBuf| format!("cannot write {}", target_path.display());
     // A pipe or a device is written to, not replaced.
-    let is_special = |place: &&PathBuf| fs::metadata(place).is_ok_and(|there| !there.is_file() && !there.is_dir());
-    if let Some(place) = dump.target.as_ref().filter(|place| !is_dir && !is_special(place) && !place.is_dir()) {
+    let is_special = |target_path: &&PathBuf| {
+        fs::metadata(target_path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
+    };
+    if let Some(target_path) =
+        dump.target.as_ref().filter(|target_path| !is_dir && !is_special(target_path) && !target_path.is_dir())
+    {
         // Only the bytes are dumped: the new file is private, and has the current time.
         let contents = Entry { kind: Kind::File, mode: 0, mtime_ns: 0, other: Vec::new(), ..entry };
         let options = RestoreOptions { overwrite: dump.overwrite, ..RestoreOptions::default() };
         let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-        let stats = restore.get(key, contents, place).await.map_err(explain)?;
+        let stats = restore.get(key, contents, target_path).await.map_err(explain)?;
         drop(console);
         report_displaced(&stats.displaced, "moved", context.screen)?;
         session.close().await;
         return Ok(conclude(&stats, context.screen));
     }
-    let temporary = match dump.target.as_ref().filter(|place| !is_special(place)) {
-        Some(place) => Some((TempFile::new(place).with_context(|| cannot(place))?, place)),
+    let temporary = match dump.target.as_ref().filter(|target_path| !is_special(target_path)) {
+        Some(target_path) => Some((TempFile::new(target_path).with_context(|| write_error(target_path))?, target_path)),
         None => None,
     };
-    let to: Box<dyn Write + Send> = match (&temporary, &dump.target) {
+    let output: Box<dyn Write + Send> = match (&temporary, &dump.target) {
         (Some((temporary, _)), _) => {
             remove_when_overdue(temporary.path());
             Box::new(temporary.file.try_clone()?)
         }
-        (None, Some(place)) => Box::new(fs::OpenOptions::new().write(true).open(place).with_context(|| cannot(place))?),
+        (None, Some(target_path)) => {
+            Box::new(fs::OpenOptions::new().write(true).open(target_path).with_context(|| write_error(target_path))?)
+        }
         (None, None) => Box::new(io::stdout()),
     };
     let format = if dump.archive == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
-    let Dumped { left_out, lost, unlisted, .. } = match task::dump(&reader, (key, entry), format, to, &console).await {
-        // Nobody wants the rest, but what has failed so far still counts.
-        Err(TaskError::Io(error) | TaskError::ArchiveUnwritten(error)) if is_closed_pipe(&error) => {
-            return Ok(ExitCode::of_left_out(console.left_out_count()));
-        }
-        dumped => dumped?,
-    };
+    let Dumped { left_out, lost, unlisted, .. } =
+        match task::dump(&reader, (key, entry), format, output, &console).await {
+            // The reader has closed the pipe. That is no error, but files that have failed so far still set the exit
+            // code.
+            Err(TaskError::Io(error) | TaskError::ArchiveUnwritten(error)) if is_closed_pipe(&error) => {
+                return Ok(ExitCode::of_left_out(console.left_out_count()));
+            }
+            dumped => dumped?,
+        };
     drop(console);
-    if let Some((temporary, place)) = temporary {
-        temporary.finish(place).with_context(|| cannot(place))?;
+    if let Some((temporary, target_path)) = temporary {
+        temporary.finish(target_path).with_context(|| write_error(target_path))?;
     }
     session.close().await;
     if lost > 0 {

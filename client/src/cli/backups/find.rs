@@ -1,4 +1,5 @@
-//! `potluck find`: searches the present files and all snapshots.
+//! `potluck find`: searches the live files and all snapshots by name or pattern, and lists each version of a match
+//! once.
 
 use clap::Args;
 use owo_colors::Style;
@@ -44,20 +45,20 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     let state = context.state(&session, false).await?;
     let filter = find.filter.filter();
     let (mut found, mut unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
-    // A script may rely on whole names.
-    let are_parts =
+    // If plain names match nothing, search for them as substrings. Not with `--json`: a script may rely on whole names.
+    let may_try_substrings =
         !context.screen.json && find.patterns.iter().all(|it| !it.contains(['*', '?', '[', '/', '\\', '!']));
-    if found.is_empty() && are_parts {
-        let parts = Vec::from_iter(find.patterns.iter().map(|part| format!("*{part}*")));
-        patterns = Patterns::new(Pattern::arguments(&parts), &[], true)?;
+    if found.is_empty() && may_try_substrings {
+        let substrings = Vec::from_iter(find.patterns.iter().map(|part| format!("*{part}*")));
+        patterns = Patterns::new(Pattern::arguments(&substrings), &[], true)?;
         (found, unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
     }
-    if found.is_empty() && are_parts {
+    if found.is_empty() && may_try_substrings {
         context.screen.remark("no matches: no name has that in it")?;
     } else {
-        tell(context, &found)?;
+        print_matches(context, &found)?;
     }
-    if found.is_empty() && !are_parts && !find.ignore_case && !crate::os::names::IGNORES_CASE {
+    if found.is_empty() && !may_try_substrings && !find.ignore_case && !crate::os::names::IGNORES_CASE {
         context.screen.remark("capitals count too: with -i, '*.jpg' also finds CAT.JPG")?;
     }
     if !found.is_empty() {
@@ -75,10 +76,13 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     Ok(code)
 }
 
-fn tell(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
+fn print_matches(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
     let screen = context.screen;
     if screen.json {
-        return Ok(found.iter().try_for_each(|one| screen.object(&json!(one)))?);
+        for one in found {
+            screen.object(&json!(one))?;
+        }
+        return Ok(());
     }
     if found.is_empty() {
         return Ok(screen.remark("no matches: a pattern must fit a whole name, so write '*word*' for a part of one")?);
@@ -88,8 +92,8 @@ fn tell(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
     for one in found {
         let Match { key, entry, .. } = one;
         let snapshots = one.snapshots();
-        let present = || one.at_ms.map_or("now".into(), dates::exact);
-        let newest = snapshots.last().map_or_else(present, |id| short(id).into());
+        let live_version = || one.at_ms.map_or("now".into(), dates::exact);
+        let newest = snapshots.last().map_or_else(live_version, |id| short(id).into());
         let others = snapshots.len().saturating_sub(1);
         table.row([
             Cell::styled(newest, Style::new().bold()),

@@ -1,4 +1,7 @@
-//! `potluck give` and `potluck receive`, and what they share with the page.
+//! `potluck give` and `potluck receive`. The web UI uses the same functions.
+//!
+//! A *gift* lets another member read some stored files, without a new upload. The giver sends that member a *code*,
+//! which opens a list of the files' locations and keys.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -65,6 +68,7 @@ pub(crate) struct Receive {
     pub(crate) options: Options,
 }
 
+/// The output of `give --json`.
 #[derive(Serialize)]
 struct GivenObject<'a> {
     code: String,
@@ -76,6 +80,7 @@ struct GivenObject<'a> {
     until_ms: u64,
 }
 
+/// The output of `receive --json`.
 #[derive(Serialize)]
 struct ReceivedObject<'a> {
     from: &'a str,
@@ -87,21 +92,23 @@ struct ReceivedObject<'a> {
     path: &'a str,
 }
 
-/// What is to be given.
-struct Chosen {
+/// The file or folder to give, and the state of the vault in which it was found.
+struct GiftSource {
     reader: Reader,
     found: (Bytes, Entry),
-    /// Such as "the present files".
+    /// Describes that state for the user, such as "the present files".
     origin: String,
 }
 
-/// `source` names a snapshot, or is [`PRESENT`]. Without one, the present files come before the latest backup.
-async fn choose(
+/// Looks `path` up in `source`, which names a snapshot or is [`PRESENT`]. Without a source, the live files are tried
+/// first, then the latest backup.
+async fn find_source(
     context: &Context<'_>,
-    (session, state): (&Session, &State),
+    session: &Session,
+    state: &State,
     source: Option<&str>,
     path: &OsStr,
-) -> anyhow::Result<Chosen> {
+) -> anyhow::Result<GiftSource> {
     let is_absent = |error: &SessionError| matches!(error, SessionError::NotFound(_) | SessionError::Path(_));
     let missing = |origin: &str| {
         let path = human::path(path.as_ref());
@@ -111,7 +118,7 @@ async fn choose(
         let reader = session.reader(state);
         match find(&reader, path).await {
             Err(error) if source.is_none() && is_absent(&error) => {}
-            found => return Ok(Chosen { found: found?, reader, origin: "the present files".into() }),
+            found => return Ok(GiftSource { found: found?, reader, origin: "the present files".into() }),
         }
     }
     let name = source.unwrap_or("latest");
@@ -133,10 +140,11 @@ async fn choose(
     if same_name(&snapshot.host, session.host()) {
         warn_of_changes(context, &reader, &found.0).await?;
     }
-    Ok(Chosen { reader, found, origin })
+    Ok(GiftSource { reader, found, origin })
 }
 
-/// People weed a folder out just before they give it.
+/// Warns if the backup has files that were since deleted or changed locally. Users often clean up a folder just before
+/// they give it.
 async fn warn_of_changes(context: &Context<'_>, reader: &Reader, given: &Bytes) -> Result<(), SessionError> {
     let mut scan = reader.scan(given.clone());
     while let Some((key, entry)) = scan.next().await?.filter(|(key, _)| key == given || given.ends_with(b"/")) {
@@ -153,7 +161,7 @@ async fn warn_of_changes(context: &Context<'_>, reader: &Reader, given: &Bytes) 
     Ok(())
 }
 
-/// Makes a gift, and returns it with sentences about it.
+/// Creates a gift. Returns it with the sentences to show to the giver.
 pub(crate) async fn make(
     context: &Context<'_>,
     session: &Session,
@@ -163,22 +171,26 @@ pub(crate) async fn make(
 ) -> anyhow::Result<(Given, Vec<String>)> {
     session.may_remove().map_err(|_| GiftError::NoRight)?;
     let writer = context.writer(session).await?;
-    let Chosen { reader, found, origin } = choose(context, (session, writer.base()), source, path).await?;
+    let GiftSource { reader, found, origin } = find_source(context, session, writer.base(), source, path).await?;
     ensure!(!has_log(&reader, &found.0, &found.1).await?, GiftError::HasLog);
     let what = human::name(&found.0);
     let given =
         waiting(context.screen, "the list of the files", Box::pin(giving::give(writer, &reader, found, to))).await?;
-    let mut said = vec![format!(
+    let mut sentences = vec![format!(
         "{} can receive /{what} until {}: {}, {}, from {origin}.",
         human::name(to.name.as_bytes()),
         human::date(given.code.until_ms()),
         human::count(given.files, "file"),
         human::size(given.bytes),
     )];
-    said.extend((given.left_out > 0).then(|| format!("Links and special files are left out: {}.", given.left_out)));
-    said.extend(Gift::obstacle(session).await.map(|needed| format!("Some of it may have to wait until {needed}.")));
-    said.push(format!("Send the code in a private message. {FOR_GOOD}"));
-    Ok((given, said))
+    if given.left_out > 0 {
+        sentences.push(format!("Links and special files are left out: {}.", given.left_out));
+    }
+    if let Some(needed) = Gift::obstacle(session).await {
+        sentences.push(format!("Some of it may have to wait until {needed}."));
+    }
+    sentences.push(format!("Send the code in a private message. {FOR_GOOD}"));
+    Ok((given, sentences))
 }
 
 pub(crate) async fn give(context: &Context<'_>, args: Give) -> anyhow::Result<ExitCode> {
@@ -188,7 +200,7 @@ pub(crate) async fn give(context: &Context<'_>, args: Give) -> anyhow::Result<Ex
         return end(context, session, &path, &args.to).await;
     }
     let to = Recipient::named(&session, &args.to)?;
-    let (given, said) = make(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
+    let (given, sentences) = make(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
     let Given { code, files, bytes, left_out, list_bytes } = given;
     if context.screen.json {
         let until_ms = code.until_ms();
@@ -196,13 +208,16 @@ pub(crate) async fn give(context: &Context<'_>, args: Give) -> anyhow::Result<Ex
         context.screen.object(&serde_json::to_value(object)?)?;
     } else {
         context.screen.line(code)?;
-        said.iter().for_each(|sentence| context.screen.note(sentence));
+        for sentence in &sentences {
+            context.screen.note(sentence);
+        }
         context.screen.note("Your friend runs: potluck receive CODE --target FOLDER");
     }
     session.close().await;
     Ok(ExitCode::Success)
 }
 
+/// Runs `give --end`.
 async fn end(context: &Context<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
     let [_, followed] = absolute(path);
     let ended =
@@ -210,17 +225,17 @@ async fn end(context: &Context<'_>, session: Session, path: &Path, to: &str) -> 
             .await?;
     session.close().await;
     for gift in ended {
-        match context.screen.json {
-            true => context.screen.object(&serde_json::json!({ "ended": gift }))?,
-            false => {
-                context.screen.remark(format!("The next 'potluck prune' ends {gift}. What was received stays."))?
-            }
+        if context.screen.json {
+            context.screen.object(&serde_json::json!({ "ended": gift }))?;
+        } else {
+            context.screen.remark(format!("The next 'potluck prune' ends {gift}. What was received stays."))?;
         }
     }
     Ok(ExitCode::Success)
 }
 
-/// The giver chooses the names, and could otherwise add `.ssh` or a program that starts at login.
+/// Refuses the home folder and its ancestors as a gift's target. The giver chooses the names, and could otherwise add
+/// `.ssh` or a program that starts at login.
 pub(crate) fn check_target(target: &Path) -> anyhow::Result<()> {
     let mut missing = target.ancestors().take_while(|above| !above.exists());
     ensure!(!missing.any(|part| part.ends_with("..")), failure::refusal("name the folder without '..'"));
@@ -231,7 +246,7 @@ pub(crate) fn check_target(target: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fetches a gift with a bar. Returns what was done, and where the gift is.
+/// Downloads a gift, showing a progress bar. Returns the statistics and the gift's local path.
 pub(crate) async fn fetch(
     context: &Context<'_>,
     session: &Session,
@@ -262,7 +277,7 @@ pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Res
     let target = expanded(args.target);
     check_target(&target)?;
     let session = context.open().await?;
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let gift = waiting(context.screen, "the gift's list of files", Box::pin(Gift::open(&session, &code))).await?;
     let (stats, place) = fetch(context, &session, &gift, &target).await?;
     let RestoreStats { files, bytes, same, kept, left_out, .. } = stats;
@@ -277,7 +292,7 @@ pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Res
             asides(&stats),
             gift.from,
             human::size(bytes),
-            human::pace(bytes, begun.elapsed()),
+            human::pace(bytes, start_time.elapsed()),
             human::path(&place)
         ))?;
     }

@@ -1,4 +1,5 @@
-//! `potluck restore`: its options and its summary.
+//! `potluck restore`: selects a snapshot and paths in it, has the engine restore them, and reports the result and
+//! whatever the snapshot lacked.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -28,8 +29,8 @@ use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
 use crate::os::names;
 
-/// Most snapshots that are searched for a path that the chosen one lacks.
-const SEARCHED: usize = 120;
+/// How many snapshots are searched for a path that the chosen one lacks.
+const MAX_SEARCHED_SNAPSHOTS: usize = 120;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
@@ -85,23 +86,28 @@ pub(crate) struct RestoreSnapshot {
     pub(crate) options: Options,
 }
 
-/// The snapshots among which to choose. A date or a path in the place of the id becomes "latest".
+/// Returns the snapshots from which `args.snapshot` selects. If that is a date or a path instead of an id, it is
+/// replaced by "latest": a date narrows the list, and a path moves to `args.paths`.
 async fn candidates(
     context: &Context<'_>,
-    (session, state): (&Session, &State),
+    session: &Session,
+    state: &State,
     args: &mut RestoreSnapshot,
 ) -> anyhow::Result<Vec<ListedSnapshot>> {
     if Path::new(&args.snapshot).is_absolute() {
         args.paths.insert(0, std::mem::replace(&mut args.snapshot, "latest".into()).into());
     }
     let mut all = args.filter.filter().among(&context.snapshots(session, state).await?)?;
-    if args.snapshot.starts_with(|first: char| first.is_ascii_digit()) && args.snapshot.contains(['-', '.', '/']) {
+    let is_date =
+        args.snapshot.starts_with(|first: char| first.is_ascii_digit()) && args.snapshot.contains(['-', '.', '/']);
+    if is_date {
         let until_ms = potluck_engine::dates::parse_end(&args.snapshot).map_err(Usage)?;
         let oldest = all.first().map(|kept| format!(": the oldest is of {}", human::date(kept.snapshot.time_ms)));
         all.retain(|kept| kept.snapshot.time_ms <= until_ms);
         anyhow::ensure!(!all.is_empty(), Missing(format!("no snapshot is that old{}", oldest.unwrap_or_default())));
         args.snapshot = "latest".into();
     }
+    // An unknown id may be that of a forgotten snapshot.
     if matches!(pick(&Unobserved, session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
         all.extend(session.history().past().await.forgotten(state).await?);
     }
@@ -117,40 +123,47 @@ fn pattern_arguments(include: Vec<String>, exclude: Vec<String>) -> Vec<Pattern>
 pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state_at(&session, args.at, false).await?;
-    let mut all = candidates(context, (&session, &state), &mut args).await?;
-    let kept = &pick_for(context.screen, &session, &all, &args.snapshot, &args.paths)?.clone();
+    let mut all = candidates(context, &session, &state, &mut args).await?;
+    let chosen = &pick_for(context.screen, &session, &all, &args.snapshot, &args.paths)?.clone();
     keep_those_of(&mut all, &args.snapshot, &args.paths);
-    let reader = session.reader(&state.at(&kept.snapshot));
+    let reader = session.reader(&state.at(&chosen.snapshot));
+
+    // Look the paths up. `prefix` is the leading part of their keys that is left out below the target.
     let root = [OsString::new()];
     let paths = if args.paths.is_empty() && !args.flat { &root[..] } else { &args.paths };
     let mut found = Vec::new();
-    let mut above = Bytes::new();
+    let mut prefix = Bytes::new();
     if paths.is_empty() {
-        let top = top_of(&reader, &kept.snapshot.paths).await?;
-        let top = top.ok_or(Usage("this backup is not of a single folder: give --flat a PATH".into()))?;
-        above = top.0.clone();
-        found.push(top);
+        let top = common_folder(&reader, &chosen.snapshot.paths).await?;
+        let (key, entry) = top.ok_or(Usage("this backup is not of a single folder: give --flat a PATH".into()))?;
+        prefix = key.clone();
+        found.push((key, entry));
     }
     for path in paths {
         found.push(match find_of_machine(&reader, path).await {
-            Err(SessionError::NotFound(_)) => return Err(not_in((&session, &state), (&all, kept), path).await),
+            Err(SessionError::NotFound(_)) => {
+                return Err(missing_path_error(&session, &state, &all, chosen, path).await);
+            }
             found => found?,
         });
     }
-    let asked = Vec::from_iter(found.iter().map(|(key, _)| path_of(key)));
-    tell_of_links(context, &found);
+    let requested = Vec::from_iter(found.iter().map(|(key, _)| path_of(key)));
+    warn_of_links(context, &found);
+
+    // Windows has no root folder, so `--target /` means the drive that the files came from.
     let mut target = expanded(args.target);
     if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
         let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
-        target = only_drive(if args.paths.is_empty() { &kept.snapshot.paths } else { &named })?;
-        above = potluck_engine::vault::path::dir(names::stored(&target))?;
+        target = common_drive(if args.paths.is_empty() { &chosen.snapshot.paths } else { &named })?;
+        prefix = potluck_engine::vault::path::dir(names::stored(&target))?;
     }
+
     let includes = !args.include.is_empty();
-    let patterns = Patterns::new(pattern_arguments(args.include, args.exclude), &kept.snapshot.paths, false)?;
-    let selection = Selection::new(&kept.snapshot, found).filter(&reader, patterns, includes).await?;
+    let patterns = Patterns::new(pattern_arguments(args.include, args.exclude), &chosen.snapshot.paths, false)?;
+    let selection = Selection::new(&chosen.snapshot, found).filter(&reader, patterns, includes).await?;
     let total = if context.screen.measures() { selection.size(&reader).await? } else { 0 };
     let console = Console::new(context.screen, Job::Restore { dry_run: args.dry_run }, total);
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let options = RestoreOptions {
         preserve_all: true,
         verify: args.verify,
@@ -161,24 +174,27 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     };
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
     if args.flat && !paths.is_empty() {
-        above = selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?;
+        prefix = selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?;
     }
-    let is_shortened = args.flat || !above.is_empty();
-    let stats = restore.below(above, &selection, &target).await.map_err(explain)?;
+    let is_shortened = args.flat || !prefix.is_empty();
+    let stats = restore.below(prefix, &selection, &target).await.map_err(explain)?;
     drop(console);
+
     warn_of_patterns(context.screen, &selection.patterns().warnings());
-    let gaps = tell_of_gaps(context, (&session, &state), (&all, kept), &asked).await;
+    let gaps = warn_of_gaps(context, &session, &state, &all, chosen, &requested).await;
     if args.snapshot == "latest" {
-        tell_of_others(context.screen, &all, kept, &args.paths);
+        tell_of_others(context.screen, &all, chosen, &args.paths);
     }
     if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
-        let text = format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short(&kept.id));
+        let text =
+            format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short(&chosen.id));
         return Err(Missing(text).into());
     }
+
     if context.screen.json {
         let not_set = stats.metadata_errors.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), count));
         context.screen.object(&serde_json::json!({
-            "snapshot": kept.id,
+            "snapshot": chosen.id,
             "files": stats.files,
             "bytes": stats.bytes,
             "as_they_were": stats.same,
@@ -191,45 +207,48 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
             "incomplete": stats.incomplete,
             "gaps": gaps,
             "not_set": not_set.collect::<BTreeMap<_, _>>(),
-            "seconds": begun.elapsed().as_secs_f64(),
+            "seconds": start_time.elapsed().as_secs_f64(),
             "target": target.to_string_lossy(),
         }))?;
     } else {
         let files = human::count(stats.files, "file");
         let asides = asides(&stats);
-        context.screen.remark(match args.dry_run {
-            true => format!("would restore {files}{asides}, {}; nothing was written", human::size(stats.bytes)),
-            false => {
-                let pace = human::pace(stats.bytes, begun.elapsed());
-                let size = human::size(stats.bytes);
-                let target = human::path(&target);
-                let how = if is_shortened { "into" } else { "with their whole paths below" };
-                format!("restored {files}{asides}, {size} in {pace}, {how} {target}")
-            }
-        })?;
+        let size = human::size(stats.bytes);
+        if args.dry_run {
+            context.screen.remark(format!("would restore {files}{asides}, {size}; nothing was written"))?;
+        } else {
+            let pace = human::pace(stats.bytes, start_time.elapsed());
+            let target = human::path(&target);
+            let how = if is_shortened { "into" } else { "with their whole paths below" };
+            context.screen.remark(format!("restored {files}{asides}, {size} in {pace}, {how} {target}"))?;
+        }
         report_displaced(&stats.displaced, if args.dry_run { "would move" } else { "moved" }, context.screen)?;
         if args.paths.is_empty() && !is_shortened && !args.dry_run {
-            tell_of_other_folder(context, &reader, kept).await?;
+            suggest_flat_restore(context, &reader, chosen).await?;
         }
     }
     session.close().await;
     Ok(conclude(&stats, context.screen))
 }
 
-/// The deepest folder that holds, or is, each of a snapshot's `paths`. `None` if only the root does, or it is a file.
-async fn top_of(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes, Entry)>, SessionError> {
+/// Returns the deepest folder that contains or equals each of a snapshot's `paths`. Returns `None` if that is the root
+/// or a file.
+async fn common_folder(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes, Entry)>, SessionError> {
     let mut all = paths.iter().map(|path| Vec::from_iter(path.split(|&byte| byte == b'/')));
     let mut top = all.next().unwrap_or_default();
-    all.for_each(|other| top.truncate(top.iter().zip(other).take_while(|(ours, theirs)| *ours == theirs).count()));
+    for other in all {
+        let common = top.iter().zip(other).take_while(|(ours, theirs)| *ours == theirs).count();
+        top.truncate(common);
+    }
     Ok(reader.lookup(top.join(&b'/')).await?.filter(|(key, _)| key.ends_with(b"/")))
 }
 
-/// A key as a gap would name it.
+/// Converts a key of the vault's tree to the form in which gaps store paths.
 pub(super) fn path_of(key: &[u8]) -> String {
     format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))
 }
 
-fn tell_of_links(context: &Context<'_>, found: &[(Bytes, Entry)]) {
+fn warn_of_links(context: &Context<'_>, found: &[(Bytes, Entry)]) {
     for (key, _) in found.iter().filter(|(_, entry)| entry.kind == Kind::Symlink) {
         let link = human::name(key);
         context
@@ -238,31 +257,34 @@ fn tell_of_links(context: &Context<'_>, found: &[(Bytes, Entry)]) {
     }
 }
 
-/// Says how to fill another folder, if this computer lacks the backed-up one, as under another user name.
-async fn tell_of_other_folder(context: &Context<'_>, reader: &Reader, kept: &ListedSnapshot) -> anyhow::Result<()> {
-    // The restore has said what cannot be read.
-    if let Ok(Some((key, _))) = top_of(reader, &kept.snapshot.paths).await
+/// Suggests `--flat` if the backed-up folder does not exist on this computer, for example because the user name
+/// differs.
+async fn suggest_flat_restore(context: &Context<'_>, reader: &Reader, chosen: &ListedSnapshot) -> anyhow::Result<()> {
+    // Errors are ignored, because the restore has already reported what cannot be read.
+    if let Ok(Some((key, _))) = common_folder(reader, &chosen.snapshot.paths).await
         && !names::local(&key).is_some_and(|place| place.exists())
     {
         context.screen.remark(format!(
             "This computer has no /{}. To put its contents into the folder that takes its place: \
              potluck restore {} --flat --target FOLDER{}",
             human::name(&key),
-            short(&kept.id),
+            short(&chosen.id),
             if context.options.sources.is_empty() { "" } else { ", with the same --from and --words" }
         ))?;
     }
     Ok(())
 }
 
-/// The error for a path that the chosen snapshot lacks. It names the newest of the last snapshots that has the path.
-async fn not_in(
-    (session, state): (&Session, &State),
-    (all, kept): (&[ListedSnapshot], &ListedSnapshot),
+/// Returns the error for a path that the chosen snapshot lacks. It names the newest recent snapshot that has the path.
+async fn missing_path_error(
+    session: &Session,
+    state: &State,
+    all: &[ListedSnapshot],
+    chosen: &ListedSnapshot,
     path: &OsStr,
 ) -> anyhow::Error {
-    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&kept.id));
-    for other in all.iter().rev().take(SEARCHED) {
+    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&chosen.id));
+    for other in all.iter().rev().take(MAX_SEARCHED_SNAPSHOTS) {
         if find_of_machine(&session.reader(&state.at(&other.snapshot)), path).await.is_ok() {
             let id = short(&other.id);
             let date = human::date(other.snapshot.time_ms);
@@ -273,18 +295,21 @@ async fn not_in(
         .into()
 }
 
-/// Warns of what the snapshot lacks of the `asked` paths, and offers the last quiet version of a file that is in doubt.
-async fn tell_of_gaps(
+/// Warns about the snapshot's gaps within the `requested` paths, and returns them. For a file that changed while it was
+/// read, names the last snapshot in which it did not.
+async fn warn_of_gaps(
     context: &Context<'_>,
-    (session, state): (&Session, &State),
-    (all, kept): (&[ListedSnapshot], &ListedSnapshot),
-    asked: &[String],
+    session: &Session,
+    state: &State,
+    all: &[ListedSnapshot],
+    chosen: &ListedSnapshot,
+    requested: &[String],
 ) -> Vec<Gap> {
-    let mut gaps = session.snapshot_list().gaps(state, &kept.snapshot).await.all().to_vec();
-    gaps.retain(|gap| asked.iter().any(|path| gap.touches(path)));
+    let mut gaps = session.snapshot_list().gaps(state, &chosen.snapshot).await.all().to_vec();
+    gaps.retain(|gap| requested.iter().any(|path| gap.touches(path)));
     for gap in &gaps {
         let quiet = match gap.kind {
-            GapKind::Changed if gap.count == 1 => last_quiet_version(session, state, (all, kept), &gap.path).await,
+            GapKind::Changed if gap.count == 1 => last_quiet_version(session, state, (all, chosen), &gap.path).await,
             _ => None,
         };
         let offer = quiet
@@ -294,8 +319,8 @@ async fn tell_of_gaps(
     gaps
 }
 
-/// The drive or share on which all these keys belong, since Windows has no folder above them.
-fn only_drive(keys: &[Bytes]) -> Result<PathBuf, Usage> {
+/// Returns the one Windows drive or share to which all these keys belong.
+fn common_drive(keys: &[Bytes]) -> Result<PathBuf, Usage> {
     let mut drives = keys.iter().map(|key| names::local(key)?.ancestors().last().map(PathBuf::from));
     let only = drives.next().filter(|first| drives.all(|other| other == *first)).flatten();
     only.ok_or(Usage(

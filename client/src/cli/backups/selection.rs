@@ -1,4 +1,5 @@
-//! The flags that select snapshots, and the warning that 'latest' is not everything.
+//! The flags `--host`, `--tag` and `--path`, with which several commands filter snapshots, and the warning that
+//! 'latest' covers only some of the vault's backups.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -25,25 +26,29 @@ pub(crate) struct FilterFlags {
 }
 
 impl FilterFlags {
+    /// Converts the flags to the engine's filter.
     pub(crate) fn filter(&self) -> SnapshotFilter {
         let mut filter = SnapshotFilter::default();
-        Self { host: filter.host, tag: filter.tag, path: filter.path } = self.clone();
+        filter.host.clone_from(&self.host);
+        filter.tag.clone_from(&self.tag);
+        filter.path.clone_from(&self.path);
         filter
     }
 }
 
-/// Names the snapshots that a user may miss in the `picked` one.
-pub(crate) fn tell_of_others(screen: &Screen, all: &[ListedSnapshot], picked: &ListedSnapshot, asked: &[OsString]) {
-    let shown = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
+/// Warns if the vault has backups of other paths or computers, which the user may expect to be in the `picked`
+/// snapshot.
+pub(crate) fn tell_of_others(screen: &Screen, all: &[ListedSnapshot], picked: &ListedSnapshot, requested: &[OsString]) {
+    let describe = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
         let paths = human::key(human::names(&snapshot.paths).as_bytes());
         let host = text::excerpt(&snapshot.host);
         format!("{} ({paths} on {host}, {})", human::short(id), human::size(snapshot.size()))
     };
-    let others: Vec<String> = others(all, picked, asked).into_iter().map(shown).collect();
+    let others: Vec<String> = others(all, picked, requested).into_iter().map(describe).collect();
     if !others.is_empty() {
         screen.warn(format!(
             "this is only snapshot {}. The vault also has {}: restore each by its id; 'potluck snapshots' lists all",
-            shown(picked),
+            describe(picked),
             others.join(", ")
         ));
     }

@@ -65,10 +65,11 @@ fn tags(snapshot: &Snapshot) -> String {
     human::name(snapshot.tags.join(",").as_bytes())
 }
 
-pub(crate) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
-    let snapshot = &kept.snapshot;
+/// Returns a snapshot's row in a table. `last` fills the final column, whose meaning depends on the command.
+pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
+    let snapshot = &listed.snapshot;
     [
-        Cell::styled(short(&kept.id), Style::new().bold()),
+        Cell::styled(short(&listed.id), Style::new().bold()),
         human::date(snapshot.time_ms).into(),
         Cell::yielding(human::name(snapshot.host.as_bytes())),
         human::size(snapshot.size()).into(),
@@ -81,31 +82,36 @@ pub(crate) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
 pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let (kept, none) = match snapshots.filter.filter().among(&context.snapshots(&session, &state).await?) {
-        Ok(kept) => (kept, "no snapshots: 'potluck backup PATH' makes one".into()),
+    let (listed, empty_message) = match snapshots.filter.filter().among(&context.snapshots(&session, &state).await?) {
+        Ok(listed) => (listed, "no snapshots: 'potluck backup PATH' makes one".into()),
         Err(why) => (Vec::new(), failure::text(&why.into())),
     };
     let screen = context.screen;
     if screen.json {
-        kept.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
-    } else if kept.is_empty() {
-        screen.remark(none)?;
+        for listed in &listed {
+            screen.object(&json!(listed))?;
+        }
+    } else if listed.is_empty() {
+        screen.remark(empty_message)?;
     } else {
         let mut table = Table::new(0, &[3]);
         table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
-        let guests =
-            if kept.iter().any(|kept| kept.by.is_some()) { session.devices().list(&state).await? } else { Vec::new() };
-        for kept in &kept {
-            let by = kept.by.map(|device| match guests.iter().find(|guest| guest.cert.device() == device) {
+        let guests = if listed.iter().any(|listed| listed.by.is_some()) {
+            session.devices().list(&state).await?
+        } else {
+            Vec::new()
+        };
+        for listed in &listed {
+            let by = listed.by.map(|device| match guests.iter().find(|guest| guest.cert.device() == device) {
                 Some(guest) => format!("by {}", human::name(guest.name.as_bytes())),
                 None => format!("by device {}", device.short()),
             });
             let notes = [
                 by,
-                (!kept.snapshot.complete).then(|| "incomplete".into()),
-                kept.snapshot.is_ahead(session.now_ms()).then(|| "dated in the future".into()),
+                (!listed.snapshot.complete).then(|| "incomplete".into()),
+                listed.snapshot.is_ahead(session.now_ms()).then(|| "dated in the future".into()),
             ];
-            table.row(row(kept, notes.into_iter().flatten().collect::<Vec<_>>().join(", ")));
+            table.row(row(listed, notes.into_iter().flatten().collect::<Vec<_>>().join(", ")));
         }
         screen.line(table.render(screen))?;
     }
@@ -116,7 +122,9 @@ pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
 pub(crate) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let mut options = RetagOptions::default();
-    (options.ids, options.add, options.remove) = (tag.ids, tag.add, tag.remove);
+    options.ids = tag.ids;
+    options.add = tag.add;
+    options.remove = tag.remove;
     for Retagged { old, new, .. } in retag(&session, &options, context.screen).await? {
         if context.screen.json {
             context.screen.object(&json!(new))?;
@@ -129,7 +137,7 @@ pub(crate) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitC
     Ok(ExitCode::Success)
 }
 
-/// Whether the computer that made the `old` backup has made the other one after it.
+/// Returns whether `other` is a complete, later backup by the computer that made `old`.
 fn is_later_backup(other: &ListedSnapshot, old: &ListedSnapshot) -> bool {
     let [other, old] = [other, old].map(|listed| &listed.snapshot);
     let is_same_computer = other.host == old.host || (old.device.is_some() && other.device == old.device);
@@ -141,7 +149,7 @@ pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<Ex
     let state = context.state(&session, false).await?;
     let all = context.snapshots(&session, &state).await?;
     let old = pick(context.screen, &session, &all, &diff.old)?;
-    // Another computer's backup would show all of its files as changes.
+    // Here 'latest' prefers the same computer: another computer's backup would show all of its files as changes.
     let mut candidates = all.clone();
     if diff.new == "latest" {
         candidates.retain(|other| is_later_backup(other, old));
@@ -154,18 +162,18 @@ pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<Ex
     while !output::is_closed()
         && let Some(difference) = unlisted.difference(&mut differences).await?
     {
-        let mark = match (&difference.left, &difference.right) {
+        let symbol = match (&difference.left, &difference.right) {
             (None, _) => "+",
             (_, None) => "-",
             (Some(left), Some(right)) if session.snapshot_list().same_content(left, right) => "m",
             _ => "M",
         };
         if screen.json {
-            let mut value = json!({ "change": mark });
+            let mut value = json!({ "change": symbol });
             set_path(&mut value, "path", &difference.key);
             screen.object(&value)?;
         } else {
-            screen.line(format!("{mark} {}", human::name(&difference.key)))?;
+            screen.line(format!("{symbol} {}", human::name(&difference.key)))?;
         }
     }
     session.close().await;

@@ -1,4 +1,4 @@
-//! Parses the pattern files that people type.
+//! Reads the pattern files of `backup --exclude-file`, and words the error for any list file that cannot be read.
 
 use std::fs::File;
 use std::path::Path;
@@ -10,12 +10,12 @@ use potluck_proto::text::{Text, TextError};
 
 use crate::cli::failure::Usage;
 
-/// Reads a list that a person wrote, of at most `limit` bytes.
+/// Reads a text file of at most `limit` bytes, in any supported encoding.
 fn list(file: &Path, limit: u64) -> Result<Text, TextError> {
     Text::read(File::open(expanded(file.into()))?, limit)
 }
 
-/// The error for a list that cannot be read.
+/// Returns the error for a list that cannot be read. Invalid contents are a usage error.
 pub(crate) fn unreadable(file: &Path, why: TextError) -> anyhow::Error {
     let cause = match why {
         TextError::Read(error) => anyhow::Error::new(error),
@@ -27,6 +27,7 @@ pub(crate) fn unreadable(file: &Path, why: TextError) -> anyhow::Error {
 /// Longest file of patterns, in bytes.
 const FILE_LIMIT: u64 = 4 << 20;
 
+/// Reads one pattern per line. Each pattern remembers its file and line, for warnings.
 pub(crate) fn patterns_in(file: &Path) -> anyhow::Result<Vec<Pattern>> {
     let read = || {
         let list = list(file, FILE_LIMIT)?;

@@ -1,4 +1,5 @@
-//! `potluck undelete`: brings back forgotten snapshots, or all that the vault had at an earlier time.
+//! `potluck undelete`: lists or restores forgotten snapshots. With `--since`, it undoes all deletions after a given
+//! time.
 
 use clap::Args;
 use owo_colors::Style;
@@ -45,30 +46,35 @@ pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
         return since(screen, session, ms, revert).await;
     }
     let state = context.state(&session, false).await?;
-    let look = session.maintenance().forgotten(&state);
-    let forgotten = waiting(screen, "nodes to tell what the vault was like", look).await?;
+    let lookup = session.maintenance().forgotten(&state);
+    let forgotten = waiting(screen, "nodes to tell what the vault was like", lookup).await?;
     if undelete.ids.is_empty() {
         if screen.json {
-            forgotten.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
+            for snapshot in &forgotten {
+                screen.object(&json!(snapshot))?;
+            }
         } else if forgotten.is_empty() {
             screen.remark("no snapshot was forgotten recently")?;
         } else {
             let mut table = Table::new(0, &[3]);
             table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
-            forgotten.iter().for_each(|kept| table.row(row(kept, Cell::styled("forgotten", Style::new().red()))));
+            for snapshot in &forgotten {
+                table.row(row(snapshot, Cell::styled("forgotten", Style::new().red())));
+            }
             screen.line(table.render(screen))?;
         }
         session.close().await;
         return Ok(ExitCode::Success);
     }
-    for kept in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
-        screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
+    for snapshot in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
+        screen.remark(format!("snapshot {} is back", short(&snapshot.id)))?;
     }
     end_undone_erasures(screen, &session).await;
     session.close().await;
     Ok(ExitCode::Success)
 }
 
+/// Runs `undelete --since`.
 async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert) -> anyhow::Result<ExitCode> {
     let undo = Box::pin(undelete_since(&session, since_ms, revert));
     let undone = waiting(screen, "the vault's history", undo).await?;
@@ -83,14 +89,20 @@ async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert)
     tell_undone(screen, &undone)
 }
 
-/// After a failure, the next nightly run tries again.
+/// Lets the nightly backup include paths again whose erase has been undone. After a failure, the next nightly run tries
+/// again.
 pub(crate) async fn end_undone_erasures(screen: &Screen, session: &Session) {
     match Box::pin(exclusions::end_undone(session)).await {
-        Ok(sentences) => sentences.iter().for_each(|sentence| screen.warn(sentence)),
+        Ok(sentences) => {
+            for sentence in &sentences {
+                screen.warn(sentence);
+            }
+        }
         Err(why) => screen.warn(format!("cannot tell whether an erased path is to be backed up again: {why}")),
     }
 }
 
+/// Prints what an undo has brought back, and returns the exit code.
 pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<ExitCode> {
     let snapshots = human::count(undone.snapshots, "snapshot");
     let files = human::count(undone.files, "file");
@@ -132,6 +144,7 @@ pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<Ex
     Ok(ExitCode::of_left_out(undone.unreadable))
 }
 
+/// Formats a count of file groups, which are the files that are only valid together.
 fn count_groups(count: u64) -> String {
     if count == 1 { "1 database or Git repository".into() } else { format!("{count} databases or Git repositories") }
 }

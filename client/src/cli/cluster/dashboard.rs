@@ -1,4 +1,7 @@
-//! `potluck dashboard`: graphs of this machine's cluster, until Ctrl-C.
+//! `potluck dashboard`: shows graphs of the cluster in the browser, until Ctrl-C.
+//!
+//! It starts a Prometheus that scrapes this computer's node, unless `--prometheus` names one, and serves the graphs
+//! from it.
 
 use std::fs::{File, TryLockError};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -19,8 +22,8 @@ use crate::cli::{os, signalled};
 use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, Scrape};
 use crate::system::node::OwnNode;
 
-/// A node may take eight seconds to ask the others.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// How often Prometheus scrapes the node. The node may take eight seconds to collect the other nodes' metrics.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
 
 const NO_METRICS: &str = "has no node, or its 'http' is off. Run this on a machine that gives space, or name \
                           a Prometheus that scrapes one with --prometheus URL";
@@ -37,7 +40,8 @@ pub(crate) struct DashboardOptions {
     pub(in crate::cli) options: Options,
 }
 
-/// Returns the cluster's label, and the configuration if the node has a page.
+/// Returns the cluster's short id. If the local node serves metrics, also writes a Prometheus configuration and returns
+/// its path.
 fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(String, Option<PathBuf>)> {
     let node = OwnNode::find(host(context), data)?;
     let Some(about) = node.about()? else {
@@ -51,12 +55,12 @@ fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(St
             page.set_ip(if page.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
         }
         let token = (!page.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
-        Scrape { page, token, interval: INTERVAL }.write(&context.home.path().join(".dashboard"))
+        Scrape { page, token, interval: SCRAPE_INTERVAL }.write(&context.home.path().join(".dashboard"))
     });
     Ok((about.cluster.parse::<ClusterId>()?.short(), written.transpose()?))
 }
 
-/// Debian's Prometheus does not lock its data.
+/// Keeps a second dashboard from using the same data folder. Debian's Prometheus does not lock that itself.
 fn lock(configuration: &Path) -> anyhow::Result<File> {
     let file = File::create(configuration.with_file_name("lock"))?;
     match file.try_lock() {
@@ -67,10 +71,14 @@ fn lock(configuration: &Path) -> anyhow::Result<File> {
     }
 }
 
+/// Serves the dashboard. Returns only after an error.
 async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let (cluster, configuration) = configure(context, args.data.clone())?;
-    let _lock = configuration.as_deref().filter(|_| args.prometheus.is_none()).map(lock).transpose()?;
+    let _lock = match &configuration {
+        Some(file) if args.prometheus.is_none() => Some(lock(file)?),
+        _ => None,
+    };
     let (prometheus, child) = match (args.prometheus, &configuration) {
         (Some(address), _) => (Prometheus::at(&address), None),
         (None, Some(file)) => Prometheus::start(file).await.map(|(prometheus, child)| (prometheus, Some(child)))?,

@@ -42,12 +42,13 @@ fn cluster_object(reports: &Reports) -> Value {
 /// The stripes that still lack shards, keyed by reason.
 fn short_object(short: &[Short]) -> Value {
     let parts = short.iter().map(|part| {
-        let told = json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
-        (part.reason().name().to_string(), told)
+        let object = json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
+        (part.reason().name().to_string(), object)
     });
     parts.collect::<serde_json::Map<_, _>>().into()
 }
 
+/// Returns the value of a node's field `state`.
 fn state(node: &NodeStatus) -> &'static str {
     match (node.standing, node.reply()) {
         (Standing::Left, _) => "left",
@@ -89,11 +90,11 @@ fn node_object(reports: &Reports, node: &NodeStatus, doubts: Doubts) -> Value {
             value["corrupt_shards"] = status.corrupt_shards.into();
             value["clock_ahead_ms"] = status.clock_ahead_ms.into();
         }
-        silent => {
+        no_reply => {
             value["about_used_bytes"] = node.record.used().into();
             value["capacity_bytes"] = node.record.weight().into();
             value["software"] = node.record.software.clone().into();
-            if let Some(Err(error)) = silent {
+            if let Some(Err(error)) = no_reply {
                 value["error"] = error.to_string().into();
             }
         }

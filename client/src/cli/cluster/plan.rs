@@ -1,4 +1,4 @@
-//! `potluck cluster plan`: computes which schemes keep a whole file readable as often as required.
+//! `potluck cluster plan`: lists the erasure-coding schemes with which a whole file reaches a required availability.
 //!
 //! It contacts the cluster only if it has to count the nodes.
 
@@ -53,21 +53,22 @@ pub(crate) fn share(text: &str) -> Result<f64, String> {
     }
 }
 
-/// The machines that a plan is for.
-struct Machines {
+/// The real or hypothetical nodes that a plan is for.
+struct PlannedNodes {
     nodes: usize,
     planner: Planner,
+    /// The scheme that a cluster of these nodes would choose.
     default: Scheme,
 }
 
-/// The cluster's own machines, unless the options describe others.
-async fn machines(context: &Context<'_>, plan: &Plan) -> anyhow::Result<Machines> {
-    let equals = |nodes| {
+/// Returns the cluster's own nodes, or identical hypothetical ones if `--nodes` or `--online` is given.
+async fn planned_nodes(context: &Context<'_>, plan: &Plan) -> anyhow::Result<PlannedNodes> {
+    let identical_nodes = |nodes| {
         let planner = Planner::of_equals(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
-        Machines { nodes, default: planner.goal(), planner }
+        PlannedNodes { nodes, default: planner.goal(), planner }
     };
     if let Some(nodes) = plan.nodes {
-        return Ok(equals(nodes));
+        return Ok(identical_nodes(nodes));
     }
     let session = context.open().await?;
     let view = session.cluster().members().view();
@@ -75,36 +76,37 @@ async fn machines(context: &Context<'_>, plan: &Plan) -> anyhow::Result<Machines
     session.close().await;
     let nodes = view.ring.len();
     Ok(if plan.online.is_some() {
-        equals(nodes)
+        identical_nodes(nodes)
     } else {
-        Machines { nodes, planner: Planner::of(&view.table), default }
+        PlannedNodes { nodes, planner: Planner::of(&view.table), default }
     })
 }
 
 pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<ExitCode> {
-    let Machines { nodes, planner: machines, default } = machines(context, &plan).await?;
-    let uptime = plan.online.unwrap_or(machines.uptime());
-    // Imagined machines have no size.
-    let room = |scheme| (plan.nodes.is_none() && plan.online.is_none()).then(|| machines.room(scheme));
+    let PlannedNodes { nodes, planner, default } = planned_nodes(context, &plan).await?;
+    let uptime = plan.online.unwrap_or(planner.uptime());
+    // Hypothetical nodes have no capacity.
+    let is_real_cluster = plan.nodes.is_none() && plan.online.is_none();
+    let capacity = |scheme| is_real_cluster.then(|| planner.room(scheme));
     context.screen.remark(format!(
         "On {} machines the default is {default}: it stores {:.2} x, and a file of 1 GB is readable {} of the time.",
-        if room(default).is_some() { "these" } else { "equal" },
+        if is_real_cluster { "these" } else { "equal" },
         overhead(default),
-        human::percent(machines.odds(default).readable)
+        human::percent(planner.odds(default).readable)
     ))?;
     let stripes = stripes_of_file(plan.file.0);
-    let judged = |scheme: Scheme| (scheme, file_readability(scheme, nodes, uptime, stripes));
+    let with_availability = |scheme: Scheme| (scheme, file_readability(scheme, nodes, uptime, stripes));
     // Echo the user's figures without the rounding used for probabilities.
-    let asked = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
-    let goal = asked(plan.goal);
-    let online = asked(uptime);
+    let exact_percent = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
+    let goal = exact_percent(plan.goal);
+    let online = exact_percent(uptime);
     let file = human::size(plan.file.0);
-    let counted = human::count(nodes as u64, "node");
-    let offers = match plan.scheme {
-        None => schemes_for(nodes, uptime, stripes, plan.goal).into_iter().map(judged).collect::<Vec<_>>(),
+    let node_count = human::count(nodes as u64, "node");
+    let candidates = match plan.scheme {
+        None => schemes_for(nodes, uptime, stripes, plan.goal).into_iter().map(with_availability).collect::<Vec<_>>(),
         Some(scheme) => {
             fits(scheme, nodes).map_err(|error| Usage(error.to_string()))?;
-            let (_, readable) = judged(scheme);
+            let (_, readable) = with_availability(scheme);
             if readable < plan.goal {
                 let readable = human::percent(readable);
                 return Err(Usage(format!(
@@ -113,25 +115,25 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
                 ))
                 .into());
             }
-            vec![judged(scheme)]
+            vec![with_availability(scheme)]
         }
     };
-    if offers.is_empty() {
+    if candidates.is_empty() {
         return Err(Usage(format!(
-            "no scheme reaches the goal: with {counted}, each up {online} of the time, no file of {file} is readable \
+            "no scheme reaches the goal: with {node_count}, each up {online} of the time, no file of {file} is readable \
              {goal} of it. More nodes help, and so does leaving them on"
         ))
         .into());
     }
     if context.screen.json {
-        for (scheme, readable) in &offers {
+        for (scheme, readable) in &candidates {
             context.screen.object(&json!({
                 "scheme": scheme.to_string(),
                 "nodes": scheme.n(),
                 "losses_survived": scheme.m(),
                 "overhead": overhead(*scheme),
                 "file_readability": readable,
-                "room_bytes": room(*scheme),
+            "room_bytes": capacity(*scheme),
                 "default": *scheme == default,
             }))?;
         }
@@ -140,18 +142,18 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     let blocks = if stripes == 1 { ",".into() } else { format!(", all {stripes} blocks of it,") };
     let mut table = Table::new(0, &[1, 2, 3]);
     table.head(&["scheme", "nodes lost", "stores", "readable", "", ""]);
-    for (scheme, readable) in offers {
+    for (scheme, readable) in candidates {
         table.row([
             Cell::styled(scheme.to_string(), Style::new().bold()),
             format!("any {}", scheme.m()).into(),
             format!("{:.2} x", overhead(scheme)).into(),
             human::percent(readable).into(),
-            room(scheme).map(|room| format!("room for {}", human::size(room))).unwrap_or_default().into(),
+            capacity(scheme).map(|bytes| format!("room for {}", human::size(bytes))).unwrap_or_default().into(),
             if scheme == default { "the default" } else { "" }.into(),
         ]);
     }
     context.screen.remark(format!(
-        "For {counted}, each up {online} of the time: a file of {file}{blocks} readable {goal} of the time or more."
+        "For {node_count}, each up {online} of the time: a file of {file}{blocks} readable {goal} of the time or more."
     ))?;
     context.screen.line(table.render(context.screen))?;
     Ok(ExitCode::Success)

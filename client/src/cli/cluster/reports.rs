@@ -1,4 +1,7 @@
-//! Who asks the members for the status commands: a vault's device, or the node on this machine.
+//! Decides how `status` and `cluster status` reach the cluster.
+//!
+//! Normally they open a vault and ask the nodes as its device. On a computer that has only a node, or with `--data`,
+//! they have that node collect the reports.
 
 use std::path::PathBuf;
 
@@ -28,22 +31,22 @@ pub(crate) struct StatusOptions {
 }
 
 impl StatusOptions {
-    /// The folder of the node to ask. `None` means that a vault asks.
+    /// Returns the data directory of the node to ask, or `None` if a vault is to be used.
     pub(crate) fn node_folder(&self, context: &Context<'_>) -> anyhow::Result<Option<PathBuf>> {
         let Options { vault, home, node, .. } = &context.options;
-        let means_a_vault = vault.is_some() || home.is_some() || node.is_some();
+        let has_vault_option = vault.is_some() || home.is_some() || node.is_some();
         if let Some(data) = &self.data {
             let clash = "--data asks the node on this machine, and uses no vault: leave out --vault, --home and --node";
-            return if means_a_vault { Err(Usage(clash.into()).into()) } else { Ok(Some(expanded(data.clone()))) };
+            return if has_vault_option { Err(Usage(clash.into()).into()) } else { Ok(Some(expanded(data.clone()))) };
         }
-        let Err(none @ SessionError::Home(HomeError::NoVault(_))) = context.folder() else { return Ok(None) };
-        if means_a_vault || context.vault.is_some() {
-            return Err(none.into());
+        let Err(no_vault @ SessionError::Home(HomeError::NoVault(_))) = context.folder() else { return Ok(None) };
+        if has_vault_option || context.vault.is_some() {
+            return Err(no_vault.into());
         }
         match std::env::var_os("POTLUCK_DATA").filter(|data| !bare(&data.to_string_lossy()).is_empty()) {
             Some(data) => Ok(Some(expanded(data.into()))),
             None if service_data().is_dir() => Ok(Some(service_data())),
-            None => Err(Missing(format!("{none}. If a node runs here, name its folder with --data DIR")).into()),
+            None => Err(Missing(format!("{no_vault}. If a node runs here, name its folder with --data DIR")).into()),
         }
     }
 }

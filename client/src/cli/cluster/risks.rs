@@ -7,6 +7,7 @@ use potluck_engine::human;
 use potluck_proto::clocks;
 use potluck_proto::id::NodeId;
 
+/// Returns the warnings that the nodes' reports call for.
 pub(super) fn warnings(reports: &Reports) -> Vec<String> {
     let mut warnings = Vec::new();
     for (node, Doubts { suspect, excluded }) in doubts(reports) {
@@ -17,9 +18,9 @@ pub(super) fn warnings(reports: &Reports) -> Vec<String> {
     for (node, status) in reports.replies() {
         let node = reports.label(node);
         if !status.key_also_at.is_empty() {
-            let there = human::name(status.key_also_at.join(", ").as_bytes());
+            let other_addresses = human::name(status.key_also_at.join(", ").as_bytes());
             warnings.push(format!(
-                "{node} ran at {there} too in the last hour, with the same key: if it still does, stop one of them, or \
+                "{node} ran at {other_addresses} too in the last hour, with the same key: if it still does, stop one of them, or \
                  neither can be relied on"
             ));
         }
@@ -38,22 +39,29 @@ pub(super) fn warnings(reports: &Reports) -> Vec<String> {
     warnings
 }
 
-/// How many nodes distrust a given node.
+/// How many nodes distrust a given node, because it has failed audits or is rarely up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Doubts {
+    /// Nodes that give it shards only as a last resort.
     pub(super) suspect: u64,
+    /// Nodes that give it no new shards.
     pub(super) excluded: u64,
 }
 
 /// Describes how the other nodes treat a node that they distrust.
 fn consequence(suspect: u64, excluded: u64) -> String {
     let give = |count| potluck_proto::human::many(count, "node gives", "nodes give");
-    let none = (excluded > 0).then(|| format!("{} it no new shards", give(excluded)));
-    let last = (suspect > 0).then(|| format!("{} it shards only as a last resort", give(suspect)));
-    none.into_iter().chain(last).collect::<Vec<_>>().join(", ")
+    let mut parts = Vec::new();
+    if excluded > 0 {
+        parts.push(format!("{} it no new shards", give(excluded)));
+    }
+    if suspect > 0 {
+        parts.push(format!("{} it shards only as a last resort", give(suspect)));
+    }
+    parts.join(", ")
 }
 
-/// The distrusted nodes, from each node's own observations.
+/// Counts, for each distrusted node, the nodes that report it.
 pub(super) fn doubts(reports: &Reports) -> BTreeMap<NodeId, Doubts> {
     let mut doubts: BTreeMap<NodeId, Doubts> = BTreeMap::new();
     for (_, status) in reports.replies() {
@@ -72,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubts_are_said_as_they_are() {
+    fn consequence_names_both_counts() {
         assert_eq!(consequence(1, 0), "1 node gives it shards only as a last resort");
         assert_eq!(consequence(0, 2), "2 nodes give it no new shards");
         assert_eq!(consequence(3, 1), "1 node gives it no new shards, 3 nodes give it shards only as a last resort");

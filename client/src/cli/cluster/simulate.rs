@@ -31,7 +31,7 @@ use crate::cli::terminal::table::Table;
 const YEAR: f64 = 31_557_600.0;
 const MONTH: f64 = YEAR / 12.0;
 
-/// Most nodes, years and stripes: more would take days or all memory.
+/// Limits on nodes, years and stripes. Larger simulations would take days, or all memory.
 const NODES_LIMIT: u64 = 100_000;
 const YEARS_LIMIT: f64 = 1000.0;
 const DESKTOP_YEARS_LIMIT: f64 = 100_000.0;
@@ -111,8 +111,8 @@ fn loss(text: &str) -> Result<f64, String> {
     if percent.0 < 100.0 { Ok(percent.part()) } else { Err("it must be below 100%: write for example 2%".into()) }
 }
 
-/// The mean lifetime at this monthly loss rate. `None` means forever.
-fn lasts(monthly_loss: f64) -> Option<Duration> {
+/// Returns the mean lifetime at this monthly loss rate, or `None` if nothing is ever lost.
+fn mean_lifetime(monthly_loss: f64) -> Option<Duration> {
     (monthly_loss > 0.0).then(|| Duration::from_secs_f64(MONTH / -(-monthly_loss).ln_1p()))
 }
 
@@ -132,6 +132,7 @@ fn read_trace(path: &Path) -> anyhow::Result<Trace> {
 }
 
 impl Simulate {
+    /// Builds the model from the arguments, with a node's default settings for the rest.
     fn model(&self) -> anyhow::Result<Model> {
         let defaults = Settings::defaults();
         let (churn, nodes, time) = match &self.trace {
@@ -149,10 +150,14 @@ impl Simulate {
                 }
                 let nodes = self.nodes as usize;
                 let time = Duration::from_secs_f64(self.years * YEAR);
-                (Churn::Trace(Trace::of_desktops(nodes, time, lasts(self.monthly_loss), self.seed)), nodes, time)
+                (
+                    Churn::Trace(Trace::of_desktops(nodes, time, mean_lifetime(self.monthly_loss), self.seed)),
+                    nodes,
+                    time,
+                )
             }
             None => {
-                let lifetime = lasts(self.monthly_loss);
+                let lifetime = mean_lifetime(self.monthly_loss);
                 let churn = Churn::Random { away: 1.0 - self.online, absence: self.absence.0, lifetime };
                 (churn, self.nodes as usize, Duration::from_secs_f64(self.years * YEAR))
             }
@@ -178,7 +183,7 @@ impl Simulate {
             stripes: stripes as usize,
             time,
             churn,
-            spoils_after: lasts(self.monthly_silent_loss),
+            spoils_after: mean_lifetime(self.monthly_silent_loss),
             stored: self.stored.0,
             budget: self.budget.map_or(HOME_UPLINK, |budget| budget.0),
             repair_lazy_after: span(self.repair_lazy_after, defaults.repair_lazy_after),
@@ -203,8 +208,8 @@ pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
     drop(meter);
     let (report, rare) = simulated.map_err(|error| Usage(error.to_string()))?;
     if let Some(path) = &simulate.plot {
-        let picture = plot::draw(&report)?;
-        std::fs::write(path, picture).with_context(|| format!("cannot write {}", path.display()))?;
+        let svg = plot::draw(&report)?;
+        std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
     }
     let screen = context.screen;
     if screen.json {
@@ -253,18 +258,19 @@ pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
         human::count(report.deaths, "node"),
         overhead(scheme),
     ))?;
-    screen.line(facts(&report, rare.as_ref(), simulate.file.0).render(screen))?;
+    screen.line(results(&report, rare.as_ref(), simulate.file.0).render(screen))?;
     Ok(ExitCode::Success)
 }
 
-fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
+/// Returns the table of results. `file` is the size of each file, in bytes.
+fn results(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
     let [least, _, greatest] = report.yearly_loss();
-    let mut facts = Table::new(0, &[]);
+    let mut results = Table::new(0, &[]);
     let of = |some: u64, all: u64, noun: &str| match some {
         0 => format!("none of {}", human::count(all, noun)),
         _ => format!("{some} of {}", human::count(all, noun)),
     };
-    facts.fact(
+    results.fact(
         "lost",
         format!(
             "{}, {}",
@@ -277,18 +283,18 @@ fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
     } else {
         format!("{} of stripes or more last a year", human::percent(1.0 - greatest))
     };
-    facts.fact("durability", format!("{bounds}, as far as this sample shows"));
+    results.fact("durability", format!("{bounds}, as far as this sample shows"));
     if let Some([least, likeliest, greatest]) = rare.map(Rare::yearly_loss) {
-        let from = odds(greatest);
-        let to = odds(least);
+        let from = one_in(greatest);
+        let to = one_in(least);
         let estimated = if greatest > 0.0 && greatest < Rare::NEGLIGIBLE {
-            format!("fewer than 1 stripe of {} lost within a year", odds(Rare::NEGLIGIBLE))
+            format!("fewer than 1 stripe of {} lost within a year", one_in(Rare::NEGLIGIBLE))
         } else {
-            format!("1 stripe of {} lost within a year; of {from} to {to} in other trials", odds(likeliest))
+            format!("1 stripe of {} lost within a year; of {from} to {to} in other trials", one_in(likeliest))
         };
-        facts.fact("estimated", estimated);
+        results.fact("estimated", estimated);
     }
-    facts.fact(
+    results.fact(
         "readable",
         format!(
             "a stripe {} of the time, a file of {} {}",
@@ -298,7 +304,7 @@ fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
         ),
     );
     let moved = |bytes: f64| human::size(bytes as u64);
-    facts.fact(
+    results.fact(
         "moved",
         format!(
             "{} a node and day for repair, {} to bring shards home",
@@ -309,15 +315,15 @@ fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
     for (name, times) in [("repaired", &report.times), ("found out", &report.exposures)] {
         if !times.is_empty() {
             let within = |part| human::span(Duration::from_secs_f64(times.quantile(part)));
-            facts.fact(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
+            results.fact(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
         }
     }
-    facts.fact("stored", format!("{:.2} copies of each shard on average", report.copies));
-    facts
+    results.fact("stored", format!("{:.2} copies of each shard on average", report.copies));
+    results
 }
 
-/// The N in "1 in N", to one significant digit.
-fn odds(part: f64) -> String {
+/// Formats a probability as the N of "1 in N", to one significant digit.
+fn one_in(part: f64) -> String {
     if part == 0.0 {
         return "more than can be told".into();
     }
@@ -334,9 +340,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odds_are_said_to_one_digit() {
-        assert_eq!((odds(1.0), odds(0.0035), odds(2.0e-11)), ("1".into(), "300".into(), "5 x 10^10".into()));
-        assert_eq!(odds(0.0), "more than can be told");
+    fn probabilities_have_one_significant_digit() {
+        assert_eq!((one_in(1.0), one_in(0.0035), one_in(2.0e-11)), ("1".into(), "300".into(), "5 x 10^10".into()));
+        assert_eq!(one_in(0.0), "more than can be told");
     }
 
     #[test]

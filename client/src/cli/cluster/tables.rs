@@ -12,9 +12,10 @@ use potluck_proto::verdict::{Member, State};
 
 use crate::cli::terminal::table::{Cell, Table};
 
-/// Most columns of a list of machines.
+/// The longest list of nodes in one cell, in columns.
 const LIST_COLUMNS: usize = 400;
 
+/// Returns a table with a row for each node, sorted by zone.
 pub(super) fn nodes(reports: &Reports) -> Table {
     let is_listed = |node: &&NodeStatus| node.standing == Standing::Evicted || reports.member(node.node).is_some();
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
@@ -43,8 +44,9 @@ fn state(member: Option<&Member>) -> Cell {
     Cell::styled(state.name(), style)
 }
 
+/// Returns the cells from "used" to "reached".
 fn figures(node: &NodeStatus, member: &Member) -> [String; 5] {
-    // A silent node's last record has a rough fill, and no shard count.
+    // For a node that has not replied, its last member record gives the rough usage, but no shard count.
     let used = match (node.reply(), member.used_bytes) {
         (Some(_), used) => human::size(used),
         (None, 0) => format!("under {}", human::size(node.record.capacity / FILL_PARTS)),
@@ -59,6 +61,7 @@ fn figures(node: &NodeStatus, member: &Member) -> [String; 5] {
     ]
 }
 
+/// Returns the cluster-wide figures: the stripes by condition, repair, rebalancing and trash.
 pub(super) fn facts(reports: &Reports) -> Table {
     let stripes = &reports.overview.stripes;
     let counts = [
@@ -88,8 +91,8 @@ pub(super) fn facts(reports: &Reports) -> Table {
         facts.fact(name, human::within(&list.join(", "), LIST_COLUMNS).into_owned());
     }
     facts.fact("stripes", if counts.is_empty() { "none".into() } else { counts.join(", ") });
-    if let Some(spares) = spares(&stripes.by_spare) {
-        facts.fact("to spare", format!("{spares} (stripes, by the shards that each may still lose)"));
+    if let Some(failure_tolerance) = failure_tolerance(&stripes.by_spare) {
+        facts.fact("to spare", format!("{failure_tolerance} (stripes, by the shards that each may still lose)"));
     }
     for short in &stripes.short {
         facts.fact("short", short.told());
@@ -125,8 +128,9 @@ pub(super) fn facts(reports: &Reports) -> Table {
     facts
 }
 
-/// How many stripes have how many shards to spare: `none: 3, 1: 20, 7: 400`; `None` if no stripe is known.
-fn spares(by_spare: &[u64]) -> Option<String> {
+/// Formats how many stripes tolerate how many more failures, as in `none: 3, 1: 20, 7: 400`. Returns `None` if no
+/// stripe is known.
+fn failure_tolerance(by_spare: &[u64]) -> Option<String> {
     let last = by_spare.len().saturating_sub(1);
     let spare = |number: usize| match number {
         0 => "none".into(),

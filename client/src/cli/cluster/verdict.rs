@@ -1,4 +1,5 @@
-//! Shows the verdict. The judgement itself is [`potluck_proto::verdict`].
+//! Prints the verdict on whether the data is safe, for the status commands. It is computed by
+//! [`potluck_proto::verdict`].
 
 use std::io;
 
@@ -8,6 +9,7 @@ use potluck_proto::verdict::{Answer, Verdict};
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
 
+/// The help text on the exit codes of the status commands.
 pub(crate) const EXIT_CODES: &str = "Exit codes:
   0  the data is safe, or the nodes are still counting
   5  too few nodes answer to tell
@@ -15,7 +17,7 @@ pub(crate) const EXIT_CODES: &str = "Exit codes:
   9  some data cannot be read
 'potluck --help all' lists the others.";
 
-/// The verdict's text in its colour.
+/// Returns the verdict's text in green, yellow or red.
 pub(crate) fn painted(screen: &Screen, verdict: &Verdict) -> String {
     let style = match verdict.answer {
         Answer::Yes => Style::new().green(),

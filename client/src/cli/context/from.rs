@@ -1,7 +1,7 @@
-//! `--from`: opens the vault with copies, or with the folders of stopped nodes.
+//! `--from`: reads a vault from local folders, which are copies of the vault or data directories of stopped nodes.
 //!
-//! A vault that is set up here keeps its cluster, and the folders serve what they have. With `--words`, without a
-//! set-up or without a cluster that answers, they are all that there is.
+//! If the vault is set up on this computer, the folders serve the data that they have, and the cluster serves the rest.
+//! Only the folders are read if `--words` is given, the vault is not set up here, or the cluster does not answer.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ mod nodes {
 
     use super::{Path, PathBuf, Sources, VaultId};
 
-    /// Returns what could not be read.
+    /// Adds the vault's shards and heads in a stopped node's data directory to `sources`. Returns the unreadable files.
     pub(super) fn add(sources: &mut Sources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
         let mut found = |shard, file: &_, header, start| sources.add_shard(shard, file, header, start);
         let known = potluck_node::store::stopped::read(path, vault, &mut found);
@@ -31,22 +31,23 @@ mod nodes {
     }
 }
 
-/// Most entries of a wrong folder that are searched for a copy.
-const NEIGHBOURS: usize = 1000;
+/// How many entries of a folder are searched when looking for a copy inside it.
+const MAX_SEARCHED_ENTRIES: usize = 1000;
 
-/// The folders of `--from`, by their kind.
+/// The folders given with `--from`, sorted into copies and nodes' data directories.
 pub(in crate::cli) struct Folders {
     pub(in crate::cli) copies: Vec<CopyFolder>,
     nodes: Vec<PathBuf>,
 }
 
-/// A copy right below this folder, as at the top of a disk.
+/// Finds a copy directly inside `folder`. Users often name the root of a disk instead of the copy on it.
 pub(in crate::cli) fn copy_below(folder: &Path) -> Option<PathBuf> {
-    let entries = std::fs::read_dir(folder).ok()?.flatten().take(NEIGHBOURS);
+    let entries = std::fs::read_dir(folder).ok()?.flatten().take(MAX_SEARCHED_ENTRIES);
     entries.map(|entry| entry.path()).find(|path| CopyFolder::open(path).is_ok())
 }
 
 impl Folders {
+    /// Classifies the folders of `--from`. Fails if one is neither a copy nor a node's data directory.
     pub(in crate::cli) fn of(context: &Context<'_>) -> anyhow::Result<Self> {
         let mut copies = Vec::new();
         let mut nodes = Vec::new();
@@ -68,17 +69,24 @@ impl Folders {
         Ok(Self { copies, nodes })
     }
 
-    /// The vault on this machine that has their keys, unless the user has given the words.
+    /// Finds the vault on this computer whose keys open these folders. Returns `None` if `--words` is given.
     pub(in crate::cli) fn vault_here(&self, context: &Context<'_>) -> Option<VaultFolder> {
-        let chosen = context.folder().ok().filter(VaultFolder::is_set_up);
-        let others = context.home.vaults().unwrap_or_default().into_iter().flat_map(|name| context.home.vault(&name));
-        let fits = |folder: &VaultFolder| {
-            self.copies.first().is_none_or(|copy| folder.profile().is_ok_and(|it| it.vault == copy.vault()))
-        };
-        let mut all = chosen.into_iter().chain(others.filter(|_| !self.copies.is_empty() && context.vault.is_none()));
-        all.find(fits).filter(|_| context.options.words.is_none())
+        if context.options.words.is_some() {
+            return None;
+        }
+
+        let mut candidates = Vec::from_iter(context.folder().ok().filter(VaultFolder::is_set_up));
+        // A copy names its vault, so the other vaults can be tried too, unless the user has selected one.
+        if !self.copies.is_empty() && context.vault.is_none() {
+            let names = context.home.vaults().unwrap_or_default();
+            candidates.extend(names.into_iter().flat_map(|name| context.home.vault(&name)));
+        }
+        candidates.into_iter().find(|folder| {
+            self.copies.first().is_none_or(|copy| folder.profile().is_ok_and(|profile| profile.vault == copy.vault()))
+        })
     }
 
+    /// Indexes the contents of the folders, and warns about damage.
     async fn sources(&self, context: &Context<'_>, vault: VaultId) -> anyhow::Result<Sources> {
         let copies = self.copies.clone();
         let paths = self.nodes.clone();
@@ -87,9 +95,10 @@ impl Folders {
             let mut warnings = Vec::new();
             for copy in copies {
                 let name = human::path(copy.path());
-                let is_last = sources.add_copy(copy)?;
-                warnings
-                    .extend((!is_last).then(|| format!("the last state in {name} is damaged: an earlier one counts")));
+                let is_newest_intact = sources.add_copy(copy)?;
+                if !is_newest_intact {
+                    warnings.push(format!("the last state in {name} is damaged: an earlier one counts"));
+                }
             }
             for path in paths {
                 let unread = nodes::add(&mut sources, &path, vault);
@@ -98,11 +107,13 @@ impl Folders {
             Ok::<_, CopyError>((sources, warnings))
         });
         let (sources, warnings) = waiting(context.screen, "the lists in the folders", read).await??;
-        warnings.into_iter().for_each(|warning| context.screen.warn(warning));
+        for warning in warnings {
+            context.screen.warn(warning);
+        }
         Ok(sources)
     }
 
-    /// Opens the vault. Without `with_cluster` it asks no node.
+    /// Opens the vault with these folders as sources. Without `with_cluster`, no node is contacted.
     pub(in crate::cli) async fn open(
         &self,
         context: &Context<'_>,
@@ -122,13 +133,13 @@ impl Folders {
             if let Some(other) = self.copies.iter().find(|copy| copy.vault() != vault) {
                 return Err(NoKey(format!("these words do not open the copy at {}", human::path(other.path()))).into());
             }
-            return self.open_alone(context, vault, Opener::Words(words)).await;
+            return self.open_without_cluster(context, vault, Opener::Words(words)).await;
         };
         let vault = folder.profile()?.vault;
         if with_cluster {
             let open = Session::open_anyway(env, folder.clone(), passphrase);
-            let (session, cut_off) = waiting(context.screen, "any node of the cluster to answer", open).await?;
-            let why = match cut_off {
+            let (session, connect_error) = waiting(context.screen, "any node of the cluster to answer", open).await?;
+            let why = match connect_error {
                 Some(why) => why.to_string(),
                 None => match session.copies().read_beside(self.sources(context, vault).await?).await {
                     Ok(Freshness::PossiblyStale(_)) => {
@@ -144,10 +155,15 @@ impl Folders {
             session.close().await;
             context.screen.warn(format!("only the folders are read, and may lack the newest backups: {why}"));
         }
-        self.open_alone(context, vault, Opener::Device(&folder, passphrase)).await
+        self.open_without_cluster(context, vault, Opener::Device(&folder, passphrase)).await
     }
 
-    async fn open_alone(&self, context: &Context<'_>, vault: VaultId, opener: Opener<'_>) -> anyhow::Result<Session> {
+    async fn open_without_cluster(
+        &self,
+        context: &Context<'_>,
+        vault: VaultId,
+        opener: Opener<'_>,
+    ) -> anyhow::Result<Session> {
         let open = Session::from_folders(&context.environment, self.sources(context, vault).await?, opener);
         let session = waiting(context.screen, "the last complete state in the folders", open).await?;
         if let Some(warning) = session.copies().fallback_warning() {

@@ -1,4 +1,6 @@
-//! The demo's independent check, over the network, of where the shards are and whether they are intact.
+//! The demo's own check of where the shards are and whether they are intact.
+//!
+//! It asks every node over the network, so that the demo does not depend on what the repair code reports about itself.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,34 +18,36 @@ use potluck_proto::wire::{self, reply, request};
 use super::choice::View;
 use super::nodes::Nodes;
 
-/// How long a node may take for an answer.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// How long a node may take to answer.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Stripes asked about in one call.
-const BATCH: usize = 256;
+const STRIPES_PER_CALL: usize = 256;
 
 /// Shards read at once.
-const AT_ONCE: usize = 8;
+const READ_CONCURRENCY: usize = 8;
 
-/// Most stripes of one node that are counted.
+/// The most stripes that are listed on one node.
 const STRIPES_LIMIT: usize = 1 << 20;
 
 /// The holders of every shard, as the nodes report them.
 #[derive(Debug, Clone)]
 pub(super) struct Census {
+    /// Each stripe's scheme, and the length of its shards in bytes.
     schemes: BTreeMap<StripeId, (Scheme, u64)>,
+    /// For each stripe, the nodes that hold each shard index.
     holders: BTreeMap<StripeId, BTreeMap<usize, BTreeSet<NodeId>>>,
 }
 
-/// Calls a node from another one, as nodes do.
+/// Sends a request to `node` from another running node.
 async fn call(nodes: &Nodes, node: &Node, request: request::Kind) -> anyhow::Result<(reply::Kind, Bytes)> {
     let caller = nodes.running().find(|other| other.id() != node.id()).context("no second node is up")?;
     let address = node.core().endpoint.local_address();
     let peer = Peer { key: node.id().into(), addresses: vec![address] };
-    Ok(caller.core().endpoint.call(&peer, request, Vec::new(), DEADLINE).await?)
+    Ok(caller.core().endpoint.call(&peer, request, Vec::new(), CALL_TIMEOUT).await?)
 }
 
-fn raw(stripe: &StripeId) -> Bytes {
+fn id_bytes(stripe: &StripeId) -> Bytes {
     Bytes::copy_from_slice(stripe.as_bytes())
 }
 
@@ -69,8 +73,8 @@ impl Census {
         let stripes: Vec<StripeId> = self.schemes.keys().copied().collect();
         self.holders = stripes.iter().map(|stripe| (*stripe, BTreeMap::new())).collect();
         for node in nodes.running() {
-            for batch in stripes.chunks(BATCH) {
-                let request = wire::HaveShards { stripes: batch.iter().map(raw).collect(), hold: None };
+            for batch in stripes.chunks(STRIPES_PER_CALL) {
+                let request = wire::HaveShards { stripes: batch.iter().map(id_bytes).collect(), hold: None };
                 let (reply, _) = call(nodes, node, request::Kind::HaveShards(request)).await?;
                 let reply::Kind::HaveShards(reply) = reply else { bail!("a node gave another kind of answer") };
                 for (stripe, holding) in batch.iter().zip(reply.holdings) {
@@ -88,12 +92,12 @@ impl Census {
         self.schemes.len()
     }
 
-    /// How many shards are held.
+    /// Returns how many shards are stored.
     pub(super) fn shards(&self) -> usize {
         self.holders.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum()
     }
 
-    /// Bytes of shards that are held.
+    /// Returns the total size of the stored shards.
     pub(super) fn bytes(&self) -> u64 {
         let of = |(stripe, held): (&StripeId, &BTreeMap<usize, BTreeSet<NodeId>>)| {
             let copies: usize = held.values().map(BTreeSet::len).sum();
@@ -102,23 +106,25 @@ impl Census {
         self.holders.iter().map(of).sum()
     }
 
-    /// The number and total bytes of the shards on a node.
+    /// Returns the number and total size of the shards on a node.
     pub(super) fn of(&self, node: NodeId) -> (u64, u64) {
-        let mut sum = (0, 0);
+        let mut shards = 0;
+        let mut bytes = 0;
         for (stripe, held) in &self.holders {
             let count = held.values().filter(|holders| holders.contains(&node)).count() as u64;
-            sum = (sum.0 + count, sum.1 + count * self.schemes.get(stripe).map_or(0, |(_, len)| *len));
+            shards += count;
+            bytes += count * self.schemes.get(stripe).map_or(0, |(_, len)| *len);
         }
-        sum
+        (shards, bytes)
     }
 
-    /// How many stripes have all their shards, each on a live node of its own.
+    /// Counts the stripes that have all their shards, each on a different live node.
     pub(super) fn whole(&self, nodes: &Nodes) -> usize {
         let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
         self.schemes.iter().filter(|(stripe, (scheme, _))| self.assignment(stripe, *scheme, &alive).is_some()).count()
     }
 
-    /// A live node for each of the n shards, no node twice.
+    /// Assigns a different live holder to each of a stripe's shards, if that is possible.
     fn assignment(&self, stripe: &StripeId, scheme: Scheme, alive: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
         let held = self.holders.get(stripe)?;
         let choices: Vec<Vec<NodeId>> = (0..scheme.n())
@@ -127,7 +133,8 @@ impl Census {
         matching(&choices)
     }
 
-    /// The stripes as they are now, for the choice of the second loss.
+    /// Returns the current and the original live holders of each stripe, for choosing the second group of nodes to
+    /// kill.
     pub(super) fn views(&self, original: &Census, nodes: &Nodes) -> Vec<View> {
         let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
         let views = self.schemes.iter().map(|(stripe, (scheme, _))| {
@@ -141,7 +148,7 @@ impl Census {
     }
 }
 
-/// A different node for each shard from the nodes that hold it (augmenting paths, as for any bipartite matching).
+/// Picks a different node for each shard from its `choices`. This is bipartite matching by augmenting paths.
 fn matching(choices: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
     fn place(
         index: usize,
@@ -184,12 +191,12 @@ pub(super) async fn read_all(nodes: &Nodes, census: &Census) -> anyhow::Result<u
         wanted.extend(holders.into_iter().enumerate().map(|(index, node)| (*stripe, index, node)));
     }
     let reads = stream::iter(wanted).map(|(stripe, index, node)| read(nodes, stripe, index, node));
-    reads.buffer_unordered(AT_ONCE).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await
+    reads.buffer_unordered(READ_CONCURRENCY).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await
 }
 
 async fn read(nodes: &Nodes, stripe: StripeId, index: usize, node: NodeId) -> anyhow::Result<u64> {
     let node = nodes.running().find(|running| running.id() == node).context("the node has gone")?;
-    let request = wire::GetShard { stripe: raw(&stripe), index: Some(index as u32), ..Default::default() };
+    let request = wire::GetShard { stripe: id_bytes(&stripe), index: Some(index as u32), ..Default::default() };
     let (reply, shard) = call(nodes, node, request::Kind::GetShard(request)).await?;
     let reply::Kind::GetShard(reply) = reply else { bail!("a node gave another kind of answer") };
     let header = SignedHeader::decode_known(reply.header, &stripe)?;

@@ -1,10 +1,13 @@
-//! Pure functions that choose the nodes which the demo kills.
+//! Chooses the nodes that the demo kills.
+//!
+//! The demo kills two groups: one before repair, and one after it. The second is chosen so that reads need shards that
+//! repair has rebuilt. `keep` lists the nodes on the recovery sheet, of which a new client must reach one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::NodeId;
 
-/// A stripe before the second loss.
+/// The holders of one stripe, before the second group is killed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct View {
     /// Distinct shards needed to read it.
@@ -15,7 +18,7 @@ pub(super) struct View {
     pub(super) original: BTreeMap<usize, BTreeSet<NodeId>>,
 }
 
-/// The second loss.
+/// The second group of nodes to kill.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Second {
     /// The nodes to kill.
@@ -46,15 +49,16 @@ pub(super) fn first(zones: &BTreeMap<NodeId, String>, founder: NodeId, keep: &[N
 pub(super) fn second(candidates: &[NodeId], stripes: &[View], count: usize, keep: &[NodeId]) -> Option<Second> {
     let mut best: Option<Second> = None;
     for nodes in subsets(candidates, count) {
-        let left = |held: &BTreeMap<usize, BTreeSet<NodeId>>| {
+        let surviving_shards = |held: &BTreeMap<usize, BTreeSet<NodeId>>| {
             held.values().filter(|holders| holders.iter().any(|node| !nodes.contains(node))).count()
         };
-        let cut_off = candidates.iter().any(|node| keep.contains(node))
-            && !candidates.iter().any(|node| keep.contains(node) && !nodes.contains(node));
-        if cut_off || stripes.iter().any(|stripe| left(&stripe.holders) < stripe.k) {
+        let has_entry_node = candidates.iter().any(|node| keep.contains(node));
+        let spares_entry_node = candidates.iter().any(|node| keep.contains(node) && !nodes.contains(node));
+        let loses_data = stripes.iter().any(|stripe| surviving_shards(&stripe.holders) < stripe.k);
+        if (has_entry_node && !spares_entry_node) || loses_data {
             continue;
         }
-        let forced = stripes.iter().filter(|stripe| left(&stripe.original) < stripe.k).count();
+        let forced = stripes.iter().filter(|stripe| surviving_shards(&stripe.original) < stripe.k).count();
         if best.as_ref().is_none_or(|best| forced > best.forced) {
             best = Some(Second { nodes, forced });
         }
@@ -62,7 +66,7 @@ pub(super) fn second(candidates: &[NodeId], stripes: &[View], count: usize, keep
     best
 }
 
-/// All subsets of size `count`, in order. Suitable only for a handful of nodes.
+/// Returns all subsets of size `count`, in order. Suitable only for a handful of nodes.
 fn subsets(of: &[NodeId], count: usize) -> Vec<Vec<NodeId>> {
     match (count, of) {
         (0, _) => vec![Vec::new()],

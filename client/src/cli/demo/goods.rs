@@ -1,4 +1,5 @@
-//! Stores the demo's files and compares them later. Each file is hashed as the client reads it.
+//! The files that the demo stores. Each is hashed while it is uploaded, and compared with that hash when it is read
+//! back.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -22,14 +23,15 @@ use potluck_proto::sync::Mutex;
 use crate::cli::terminal::meter::Meter;
 use crate::os::names;
 
-/// Bytes of the generated file.
-const GENERATED: u64 = 256 << 20;
+/// The size of the generated file, in bytes.
+const GENERATED_BYTES: u64 = 256 << 20;
 
 const GENERATED_NAME: &str = "generated.bin";
 
 /// Files compared at once: many are small, and each waits for the network.
-const AT_ONCE: usize = 8;
+const COMPARE_CONCURRENCY: usize = 8;
 
+/// What the demo stores: a folder, a generated file, or both.
 pub(super) struct Goods {
     folder: Option<PathBuf>,
     exclude: Vec<OsString>,
@@ -59,9 +61,9 @@ impl Goods {
         Ok(Self { folder: Some(folder.into()), exclude: Vec::new(), generated: false })
     }
 
-    /// The source tree that this program runs from, if any, and a generated file.
+    /// Selects the source tree that this program runs from, if any, and a generated file.
     pub(super) fn default_goods() -> Self {
-        // A path that is compiled in would make the builds in two folders differ.
+        // Find the tree at run time: a compiled-in path would make the build depend on its folder.
         let places = [std::env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from), std::env::current_exe().ok()];
         let mut above = places.iter().flatten().flat_map(|place| place.ancestors());
         let tree = above.find(|tree| tree.join("client/src/cli/demo.rs").is_file());
@@ -73,7 +75,7 @@ impl Goods {
             .folder
             .as_ref()
             .map_or(0, |folder| Walk::for_copy(folder, &self.exclude).flatten().map(|found| found.size()).sum());
-        folder + if self.generated { GENERATED } else { 0 }
+        folder + if self.generated { GENERATED_BYTES } else { 0 }
     }
 
     /// Stores everything in one commit.
@@ -105,9 +107,9 @@ impl Goods {
                     continue;
                 }
             };
-            let (source, seen) = Hashed::new(file);
+            let (source, digest) = HashingReader::new(file);
             match writer.put_file(key.clone(), meta(), source, progress).await {
-                Ok(_) => stored.files.insert(key, seen.of_all()),
+                Ok(_) => stored.files.insert(key, digest.length_and_hash()),
                 Err(SessionError::Source(_)) => {
                     stored.left_out += 1;
                     continue;
@@ -117,11 +119,13 @@ impl Goods {
         }
         if self.generated {
             let key = Bytes::from_static(GENERATED_NAME.as_bytes());
-            let noise =
-                Noise { source: Hasher::new().update(session.vault_id().as_bytes()).finalize_xof(), left: GENERATED };
-            let (source, seen) = Hashed::new(noise);
+            let noise = Noise {
+                source: Hasher::new().update(session.vault_id().as_bytes()).finalize_xof(),
+                left: GENERATED_BYTES,
+            };
+            let (source, digest) = HashingReader::new(noise);
             writer.put_file(key.clone(), meta(), source, progress).await?;
-            stored.files.insert(key, seen.of_all());
+            stored.files.insert(key, digest.length_and_hash());
         }
         if stored.files.is_empty() {
             bail!("there is no file to store");
@@ -140,9 +144,9 @@ impl Stored {
         self.files.values().map(|(bytes, _)| bytes).sum()
     }
 
-    /// Reads everything that the vault holds and compares it with what was stored: all of it, and nothing else.
+    /// Reads every file of the vault, and fails unless the files are exactly those that were stored.
     pub(super) async fn compare(&self, session: &Session, state: &State, meter: &Meter) -> anyhow::Result<Compared> {
-        let begun = Instant::now();
+        let start_time = Instant::now();
         let reader = session.reader(state);
         let mut scan = reader.scan(Bytes::new());
         let mut found = Vec::new();
@@ -155,8 +159,9 @@ impl Stored {
             bail!("{} were stored, {} are in the vault", human::count(self.files(), "file"), found.len());
         }
         let compared = stream::iter(found).map(|(key, entry)| self.compare_one(&reader, key, entry, meter));
-        let bytes = compared.buffer_unordered(AT_ONCE).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await?;
-        Ok(Compared { files: self.files(), bytes, time: begun.elapsed() })
+        let bytes =
+            compared.buffer_unordered(COMPARE_CONCURRENCY).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await?;
+        Ok(Compared { files: self.files(), bytes, time: start_time.elapsed() })
     }
 
     async fn compare_one(&self, reader: &Reader, key: Bytes, entry: Entry, meter: &Meter) -> anyhow::Result<u64> {
@@ -178,36 +183,35 @@ impl Stored {
     }
 }
 
-/// Hashes what is read through it.
-struct Hashed<R> {
+/// A reader that hashes the bytes that pass through it.
+struct HashingReader<R> {
     inner: R,
-    seen: Seen,
+    digest: SharedDigest,
 }
 
-/// The count and hash of the bytes read through a [`Hashed`].
+/// The length and hash of the bytes read through a [`HashingReader`]. It stays available after the reader has been
+/// moved.
 #[derive(Clone, Default)]
-struct Seen(Arc<Mutex<(u64, Hasher)>>);
+struct SharedDigest(Arc<Mutex<Hasher>>);
 
-impl Seen {
-    fn of_all(&self) -> (u64, Hash) {
-        let seen = self.0.lock();
-        (seen.0, seen.1.finalize())
+impl SharedDigest {
+    fn length_and_hash(&self) -> (u64, Hash) {
+        let hasher = self.0.lock();
+        (hasher.count(), hasher.finalize())
     }
 }
 
-impl<R> Hashed<R> {
-    fn new(inner: R) -> (Self, Seen) {
-        let seen = Seen::default();
-        (Self { inner, seen: seen.clone() }, seen)
+impl<R> HashingReader<R> {
+    fn new(inner: R) -> (Self, SharedDigest) {
+        let digest = SharedDigest::default();
+        (Self { inner, digest: digest.clone() }, digest)
     }
 }
 
-impl<R: Read> Read for Hashed<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(buffer)?;
-        let mut seen = self.seen.0.lock();
-        seen.0 += read as u64;
-        seen.1.update(&buffer[..read]);
+        self.digest.0.lock().update(&buffer[..read]);
         Ok(read)
     }
 }
@@ -234,10 +238,10 @@ mod tests {
     #[test]
     fn what_is_read_is_hashed_and_noise_has_its_length() {
         let noise = |left| Noise { source: Hasher::new().finalize_xof(), left };
-        let (mut source, seen) = Hashed::new(noise(100_001));
+        let (mut source, digest) = HashingReader::new(noise(100_001));
         let mut read = Vec::new();
         source.read_to_end(&mut read).unwrap();
-        assert_eq!(seen.of_all(), (100_001, blake3::hash(&read)));
+        assert_eq!(digest.length_and_hash(), (100_001, blake3::hash(&read)));
         assert_eq!(read.len(), 100_001);
         let mut other = Vec::new();
         noise(64).read_to_end(&mut other).unwrap();

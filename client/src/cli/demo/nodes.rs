@@ -27,67 +27,68 @@ use rand::{Rng, SeedableRng};
 use super::{NAMES, ZONES};
 use crate::cli::terminal::meter::Meter;
 
-/// What each node offers, in bytes; equal weights make equal shares.
+/// The capacity of each node, in bytes. Equal capacities give the nodes equal parts of the ring.
 const CAPACITY: u64 = 1 << 40;
 
-/// The nodes' background work may use the whole machine here.
-const BUDGET: u64 = 1 << 30;
+/// The budget for repair and other background work, in bytes per second. It is high enough not to matter.
+const BACKGROUND_BUDGET: u64 = 1 << 30;
 
 /// How long the wiping or reopening of a stopped node's store is tried, and the pause between two tries.
-const WIPE_DEADLINE: Duration = Duration::from_secs(30);
-const WIPE_PAUSE: Duration = Duration::from_millis(50);
+const WIPE_TIMEOUT: Duration = Duration::from_secs(30);
+const WIPE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Repair begins soon: the demo is short.
+/// How long a node may be offline before its shards are rebuilt.
 const LAZY_AFTER: Duration = Duration::from_millis(500);
 
-/// The same two settings for a cluster that somebody watches: a repair then takes about half a minute.
+/// The budget and the repair delay for `--keep`. A repair then takes about half a minute, so that the user can watch
+/// it.
 const WATCHED_BUDGET: u64 = 2_000_000;
 const WATCHED_LAZY_AFTER: Duration = Duration::from_secs(10);
 
-/// Time between two surveys.
-const SURVEY: Duration = Duration::from_millis(500);
+/// How often a node surveys the health of its stripes.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the nodes may take to find each other.
-const MEET_DEADLINE: Duration = Duration::from_secs(30);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often to check whether they have.
-const MEET_LOOK: Duration = Duration::from_millis(20);
+/// How often the nodes are polled while waiting for them.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long the nodes may take to count their stripes anew.
-const COUNT_DEADLINE: Duration = Duration::from_secs(5);
+/// How long to wait for every node to finish a new survey.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an invite is good for, in seconds.
-const INVITE_S: u64 = 7 * 86_400;
+/// How long an invite is valid, in seconds.
+const INVITE_LIFETIME_S: u64 = 7 * 86_400;
 
-struct Member {
+struct DemoNode {
     id: NodeId,
     config: Config,
-    /// None while it is dead.
+    /// `None` while the node is dead.
     node: Option<Node>,
 }
 
 /// The cluster. Field order matters: the nodes must stop before their folder is removed.
 pub(super) struct Nodes {
-    members: Vec<Member>,
+    members: Vec<DemoNode>,
     rng: StdRng,
-    /// Whether each serves a page with metrics.
-    pages: bool,
-    /// What each offers, in bytes.
+    /// Whether each node serves its status page and metrics over HTTP.
+    serves_http: bool,
+    /// The capacity of each node, in bytes.
     capacity: u64,
-    folder: Folder,
+    folder: TempFolder,
 }
 
 /// A folder that is removed on drop, unless something is mounted in it. The removal would delete that mount's files.
-struct Folder(PathBuf);
+struct TempFolder(PathBuf);
 
-impl Folder {
+impl TempFolder {
     fn mounts(&self) -> Vec<PathBuf> {
         let Ok(folder) = self.0.canonicalize() else { return Vec::new() };
         mount_table::all().into_iter().map(|mount| mount.path).filter(|path| path.starts_with(&folder)).collect()
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempFolder {
     fn drop(&mut self) {
         if self.mounts().is_empty() {
             let _ = std::fs::remove_dir_all(&self.0);
@@ -95,8 +96,8 @@ impl Drop for Folder {
     }
 }
 
-impl Member {
-    /// Kills the node, and returns once it writes no more.
+impl DemoNode {
+    /// Kills the node, and returns once it has stopped writing.
     async fn kill(&mut self) {
         if let Some(node) = self.node.take() {
             let store = node.core().store.clone();
@@ -106,18 +107,20 @@ impl Member {
     }
 }
 
-/// Removes a node's store, and the signs that it had one. With those, it would wait for its old disk.
-async fn lose_disk(data: &Path) -> anyhow::Result<()> {
+/// Removes a node's store, and the files that show that it had one. With those, it would wait for its old disk.
+async fn wipe_disk(data: &Path) -> anyhow::Result<()> {
     let store = data.join(STORE_FOLDER);
-    let deadline = Instant::now() + WIPE_DEADLINE;
+    let deadline = Instant::now() + WIPE_TIMEOUT;
     while let Err(error) = std::fs::remove_dir_all(&store) {
         // Windows may list a deleted file for as long as a last task of the node has it open.
         if error.kind() != std::io::ErrorKind::DirectoryNotEmpty || Instant::now() >= deadline {
             return Err(error).with_context(|| format!("cannot wipe {}", store.display()));
         }
-        tokio::time::sleep(WIPE_PAUSE).await;
+        tokio::time::sleep(WIPE_RETRY_INTERVAL).await;
     }
-    TRACES.iter().for_each(|trace| _ = std::fs::remove_file(data.join(trace)));
+    for trace in TRACES.iter() {
+        let _ = std::fs::remove_file(data.join(trace));
+    }
     Ok(())
 }
 
@@ -131,24 +134,24 @@ fn bind_again(address: SocketAddr) -> Bind {
 }
 
 impl Nodes {
-    pub(super) fn in_temporary_folder(pages: bool) -> anyhow::Result<Self> {
+    pub(super) fn in_temporary_folder(serves_http: bool) -> anyhow::Result<Self> {
         let mut rng = StdRng::try_from_rng(&mut rand::rngs::SysRng).context("the system gives no randomness")?;
         let folder = std::env::temp_dir().join(format!("potluck-demo-{:08x}", rng.next_u32()));
         std::fs::create_dir(&folder).with_context(|| format!("cannot make the folder {}", folder.display()))?;
-        Ok(Self { members: Vec::new(), rng, pages, capacity: CAPACITY, folder: Folder(folder) })
+        Ok(Self { members: Vec::new(), rng, serves_http, capacity: CAPACITY, folder: TempFolder(folder) })
     }
 
-    /// Lets the nodes offer little enough that so many bytes of files show in their fill, with room to try things.
+    /// Sets the capacity so low that `bytes` of files are visible in the nodes' usage, with space left for experiments.
     pub(super) fn size_for(&mut self, bytes: u64) {
         self.capacity = bytes.saturating_mul(2).div_ceil(1_000_000_000).max(1).saturating_mul(1_000_000_000);
     }
 
-    /// The folder that holds all of the demo's data.
+    /// Returns the folder that holds all of the demo's data.
     pub(super) fn folder(&self) -> &Path {
         &self.folder.0
     }
 
-    /// What is mounted in that folder.
+    /// Returns the mount points inside that folder.
     pub(super) fn mounts(&self) -> Vec<PathBuf> {
         self.folder.mounts()
     }
@@ -157,11 +160,11 @@ impl Nodes {
         let local = SocketAddr::from(([127, 0, 0, 1], 0));
         Settings {
             listen: Some(local),
-            http: Some(if self.pages { HttpAddress::On(local) } else { HttpAddress::Off }),
+            http: Some(if self.serves_http { HttpAddress::On(local) } else { HttpAddress::Off }),
             capacity: Some(ByteSize(self.capacity)),
-            background_budget: Some(ByteSize(BUDGET)),
+            background_budget: Some(ByteSize(BACKGROUND_BUDGET)),
             repair_lazy_after: Some(Span(LAZY_AFTER)),
-            survey_interval: Some(Span(SURVEY)),
+            survey_interval: Some(Span(SURVEY_INTERVAL)),
             ..Settings::default()
         }
     }
@@ -173,7 +176,7 @@ impl Nodes {
             meter.add(1);
         }
         meter.say("finding each other");
-        self.meet().await
+        self.await_discovery().await
     }
 
     async fn add(&mut self, name: &str) -> anyhow::Result<()> {
@@ -192,78 +195,79 @@ impl Nodes {
         let node = Node::start(config.clone(), Parts::real(&config)).await?;
         // The clients remember this port.
         config.listen = node.core().endpoint.local_address();
-        self.members.push(Member { id: cert.node(), config, node: Some(node) });
+        self.members.push(DemoNode { id: cert.node(), config, node: Some(node) });
         Ok(())
     }
 
-    async fn meet(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + MEET_DEADLINE;
+    /// Waits until every node sees all members as up.
+    async fn await_discovery(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + DISCOVERY_TIMEOUT;
         let all = self.members.len() as u64;
-        let met = || {
+        let all_are_up = || {
             self.running().all(|node| {
                 let status = node.core().status();
                 status.members == all && status.members_up == all
             })
         };
-        while !met() {
+        while !all_are_up() {
             if Instant::now() >= deadline {
                 let seen = self.running().map(|node| {
                     let status = node.core().status();
                     format!("{} knows {} and reaches {}", node.id().short(), status.members, status.members_up)
                 });
                 let seen = seen.collect::<Vec<_>>().join(", ");
-                bail!("the {all} nodes did not find each other within {} s: {seen}", MEET_DEADLINE.as_secs());
+                bail!("the {all} nodes did not find each other within {} s: {seen}", DISCOVERY_TIMEOUT.as_secs());
             }
-            tokio::time::sleep(MEET_LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// An invite by the founder.
+    /// Issues an invite from the founder.
     pub(super) fn invite(&mut self, kind: InviteKind) -> anyhow::Result<InviteToken> {
         let mut secret = [0; SECRET_LEN];
         self.rng.fill_bytes(&mut secret);
         let founder = self.members.first().and_then(|member| member.node.as_ref());
         let core = founder.context("the founder is down")?.core();
         let now_s = system_clock()() / 1000;
-        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + INVITE_S)], now_s)?;
+        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + INVITE_LIFETIME_S)], now_s)?;
         Ok(InviteToken {
             kind,
             cluster: core.identity.cert.cluster(),
             inviter: core.identity.node(),
             secret,
-            expires_s: now_s + INVITE_S,
+            expires_s: now_s + INVITE_LIFETIME_S,
             addresses: vec![core.endpoint.local_address()],
         })
     }
 
-    /// The node that founded the cluster.
+    /// Returns the node that founded the cluster.
     pub(super) fn founder(&self) -> NodeId {
         self.members.first().map_or(NodeId([0; 32]), |member| member.id)
     }
 
-    /// What the story calls a node.
+    /// Returns a node's name for the demo's output.
     pub(super) fn label(&self, node: NodeId) -> String {
         let name = self.members.iter().find(|member| member.id == node).and_then(|member| member.config.name.as_ref());
         name.map_or_else(|| node.short(), NodeName::quoted)
     }
 
-    /// The verdict, as soon as every running node has counted anew. At the deadline, older counts must do.
+    /// Returns the verdict as soon as every running node has finished a new survey, or at a timeout from older ones.
     ///
-    /// Holders hear late of rebuilt shards, so it also waits for them to know of the `spare` ones that are proven.
+    /// Holders learn of rebuilt shards with a delay, so this also waits until the verdict tolerates `spare` failures.
     pub(super) async fn verdict(&self, spare: usize) -> anyhow::Result<Verdict> {
-        let begun = Instant::now();
+        let start_time = Instant::now();
         let any = self.running().next().context("no node runs")?;
         loop {
             let replies: Vec<_> = self.running().map(|node| (node.id(), node.core().status())).collect();
-            let heard = replies.iter().map(|(node, status)| (*node, status));
-            let verdict = Overview::of(&any.core().membership.view().table, heard, None).verdict;
+            let statuses = replies.iter().map(|(node, status)| (*node, status));
+            let verdict = Overview::of(&any.core().membership.view().table, statuses, None).verdict;
             let is_new =
-                replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < begun.elapsed());
-            if (is_new && verdict.may_fail >= Some(spare as u64)) || begun.elapsed() >= COUNT_DEADLINE {
+                replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < start_time.elapsed());
+            if (is_new && verdict.may_fail >= Some(spare as u64)) || start_time.elapsed() >= SURVEY_TIMEOUT {
                 return Ok(verdict);
             }
-            tokio::time::sleep(MEET_LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -294,26 +298,26 @@ impl Nodes {
     pub(super) async fn kill(&mut self, which: &[NodeId]) -> anyhow::Result<()> {
         for member in self.members.iter_mut().filter(|member| which.contains(&member.id)) {
             member.kill().await;
-            lose_disk(&member.config.data).await?;
+            wipe_disk(&member.config.data).await?;
         }
         Ok(())
     }
 
-    /// Starts the dead ones again, with empty disks.
+    /// Restarts the dead nodes, with empty disks.
     pub(super) async fn revive(&mut self) -> anyhow::Result<()> {
         let table = self.running().next().context("no node runs")?.core().membership.view().table.to_wire();
         for member in self.members.iter_mut().filter(|member| member.node.is_none()) {
             let parts = Parts { bind: bind_again(member.config.listen), ..Parts::real(&member.config) };
             let node = Node::start(member.config.clone(), parts).await?;
-            // It has forgotten the others, and they would not find it at another port.
+            // The node has lost its member table, and the others would not find it at a new port.
             node.core().membership.merge(&table);
             member.config.listen = node.core().endpoint.local_address();
             member.node = Some(node);
         }
-        self.meet().await
+        self.await_discovery().await
     }
 
-    /// Restarts each node with settings under which a person can follow a repair.
+    /// Restarts each node with settings that make repair slow enough to watch.
     pub(super) async fn slow_down(&mut self) -> anyhow::Result<()> {
         for at in 0..self.members.len() {
             let member = &mut self.members[at];
@@ -325,12 +329,12 @@ impl Nodes {
                 store.close();
             }
             // A last task of the node may have its store open for a moment.
-            let deadline = Instant::now() + WIPE_DEADLINE;
+            let deadline = Instant::now() + WIPE_TIMEOUT;
             while let Err(error) = self.revive().await {
                 if Instant::now() >= deadline {
                     return Err(error);
                 }
-                tokio::time::sleep(WIPE_PAUSE).await;
+                tokio::time::sleep(WIPE_RETRY_INTERVAL).await;
             }
         }
         Ok(())
@@ -359,7 +363,7 @@ mod tests {
         for name in &NAMES[..3] {
             nodes.add(name).await.unwrap();
         }
-        nodes.meet().await.unwrap();
+        nodes.await_discovery().await.unwrap();
         nodes.kill(&[nodes.founder()]).await.unwrap();
         let other_program = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         nodes.members[0].config.listen = other_program.local_addr().unwrap();

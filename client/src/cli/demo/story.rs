@@ -1,4 +1,4 @@
-//! The demo's output: a line for each step, each node's share, and a summary.
+//! The demo's output: a line for each step, a chart of the shards on each node, and a summary.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -19,18 +19,18 @@ use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
 
 /// Width of a step's name.
-const NAME: usize = 8;
+const NAME_WIDTH: usize = 8;
 
-/// Cells of the fullest node's bar.
-const BAR: u64 = 24;
+/// Width of the fullest node's bar.
+const BAR_WIDTH: u64 = 24;
 
 /// Prints the steps as they are done.
 pub(super) struct Teller<'a> {
     screen: &'a Screen,
-    begun: Instant,
+    start_time: Instant,
 }
 
-/// The figures at the end.
+/// The measurements that are printed at the end.
 pub(super) struct Summary {
     pub(super) scheme: Scheme,
     pub(super) files: u64,
@@ -46,7 +46,7 @@ pub(super) struct Summary {
 
 impl<'a> Teller<'a> {
     pub(super) fn new(screen: &'a Screen) -> Self {
-        Self { screen, begun: Instant::now() }
+        Self { screen, start_time: Instant::now() }
     }
 
     pub(super) fn title(&self, text: &str) -> io::Result<()> {
@@ -59,9 +59,9 @@ impl<'a> Teller<'a> {
             "kill" => Style::new().red().bold(),
             _ => Style::new().cyan().bold(),
         };
-        let time = format!("{:>5.1} s", self.begun.elapsed().as_secs_f64());
+        let time = format!("{:>5.1} s", self.start_time.elapsed().as_secs_f64());
         let time = self.screen.paint(time, Style::new().dimmed());
-        let name = self.screen.paint(format!("{name:<NAME$}"), style);
+        let name = self.screen.paint(format!("{name:<NAME_WIDTH$}"), style);
         self.screen.remark(format!("{time}  {name} {text}"))
     }
 
@@ -72,23 +72,23 @@ impl<'a> Teller<'a> {
     /// Adds a remark to the previous step.
     pub(super) fn note(&self, text: &str) -> io::Result<()> {
         let text = self.screen.paint(text, Style::new().dimmed());
-        self.screen.remark(format!("{:7}  {:NAME$} {text}", "", ""))
+        self.screen.remark(format!("{:7}  {:NAME_WIDTH$} {text}", "", ""))
     }
 
-    /// Shows each node's shards, and marks the nodes that will be killed.
-    pub(super) fn holdings(&self, nodes: &Nodes, census: &Census, doomed: &[NodeId]) -> io::Result<()> {
+    /// Shows each node's shards, and highlights the nodes that will be killed.
+    pub(super) fn holdings(&self, nodes: &Nodes, census: &Census, victims: &[NodeId]) -> io::Result<()> {
         let mut rows: Vec<(String, NodeId, (u64, u64))> =
             nodes.zones().into_iter().map(|(node, zone)| (zone, node, census.of(node))).collect();
         rows.sort_by_cached_key(|(zone, node, _)| (zone.clone(), nodes.label(*node)));
-        let most = rows.iter().map(|(_, _, (_, bytes))| *bytes).max().unwrap_or(0).max(1);
+        let max_bytes = rows.iter().map(|(_, _, (_, bytes))| *bytes).max().unwrap_or(0).max(1);
         let mut table = Table::new(18, &[2, 3]);
         table.head(&["zone", "node", "shards", "bytes"]);
-        let mut last = String::new();
+        let mut previous_zone = String::new();
         for (zone, node, (shards, bytes)) in rows {
-            let dies = doomed.contains(&node);
+            let dies = victims.contains(&node);
             let style = if dies { Style::new().red() } else { Style::new().green() };
-            let bar = "█".repeat((bytes * BAR / most) as usize);
-            let shown = if zone == last { String::new() } else { zone.clone() };
+            let bar = "█".repeat((bytes * BAR_WIDTH / max_bytes) as usize);
+            let shown = if zone == previous_zone { String::new() } else { zone.clone() };
             table.row([
                 shown.into(),
                 nodes.label(node).into(),
@@ -96,7 +96,7 @@ impl<'a> Teller<'a> {
                 human::size(bytes).into(),
                 Cell::styled(bar, style),
             ]);
-            last = zone;
+            previous_zone = zone;
         }
         self.screen.remark(table.render(self.screen))
     }

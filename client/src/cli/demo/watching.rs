@@ -1,4 +1,5 @@
-//! What `demo --keep` adds: a cluster that is whole again, a dashboard, and ways to kill nodes and bring them back.
+//! What `demo --keep` adds after the demo: it repairs the cluster, shows a dashboard, and lets the user kill and revive
+//! nodes.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -20,12 +21,14 @@ use crate::cli::terminal::screen::Screen;
 use crate::dashboard::{ClusterLabel, Dashboard, DemoButton, Prometheus, Scrape};
 use crate::os::Group;
 
-const INTERVAL: Duration = Duration::from_secs(3);
+/// How often Prometheus scrapes the nodes.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// With too many nodes dead, a mount would wait minutes for its last upload.
-const UNMOUNT_DEADLINE: Duration = Duration::from_secs(10);
+/// How long to wait for an unmount. With too many nodes dead, a mount would wait minutes for its last upload.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until the revived nodes have their shards, and gives the vault a member and a backup.
+/// Waits until the revived nodes have their shards. Then assigns the vault to a member and makes a backup, so that the
+/// dashboard has both to show.
 pub(super) async fn prepare(nodes: &mut Nodes, home: &Home, screen: &Screen) -> anyhow::Result<()> {
     await_repair(nodes, &mut Census::take(nodes).await?, screen).await?;
     let _meter = Meter::things(screen, "making a first backup", 0);
@@ -33,28 +36,28 @@ pub(super) async fn prepare(nodes: &mut Nodes, home: &Home, screen: &Screen) -> 
     std::fs::create_dir(&letters)?;
     std::fs::write(letters.join("welcome.txt"), "Everyone brings a dish, and everyone eats.\n")?;
     let vault = home.vault(VAULT)?.profile()?.vault.short();
-    run(&["node", "vaults", "assign", &vault, NAMES[0], "--data"], &[&nodes.founders_data()]).await?;
+    run_potluck(&["node", "vaults", "assign", &vault, NAMES[0], "--data"], &[&nodes.founders_data()]).await?;
     nodes.slow_down().await?;
-    run(&["backup", "--home"], &[home.path(), &letters]).await?;
+    run_potluck(&["backup", "--home"], &[home.path(), &letters]).await?;
     nodes.verdict(SCHEME.1).await.map(drop)
 }
 
-/// Runs this program as a user would, whatever the user's own settings.
-async fn run(words: &[&str], paths: &[&Path]) -> anyhow::Result<()> {
+/// Runs `potluck` as a child process, without the user's `POTLUCK_` variables.
+async fn run_potluck(words: &[&str], paths: &[&Path]) -> anyhow::Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"POTLUCK_")) {
         command.env_remove(name);
     }
-    let ended = command.args(words).args(paths).kill_on_drop(true).output().await?;
-    ensure!(ended.status.success(), "'potluck {}' has failed: {}", words[0], String::from_utf8_lossy(&ended.stderr));
+    let output = command.args(words).args(paths).kill_on_drop(true).output().await?;
+    ensure!(output.status.success(), "'potluck {}' has failed: {}", words[0], String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
 
-/// Ends the mounts in the demo's folder while the nodes still answer, or says why the folder stays.
+/// Unmounts everything in the demo's folder while the nodes still answer. Warns about mounts that remain.
 pub(super) async fn unmount(nodes: &Nodes, home: &Home, screen: &Screen) {
     for mount in nodes.mounts() {
-        // The mount table tells below whether this has worked.
-        let _ = timeout(UNMOUNT_DEADLINE, run(&["umount", "--home"], &[home.path(), &mount])).await;
+        // The mount table is checked below, so the result is not needed.
+        let _ = timeout(UNMOUNT_TIMEOUT, run_potluck(&["umount", "--home"], &[home.path(), &mount])).await;
     }
     for mount in nodes.mounts() {
         screen.warn(format!(
@@ -67,7 +70,7 @@ pub(super) async fn unmount(nodes: &Nodes, home: &Home, screen: &Screen) {
     }
 }
 
-/// Runs until it fails.
+/// Kills and revives nodes as the user asks, in the dashboard or at the terminal. Returns only after an error.
 pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<()> {
     let (buttons, mut pressed) = mpsc::channel(1);
     let dashboard = serve_dashboard(nodes, buttons.clone()).await;
@@ -83,9 +86,9 @@ pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<
         std::thread::spawn(move || read_keys(&buttons));
     }
     while let Some(button) = pressed.recv().await {
-        // The founder stays, since it is the one that is scraped.
+        // Never kill the founder: Prometheus scrapes it.
         let last = nodes.alive().into_iter().rfind(|node| *node != nodes.founder());
-        let news = match (button, last) {
+        let message = match (button, last) {
             (DemoButton::Kill, None) => "The last node stays, as the dashboard watches through it.".into(),
             (DemoButton::Kill, Some(node)) => {
                 nodes.kill(&[node]).await?;
@@ -96,7 +99,7 @@ pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<
                 "All nodes run again.".into()
             }
         };
-        screen.line(format!("{news} Is the data safe? {}", painted(screen, &nodes.verdict(0).await?)))?;
+        screen.line(format!("{message} Is the data safe? {}", painted(screen, &nodes.verdict(0).await?)))?;
     }
     Ok(())
 }
@@ -104,12 +107,14 @@ pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<
 async fn serve_dashboard(nodes: &Nodes, buttons: mpsc::Sender<DemoButton>) -> anyhow::Result<(Dashboard, Group)> {
     let founder = nodes.running().next().context("no node runs")?.core();
     let cluster = ClusterLabel::of(founder.identity.cert.cluster().short());
-    let scrape = Scrape { page: founder.http.context("the founder has no page")?, token: None, interval: INTERVAL };
+    let scrape =
+        Scrape { page: founder.http.context("the founder has no page")?, token: None, interval: SCRAPE_INTERVAL };
     let (prometheus, child) = Prometheus::start(&scrape.write(&nodes.folder().join("dashboard"))?).await?;
     Ok((Dashboard::serve(prometheus, cluster, Some(buttons)).await?, child))
 }
 
-/// Blocks until the input ends. A line that comes while the demo is busy is dropped.
+/// Turns lines on standard input into button presses, until the input ends. Lines that arrive while the demo is busy
+/// are dropped.
 fn read_keys(buttons: &mpsc::Sender<DemoButton>) {
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let _ = match line.trim() {

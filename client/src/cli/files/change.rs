@@ -1,4 +1,4 @@
-//! `potluck cp`, `mv` and `rm`: changes inside the vault, each one commit.
+//! `potluck cp`, `mv` and `rm`: change the vault's live files. Each makes one commit, and transfers no file contents.
 
 use std::ffi::{OsStr, OsString};
 
@@ -57,16 +57,16 @@ pub(crate) struct Rm {
     pub(crate) options: Options,
 }
 
-/// The destination of `key`.
-async fn place(reader: &Reader, key: &[u8], to: &OsStr) -> Result<Vec<u8>, SessionError> {
+/// Returns the new path of `key`: inside `to` if that is a folder, or else `to` itself.
+async fn destination(reader: &Reader, key: &[u8], to: &OsStr) -> Result<Vec<u8>, SessionError> {
     let to = &*names::slashed(to.as_ref());
-    let folder = to.is_empty() || to.ends_with(b"/") || {
-        matches!(reader.lookup(to).await?, Some((there, _)) if there.is_empty() || there.ends_with(b"/"))
-    };
-    Ok(if folder { join(to, path::name(key)) } else { to.to_vec() })
+    let is_folder_key = |key: &[u8]| key.is_empty() || key.ends_with(b"/");
+    let is_folder = is_folder_key(to) || reader.lookup(to).await?.is_some_and(|(existing, _)| is_folder_key(&existing));
+    Ok(if is_folder { join(to, path::name(key)) } else { to.to_vec() })
 }
 
-async fn begin(context: &Context<'_>) -> anyhow::Result<(Session, Writer, Reader)> {
+/// Opens the vault for a change. The reader shows the state that the writer builds on.
+async fn open_for_change(context: &Context<'_>) -> anyhow::Result<(Session, Writer, Reader)> {
     let session = context.open().await?;
     session.may_change()?;
     let writer = context.writer(&session).await?;
@@ -74,7 +74,8 @@ async fn begin(context: &Context<'_>) -> anyhow::Result<(Session, Writer, Reader
     Ok((session, writer, reader))
 }
 
-async fn end(
+/// Commits, prints how many entries were affected, and closes the session.
+async fn commit_and_report(
     context: &Context<'_>,
     session: Session,
     writer: Writer,
@@ -98,27 +99,27 @@ async fn end(
 }
 
 pub(crate) async fn cp(context: &Context<'_>, cp: Cp) -> anyhow::Result<ExitCode> {
-    let (session, mut writer, reader) = begin(context).await?;
+    let (session, mut writer, reader) = open_for_change(context).await?;
     let (key, entry) = find(&reader, &cp.from).await?;
     if entry.kind == Kind::Dir && !cp.recursive {
         let path = human::name(cp.from.as_bytes());
         return Err(Usage(format!("{path} is a folder: add -r to copy it with its contents")).into());
     }
-    let to = place(&reader, &key, &cp.to).await?;
+    let to = destination(&reader, &key, &cp.to).await?;
     let entries = writer.copy(&key, to).await?;
-    end(context, session, writer, "copied", entries).await
+    commit_and_report(context, session, writer, "copied", entries).await
 }
 
 pub(crate) async fn mv(context: &Context<'_>, mv: Mv) -> anyhow::Result<ExitCode> {
-    let (session, mut writer, reader) = begin(context).await?;
+    let (session, mut writer, reader) = open_for_change(context).await?;
     let (key, _) = find(&reader, &mv.from).await?;
-    let to = place(&reader, &key, &mv.to).await?;
+    let to = destination(&reader, &key, &mv.to).await?;
     let entries = writer.rename(&key, to).await?;
-    end(context, session, writer, "moved", entries).await
+    commit_and_report(context, session, writer, "moved", entries).await
 }
 
 pub(crate) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<ExitCode> {
-    let (session, mut writer, reader) = begin(context).await?;
+    let (session, mut writer, reader) = open_for_change(context).await?;
     let mut entries = 0;
     for path in &rm.paths {
         match find(&reader, path).await {
@@ -135,5 +136,5 @@ pub(crate) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<ExitCode
             Ok((key, _)) => entries += writer.remove(&key, rm.recursive).await?,
         }
     }
-    end(context, session, writer, "removed", entries).await
+    commit_and_report(context, session, writer, "removed", entries).await
 }

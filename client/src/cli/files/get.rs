@@ -52,13 +52,14 @@ pub(crate) struct Get {
 /// `cat` has the arguments of `stat`.
 pub(crate) type Cat = super::list::Stat;
 
+/// Runs `potluck cat`. With several paths, a file whose data cannot be read is skipped with a warning.
 pub(crate) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.view_of(&session, &cat.which, &cat.paths).await?;
     let reader = session.reader(&state);
     let mut code = ExitCode::Success;
     for path in &cat.paths {
-        let Err(error) = write_out(&reader, path).await else { continue };
+        let Err(error) = write_to_stdout(&reader, path).await else { continue };
         match error.downcast_ref() {
             Some(why @ SessionError::Read(_)) if cat.paths.len() > 1 => code = code.max(why.exit()),
             _ => return Err(error),
@@ -69,7 +70,8 @@ pub(crate) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<ExitC
     Ok(code)
 }
 
-async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
+/// Streams one file to standard output.
+async fn write_to_stdout(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     let (_, entry) = find(reader, path).await?;
     if entry.kind == Kind::Dir {
         return Err(SessionError::WrongKind { path: human::name(path.as_bytes()), is: "a folder, not a file" }.into());
@@ -91,7 +93,7 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
     context.point_to_snapshots(&session, &state, &get.which).await?;
     let reader = session.reader(&state);
     if get.target == Path::new("-") {
-        write_out(&reader, &get.source).await?;
+        write_to_stdout(&reader, &get.source).await?;
         session.close().await;
         return Ok(ExitCode::Success);
     }
@@ -103,24 +105,24 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
     }
     let name = names::holdable(path::name(&key));
     let name = name.as_bytes();
-    let what = if is_dir { Source::Folder(name) } else { Source::File(name) };
-    let place = target::of(what, &names::slashed(&get.target), false, get.target.is_dir());
-    let place = PathBuf::from(&OsStr::from_bytes(&place.map_err(|why| Usage(why.into()))?));
-    if name != path::name(&key) && place != get.target {
+    let source = if is_dir { Source::Folder(name) } else { Source::File(name) };
+    let destination = target::of(source, &names::slashed(&get.target), false, get.target.is_dir());
+    let destination = PathBuf::from(&OsStr::from_bytes(&destination.map_err(|why| Usage(why.into()))?));
+    if name != path::name(&key) && destination != get.target {
         context.screen.warn(format!(
             "{} is saved as {}: the target cannot hold its name",
             human::key(&key),
-            human::path(&place)
+            human::path(&destination)
         ));
     }
     let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
     let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let options = RestoreOptions { keep: get.keep, overwrite: get.overwrite, ..RestoreOptions::default() };
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    let stats = restore.get(key, entry, &place).await.map_err(explain)?;
+    let stats = restore.get(key, entry, &destination).await.map_err(explain)?;
     drop(console);
-    let time = begun.elapsed();
+    let time = start_time.elapsed();
     if context.screen.json {
         context.screen.object(&serde_json::json!({
             "files": stats.files,
@@ -130,7 +132,7 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
             "kept": stats.kept,
             "left_out": stats.left_out,
             "seconds": time.as_secs_f64(),
-            "target": place.to_string_lossy(),
+            "target": destination.to_string_lossy(),
         }))?;
     } else {
         context.screen.remark(format!(

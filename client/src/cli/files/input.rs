@@ -1,4 +1,6 @@
-//! The stream behind the path `-`: standard input, or the output of a command.
+//! The input behind the path `-` in `put` and `backup`: standard input, or the output of `--stdin-command`.
+//!
+//! A database dump that fails must not be stored as if it were complete, so such a stream ends with an error.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,33 +22,34 @@ pub(crate) struct Piped {
 }
 
 impl Piped {
-    /// Starts the command, if there is one.
+    /// Opens the stream, starting the command if there is one.
     pub(crate) fn open(&self) -> io::Result<Box<dyn Read + Send>> {
         let start = |command| spawn_piped(os::shell(command));
-        let mut writer = self.stdin_command.as_deref().map(start).transpose()?;
-        let end = match writer.as_mut().and_then(|writer| writer.stdout.take()) {
+        let mut child = self.stdin_command.as_deref().map(start).transpose()?;
+        let source = match child.as_mut().and_then(|child| child.stdout.take()) {
             Some(output) => os::unbuffered(output)?,
             None => os::unbuffered(io::stdin())?,
         };
-        Ok(Box::new(Pipe { end, writer, may_end: self.allow_empty }))
+        Ok(Box::new(CheckedPipe { source, child, may_end: self.allow_empty }))
     }
 }
 
 /// Another program's output. It ends with an error if that program failed or wrote nothing.
-struct Pipe {
-    end: File,
-    writer: Option<Child>,
+struct CheckedPipe {
+    source: File,
+    child: Option<Child>,
+    /// Whether the end of the stream is acceptable: some data has arrived, or `--allow-empty` is given.
     may_end: bool,
 }
 
-impl Read for Pipe {
+impl Read for CheckedPipe {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.end.read(buffer)?;
+        let read = self.source.read(buffer)?;
         self.may_end |= read > 0;
         if read > 0 || buffer.is_empty() {
             return Ok(read);
         }
-        match self.writer.as_mut().map(Child::wait).transpose()? {
+        match self.child.as_mut().map(Child::wait).transpose()? {
             Some(status) if !status.success() => Err(io::Error::other(format!("its command ended with {status}"))),
             _ if !self.may_end => {
                 Err(io::Error::other("standard input is empty, as when a dump fails (--allow-empty stores it anyway)"))

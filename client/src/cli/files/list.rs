@@ -1,4 +1,5 @@
-//! `potluck ls` and `potluck stat`: what is in the vault.
+//! `potluck ls` and `potluck stat`: list the files of the vault or of a snapshot, and show a path's details, including
+//! the nodes that hold its shards.
 
 use std::ffi::OsString;
 use std::fmt::{Display, Write};
@@ -21,11 +22,11 @@ use crate::cli::terminal::console::warn_of_unlisted;
 use crate::cli::terminal::table::{Cell, Table};
 use crate::os::NameBytes;
 
-/// Most rows aligned together, so that memory stays bounded in a folder of any size.
-const BATCH: usize = 1000;
+/// How many rows of `ls -l` are aligned together, so that memory stays bounded in a folder of any size.
+const ROWS_PER_TABLE: usize = 1000;
 
 /// Bytes of output buffered, to avoid a system call per row.
-const TOGETHER: usize = 32 << 10;
+const OUTPUT_BUFFER_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
@@ -59,12 +60,17 @@ pub(crate) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<ExitCode
     let session = context.open().await?;
     let state = context.view_of(&session, &ls.which, &ls.paths).await?;
     context.point_to_snapshots(&session, &state, &ls.which).await?;
-    let mut rows =
-        Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default() };
+    let mut rows = ListingPrinter {
+        context,
+        long: ls.long,
+        batch: Vec::new(),
+        text: String::new(),
+        unreadable: Unlisted::default(),
+    };
     let listed = rows.add_all(&ls, &session.reader(&state)).await;
     // Print the rows found so far, even after an error.
     rows.flush()?;
-    let code = warn_of_unlisted(context.screen, &rows.lacking);
+    let code = warn_of_unlisted(context.screen, &rows.unreadable);
     listed?;
     session.close().await;
     Ok(code)
@@ -83,20 +89,24 @@ fn kind_letter(kind: Kind) -> char {
     }
 }
 
-/// The modification date, or an empty string if it is unknown.
+/// Formats the modification date. Returns an empty string if it is unknown.
 pub(crate) fn date_of(entry: &Entry) -> String {
     entry.modified_ns().map(|ns| dates::shown(ns.div_euclid(1_000_000))).unwrap_or_default()
 }
 
-struct Rows<'a> {
+/// Buffers and prints the rows of `ls`.
+struct ListingPrinter<'a> {
     context: &'a Context<'a>,
     long: bool,
+    /// Rows of the long format that wait to be aligned.
     batch: Vec<Vec<Cell>>,
+    /// Finished output that is not written yet.
     text: String,
-    lacking: Unlisted,
+    /// The parts of the tree that could not be read.
+    unreadable: Unlisted,
 }
 
-impl Rows<'_> {
+impl ListingPrinter<'_> {
     async fn add_all(&mut self, ls: &Ls, reader: &Reader) -> anyhow::Result<()> {
         let root = [OsString::new()];
         let paths = if ls.paths.is_empty() { &root[..] } else { &ls.paths };
@@ -107,7 +117,7 @@ impl Rows<'_> {
             } else if ls.recursive {
                 let mut scan = reader.scan(key.clone());
                 while !output::is_closed()
-                    && let Some((found, entry)) = self.lacking.entry(&mut scan).await?
+                    && let Some((found, entry)) = self.unreadable.entry(&mut scan).await?
                 {
                     if found != key {
                         self.add(&found, &entry, &found, reader).await?;
@@ -120,7 +130,7 @@ impl Rows<'_> {
                         Ok(Some(listed)) => listed,
                         Ok(None) => break,
                         Err(why) => {
-                            self.lacking.add(listing.skip(), why)?;
+                            self.unreadable.add(listing.skip(), why)?;
                             continue;
                         }
                     };
@@ -133,11 +143,12 @@ impl Rows<'_> {
         Ok(())
     }
 
+    /// Adds the row for one entry, under the name `shown`.
     async fn add(&mut self, key: &[u8], entry: &Entry, shown: &[u8], reader: &Reader) -> anyhow::Result<()> {
         let screen = self.context.screen;
         let target = if self.long || screen.json { link_target(reader, entry).await? } else { None };
         if screen.json {
-            return self.say(entry_object(key, entry, target.as_deref()));
+            return self.push_line(entry_object(key, entry, target.as_deref()));
         }
         let style = match entry.kind {
             Kind::Dir => Style::new().blue().bold(),
@@ -146,7 +157,7 @@ impl Rows<'_> {
         };
         let name = human::name(shown);
         if !self.long {
-            return self.say(screen.paint(name, style));
+            return self.push_line(screen.paint(name, style));
         }
         let size = if entry.kind == Kind::Dir { String::new() } else { human::size(entry.size) };
         let arrow = target.map_or_else(String::new, |target| format!(" -> {}", human::name(&target)));
@@ -156,18 +167,20 @@ impl Rows<'_> {
             Cell::styled(date_of(entry), Style::new().dimmed()),
             Cell::styled(name + &arrow, style),
         ]);
-        if self.batch.len() >= BATCH { self.flush() } else { Ok(()) }
+        if self.batch.len() >= ROWS_PER_TABLE { self.flush() } else { Ok(()) }
     }
 
-    fn say(&mut self, line: impl Display) -> anyhow::Result<()> {
+    fn push_line(&mut self, line: impl Display) -> anyhow::Result<()> {
         writeln!(self.text, "{line}")?;
-        if self.text.len() >= TOGETHER { self.flush() } else { Ok(()) }
+        if self.text.len() >= OUTPUT_BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> anyhow::Result<()> {
         if !self.batch.is_empty() {
             let mut table = Table::new(0, &[1]);
-            self.batch.drain(..).for_each(|row| table.row(row));
+            for row in self.batch.drain(..) {
+                table.row(row);
+            }
             writeln!(self.text, "{}", table.render(self.context.screen))?;
         }
         self.context.screen.raw(self.text.as_bytes())?;
@@ -182,7 +195,7 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
     let reader = session.reader(&state);
     let screen = context.screen;
     let mut unlisted = Unlisted::default();
-    for (turn, path) in stat.paths.iter().enumerate() {
+    for (index, path) in stat.paths.iter().enumerate() {
         let (key, entry) = find(&reader, path).await?;
         let target = link_target(&reader, &entry).await?;
         let mut entries = 0;
@@ -196,9 +209,10 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
                 }
             }
         }
-        let pieces = match entry.kind == Kind::File && stat.options.sources.is_empty() {
-            true => waiting(screen, "the machines", Box::pin(pieces::of_file(&session, &reader, &entry))).await,
-            false => Ok(None),
+        let pieces = if entry.kind == Kind::File && stat.options.sources.is_empty() {
+            waiting(screen, "the machines", Box::pin(pieces::of_file(&session, &reader, &entry))).await
+        } else {
+            Ok(None)
         };
         let pieces = pieces.unwrap_or_else(|why| {
             screen.warn(format!("cannot tell where the pieces of {} are: {why}", human::name(&key)));
@@ -206,7 +220,7 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
         });
         if screen.json {
             let mut value = entry_object(&key, &entry, target.as_deref());
-            value["stored"] = stored(&entry).into();
+            value["stored"] = describe_storage(&entry).into();
             if let Some(pieces) = &pieces {
                 value["pieces"] = serde_json::to_value(pieces)?;
             }
@@ -217,7 +231,7 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
             screen.object(&value)?;
             continue;
         }
-        if turn > 0 {
+        if index > 0 {
             screen.line("")?;
         }
         let mut table = Table::new(0, &[]);
@@ -228,21 +242,24 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
             table.fact("holds", format!("{entries} entries, {} ({bytes} B)", human::size(bytes)));
         } else {
             table.fact("size", format!("{} ({} B)", human::size(entry.size), entry.size));
-            table.fact("stored", stored(&entry));
+            table.fact("stored", describe_storage(&entry));
         }
         if let Some(target) = target {
             table.fact("target", human::name(&target));
         }
         table.fact("mode", format!("{:04o}", entry.mode));
         table.fact("changed", date_of(&entry));
-        pieces.iter().for_each(|pieces| add_pieces(&mut table, pieces));
+        if let Some(pieces) = &pieces {
+            add_shard_rows(&mut table, pieces);
+        }
         screen.line(table.render(screen))?;
     }
     session.close().await;
     Ok(warn_of_unlisted(screen, &unlisted))
 }
 
-fn add_pieces(table: &mut Table, pieces: &FilePieces) {
+/// Adds the rows on which nodes hold a file's shards, and how many failures the file tolerates.
+fn add_shard_rows(table: &mut Table, pieces: &FilePieces) {
     for (at, PieceHolder { machine, zone, pieces, .. }) in pieces.holders.iter().enumerate() {
         let zone = if zone == machine { String::new() } else { format!(", zone {}", human::name(zone.as_bytes())) };
         table.fact(if at == 0 { "pieces" } else { "" }, format!("{pieces} on {machine}{zone}"));
@@ -260,8 +277,8 @@ fn add_pieces(table: &mut Table, pieces: &FilePieces) {
     );
 }
 
-/// Where a file's bytes are, in words.
-fn stored(entry: &Entry) -> String {
+/// Describes how a file's contents are stored.
+fn describe_storage(entry: &Entry) -> String {
     match &entry.content {
         Content::Inline(_) => "in the tree".into(),
         Content::Chunks(chunks) => human::count(chunks.len() as u64, "chunk"),
@@ -274,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_carry_all_and_odd_paths_twice() {
+    fn json_has_all_fields_and_a_hex_form_of_invalid_paths() {
         let entry = Entry { mode: 0o644, mtime_ns: 5, ..Entry::inline(Kind::File, "abc") };
         let value = entry_object(b"a/b", &entry, None);
         assert_eq!((value["size"].as_u64(), value["mode"].as_str()), (Some(3), Some("0644")));

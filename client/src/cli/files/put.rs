@@ -1,4 +1,5 @@
-//! `potluck put`: stores files, folders and standard input in the vault.
+//! `potluck put`: stores files, folders or standard input among the vault's live files. Unlike `backup`, it makes no
+//! snapshot.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -60,7 +61,8 @@ impl Put {
     }
 }
 
-pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitCode> {
+/// Checks the sources before the vault is opened, so that a mistake is reported at once.
+fn check_sources(put: &Put) -> anyhow::Result<()> {
     let stdin = Path::new("-");
     if put.sources().is_empty() {
         let what =
@@ -78,6 +80,11 @@ pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitC
             );
         }
     }
+    Ok(())
+}
+
+pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitCode> {
+    check_sources(&put)?;
     let session = context.open().await?;
     session.may_change()?;
     session.connection().outlast(OUTAGE);
@@ -92,11 +99,11 @@ pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitC
     job.progress.total.store(total, Ordering::Relaxed);
     let mut console = Console::new(context.screen, Job::Put, total);
     console.meter.follow(&job.progress, &session);
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let (stats, committed) = archive::report_stall(&session, &console, job.run(writer, &console)).await?;
     drop(console);
     context.tell_conflicts(&committed.conflicts);
-    tell(context.screen, &session, &stats, &job.progress, &committed, begun.elapsed())?;
+    print_summary(context.screen, &session, &stats, &job.progress, &committed, start_time.elapsed())?;
     session.close().await;
     Ok(ExitCode::of_left_out(stats.left_out))
 }
@@ -111,27 +118,29 @@ async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> any
     let several = put.sources().len() > 1;
     let mut inputs = Vec::new();
     for source in put.sources() {
-        let (input, own) = match source == Path::new("-") {
-            true => (Input::Stream(stdin), OsString::new()),
-            false => (Input::Path(source), name(source)),
+        let (input, file_name) = if source == Path::new("-") {
+            (Input::Stream(stdin), OsString::new())
+        } else {
+            (Input::Path(source), last_component(source))
         };
-        let what = if source.is_dir() { Source::Folder(own.as_bytes()) } else { Source::File(own.as_bytes()) };
-        let place = target::of(what, target, several, is_folder).map_err(|why| Usage(why.into()))?;
+        let what =
+            if source.is_dir() { Source::Folder(file_name.as_bytes()) } else { Source::File(file_name.as_bytes()) };
+        let destination = target::of(what, target, several, is_folder).map_err(|why| Usage(why.into()))?;
         // A folder's contents may go into the root, but a file needs a name.
-        let root = matches!(what, Source::Folder(_)) && matches!(&place[..], b"" | b"/");
-        let key = if root { Bytes::new() } else { path::file(&place).map_err(SessionError::from)? };
+        let root = matches!(what, Source::Folder(_)) && matches!(&destination[..], b"" | b"/");
+        let key = if root { Bytes::new() } else { path::file(&destination).map_err(SessionError::from)? };
         inputs.push((input, key));
     }
     Ok(inputs)
 }
 
-/// The last component of a path, resolving `.` and `dir/..`. Empty for the root.
-fn name(path: &Path) -> OsString {
-    let own = path.file_name().map(OsStr::to_os_string);
-    own.or_else(|| path.canonicalize().ok()?.file_name().map(OsStr::to_os_string)).unwrap_or_default()
+/// Returns the last component of a path, resolving `.` and `dir/..`. It is empty for the root.
+fn last_component(path: &Path) -> OsString {
+    let file_name = path.file_name().map(OsStr::to_os_string);
+    file_name.or_else(|| path.canonicalize().ok()?.file_name().map(OsStr::to_os_string)).unwrap_or_default()
 }
 
-fn tell(
+fn print_summary(
     screen: &Screen,
     session: &Session,
     stats: &PutStats,
@@ -161,8 +170,8 @@ fn tell(
         }))?;
         return Ok(());
     }
-    for doubt in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
-        screen.warn(doubt);
+    for warning in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
+        screen.warn(warning);
     }
     let files = match (stats.files, stats.unchanged) {
         // Any files that were read turned out to be unchanged.
@@ -197,6 +206,6 @@ mod tests {
 
     #[test]
     fn a_source_is_named_by_its_last_component() {
-        assert_eq!(["a/b/", "/"].map(|path| name(Path::new(path))), ["b", ""]);
+        assert_eq!(["a/b/", "/"].map(|path| last_component(Path::new(path))), ["b", ""]);
     }
 }

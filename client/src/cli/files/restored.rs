@@ -1,4 +1,4 @@
-//! What `get`, `restore`, `dump` and `receive` say about the files that they have written.
+//! The parts of the summary, the warnings and the errors that `get`, `restore`, `dump` and `receive` share.
 
 use potluck_engine::archive::{Displaced, FileError, RestoreError, RestoreStats};
 use potluck_engine::{ExitCode, human};
@@ -8,7 +8,7 @@ use crate::cli::failure;
 use crate::cli::terminal::console::displaced_files;
 use crate::cli::terminal::screen::Screen;
 
-/// The counts of existing files, in parentheses.
+/// Formats the counts of files that existed already, in parentheses. Returns an empty string if there were none.
 pub(crate) fn asides(stats: &RestoreStats) -> String {
     let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
     let asides =
@@ -61,7 +61,7 @@ pub(crate) fn conclude(stats: &RestoreStats, screen: &Screen) -> ExitCode {
     ExitCode::of_left_out(stats.left_out + stats.incomplete)
 }
 
-/// Adds to an error how far the restore got.
+/// Converts a restore's error, adding how many files were restored and how to continue.
 pub(crate) fn explain(error: RestoreError) -> anyhow::Error {
     let files = potluck_proto::human::many(error.restored, "file is", "files are");
     if matches!(error.source, FileError::NoSpaceForBoth(..)) {

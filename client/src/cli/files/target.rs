@@ -1,10 +1,11 @@
-//! Where a copy goes: the rules of `put` and `get`, as functions of names.
+//! Computes the destination path for `put` and `get` from the names of the source and the target.
 //!
 //! A folder copied to a name becomes that name, whether it exists or not, so that a second run does the same as the
 //! first. A trailing slash copies *into* a folder.
 
 use potluck_engine::archive::paths::join;
 
+/// The kind and name of what is copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source<'a> {
     /// A file's name, which is empty for standard input.
@@ -13,9 +14,10 @@ pub(crate) enum Source<'a> {
     Folder(&'a [u8]),
 }
 
-/// The path of the copy, or an error message.
+/// Returns the path of the copy, or an error message.
 ///
-/// `several`: there are more sources than this one. `target_is_folder`: there is a folder at `target`.
+/// `several` means that the command has more than one source. `target_is_folder` means that `target` is an existing
+/// folder.
 pub(crate) fn of(
     source: Source<'_>,
     target: &[u8],
@@ -24,10 +26,10 @@ pub(crate) fn of(
 ) -> Result<Vec<u8>, &'static str> {
     let last = target.rsplit(|&byte| byte == b'/').next().unwrap_or(target);
     // The last part is empty if the path is empty or ends in a slash.
-    let says_folder = matches!(last, b"" | b"." | b"..");
+    let is_written_as_folder = matches!(last, b"" | b"." | b"..");
     let inside = match source {
-        Source::File(_) => several || says_folder || target_is_folder,
-        Source::Folder(_) => several || says_folder,
+        Source::File(_) => several || is_written_as_folder || target_is_folder,
+        Source::Folder(_) => several || is_written_as_folder,
     };
     if !inside {
         return Ok(target.to_vec());

@@ -1,5 +1,8 @@
-//! What the nightly profile does for a recovery: it brings a lost computer's files back before it backs up, and it
-//! records this computer's set-up for the next one.
+//! The part of the nightly profile that serves the recovery of a lost computer.
+//!
+//! If `potluck recover` has begun a recovery here, each run continues it before backing up, so that an incomplete set
+//! of files does not become the latest backup. Each nightly snapshot also carries this computer's settings, from which
+//! a later recovery sets up its replacement.
 
 use std::path::Path;
 use std::time::Instant;
@@ -15,7 +18,7 @@ use potluck_engine::session::{Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
 
 use crate::cli::context::Context;
-use crate::cli::failure::{self, Failure, NotCertain};
+use crate::cli::failure::{self, NotCertain};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
@@ -25,7 +28,8 @@ use crate::os::may_write;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::{MachineError, OWN_NODE};
 
-/// The record for the snapshots of a nightly profile. Only a backup that `ends_whole_run` can retire this computer.
+/// Encodes this computer's settings for a snapshot, if `profile` is a nightly one. Only a backup that `ends_whole_run`
+/// can retire this computer.
 pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = setup_here(&vault);
@@ -39,31 +43,33 @@ pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Op
     Some(record)
 }
 
+/// Returns whether a recovery or a revocation is unfinished. An unreadable record counts as unfinished.
 fn has_work(vault: &VaultFolder) -> bool {
     let is_done = |it: Recovery| !it.is_provisional() && !it.lacks_files(vault) && it.new_folders.is_empty();
     !Recovery::read(vault).is_ok_and(|it| it.is_none_or(is_done)) || !matches!(ShutOut::read(vault), Ok(None))
 }
 
-/// Goes on with a recovery. Its step fails only if the backup must wait.
-pub(super) async fn carry_on(context: &Context<'_>, profile: &Path, is_agents: bool, report: &mut RunReport) {
+/// Continues a recovery, as the run's first step. The step fails only if the backup must wait for it.
+pub(super) async fn carry_on(context: &Context<'_>, profile: &Path, is_agent_run: bool, report: &mut RunReport) {
     let Context { options, screen, .. } = context;
     let Some((home, vault)) = nightly_vault(profile) else { return };
     let facts = StepFacts { has_work: has_work(&vault), ..StepFacts::default() };
     let Ok(step) = report.plan(StepKind::Recover, facts) else { return };
-    // A slip in the profile stops the backup, but not the files.
+    // An error in the profile stops the backup, but must not stop the recovery.
     let options = super::steps(profile, options).map_or(options.clone(), |steps| steps[0].options.clone());
-    let begun = Instant::now();
-    let ended = tokio::select! {
-        biased;
-        () = signalled() => Ok(ExitCode::Interrupted),
-        ended = restore((&home, &vault), is_agents, options, screen) => ended,
-    };
-    let cause = match &ended {
+    let start_time = Instant::now();
+    let result = tokio::select! {
+            biased;
+            () = signalled() => Ok(ExitCode::Interrupted),
+    result = restore(&home, &vault, is_agent_run, options, screen) => result,
+        };
+    let cause = match &result {
         Ok(ExitCode::Success) => return report.note(step.kind, ExitCode::Success),
-        // Without a quorum no backup can be made anyway. If one came just now, the older files would become the latest.
+        // A recovery that is no longer pending does not hold up the backup, unless it lacked a quorum: if the quorum
+        // has returned since, a backup would make outdated files the latest.
         Err(error) if !Recovery::is_pending(&vault) && !error.downcast_ref().is_some_and(lacks_quorum) => {
             screen.warn(format!("the recovery is not finished: {}", failure::text(error)));
-            return report.note(step.kind, Failure::of(error).code);
+            return report.note(step.kind, failure::exit_code(error));
         }
         Err(error) if error.downcast_ref().is_some_and(RestoreError::is_disk_full) => {
             "Your files cannot come back: this computer's disk is full. Backups wait for them."
@@ -74,22 +80,24 @@ pub(super) async fn carry_on(context: &Context<'_>, profile: &Path, is_agents: b
         _ => "Your files have not come back yet, and no backup is made until they have: 'potluck recover' says why.",
     };
     report.cause = Some(cause);
-    report.end(Done { step, ending: Ending::of_error(exit_code(ended, screen)), took: begun.elapsed() });
+    report.end(Done { step, ending: Ending::of_error(exit_code(result, screen)), took: start_time.elapsed() });
 }
 
 fn lacks_quorum(error: &SessionError) -> bool {
     matches!(error, SessionError::NoQuorum(_))
 }
 
+/// Opens the vault and runs the recovery's steps. A run outside the agent first takes the agent's lock on the vault.
 async fn restore(
-    (home, vault): (&Home, &VaultFolder),
-    is_agents: bool,
+    home: &Home,
+    vault: &VaultFolder,
+    is_agent_run: bool,
     options: Options,
     screen: &Screen,
 ) -> anyhow::Result<ExitCode> {
     let busy =
         |_| NotCertain("the agent still brings your files back, and backs up after that: see 'potluck recover'".into());
-    let _turn = (!is_agents).then(|| AgentFolder::of(home).turn(vault)).transpose().map_err(busy)?;
+    let _turn = if is_agent_run { None } else { Some(AgentFolder::of(home).turn(vault).map_err(busy)?) };
     let mut recovery = Recovery::read(vault)?;
     let session = Session::open(&Context::new(options, screen)?.environment, unattended(vault)?, None).await?;
     session.copies().read_from_chosen().await;
@@ -99,6 +107,7 @@ async fn restore(
     result?.map_or(Ok(ExitCode::Success), |no_quorum| Err(no_quorum.into()))
 }
 
+/// What the steps of a recovery share.
 struct RecoveryRun<'a> {
     session: &'a Session,
     home: &'a Home,
@@ -107,7 +116,8 @@ struct RecoveryRun<'a> {
 }
 
 impl RecoveryRun<'_> {
-    /// The files come even without a quorum. It then returns the error that says so.
+    /// Looks for a newer backup, revokes the lost computer, and restores its files. The files are restored even without
+    /// a quorum; the quorum error is then returned in `Ok`.
     async fn all_steps(&self, recovery: &mut Option<Recovery>) -> anyhow::Result<Option<SessionError>> {
         let mut no_quorum = None;
         if let Some(recovery) = recovery.as_mut().filter(|it| it.is_provisional()) {
@@ -118,27 +128,29 @@ impl RecoveryRun<'_> {
             }
         }
         if no_quorum.is_none()
-            && let Err(why) = self.shut_out().await
+            && let Err(why) = self.revoke_lost_computer().await
         {
             self.screen.warn(format!("shutting the lost computer out is not finished: {}", failure::text(&why)));
         }
         if let Some(recovery) = recovery {
-            self.bring_files(recovery).await?;
+            self.restore_files(recovery).await?;
         }
         Ok(no_quorum)
     }
 
-    async fn shut_out(&self) -> anyhow::Result<()> {
+    /// Revokes the lost computer's device, if that is still to be done.
+    async fn revoke_lost_computer(&self) -> anyhow::Result<()> {
         let Some(task) = ShutOut::of(self.session, self.vault)? else { return Ok(()) };
         task.revoke(self.session).await?.ok_or(MachineError::UnreadBackup)?;
-        // A key that has the words and opens at night has no passphrase.
+        // A key that is used at night has no passphrase, so the locked key file gets none.
         if task.locks && self.session.access().guard().has_secret {
             self.session.access().lock(Protection::Bare).await?;
         }
         Ok(ShutOut::clear(self.vault)?)
     }
 
-    async fn bring_files(&self, recovery: &mut Recovery) -> anyhow::Result<()> {
+    /// Restores the files that are still missing, and adds the folders that have arrived to the nightly backup.
+    async fn restore_files(&self, recovery: &mut Recovery) -> anyhow::Result<()> {
         if recovery.lacks_files(self.vault) {
             let console = Console::new(self.screen, Job::Restore { dry_run: false }, recovery.plan.total);
             recovery.carry_on(self.session, (self.home, self.vault), &console).await?;

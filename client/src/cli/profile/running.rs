@@ -1,4 +1,8 @@
-//! Carries out the steps that the engine's plan calls due. `potluck run`, the agent and `join` all come here.
+//! Runs the steps of a profile, for `potluck run`, the agent and `join`.
+//!
+//! The order is: recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode, and the `after`
+//! command. The engine's `RunReport` decides from the earlier results whether each step is due, and collects the
+//! results.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -27,26 +31,28 @@ use crate::cli::terminal::interruption;
 use crate::cli::{exit_code, failure, signalled};
 use crate::system::scheduled::had_nightly;
 
-const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
+const CANNOT_START: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
 
 /// One run of the profile at `path`.
 pub(in crate::cli) struct ProfileRun<'a> {
     pub(in crate::cli) context: &'a Context<'a>,
     pub(in crate::cli) path: &'a Path,
-    /// The agent has started it. It goes on after an interruption, so that is no failure.
+    /// Whether the agent has started this run. The agent resumes after an interruption, so that is no failure.
     pub(in crate::cli) is_agents: bool,
+    /// How long steps are retried while too few nodes answer.
     pub(in crate::cli) retry: Duration,
+    /// The paths of `--disk-gone`, which are passed to each backup.
     pub(in crate::cli) disk_gone: &'a [PathBuf],
 }
 
 impl ProfileRun<'_> {
-    /// Runs all steps but the housekeeping, and prints their errors.
+    /// Runs all steps except the agent's maintenance, and prints their errors.
     pub(in crate::cli) async fn run(&self) -> RunReport {
         let mut report = RunReport::new(self.retry);
         // This comes first, as it adds folders to the profile.
         Box::pin(recovering::carry_on(self.context, self.path, self.is_agents, &mut report)).await;
         if let Err(error) = Box::pin(self.run_profile(&mut report)).await {
-            self.give_up(error, Duration::ZERO, &mut report);
+            self.abort_run(error, Duration::ZERO, &mut report);
         }
         report
     }
@@ -68,7 +74,7 @@ impl ProfileRun<'_> {
         };
         if let Some((_, vault)) = &nightly {
             self.follow_disks(&mut profile, vault);
-            self.warn_if_unnoted(SelectionLog::note_started(vault, &profile));
+            self.warn_if_not_logged(SelectionLog::note_started(vault, &profile));
         }
         let steps = Step::all(&profile, options)?;
         let is_retired = nightly.as_ref().is_some_and(|(_, vault)| Lineage::of(vault).retired.is_some());
@@ -76,26 +82,55 @@ impl ProfileRun<'_> {
             self.is_agents || !is_retired,
             "this computer was replaced, and backs up no more: 'potluck join --new-key' takes it into use again"
         );
-        let waits = nightly.as_ref().is_some_and(|(_, vault)| waits_for_first_friend(vault));
+        let lacks_second_node = nightly.as_ref().is_some_and(|(_, vault)| waits_for_first_friend(vault));
         let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
-        report.is_idle = is_retired || (self.is_agents && (waits || has_no_files));
+        report.is_idle = is_retired || (self.is_agents && (lacks_second_node || has_no_files));
         let is_idle = report.is_idle;
         // From here on no signal may end the process before `after` has run.
         let is_interrupted = interruption::has_come();
         let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
         if is_interrupted && report.plan(StepKind::Before, facts(true)).is_ok() {
-            self.give_up(Interrupted.into(), Duration::ZERO, report);
+            self.abort_run(Interrupted.into(), Duration::ZERO, report);
         }
         if let (Ok(_), Some(command)) =
             (report.plan(StepKind::Before, facts(profile.before.is_some())), &profile.before)
         {
-            self.prepare(command, report);
+            self.run_before_command(command, report);
         }
+
+        self.run_vault_steps(&steps, is_idle, report).await;
+        if let Some((_, vault)) = &nightly
+            && matches!(report.outcome(), Outcome::Done | Outcome::Partial | Outcome::Crowded)
+        {
+            self.warn_if_not_logged(SelectionLog::note_saved(vault, &profile, (environment.clock)()));
+        }
+        if let Some((_, vault)) = &nightly {
+            self.end_exclusions(vault, report);
+        }
+        let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
+        let is_postponed = self.is_agents && report.exit() == ExitCode::Interrupted;
+        if has_begun && !is_postponed {
+            // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
+            let is_scheduled = !self.retry.is_zero() || nightly.is_some();
+            let failures = report.write(&profile, &backup_vaults(&steps, screen), is_scheduled, (environment.clock)());
+            for why in &failures {
+                screen.warn(why);
+            }
+        }
+        if let (Ok(_), Some(command)) = (report.plan(StepKind::After, facts(profile.after.is_some())), &profile.after) {
+            self.run_after_command(command, report);
+        }
+        Ok(())
+    }
+
+    /// Runs the steps between the `before` and `after` commands, as far as they are due.
+    async fn run_vault_steps(&self, sections: &[Step], is_idle: bool, report: &mut RunReport) {
         for kind in
             [StepKind::Flush, StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check, StepKind::Recode]
         {
-            let wanted = self.steps_of(kind, &steps).await;
-            let why = match report.plan(kind, facts(!wanted.is_empty())) {
+            let wanted = self.steps_of(kind, sections).await;
+            let facts = StepFacts { has_work: !wanted.is_empty() && !is_idle, ..StepFacts::default() };
+            let why = match report.plan(kind, facts) {
                 Ok(_) => {
                     self.run_steps(wanted, report).await;
                     continue;
@@ -104,38 +139,18 @@ impl ProfileRun<'_> {
                 Err(Skip::BackupFailed) => "a backup failed, so no snapshot is forgotten or pruned",
                 Err(_) => continue,
             };
-            screen.warn(format!("{} is skipped: {why}", kind.name()));
+            self.context.screen.warn(format!("{} is skipped: {why}", kind.name()));
         }
-        if let Some((_, vault)) = &nightly
-            && matches!(report.outcome(), Outcome::Done | Outcome::Partial | Outcome::Crowded)
-        {
-            self.warn_if_unnoted(SelectionLog::note_saved(vault, &profile, (environment.clock)()));
-        }
-        if let Some((_, vault)) = &nightly {
-            self.end_exclusions(vault, report);
-        }
-        let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
-        let is_put_off = self.is_agents && report.exit() == ExitCode::Interrupted;
-        if has_begun && !is_put_off {
-            // Every job that `schedule` and `join` print retries.
-            let is_scheduled = !self.retry.is_zero() || nightly.is_some();
-            let failures = report.write(&profile, &backup_vaults(&steps, screen), is_scheduled, (environment.clock)());
-            failures.iter().for_each(|why| screen.warn(why));
-        }
-        if let (Ok(_), Some(command)) = (report.plan(StepKind::After, facts(profile.after.is_some())), &profile.after) {
-            self.clean_up(command, report);
-        }
-        Ok(())
     }
-
-    /// A full disk must not stop the backup.
-    fn warn_if_unnoted(&self, noted: std::io::Result<()>) {
+    /// Only warns if the log of backed-up folders cannot be written, because a full disk must not stop the backup.
+    fn warn_if_not_logged(&self, noted: std::io::Result<()>) {
         if let Err(error) = noted {
             self.context.screen.warn(format!("cannot note which folders are backed up: {error}"));
         }
     }
 
-    /// Another computer may have undone an erasure. If the vault does not open, the backup will say why.
+    /// Stops excluding paths whose erase another computer has undone. If the vault does not open, the backup will
+    /// report that.
     async fn follow_erasures(&self, vault: &VaultFolder) {
         if let Ok(device) = unattended(vault)
             && let Ok(session) = Session::open(&self.context.environment, device, None).await
@@ -145,7 +160,8 @@ impl ProfileRun<'_> {
         }
     }
 
-    /// Once an erased file is gone, a later file of its name belongs in the backup.
+    /// Stops excluding erased paths that no longer exist on the disk, so that a later file of the same name is backed
+    /// up.
     fn end_exclusions(&self, vault: &VaultFolder, report: &RunReport) {
         let screen = self.context.screen;
         let backups = Vec::from_iter(report.done().iter().filter(|done| done.step.kind == StepKind::Backup));
@@ -163,18 +179,20 @@ impl ProfileRun<'_> {
         }
     }
 
+    /// Updates the profile's paths if their disk is now mounted elsewhere.
     fn follow_disks(&self, profile: &mut Profile, vault: &VaultFolder) {
         let screen = self.context.screen;
-        let moves = profile
-            .follow_disks(vault, &Journal::read(vault).gaps)
-            .map_err(|why| screen.warn(failure::text(&why.into())));
-        for (old, new) in moves.unwrap_or_default() {
+        let moves = match profile.follow_disks(vault, &Journal::read(vault).gaps) {
+            Ok(moves) => moves,
+            Err(why) => return screen.warn(failure::text(&why.into())),
+        };
+        for (old, new) in moves {
             let [old, new] = [old, new].map(|path| human::path(&path));
             screen.warn(format!("the disk of {old} is mounted elsewhere, so {new} is kept in its place"));
         }
     }
 
-    /// The steps of one kind that the profile's `sections` call for.
+    /// Returns the steps of one kind. Flush and recode have no section in a profile, and are added here when needed.
     async fn steps_of(&self, kind: StepKind, sections: &[Step]) -> Vec<Step> {
         let screen = self.context.screen;
         let mut steps = Vec::from_iter(sections.iter().filter(|step| step.kind == kind).cloned());
@@ -206,7 +224,7 @@ impl ProfileRun<'_> {
         steps
     }
 
-    /// Runs each step, and again while it waits for nodes.
+    /// Runs each step, retrying it while too few nodes answer.
     async fn run_steps(&self, steps: Vec<Step>, report: &mut RunReport) {
         let screen = self.context.screen;
         let count = steps.len();
@@ -219,11 +237,13 @@ impl ProfileRun<'_> {
             }
             // Carry on even if standard output is on a full disk.
             let _ = screen.remark(format!("== {id}"));
-            let begun = Instant::now();
+            let start_time = Instant::now();
             let ending = loop {
                 let ending = step.clone().run(report, screen).await.unwrap_or_else(|error| {
                     report.errors.push((id, failure::text(&error)));
-                    report.cause = (id.kind == StepKind::Backup).then(|| cause(&error)).or(report.cause);
+                    if id.kind == StepKind::Backup {
+                        report.cause = Some(cause(&error));
+                    }
                     Ending::of_error(exit_code(Err(error), screen))
                 });
                 let Some(pause) = report.retry(&ending) else { break ending };
@@ -232,31 +252,34 @@ impl ProfileRun<'_> {
                     break Ending::of_error(ExitCode::Interrupted);
                 }
             };
-            report.end(Done { step: id, ending, took: begun.elapsed() });
+            report.end(Done { step: id, ending, took: start_time.elapsed() });
         }
     }
 
-    fn prepare(&self, command: &str, report: &mut RunReport) {
-        let begun = Instant::now();
+    /// Runs the `before` command, and aborts the run if it fails.
+    fn run_before_command(&self, command: &str, report: &mut RunReport) {
+        let start_time = Instant::now();
         let error = match shell(command, ExitCode::Success) {
-            // It may have done a part of its work, which `after` undoes.
+            // The command may have done part of its work, which `after` undoes.
             Ok(_) if interruption::has_come() => Interrupted.into(),
             Ok(status) if status.success() => return,
             Ok(status) => anyhow::anyhow!("the command before the run failed ({status}): nothing was done"),
             Err(error) => error,
         };
-        self.give_up(error, begun.elapsed(), report);
+        self.abort_run(error, start_time.elapsed(), report);
     }
 
-    fn give_up(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
+    /// Prints `error`, and records it as a failure of the `before` step, which stops the following steps.
+    fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
         let ending = Ending::of_error(exit_code(Err(error), self.context.screen));
         if ending.code != ExitCode::Interrupted {
-            report.cause.get_or_insert(UNUSABLE);
+            report.cause.get_or_insert(CANNOT_START);
         }
         report.end(Done { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
     }
 
-    fn clean_up(&self, command: &str, report: &mut RunReport) {
+    /// Runs the `after` command.
+    fn run_after_command(&self, command: &str, report: &mut RunReport) {
         // A command such as `[ $POTLUCK_EXIT_CODE != 0 ] && mail` fails on every good night. So only the shell's own
         // codes count: 126 and 127 say that it cannot run a program.
         let ended = shell(command, report.exit()).map(|status| match status.code() {
@@ -267,6 +290,7 @@ impl ProfileRun<'_> {
     }
 }
 
+/// Runs a command of the profile, with `code` in `POTLUCK_EXIT_CODE`.
 fn shell(command: &str, code: ExitCode) -> anyhow::Result<ExitStatus> {
     let mut shell = crate::os::shell(command);
     shell.env("POTLUCK_EXIT_CODE", code.to_string());

@@ -1,4 +1,5 @@
-//! The steps of a run, each with the options of its command.
+//! One step of a profile: a command with its options, parsed from a section and run by the same code as on the command
+//! line.
 
 use futures_util::FutureExt;
 use potluck_engine::ExitCode;
@@ -10,25 +11,27 @@ use potluck_engine::session::SessionError;
 use crate::cli::backups::backup::{Backup, backup};
 use crate::cli::backups::snapshots::{Forget, forget};
 use crate::cli::context::Context;
-use crate::cli::failure::{Failure, Usage};
+use crate::cli::failure::{self, Usage};
 use crate::cli::mount::{Mount, mount};
 use crate::cli::options::Options;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::upkeep::check::{Check, check};
 use crate::cli::upkeep::prune::{Prune, prune};
 use crate::cli::upkeep::recode::{Recode, recode};
-use crate::cli::{ONLY_FOR_READERS, unless_interrupted};
+use crate::cli::{FROM_NOT_ACCEPTED, unless_interrupted};
 
 #[derive(Debug, Clone)]
 pub(super) struct Step {
     pub(super) kind: StepKind,
-    /// Its own, and those of the whole run where it has none.
+    /// The section's common options, with those of the whole run as defaults.
     pub(super) options: Options,
     pub(super) task: Task,
 }
 
+/// The command that a step runs, with its arguments.
 #[derive(Debug, Clone)]
 pub(super) enum Task {
+    /// Uploads the changes that a mount has left in staging.
     Flush,
     Backup(Box<Backup>),
     Forget(Box<Forget>),
@@ -49,7 +52,7 @@ impl Task {
 }
 
 impl Step {
-    /// The steps of a profile's sections.
+    /// Parses all sections of a profile. `run` holds the options of the whole run.
     pub(super) fn all(profile: &Profile, run: &Options) -> Result<Vec<Self>, ProfileError> {
         let read = |section: &Section<'_>| {
             let task = Task::read(section)?;
@@ -59,16 +62,16 @@ impl Step {
         profile.sections()?.iter().map(read).collect()
     }
 
-    /// If its vault cannot be found, the step says why when it runs.
+    /// Returns the step's vault, if it can be found. Otherwise the step reports the error when it runs.
     pub(super) fn vault(&self, screen: &Screen) -> Option<VaultFolder> {
         Context::new(self.options.clone(), screen).ok()?.folder().ok()
     }
 
-    /// Runs it once.
+    /// Runs the step once, without retries.
     pub(super) async fn run(self, report: &mut RunReport, screen: &Screen) -> anyhow::Result<Ending> {
-        const REMAINS: &str = "Nothing is lost: the next run goes on from there.";
+        const INTERRUPT_HINT: &str = "Nothing is lost: the next run goes on from there.";
         let Self { kind, options, task } = self;
-        anyhow::ensure!(options.sources.is_empty() || kind == StepKind::Check, Usage(ONLY_FOR_READERS.into()));
+        anyhow::ensure!(options.sources.is_empty() || kind == StepKind::Check, Usage(FROM_NOT_ACCEPTED.into()));
         let context = &Context::new(options.clone(), screen)?;
         let work = match task {
             // A backup handles signals itself.
@@ -84,11 +87,11 @@ impl Step {
             Task::Check(args) => check(context, args).boxed_local(),
             Task::Recode => recode(context, Recode::nightly(options)).boxed_local(),
         };
-        unless_interrupted(screen, REMAINS, work).await.map(Ending::of)
+        unless_interrupted(screen, INTERRUPT_HINT, work).await.map(Ending::of)
     }
 }
 
-/// The vault of each backup. A dry run has none.
+/// Returns the vault of each backup step, or `None` for a dry run.
 pub(super) fn backup_vaults(steps: &[Step], screen: &Screen) -> Vec<Option<VaultFolder>> {
     let vault = |step: &Step| match &step.task {
         Task::Backup(backup) => Some(step.vault(screen).filter(|_| !backup.dry_run)),
@@ -97,11 +100,12 @@ pub(super) fn backup_vaults(steps: &[Step], screen: &Screen) -> Vec<Option<Vault
     steps.iter().filter_map(vault).collect()
 }
 
-/// Why a backup has failed, for a notice. An error's own text may name files.
+/// Returns a fixed sentence on why a backup has failed, for a notification. The error's own text is not sent, because
+/// it may name files.
 pub(super) fn cause(error: &anyhow::Error) -> &'static str {
     let session = error.chain().find_map(|cause| cause.downcast_ref::<SessionError>());
     let disk = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
-    match (error.downcast_ref(), session, Failure::of(error).code) {
+    match (error.downcast_ref(), session, failure::exit_code(error)) {
         (Some(StoreError::Unreadable(..)), ..) => {
             "The backup has failed: its folders cannot be read, or their disk is absent."
         }

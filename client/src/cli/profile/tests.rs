@@ -1,4 +1,4 @@
-//! A profile reads as the command line does, and its jobs have names of their own.
+//! Tests that a profile is parsed like the command line, and that scheduled jobs get unique names.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,9 @@ fn the_keys_of_a_section_are_the_flags_of_its_command() {
         for flag in flags {
             let accepted = Vec::from_iter(samples.into_iter().filter(|value| is_accepted(&[(flag, value)])));
             let key = (flag, *accepted.first().unwrap_or(&"7"));
-            good.iter().for_each(|other| _ = is_accepted(&[*other, key]));
+            for other in &good {
+                is_accepted(&[*other, key]);
+            }
             good.push(key);
         }
     }
@@ -56,7 +58,7 @@ fn the_example_is_a_profile() {
 }
 
 #[test]
-fn what_a_command_does_not_know_is_named() {
+fn errors_name_the_unknown_key_or_section() {
     for (text, word) in [
         ("", "none of"),
         ("[backup]\npaths = [\"/a\"]\ncolour = 1", "colour is not an option"),
@@ -77,7 +79,7 @@ fn what_a_command_does_not_know_is_named() {
 }
 
 #[test]
-fn paths_on_top_are_those_of_the_backup_alone() {
+fn top_level_paths_apply_only_to_the_backup() {
     let steps = read("paths = [\"~/a\"]\n[Backup]\ndry_run = true\n[forget]\nkeep-last = 1_0").unwrap();
     let path = std::env::home_dir().unwrap().join("a");
     let [backup, forget] = [0, 1].map(|number| format!("{:?}", steps[number].task));
@@ -86,7 +88,7 @@ fn paths_on_top_are_those_of_the_backup_alone() {
 }
 
 #[test]
-fn a_long_line_is_neither_repeated_nor_multiplied() {
+fn errors_about_long_lines_stay_short() {
     let long = "x".repeat(20_000);
     let many = "1,".repeat(20_000);
     for text in ["X", "[X]", "[prune]\nX = 1", "[prune]\nmax-unused = \"X\"", "[prune]\nX = [N]"] {
@@ -96,7 +98,7 @@ fn a_long_line_is_neither_repeated_nor_multiplied() {
 }
 
 #[test]
-fn no_job_takes_the_place_of_another() {
+fn job_names_are_unique() {
     let of = |path, lasting: &[(&str, &str)]| {
         let lasting: Vec<_> = lasting.iter().map(|(name, value)| (*name, (*value).to_string())).collect();
         job(Path::new(path), &lasting)
@@ -110,7 +112,7 @@ fn no_job_takes_the_place_of_another() {
 }
 
 #[test]
-fn times_of_day_are_read_as_people_write_them() {
+fn times_of_day_are_parsed_in_common_formats() {
     assert_eq!((time_of_day("03:00"), time_of_day("23:59")), (Ok((3, 0)), Ok((23, 59))));
     assert_eq!(
         ["3:30 PM", " 15.30", "15:30:00", "12am"].map(time_of_day),

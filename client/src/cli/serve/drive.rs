@@ -1,6 +1,6 @@
 //! `potluck mount` on Windows and macOS: a gateway on loopback, which the system connects as a network drive.
 //!
-//! Both systems send a password only over TLS, so they are asked to trust the gateway's own authority.
+//! Both systems send a password only over TLS, so they are asked to trust the gateway's own certificate authority.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -16,40 +16,43 @@ use crate::cli::failure::Usage;
 use crate::cli::signalled;
 use crate::os::drive::{Drive, DriveCommand, Share};
 
-/// Each mount makes the key of this name anew, and removes it at its end.
-const KEY: &str = "the drive of potluck mount";
+/// The name of the access key that each mount creates, and removes when it ends.
+const KEY_NAME: &str = "the drive of potluck mount";
 
-/// The system calls the gateway while it connects, so this must not block.
+/// Runs the system's commands on a blocking thread, because the system calls the gateway while it connects.
 async fn run(commands: Vec<DriveCommand>) -> anyhow::Result<()> {
     let run_one = |DriveCommand { mut command, input }: DriveCommand| {
         let name = human::path(command.get_program().as_ref());
         let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = started.with_context(|| format!("cannot start {name}"))?;
-        // A program that ends without reading says why.
-        let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
-        let done = child.wait_with_output()?;
+        if let Some(mut pipe) = child.stdin.take() {
+            // If the program ends without reading, its output explains why.
+            let _ = pipe.write_all(input.as_bytes());
+        }
+        let output = child.wait_with_output()?;
         ensure!(
-            done.status.success(),
+            output.status.success(),
             "{name} has failed: {}",
-            human::name([done.stdout, done.stderr].concat().trim_ascii())
+            human::name([output.stdout, output.stderr].concat().trim_ascii())
         );
         Ok(())
     };
     tokio::task::spawn_blocking(move || commands.into_iter().try_for_each(run_one)).await?
 }
 
+/// Serves the vault over WebDAV and connects it as a drive at `place`, until a signal arrives.
 pub(in crate::cli) async fn mount(context: &Context<'_>, place: Option<&Path>) -> anyhow::Result<ExitCode> {
     let drive = Drive::at(place).map_err(|why| Usage(why.into()))?;
     let session = Box::pin(context.open()).await?;
     let mut settings = Settings::default();
     settings.listen.push((Protocol::Webdav, (Ipv4Addr::LOCALHOST, 0).into()));
     settings.tls = true;
-    let doors = Doors::open(session.folder(), &settings, session.host()).await?;
-    let (_, url) = doors.urls().pop().context("the gateway has no address")?;
-    let authority = doors.certificate.as_ref().context("the gateway has no certificate")?.file.clone();
+    let listeners = Doors::open(session.folder(), &settings, session.host()).await?;
+    let (_, url) = listeners.urls().pop().context("the gateway has no address")?;
+    let authority = listeners.certificate.as_ref().context("the gateway has no certificate")?.file.clone();
     let keys = Keys::of(session.folder());
-    keys.remove(KEY)?;
-    let key = keys.add_with_snapshots(KEY, Rights::ReadWrite)?;
+    keys.remove(KEY_NAME)?;
+    let key = keys.add_with_snapshots(KEY_NAME, Rights::ReadWrite)?;
     let connected = async {
         let share = Share { url: &url, user: &key.id, password: &key.secret, authority: &authority };
         context.screen.note("the system may ask whether to trust this gateway's certificate");
@@ -60,11 +63,11 @@ pub(in crate::cli) async fn mount(context: &Context<'_>, place: Option<&Path>) -
         signalled().await;
         run(vec![drive.disconnect(&share)]).await.context("disconnect the drive yourself")
     };
-    let ended = tokio::select! {
-        Err(error) = Box::pin(potluck_gateway::serve(session.clone(), doors)) => Err(error.into()),
-        ended = connected => ended,
+    let result = tokio::select! {
+        Err(error) = Box::pin(potluck_gateway::serve(session.clone(), listeners)) => Err(error.into()),
+        result = connected => result,
     };
-    keys.remove(KEY)?;
+    keys.remove(KEY_NAME)?;
     session.close().await;
-    ended.map(|()| ExitCode::Success)
+    result.map(|()| ExitCode::Success)
 }

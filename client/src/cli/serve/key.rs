@@ -1,4 +1,6 @@
-//! `potluck serve key`.
+//! `potluck serve key`: manages the access keys with which programs authenticate to the gateway.
+//!
+//! A key is an id and a secret, with rights and a folder. It has nothing to do with the vault's encryption keys.
 
 use std::io::{IsTerminal, stderr, stdin};
 
@@ -15,7 +17,7 @@ use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
 
-const ROTATES: &str = "Does its program keep several backups there and delete the old ones itself? Potluck then takes \
+const ROTATION_QUESTION: &str = "Does its program keep several backups there and delete the old ones itself? Potluck then takes \
                        no daily snapshots of that folder, and raises no alarm when much of it goes.";
 
 #[derive(Debug, Subcommand)]
@@ -62,6 +64,7 @@ impl KeyCommand {
     }
 }
 
+/// Returns a key as JSON, without its secret.
 fn object(key: &Key) -> Value {
     let Key { name, id, rights, folder, snapshots, .. } = key;
     json!({ "name": name, "id": id, "rights": rights, "folder": format!("/{folder}"), "snapshots": snapshots })
@@ -76,7 +79,7 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
             let may_rotate = !read_only && !append_only && !folder.trim_matches('/').is_empty();
             anyhow::ensure!(may_rotate || !rotates, Usage("only a folder can rotate, not the whole vault".into()));
             let is_asked = may_rotate && !rotates && !screen.json && stdin().is_terminal() && stderr().is_terminal();
-            let rotates = rotates || (is_asked && prompt::yes(ROTATES, false)?);
+            let rotates = rotates || (is_asked && prompt::yes(ROTATION_QUESTION, false)?);
             let rights = if read_only { Rights::ReadOnly } else { rights };
             let key =
                 if snapshots { keys.add_with_snapshots(&name, rights) } else { keys.add(&name, rights, &folder) }?;
@@ -99,7 +102,11 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
                 screen.note(format!("it sees only /{} inside the vault", human::name(key.folder.as_bytes())));
             }
         }
-        KeyCommand::List(_) if screen.json => keys.list()?.iter().try_for_each(|key| screen.object(&object(key)))?,
+        KeyCommand::List(_) if screen.json => {
+            for key in &keys.list()? {
+                screen.object(&object(key))?;
+            }
+        }
         KeyCommand::List(_) => {
             let all = keys.list()?;
             let mut table = Table::new(0, &[]);

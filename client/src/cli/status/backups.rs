@@ -1,4 +1,4 @@
-//! The lines of `potluck status` about the last backups.
+//! The rows of `potluck status --all` on the last backup of this computer and of the vault's other computers.
 
 use std::time::Duration;
 
@@ -9,31 +9,31 @@ use potluck_engine::session::ListedSnapshot;
 
 use crate::cli::terminal::table::Table;
 
-/// Most other machines on the screen.
-const SHOWN: usize = 4;
+/// The most backups of other computers that are listed.
+const MAX_SHOWN: usize = 4;
 
 pub(super) fn add_to(backups: &Backups, table: &mut Table, now_ms: u64) {
-    let last = backups.last.as_ref().map(|kept| told(kept, now_ms));
+    let last = backups.last.as_ref().map(|snapshot| describe(snapshot, now_ms));
     table.fact("last backup", last.as_deref().unwrap_or("none yet: 'potluck backup FOLDER' makes one"));
-    for other in backups.others.iter().take(SHOWN) {
-        table.fact("", told(other, now_ms));
+    for other in backups.others.iter().take(MAX_SHOWN) {
+        table.fact("", describe(other, now_ms));
     }
-    if backups.others.len() > SHOWN {
-        table.fact("", format!("and {} more: 'potluck snapshots' lists all", backups.others.len() - SHOWN));
+    if backups.others.len() > MAX_SHOWN {
+        table.fact("", format!("and {} more: 'potluck snapshots' lists all", backups.others.len() - MAX_SHOWN));
     }
 }
 
-fn told(ListedSnapshot { id, snapshot, .. }: &ListedSnapshot, now_ms: u64) -> String {
-    let flaw = match snapshot.left_out {
+fn describe(ListedSnapshot { id, snapshot, .. }: &ListedSnapshot, now_ms: u64) -> String {
+    let caveat = match snapshot.left_out {
         _ if !snapshot.complete => ", incomplete".into(),
         0 => String::new(),
         paths => format!(", {} left out", human::count(paths, "path")),
     };
     let size = human::size(snapshot.size());
-    format!("{} by {:?}: {}, {size}{flaw}", when(snapshot.time_ms, now_ms), snapshot.host, short(id))
+    format!("{} by {:?}: {}, {size}{caveat}", when(snapshot.time_ms, now_ms), snapshot.host, short(id))
 }
 
-/// A time with its age.
+/// Formats a time in Unix milliseconds, with its age.
 pub(super) fn when(ms: u64, now_ms: u64) -> String {
     let age = match now_ms.abs_diff(ms) {
         ..60_000 => "just now".into(),
@@ -46,7 +46,7 @@ pub(super) fn when(ms: u64, now_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn no_date_is_too_far_ahead() {
+    fn the_largest_timestamp_can_be_formatted() {
         assert!(super::when(u64::MAX, 5).starts_with("in the future"));
     }
 }

@@ -1,4 +1,5 @@
-//! The status for a person at a terminal: what the page's overview has. A healthy one fits 12 lines of 100 columns.
+//! The short form of `potluck status`, which is the default at a terminal. It has the same facts as the web UI's
+//! overview. A healthy status fits in 12 lines of 100 columns.
 
 use potluck_engine::health::{Effect, FileRoom, ProblemKind, Status};
 use potluck_engine::human;
@@ -15,7 +16,9 @@ pub(super) fn table(status: &Status, agent: Option<&Report>) -> Table {
     table.fact("last backup", Cell::yielding(last_backup(status)));
     if let Some(agent) = agent {
         table.fact("Potluck", agent.text());
-        agent.undelivered().iter().for_each(|why| table.fact("", format!("a notice is not delivered yet by {why}")));
+        for why in agent.undelivered().iter() {
+            table.fact("", format!("a notice is not delivered yet by {why}"));
+        }
     }
     let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(status.now_ms));
     for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, status.now_ms)) {
@@ -53,6 +56,7 @@ fn last_backup(status: &Status) -> String {
     }
 }
 
+/// Formats the used space, the guaranteed free space, and what can be borrowed from other members' shares.
 fn room(FileRoom { used, sure, borrowed, .. }: FileRoom) -> String {
     let used = used.map(|bytes| format!("{} used, ", human::size(bytes))).unwrap_or_default();
     let loan =
@@ -60,20 +64,21 @@ fn room(FileRoom { used, sure, borrowed, .. }: FileRoom) -> String {
     format!("{used}{} left{loan}", human::size(sure))
 }
 
+/// Adds a row for each problem except the leading one, which the verdict above the table already states.
 fn add_problems(status: &Status, table: &mut Table) {
     let problems = status.problems();
     let leading = status.leading(&problems);
     for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
-        let is_news = problem.effect == Effect::None && problem.kind.policy().urgency == Urgency::Normal;
+        let is_informational = problem.effect == Effect::None && problem.kind.policy().urgency == Urgency::Normal;
         let (label, line) = match problem.kind {
             ProblemKind::Deleted => ("MUCH IS GONE", problem.line()),
-            _ if is_news => ("note", problem.short_line()),
+            _ if is_informational => ("note", problem.short_line()),
             _ => ("careful", problem.line()),
         };
         table.fact(label, human::name(line.as_bytes()));
     }
-    let of_all = status.verdict_on_stored();
-    if status.answer_on_stored().answer == Answer::Yes && of_all.answer != Answer::Yes {
-        table.fact("others' data", of_all.text);
+    let cluster_verdict = status.verdict_on_stored();
+    if status.answer_on_stored().answer == Answer::Yes && cluster_verdict.answer != Answer::Yes {
+        table.fact("others' data", cluster_verdict.text);
     }
 }

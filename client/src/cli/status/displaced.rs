@@ -1,4 +1,7 @@
-//! What `potluck status` says about the folders into which restores have moved local files.
+//! The rows of `potluck status` on displaced files.
+//!
+//! Before a restore replaces a local file whose contents are in no backup, it moves that file into a dated folder. The
+//! status lists those folders until the user deletes them.
 
 use potluck_engine::archive::DisplacedFolder;
 use potluck_engine::health::Status;
@@ -8,8 +11,8 @@ use serde::Serialize;
 
 use crate::cli::terminal::table::Table;
 
-/// Most folders on the screen. JSON has all.
-const SHOWN: usize = 4;
+/// The most folders that are listed. JSON has all.
+const MAX_SHOWN: usize = 4;
 
 /// An element of `moved_aside` in JSON.
 #[derive(Serialize)]
@@ -27,7 +30,7 @@ pub(super) fn objects(vault: &VaultFolder) -> Vec<FolderObject> {
 
 pub(super) fn add_to(status: &Status, table: &mut Table) {
     let folders = status.vault.as_ref().map(DisplacedFolder::all).unwrap_or_default();
-    let (older, newest) = folders.split_at(folders.len().saturating_sub(SHOWN));
+    let (older, newest) = folders.split_at(folders.len().saturating_sub(MAX_SHOWN));
     for DisplacedFolder { path, bytes, .. } in newest.iter().rev() {
         let size = human::size(*bytes);
         table.fact("moved aside", format!("{size} in {}: take what you need, then delete it", human::path(path)));

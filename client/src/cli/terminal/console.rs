@@ -1,4 +1,6 @@
-//! Turns the events of a backup, put, restore or get into messages and a progress bar.
+//! Turns the engine's events during a backup, put, restore or get into messages and a progress bar.
+//!
+//! `JobReporter` handles the events that depend on the job or move its bar, and passes the others to `Screen`.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -17,12 +19,13 @@ use super::screen::Screen;
 use crate::cli::failure;
 use crate::os::NameBytes;
 
-/// Most files named for the same reason, and most nodes named in one message.
-const NAMED: u64 = 20;
+/// The most files that are named for the same reason, and the most nodes that one message names.
+const MAX_NAMED: u64 = 20;
 
-/// Most patterns named in one warning.
-const NAMED_PATTERNS: usize = 5;
+/// The most patterns that one warning names.
+const MAX_NAMED_PATTERNS: usize = 5;
 
+/// The kind of job that is reported. It selects the wording.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Job {
     Backup,
@@ -53,15 +56,18 @@ impl<'a> Console<'a> {
         }
     }
 
-    /// How many files the job has left out so far.
+    /// Returns how many files the job has left out so far.
     pub(crate) fn left_out_count(&self) -> u64 {
         self.left_out_count.load(Ordering::Relaxed)
     }
 
-    /// Shows a warning about a file, which is the `nth` of its kind.
+    /// Shows the `nth` warning of one kind, unless too many have been shown.
     fn warn(&self, nth: u64, text: String) {
-        let is_new = || self.shown.lock().insert(text.clone());
-        if nth <= NAMED && (!matches!(self.job, Job::Restore { .. }) || is_new()) {
+        if nth > MAX_NAMED {
+            return;
+        }
+        let is_repeated = matches!(self.job, Job::Restore { .. }) && !self.shown.lock().insert(text.clone());
+        if !is_repeated {
             self.meter.aside(|| self.screen.warn(text));
         }
     }
@@ -70,7 +76,7 @@ impl<'a> Console<'a> {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
         let label = if self.job == Job::Backup { "not read" } else { "left out" };
         let path = human::path(path);
-        // Whoever restores must learn of every file that has not come back.
+        // A restore names every file that it cannot read from the vault, however many there are.
         let is_lost = matches!((self.job, &reason), (Job::Restore { .. }, FileError::Session(_)));
         let nth = if is_lost { 1 } else { nth };
         let what = match reason {
@@ -85,7 +91,7 @@ impl<'a> Console<'a> {
             reason => format!("{path}: {}", failure::text(&reason.into())),
         };
         self.warn(nth, format!("{label}: {what}"));
-        if nth == NAMED + 1 && !matches!(self.job, Job::Restore { .. }) {
+        if nth == MAX_NAMED + 1 && !matches!(self.job, Job::Restore { .. }) {
             self.warn(1, format!("{label}: more, not named here"));
         }
     }
@@ -102,7 +108,7 @@ impl Reporter for Console<'_> {
             Event::PassStarted => meter.set(0),
             Event::Advanced(bytes) => meter.add(bytes),
             Event::LeftOut { path, reason, nth } => self.left_out(path, reason, nth),
-            Event::Lost { nth, .. } if nth == NAMED + 1 => {
+            Event::Lost { nth, .. } if nth == MAX_NAMED + 1 => {
                 self.warn(1, "more files are stored anew, not named here".into())
             }
             Event::Lost { path, nth } => self
@@ -113,7 +119,7 @@ impl Reporter for Console<'_> {
                 let _ =
                     meter.aside(|| screen.remark(format!("would {verb} {}", human::name(path.as_os_str().as_bytes()))));
             }
-            Event::Replaced { path, moved_to, nth: ..=NAMED } => {
+            Event::Replaced { path, moved_to, nth: ..=MAX_NAMED } => {
                 let old = if moved_to.is_some() { ", and moved the old version aside" } else { "" };
                 meter.aside(|| screen.note(format!("replaced {}{old}", human::path(path))))
             }
@@ -135,7 +141,7 @@ impl Reporter for Console<'_> {
     }
 }
 
-/// Shows the events that read the same in every job and need no progress bar.
+/// Prints the engine's notices with the progress bar hidden.
 impl Observer for Console<'_> {
     fn notice(&self, notice: Notice<'_>) {
         if matches!(notice, Notice::NotPackable(_)) {
@@ -145,6 +151,7 @@ impl Observer for Console<'_> {
     }
 }
 
+/// Prints the events that are worded the same in every job and need no progress bar.
 impl Reporter for Screen {
     fn report(&self, event: Event<'_>) {
         match event {
@@ -164,7 +171,8 @@ impl Reporter for Screen {
                 self.warn(format!("the data stored so far is not committed yet: {error}"))
             }
             Event::Stalled { away } => {
-                let remedy = if away.is_empty() { "'potluck cluster status' says more".into() } else { needed(away) };
+                let remedy =
+                    if away.is_empty() { "'potluck cluster status' says more".into() } else { needed_nodes(away) };
                 self.warn(format!(
                     "too few nodes answer: {remedy}. Waiting up to {} minutes{}",
                     OUTAGE.as_secs() / 60,
@@ -216,7 +224,7 @@ impl Reporter for Screen {
                 "all readable files are restored. For {}{}, {}. Waiting up to {}; Ctrl-C keeps the restored files",
                 human::count(files, "more file"),
                 first.map(|key| format!(", first {}", human::key(key))).unwrap_or_default(),
-                needed(away),
+                needed_nodes(away),
                 human::span(timeout)
             )),
             Event::Unavailable { files, away: [] } => self.warn(format!(
@@ -226,10 +234,10 @@ impl Reporter for Screen {
             Event::Unavailable { files, away } => self.warn(format!(
                 "for {}, {}. Then the same command fetches what is missing",
                 human::count(files, "file"),
-                needed(away)
+                needed_nodes(away)
             )),
             Event::Unlisted(unlisted) => _ = warn_of_unlisted(self, unlisted),
-            // Only a running job sends these, and it reports to a `Console`.
+            // Only a running job sends these events, and it reports to a `JobReporter`.
             Event::Phase(_)
             | Event::Stoppable
             | Event::PassStarted
@@ -244,7 +252,7 @@ impl Reporter for Screen {
     }
 }
 
-/// Completes a sentence that begins with "moved".
+/// Describes local files that a restore has moved aside. The text follows the word "moved".
 pub(crate) fn displaced_files(files: u64, folders: &[PathBuf]) -> String {
     let folders = Vec::from_iter(folders.iter().map(|folder| human::path(folder))).join(" and ");
     format!("{} that may be in no backup to {folders}", human::count(files, "local file"))
@@ -270,9 +278,9 @@ fn warn_of_secret(screen: &Screen, path: &Path, secret: Secret, was_stored: bool
     }
 }
 
-/// Names the nodes that must come back.
-fn needed(away: &[NodeId]) -> String {
-    let named: Vec<String> = away.iter().take(NAMED as usize).map(|node| node.short().to_string()).collect();
+/// Says which of the offline nodes must come back.
+fn needed_nodes(away: &[NodeId]) -> String {
+    let named: Vec<String> = away.iter().take(MAX_NAMED as usize).map(|node| node.short().to_string()).collect();
     match away.len() {
         1 => format!("the node {} has to come back", named[0]),
         count => format!("some of the {count} nodes that are away have to come back ({})", named.join(", ")),
@@ -288,6 +296,7 @@ pub(crate) fn warn_of_unlisted(screen: &Screen, unlisted: &Unlisted) -> ExitCode
     why.exit()
 }
 
+/// Warns about patterns that matched nothing, or whose brackets were ambiguous.
 pub(crate) fn warn_of_patterns(screen: &Screen, warnings: &PatternWarnings<'_>) {
     for pattern in &warnings.brackets_as_class {
         screen.warn(format!(
@@ -303,11 +312,12 @@ pub(crate) fn warn_of_patterns(screen: &Screen, warnings: &PatternWarnings<'_>) 
             pattern.shown()
         ));
     }
-    let named: Vec<String> = warnings.unmatched.iter().take(NAMED_PATTERNS).map(|pattern| pattern.shown()).collect();
+    let named: Vec<String> =
+        warnings.unmatched.iter().take(MAX_NAMED_PATTERNS).map(|pattern| pattern.shown()).collect();
     match (warnings.unmatched.len(), named.join(", ")) {
         (0, _) => {}
         (1, named) => screen.warn(format!("the pattern {named} fits nothing")),
-        (count @ ..=NAMED_PATTERNS, named) => screen.warn(format!("{count} patterns fit nothing: {named}")),
+        (count @ ..=MAX_NAMED_PATTERNS, named) => screen.warn(format!("{count} patterns fit nothing: {named}")),
         (count, named) => screen.warn(format!("{count} patterns fit nothing, among them {named}")),
     }
 }

@@ -1,4 +1,7 @@
-//! What a search of a vault for its own words has found.
+//! Warns when a vault contains its own recovery phrase, for example in a backed-up recovery sheet.
+//!
+//! A locked device does not store the phrase, but it can read the vault. So a thief with such a device could find the
+//! phrase there and gain the owner's rights. The commands that lock a vault or revoke a device search for it.
 
 use potluck_engine::human;
 use potluck_engine::message::Message;
@@ -7,18 +10,23 @@ use potluck_engine::tasks::theft::Exposure;
 
 use super::screen::Screen;
 
-/// Warns of the files in the vault from which a locked machine could read the words.
+/// Warns about each file that contains the phrase, or that the search was incomplete. Returns the search's result.
 pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionError>) -> Exposure {
     let found = found.inspect_err(|why| screen.warn(format!("the vault cannot be read: {why}"))).unwrap_or_default();
     for file in &found.files {
         let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short(id))).join(" ");
-        let present = file.present.then(|| "remove it with 'potluck rm'".to_string());
-        let steps = present.into_iter().chain((!ids.is_empty()).then(|| format!("run 'potluck forget {ids}'")));
+        let mut steps = Vec::new();
+        if file.present {
+            steps.push("remove it with 'potluck rm'".to_string());
+        }
+        if !ids.is_empty() {
+            steps.push(format!("run 'potluck forget {ids}'"));
+        }
         let plain = format!("Your backups hold your 24 words, in {}. A thief may have read them there.", file.path);
         let text = format!(
             "the vault has its 24 words in {}, where a thief with a locked machine can read them. To end that, {}",
             file.path,
-            Vec::from_iter(steps).join(", and ")
+            steps.join(", and ")
         );
         screen.tell(Message::new(plain, text));
     }
@@ -37,7 +45,8 @@ pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionErro
     found
 }
 
-/// Warns of what a thief could still use, or may have left.
+/// Warns after a theft: about copies of the phrase, and, if its time is unknown, that the newest changes may be the
+/// thief's.
 pub(crate) fn tell_of_search(screen: &Screen, found: Result<Exposure, SessionError>, knows_time: bool) {
     warn_of_words(screen, found);
     if !knows_time {

@@ -1,4 +1,7 @@
-//! Progress on standard error: a bar on a terminal, objects with `--json`, and otherwise nothing.
+//! Shows progress on standard error: a bar on a terminal, JSON objects with `--json`, and otherwise nothing.
+//!
+//! For a transfer, a background task samples the engine's counters, and `TransferStats` derives the speed and the
+//! remaining time from them.
 
 mod backlog;
 
@@ -23,38 +26,38 @@ use crate::cli::os;
 const TICK: Duration = Duration::from_millis(100);
 
 /// Time between two objects with `--json`.
-const REPORT: Duration = Duration::from_secs(1);
+const JSON_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The assumed width of a terminal that reports none.
-const COLUMNS: usize = 80;
+const DEFAULT_COLUMNS: usize = 80;
 
 /// Columns of the bar itself.
-const BAR: usize = 8;
+const BAR_WIDTH: usize = 8;
 
-/// The form of a transfer whose size is known.
-const WITH_BAR: &str = "{spinner} {prefix} {bar:8} {wide_msg}";
+/// The indicatif template for a transfer whose size is known.
+const BAR_TEMPLATE: &str = "{spinner} {prefix} {bar:8} {wide_msg}";
 
 /// A transfer must run this long before its end is estimated.
 const FORETOLD: Duration = Duration::from_secs(1);
 
 /// The time constant of the smoothed speed.
-const MEMORY: Duration = Duration::from_secs(3);
+const SMOOTHING_TIME: Duration = Duration::from_secs(3);
 
-/// Traffic below this many bytes per second is only keep-alives.
+/// Traffic below this many bytes per second is taken to be keep-alives.
 const ALIVE: f64 = 4096.0;
 
 /// A progress bar that disappears on drop. It is cut to one line, so the most important parts come first.
 pub(crate) struct Meter {
     bar: ProgressBar,
     /// A spinner's label, shown before its message.
-    what: String,
-    transfer: Option<Arc<Mutex<Transfer>>>,
-    watcher: Option<JoinHandle<()>>,
+    label: String,
+    transfer: Option<Arc<Mutex<TransferStats>>>,
+    sampler: Option<JoinHandle<()>>,
 }
 
 /// The measurements of a running transfer.
 #[derive(Default)]
-struct Transfer {
+struct TransferStats {
     /// The counters to follow. Without them, the bar's own position counts.
     progress: Option<Arc<Progress>>,
     /// The session whose traffic shows whether data is moving.
@@ -65,26 +68,27 @@ struct Transfer {
     note: String,
     /// Bytes read at the last sample.
     read: u64,
-    /// Those of them that are uploaded, or need no upload.
+    /// The bytes read that are uploaded, or need no upload.
     done: u64,
     /// Bytes of shards sent at the last sample, acknowledged or not.
     sent: u64,
-    /// Bytes a second.
+    /// The smoothed speed, in bytes per second.
     rate: f64,
     /// Time since `done` last changed.
-    pause: Duration,
+    since_progress: Duration,
     /// Time since the start.
     age: Duration,
     /// Time since anything moved.
-    still: Duration,
+    since_activity: Duration,
     backlog: Backlog,
 }
 
-/// The weight of the last `time` in a speed measured for `age`. Early on, this yields the plain mean.
+/// Returns the weight of the latest interval, `time`, in an exponential moving average that has run for `age`. Early
+/// on, this yields the plain mean.
 fn weight(time: Duration, age: Duration) -> f64 {
     let time = time.as_secs_f64().max(1e-3);
     let age = age.as_secs_f64().max(1e-3);
-    (1.0 - (-time / MEMORY.as_secs_f64()).exp()).max(time / age)
+    (1.0 - (-time / SMOOTHING_TIME.as_secs_f64()).exp()).max(time / age)
 }
 
 /// The counters at one moment.
@@ -92,15 +96,15 @@ fn weight(time: Duration, age: Duration) -> f64 {
 struct Sample {
     /// Bytes of files that were read.
     read: u64,
-    /// Those of them that have to be uploaded.
+    /// The bytes read that have to be uploaded.
     new: u64,
     shards: Look,
     /// The session's total traffic in bytes.
     traffic: u64,
 }
 
-impl Transfer {
-    /// Reads the counters. Without any, the bar's `position` counts.
+impl TransferStats {
+    /// Reads the counters. If there are none, the bar's `position` is taken as the bytes read.
     fn sample(&self, position: u64) -> Sample {
         let (Some(progress), Some(session)) = (&self.progress, &self.session) else {
             return Sample { read: position, ..Sample::default() };
@@ -126,39 +130,42 @@ impl Transfer {
         self.read = sample.read;
         let sent = (sample.shards.sent + self.backlog.in_flight()).max(self.sent);
         self.step(done, sent, time);
-        self.hear(sample.traffic, time);
+        self.record_traffic(sample.traffic, time);
     }
 
     /// Updates the speed.
     fn step(&mut self, done: u64, sent: u64, time: Duration) {
         let moved = (done, sent) != (self.done, self.sent);
-        self.still = if moved { Duration::ZERO } else { self.still + time };
-        (self.age, self.pause) = (self.age + time, self.pause + time);
+        self.since_activity = if moved { Duration::ZERO } else { self.since_activity + time };
+        self.age += time;
+        self.since_progress += time;
         // On a slow link, progress jumps by a whole stripe after many seconds.
         if done != self.done {
-            let pause = self.pause.as_secs_f64().max(1e-3);
-            let news = weight(self.pause, self.age);
-            self.rate += (done.saturating_sub(self.done) as f64 / pause - self.rate) * news;
-            self.pause = Duration::ZERO;
+            let since_progress = self.since_progress.as_secs_f64().max(1e-3);
+            let latest_weight = weight(self.since_progress, self.age);
+            self.rate += (done.saturating_sub(self.done) as f64 / since_progress - self.rate) * latest_weight;
+            self.since_progress = Duration::ZERO;
         }
-        (self.done, self.sent) = (done, sent);
+        self.done = done;
+        self.sent = sent;
     }
 
     /// Records the total network traffic, `time` after the last sample.
-    fn hear(&mut self, traffic: u64, time: Duration) {
+    fn record_traffic(&mut self, traffic: u64, time: Duration) {
         if traffic.abs_diff(self.traffic) as f64 > ALIVE * time.as_secs_f64() {
-            self.still = Duration::ZERO;
+            self.since_activity = Duration::ZERO;
         }
         self.traffic = traffic;
     }
 
-    /// The speed to show, in bytes per second. After a pause it is capped, because read-ahead inflates it.
+    /// Returns the speed to show, in bytes per second. During a stall it is capped at the mean, because read-ahead
+    /// inflates it.
     fn speed(&self) -> f64 {
         let mean = self.done as f64 / self.age.as_secs_f64().max(1e-3);
-        if self.pause < PATIENCE { self.rate } else { self.rate.min(mean) }
+        if self.since_progress < PATIENCE { self.rate } else { self.rate.min(mean) }
     }
 
-    /// The estimated time until both reading and sending end.
+    /// Estimates the time until both reading and sending end.
     fn left(&self, total: u64) -> Option<Duration> {
         let unread = total.saturating_sub(self.read) as f64;
         let reading = (unread > 0.0).then(|| unread / self.speed());
@@ -167,17 +174,19 @@ impl Transfer {
         known.then(|| Duration::from_secs_f64(left.clamp(0.0, 1e9)))
     }
 
-    /// The text after the bar, cut to `room` columns. A `total` of 0 bytes means unknown.
-    fn line(&self, total: u64, room: usize) -> String {
+    /// Formats the text after the bar, in at most `width` columns. A `total` of 0 bytes means unknown.
+    fn line(&self, total: u64, width: usize) -> String {
         let mut parts = vec![match total {
             0 => human::size(self.done),
             total => format!("{} of {}", human::size(self.done), human::size(total)),
         }];
-        let left = self.left(total).map(|left| format!("{} left", rough(left)));
+        let left = self.left(total).map(|left| format!("{} left", short_duration(left)));
         if !self.note.is_empty() {
             parts.push(self.note.clone());
-            parts.extend(left.filter(|_| self.read >= total && self.still < PATIENCE));
-        } else if self.still >= PATIENCE {
+            if self.read >= total && self.since_activity < PATIENCE {
+                parts.extend(left);
+            }
+        } else if self.since_activity >= PATIENCE {
             parts.push("waiting for nodes".into());
         } else {
             parts.push(human::speed(self.speed() as u64, Duration::from_secs(1)));
@@ -187,14 +196,18 @@ impl Transfer {
             parts.push(format!("{} sent", human::size(self.sent)));
             let files = progress.files.load(Ordering::Relaxed);
             let new = progress.bytes_new.load(Ordering::Relaxed);
-            parts.extend((files > 0).then(|| human::count(files, "file")));
-            let known = 100 * self.read.saturating_sub(new) / self.read.max(1);
-            parts.extend((new > 0).then(|| format!("{known} % there already")));
+            if files > 0 {
+                parts.push(human::count(files, "file"));
+            }
+            if new > 0 {
+                let deduplicated_percent = 100 * self.read.saturating_sub(new) / self.read.max(1);
+                parts.push(format!("{deduplicated_percent} % there already"));
+            }
         }
         let mut line = String::new();
         for part in parts {
             if !line.is_empty() {
-                if line.len() + 2 + part.len() > room {
+                if line.len() + 2 + part.len() > width {
                     break;
                 }
                 line.push_str("  ");
@@ -204,10 +217,10 @@ impl Transfer {
         line
     }
 
-    /// The same as JSON.
-    fn object(&self, what: &str, total: u64) -> Value {
+    /// Returns the progress as the object that `--json` prints.
+    fn object(&self, label: &str, total: u64) -> Value {
         let mut value = json!({
-            "progress": what,
+            "progress": label,
             "bytes": self.done,
             "bytes_per_second": self.speed() as u64,
         });
@@ -229,8 +242,8 @@ impl Transfer {
     }
 }
 
-/// A short form of a duration: `12 s`, `4 min`, `3 h`, `5 d`.
-fn rough(time: Duration) -> String {
+/// Formats a duration briefly: `12 s`, `4 min`, `3 h`, `5 d`.
+fn short_duration(time: Duration) -> String {
     match time.as_secs() {
         seconds @ 0..100 => format!("{seconds} s"),
         seconds @ 100..6000 => format!("{} min", seconds / 60),
@@ -239,34 +252,34 @@ fn rough(time: Duration) -> String {
     }
 }
 
-/// The terminal's columns left after the spinner, `what`, the bar and their spaces.
-fn room(what: &str) -> usize {
-    os::columns(std::io::stderr()).unwrap_or(COLUMNS).saturating_sub(2 + what.len() + 1 + BAR + 1)
+/// Returns the terminal's columns that remain after the spinner, the label, the bar and their spaces.
+fn text_width(label: &str) -> usize {
+    os::columns(std::io::stderr()).unwrap_or(DEFAULT_COLUMNS).saturating_sub(2 + label.len() + 1 + BAR_WIDTH + 1)
 }
 
-fn set_form(bar: &ProgressBar, form: &str) {
+fn set_template(bar: &ProgressBar, template: &str) {
     // The templates are constants and valid. A bad one would show the default bar.
-    if let Ok(style) = ProgressStyle::with_template(form) {
+    if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style.progress_chars("━╸─"));
     }
 }
 
 impl Meter {
-    /// A bar for `total` bytes; 0 means unknown. Needs a Tokio runtime.
-    pub(crate) fn bytes(screen: &Screen, what: &str, total: u64) -> Self {
-        let form = if total == 0 { "{spinner} {prefix}  {wide_msg}" } else { WITH_BAR };
-        let mut meter = Self::with(screen, what, total, form);
+    /// Creates a bar for `total` bytes; 0 means unknown. Needs a Tokio runtime.
+    pub(crate) fn bytes(screen: &Screen, label: &str, total: u64) -> Self {
+        let template = if total == 0 { "{spinner} {prefix}  {wide_msg}" } else { BAR_TEMPLATE };
+        let mut meter = Self::with(screen, label, total, template);
         if !screen.measures() {
             return meter;
         }
-        let transfer = Arc::new(Mutex::new(Transfer::default()));
+        let transfer = Arc::new(Mutex::new(TransferStats::default()));
         meter.transfer = Some(transfer.clone());
         let bar = meter.bar.clone();
         let screen = screen.clone();
-        let what = what.to_string();
-        meter.watcher = Some(tokio::spawn(async move {
-            let pace = if screen.reports() { REPORT } else { TICK };
-            let mut ticks = tokio::time::interval_at(Instant::now() + pace, pace);
+        let label = label.to_string();
+        meter.sampler = Some(tokio::spawn(async move {
+            let interval = if screen.reports() { JSON_INTERVAL } else { TICK };
+            let mut ticks = tokio::time::interval_at(Instant::now() + interval, interval);
             let mut last = Instant::now();
             loop {
                 ticks.tick().await;
@@ -275,10 +288,10 @@ impl Meter {
                 let now = Instant::now();
                 transfer.record(sample, now - std::mem::replace(&mut last, now));
                 if let Some(progress) = &transfer.progress {
-                    // A prune or a check learns its size on the way.
+                    // A prune or a check learns its total only while it runs.
                     if let (None, total @ 1..) = (bar.length(), progress.total.load(Ordering::Relaxed)) {
                         bar.set_length(total);
-                        set_form(&bar, WITH_BAR);
+                        set_template(&bar, BAR_TEMPLATE);
                     }
                     // A file may have grown since it was measured.
                     if bar.length().is_some_and(|total| sample.read > total) {
@@ -288,43 +301,44 @@ impl Meter {
                 }
                 let total = bar.length().unwrap_or(0);
                 if screen.reports() {
-                    screen.side_object(&transfer.object(&what, total));
+                    screen.side_object(&transfer.object(&label, total));
                 } else {
-                    bar.set_message(transfer.line(total, room(&what)));
+                    bar.set_message(transfer.line(total, text_width(&label)));
                 }
             }
         }));
         meter
     }
 
-    /// A bar for `total` items, or a spinner if that is 0.
-    pub(crate) fn things(screen: &Screen, what: &str, total: u64) -> Self {
-        let form =
+    /// Creates a bar for `total` items, or a spinner if that is 0.
+    pub(crate) fn things(screen: &Screen, label: &str, total: u64) -> Self {
+        let template =
             if total == 0 { "{spinner} {wide_msg}" } else { "{spinner} {prefix} {bar:8} {pos} of {len}  {wide_msg}" };
-        let mut meter = Self::with(screen, what, total, form);
+        let mut meter = Self::with(screen, label, total, template);
         if total == 0 {
-            meter.what = what.to_string();
-            meter.bar.set_message(what.to_string());
+            meter.label = label.to_string();
+            meter.bar.set_message(label.to_string());
         }
         meter
     }
 
-    fn with(screen: &Screen, what: &str, total: u64, form: &str) -> Self {
+    fn with(screen: &Screen, label: &str, total: u64, template: &str) -> Self {
         let target = if screen.draws() { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target((total > 0).then_some(total), target);
-        set_form(&bar, form);
-        bar.set_prefix(what.to_string());
+        set_template(&bar, template);
+        bar.set_prefix(label.to_string());
         if !bar.is_hidden() {
             bar.enable_steady_tick(TICK);
         }
-        Self { bar, what: String::new(), transfer: None, watcher: None }
+        Self { bar, label: String::new(), transfer: None, sampler: None }
     }
 
     /// Takes the position from an upload's counters.
     pub(crate) fn follow(&mut self, progress: &Arc<Progress>, session: &Session) {
         if let Some(transfer) = &self.transfer {
             let mut transfer = transfer.lock();
-            (transfer.progress, transfer.session) = (Some(progress.clone()), Some(session.clone()));
+            transfer.progress = Some(progress.clone());
+            transfer.session = Some(session.clone());
         }
     }
 
@@ -341,19 +355,19 @@ impl Meter {
         let text = text.into();
         match &self.transfer {
             Some(transfer) => transfer.lock().note = text,
-            None if self.what.is_empty() => self.bar.set_message(text),
-            None => self.bar.set_message(format!("{}  {text}", self.what)),
+            None if self.label.is_empty() => self.bar.set_message(text),
+            None => self.bar.set_message(format!("{}  {text}", self.label)),
         }
     }
 
-    /// A function that any task can call to warn with the bar out of the way.
+    /// Returns a function that any task can call to print a warning with the bar hidden.
     pub(crate) fn warner(&self, screen: &Screen) -> impl Fn(&str) + Send + Sync + 'static {
         let bar = self.bar.clone();
         let screen = screen.clone();
         move |text| bar.suspend(|| screen.warn(text))
     }
 
-    /// Runs `print` with the bar out of the way.
+    /// Runs `print` with the bar hidden.
     pub(crate) fn aside<T>(&self, print: impl FnOnce() -> T) -> T {
         self.bar.suspend(print)
     }
@@ -361,8 +375,8 @@ impl Meter {
 
 impl Drop for Meter {
     fn drop(&mut self) {
-        if let Some(watcher) = &self.watcher {
-            watcher.abort();
+        if let Some(sampler) = &self.sampler {
+            sampler.abort();
         }
         self.bar.finish_and_clear();
     }
@@ -373,41 +387,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transfer_is_told_in_one_line_of_eighty_columns() {
+    fn progress_fits_in_eighty_columns() {
         // The text follows the spinner, the longest label (fetching), the bar, and spaces.
-        const ROOM: usize = COLUMNS - (2 + 8 + 1 + BAR + 1);
+        const WIDTH: usize = DEFAULT_COLUMNS - (2 + 8 + 1 + BAR_WIDTH + 1);
         let total = 99_900 << 20;
-        let mut transfer = Transfer { progress: Some(Arc::default()), ..Transfer::default() };
+        let mut transfer = TransferStats { progress: Some(Arc::default()), ..TransferStats::default() };
         transfer.step(0, 0, TICK);
-        assert_eq!(transfer.line(total, ROOM), "0 B of 105 GB  0.0 MB/s  0 B sent", "no end is foretold yet");
+        assert_eq!(transfer.line(total, WIDTH), "0 B of 105 GB  0.0 MB/s  0 B sent", "no end is foretold yet");
         for tick in 1..=600 {
             let shards = Look { sent: tick * 23_000_000, ..Look::default() };
             transfer.record(Sample { read: tick * 12_000_000, shards, ..Sample::default() }, TICK);
-            let line = transfer.line(total, ROOM);
-            assert!(line.len() <= ROOM && line.contains("sent"), "{line}");
+            let line = transfer.line(total, WIDTH);
+            assert!(line.len() <= WIDTH && line.contains("sent"), "{line}");
             assert_eq!(line.contains("left"), tick >= 9, "{line}");
         }
-        assert_eq!(transfer.line(total, ROOM), "7.2 GB of 105 GB  120 MB/s  13 min left  13.8 GB sent");
+        assert_eq!(transfer.line(total, WIDTH), "7.2 GB of 105 GB  120 MB/s  13 min left  13.8 GB sent");
         (0..30).for_each(|_| transfer.step(600 * 12_000_000, 600 * 23_000_000, TICK));
-        let line = transfer.line(total, ROOM);
-        assert!(line.contains("waiting for nodes") && line.len() <= ROOM, "{line}");
-        transfer.hear(100_000, TICK);
-        assert!(transfer.line(total, ROOM).contains("114 MB/s"), "a long stripe is on its way");
-        (0..30).for_each(|tick| {
+        let line = transfer.line(total, WIDTH);
+        assert!(line.contains("waiting for nodes") && line.len() <= WIDTH, "{line}");
+        transfer.record_traffic(100_000, TICK);
+        assert!(transfer.line(total, WIDTH).contains("114 MB/s"), "a long stripe is on its way");
+        for tick in 0..30 {
             transfer.step(600 * 12_000_000, 600 * 23_000_000, TICK);
-            transfer.hear(100_000 + 100 * tick, TICK);
-        });
-        assert!(transfer.line(total, ROOM).contains("waiting for nodes"), "only signs of life");
+            transfer.record_traffic(100_000 + 100 * tick, TICK);
+        }
+        assert!(transfer.line(total, WIDTH).contains("waiting for nodes"), "only signs of life");
         transfer.note = "committing".into();
-        assert_eq!(transfer.line(0, ROOM), "7.2 GB  committing  13.8 GB sent");
+        assert_eq!(transfer.line(0, WIDTH), "7.2 GB  committing  13.8 GB sent");
         let value = transfer.object("storing", total);
         assert_eq!((value["total"].as_u64(), value["bytes"].as_u64()), (Some(total), Some(7_200_000_000)));
         assert!(value["seconds_left"].is_u64() && value["note"] == "committing" && value["files"] == 0, "{value}");
     }
 
     #[test]
-    fn over_a_slow_line_the_speed_is_that_of_whole_stripes() {
-        let mut transfer = Transfer::default();
+    fn speed_is_steady_when_progress_jumps_by_whole_stripes() {
+        let mut transfer = TransferStats::default();
         for tick in 1..=400 {
             transfer.step(tick / 100 * 16_000_000, 0, TICK);
             let speed = transfer.rate / 1.6e6;
@@ -416,8 +430,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_and_not_sent_is_time_left_and_not_done() {
-        let mut transfer = Transfer::default();
+    fn bytes_read_but_not_sent_count_as_remaining() {
+        let mut transfer = TransferStats::default();
         let total = 40_000_000;
         // All is read at once, and twice as much leaves in 20 seconds.
         let shards = Look { sent: 0, waiting: 2 * total, putting: true };
@@ -431,7 +445,7 @@ mod tests {
         }
         sample.traffic += total;
         transfer.record(sample, TICK);
-        assert!(transfer.line(total, COLUMNS).starts_with("39.2 MB of 40"), "nothing is acknowledged yet");
+        assert!(transfer.line(total, DEFAULT_COLUMNS).starts_with("39.2 MB of 40"), "nothing is acknowledged yet");
         transfer.record(Sample { shards: Look { sent: 2 * total, ..Look::default() }, ..sample }, TICK);
         assert_eq!(transfer.done, total);
         assert_eq!(transfer.left(total), None, "nobody knows how long the commit takes");

@@ -1,4 +1,7 @@
-//! Turns the notices of a task into warnings.
+//! Prints the notices of the engine's tasks, such as forget, prune and dump.
+//!
+//! A *notice* is a typed fact that does not stop the task. The engine passes it to an `Observer`; `Screen` is the
+//! observer that words it for the terminal.
 
 use std::sync::Arc;
 
@@ -24,8 +27,16 @@ impl Observer for Screen {
 
     fn notice(&self, notice: Notice<'_>) {
         match notice {
-            Notice::BuildsOn(state) => doubts(state).into_iter().for_each(|doubt| self.warn(doubt)),
-            Notice::Conflicts(conflicts) => conflicts.iter().for_each(|conflict| self.warn(conflict_words(conflict))),
+            Notice::BuildsOn(state) => {
+                for warning in doubts(state) {
+                    self.warn(warning);
+                }
+            }
+            Notice::Conflicts(conflicts) => {
+                for conflict in conflicts {
+                    self.warn(conflict_words(conflict));
+                }
+            }
             Notice::Incomplete(picked) => self.warn(format!(
                 "the backup of snapshot {} was interrupted: files that it did not reach are missing, or as in the \
                  previous snapshot",
@@ -81,7 +92,7 @@ impl Observer for Screen {
     }
 }
 
-/// An observer whose notices go to a command's own function, and everything else to the screen.
+/// An observer that passes notices to a command's own function, and events and spinners to the screen.
 pub(crate) struct Relay<'a, F> {
     screen: &'a Screen,
     notice: F,
@@ -109,6 +120,7 @@ impl<F: Fn(Notice<'_>) + Sync> Observer for Relay<'_, F> {
     }
 }
 
+/// Describes a conflict between two devices' changes, and where the other version was kept.
 pub(crate) fn conflict_words(conflict: &Conflict) -> String {
     let path = human::name(&conflict.path);
     let copy = human::name(&conflict.copy);

@@ -1,5 +1,5 @@
-//! Reads a passphrase from a command, a file, the environment or the terminal. It never comes from an argument, which
-//! every user of the machine could read.
+//! Reads the passphrase that protects a device's key file, from a command, a file, the environment or the terminal. It
+//! is never taken from an argument, which every user of the computer could read.
 
 use std::io::{ErrorKind, IsTerminal, Read};
 use std::path::Path;
@@ -18,23 +18,23 @@ use crate::cli::options::Options;
 /// Environment variable that holds the passphrase.
 pub(crate) const VARIABLE: &str = "POTLUCK_PASSPHRASE";
 
-/// How a passphrase is given without a terminal.
-const USUAL_WAYS: &str = "--passphrase-file, --passphrase-command or POTLUCK_PASSPHRASE";
+/// The ways to give a passphrase without a terminal, for error messages.
+const NON_INTERACTIVE_SOURCES: &str = "--passphrase-file, --passphrase-command or POTLUCK_PASSPHRASE";
 
 /// Longest passphrase, in bytes.
 pub(crate) const LIMIT: usize = 1024;
 
-/// Most bytes that are read of a file. The longest line fits in any encoding.
+/// The most bytes that are read from a file. The longest passphrase fits in any encoding.
 const READ_LIMIT: usize = 4 * LIMIT;
 
 /// Shortest new passphrase, in characters. A thief with the key file could try all shorter ones.
-const SHORTEST: usize = 8;
+const MIN_CHARS: usize = 8;
 
-/// How often a person is asked for a passphrase.
-const TRIES: usize = 3;
+/// How many times the user may type a passphrase.
+const MAX_ATTEMPTS: usize = 3;
 
-/// The passphrase from the options or the environment, if any.
-fn given(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> {
+/// Returns the passphrase from the options or the environment, if any.
+fn from_options(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> {
     if let Some(command) = &options.passphrase_command {
         return from_command(command).map(Some);
     }
@@ -48,13 +48,13 @@ fn given(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> {
     }
 }
 
-/// The passphrase of an existing vault. A person may correct a slip; opening the vault reports the last one.
+/// Returns the passphrase of an existing vault. The last attempt is not verified here: opening the vault does that.
 pub(crate) fn ask(options: &Options, vault: &VaultFolder) -> anyhow::Result<Zeroizing<String>> {
-    if let Some(text) = given(options)? {
+    if let Some(text) = from_options(options)? {
         return Ok(text);
     }
-    let typed = || at_terminal(&format!("Passphrase of vault {}: ", vault.name()), USUAL_WAYS);
-    for _ in 1..TRIES {
+    let typed = || prompt_once(&format!("Passphrase of vault {}: ", vault.name()), NON_INTERACTIVE_SOURCES);
+    for _ in 1..MAX_ATTEMPTS {
         let text = typed()?;
         if !vault.refuses(&text)? {
             return Ok(text);
@@ -64,32 +64,33 @@ pub(crate) fn ask(options: &Options, vault: &VaultFolder) -> anyhow::Result<Zero
     typed()
 }
 
-/// A passphrase for a new key file; at a terminal it is asked for twice.
+/// Returns a passphrase for a new key file. At a terminal it is asked for twice.
 pub(crate) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
-    let text = match given(options)? {
+    let text = match from_options(options)? {
         Some(text) => text,
-        None => twice_at_terminal(USUAL_WAYS)?,
+        None => prompt_twice(NON_INTERACTIVE_SOURCES)?,
     };
-    long_enough(&text)?;
+    check_length(&text)?;
     Ok(text)
 }
 
-/// Like [`choose`], but the default is none. A terminal's user is `asked`, and may correct a slip.
-pub(crate) fn offer(options: &Options, asked: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
-    if let Some(text) = given(options)? {
-        return Ok(long_enough(&text).map(|()| Some(text))?);
+/// Like [`choose`], but the passphrase is optional. The user is prompted only if `may_prompt` is set.
+pub(crate) fn offer(options: &Options, may_prompt: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
+    if let Some(text) = from_options(options)? {
+        return Ok(check_length(&text).map(|()| Some(text))?);
     }
-    if !asked {
+    if !may_prompt {
         return Ok(None);
     }
     eprintln!("With a passphrase, a thief of this machine cannot delete your backups. Most commands then ask for it.");
     loop {
-        let text = at_terminal(&format!("A passphrase of at least {SHORTEST} characters [none]: "), USUAL_WAYS)?;
+        let text =
+            prompt_once(&format!("A passphrase of at least {MIN_CHARS} characters [none]: "), NON_INTERACTIVE_SOURCES)?;
         if text.is_empty() {
             return Ok(None);
-        } else if long_enough(&text).is_err() {
-            eprintln!("It needs at least {SHORTEST} characters.");
-        } else if spelling(&at_terminal("Repeat the passphrase: ", USUAL_WAYS)?) == spelling(&text) {
+        } else if check_length(&text).is_err() {
+            eprintln!("It needs at least {MIN_CHARS} characters.");
+        } else if spelling(&prompt_once("Repeat the passphrase: ", NON_INTERACTIVE_SOURCES)?) == spelling(&text) {
             return Ok(Some(text));
         } else {
             eprintln!("The two differ.");
@@ -97,20 +98,22 @@ pub(crate) fn offer(options: &Options, asked: bool) -> anyhow::Result<Option<Zer
     }
 }
 
-/// A replacement passphrase. The options and the environment still hold the old one.
+/// Returns a replacement passphrase, from `file` or the terminal. The options and the environment still hold the old
+/// one.
 pub(crate) fn choose_another(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     let text = match file {
         Some(path) => from_file(path)?,
-        None => twice_at_terminal("--new-passphrase-file for the new one, or --no-passphrase")?,
+        None => prompt_twice("--new-passphrase-file for the new one, or --no-passphrase")?,
     };
-    long_enough(&text)?;
+    check_length(&text)?;
     Ok(text)
 }
 
-fn twice_at_terminal(other_ways: &str) -> anyhow::Result<Zeroizing<String>> {
-    let text = at_terminal(&format!("New passphrase for this device, at least {SHORTEST} characters: "), other_ways)?;
-    long_enough(&text)?;
-    if spelling(&at_terminal("Repeat the passphrase: ", other_ways)?) != spelling(&text) {
+fn prompt_twice(alternatives: &str) -> anyhow::Result<Zeroizing<String>> {
+    let text =
+        prompt_once(&format!("New passphrase for this device, at least {MIN_CHARS} characters: "), alternatives)?;
+    check_length(&text)?;
+    if spelling(&prompt_once("Repeat the passphrase: ", alternatives)?) != spelling(&text) {
         return Err(NoPassphrase("the two passphrases differ: nothing was changed".into()).into());
     }
     Ok(text)
@@ -121,19 +124,19 @@ fn from_file(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     read().with_context(|| format!("cannot read the passphrase in {}", path.display()))
 }
 
-fn long_enough(text: &str) -> Result<(), NoPassphrase> {
-    if spelling(text).chars().count() >= SHORTEST {
+fn check_length(text: &str) -> Result<(), NoPassphrase> {
+    if spelling(text).chars().count() >= MIN_CHARS {
         return Ok(());
     }
     Err(NoPassphrase(format!(
-        "a passphrase needs at least {SHORTEST} characters; if this device needs none, say so with --no-passphrase"
+        "a passphrase needs at least {MIN_CHARS} characters; if this device needs none, say so with --no-passphrase"
     )))
 }
 
-/// Prompts for a passphrase. Without a terminal, the error advises `other_ways`.
-fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<String>> {
+/// Prompts for a passphrase. Without a terminal, the error suggests `alternatives`.
+fn prompt_once(prompt: &str, alternatives: &str) -> anyhow::Result<Zeroizing<String>> {
     if !std::io::stdin().is_terminal() && !crate::os::has_terminal() {
-        return Err(missing(other_ways));
+        return Err(no_terminal_error(alternatives));
     }
     // This reads from the terminal itself, because standard input may be a file to store.
     let prompt = prompt.to_owned();
@@ -141,12 +144,12 @@ fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<Strin
     answer.map(Zeroizing::new).map_err(|error| match error.kind() {
         // A command that catches signals survives Ctrl-C at the prompt.
         ErrorKind::Interrupted => Interrupted.into(),
-        _ => missing(other_ways),
+        _ => no_terminal_error(alternatives),
     })
 }
 
-fn missing(other_ways: &str) -> anyhow::Error {
-    let why = format!("a passphrase is needed and there is no terminal to prompt on: use {other_ways}");
+fn no_terminal_error(alternatives: &str) -> anyhow::Error {
+    let why = format!("a passphrase is needed and there is no terminal to prompt on: use {alternatives}");
     NoPassphrase(why).into()
 }
 
@@ -162,7 +165,7 @@ fn from_command(command: &str) -> anyhow::Result<Zeroizing<String>> {
     line.with_context(failed)
 }
 
-/// The first line, with its outer blanks: the key file normalizes it. Other lines are ignored.
+/// Reads the first line. Surrounding spaces are kept, because the key file normalizes the passphrase.
 fn first_line(mut source: impl Read) -> anyhow::Result<Zeroizing<String>> {
     let mut bytes = Zeroizing::new([0; READ_LIMIT]);
     let mut length = 0;
@@ -191,24 +194,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_counts_and_has_bounds() {
+    fn only_the_first_line_is_read_and_its_length_is_checked() {
         assert_eq!(*first_line(&b"open sesame\r\nrest"[..]).unwrap(), "open sesame");
         assert_eq!(*first_line(&b" spaces stay "[..]).unwrap(), " spaces stay ");
         assert_eq!(*first_line(&b"\xff\xfe#\0\xfc\0\r\0\n\0x\0"[..]).unwrap(), "#ü");
         // The letter U+4E0A contains the byte of a line feed, and a pipe may deliver it in parts.
         assert_eq!(*first_line((&b"\xff\xfe\x0a"[..]).chain(&b"\x4e\n\0"[..])).unwrap(), "上");
         assert_eq!(*first_line(&b"key\n\0\xff"[..]).unwrap(), "key");
-        assert!(long_enough("\u{feff}short   ").is_err());
+        assert!(check_length("\u{feff}short   ").is_err());
         assert!(first_line(&b"\n"[..]).is_err());
         assert!(first_line(&vec![b'x'; LIMIT + 1][..]).is_err());
         assert!(first_line(&[0xff, b'\n'][..]).is_err());
     }
 
     #[test]
-    fn commands_give_passphrases_and_failures_are_told() {
+    fn passphrase_command_is_run_and_its_failure_is_reported() {
         let options = |command: &str| Options { passphrase_command: Some(command.into()), ..Options::default() };
-        assert_eq!(*given(&options("echo correct horse")).unwrap().unwrap(), "correct horse");
-        assert!(given(&options("echo x; exit 3")).is_err());
+        assert_eq!(*from_options(&options("echo correct horse")).unwrap().unwrap(), "correct horse");
+        assert!(from_options(&options("echo x; exit 3")).is_err());
         assert!(choose(&options("echo short")).unwrap_err().to_string().contains("at least 8"));
     }
 }

@@ -1,4 +1,5 @@
-//! Questions at the terminal, and text from standard input. Passphrases have a file of their own.
+//! Asks questions at the terminal, and reads text from standard input. A signal interrupts every read. For passphrases,
+//! see `passphrase`.
 
 use std::io::{BufRead, IsTerminal, Read};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -12,38 +13,38 @@ use zeroize::Zeroizing;
 use crate::cli::failure::{Interrupted, Usage};
 
 /// Longest answer, token or recovery sheet that is read, in bytes.
-const LIMIT: u64 = 64 << 10;
+const MAX_INPUT_BYTES: u64 = 64 << 10;
 
-/// How often a prompt looks for a signal.
-const SIGNAL_POLL: Duration = Duration::from_millis(20);
+/// How often a prompt checks for a signal.
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits for a blocking `read` of the user's input, or for a signal. That leaves the read behind on its thread.
+/// Runs a blocking `read` of the user's input on its own thread. At a signal, the thread is abandoned and this fails.
 pub(super) fn typed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
     let (sender, answer) = mpsc::channel();
     std::thread::Builder::new().spawn(move || _ = sender.send(read())).context("cannot start a thread")?;
     while StopSignal::caught().is_none() {
-        match answer.recv_timeout(SIGNAL_POLL) {
+        match answer.recv_timeout(SIGNAL_POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) => {}
             answer => return answer.context("the answer cannot be read"),
         }
     }
-    // The prompt's line has not ended.
+    // End the prompt's line.
     eprint!("\n");
     Err(Interrupted.into())
 }
 
-/// Prints a question and returns the answer without outer blanks; `None` if the input has ended.
+/// Prints a question and returns the trimmed answer, or `None` if the input has ended.
 pub(crate) fn ask(question: &str) -> anyhow::Result<Option<Zeroizing<String>>> {
     eprint!("{question}");
     let line = typed(|| {
         let mut line = Zeroizing::new(String::new());
-        std::io::stdin().lock().take(LIMIT).read_line(&mut line).map(|_| line)
+        std::io::stdin().lock().take(MAX_INPUT_BYTES).read_line(&mut line).map(|_| line)
     })?;
     let line = line.context("the answer cannot be read")?;
     Ok((!line.is_empty()).then(|| Zeroizing::new(line.trim().into())))
 }
 
-/// Asks until `read` takes the answer. An empty one means `default`.
+/// Repeats a question until `read` accepts the answer. An empty answer means `default`.
 pub(crate) fn until<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
     loop {
         match ask(question)?.ok_or(Interrupted)?.as_str() {
@@ -66,7 +67,7 @@ pub(crate) fn yes(question: &str, default: bool) -> anyhow::Result<bool> {
     until(&format!("{question} [{}]: ", if default { "Y/n" } else { "y/N" }), default, read)
 }
 
-/// Asks at the terminal, and returns only if the answer is yes.
+/// Asks for confirmation. Fails if there is no terminal, or the answer is not "yes".
 pub(crate) fn agree(question: &str) -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() {
         return Err(
@@ -79,7 +80,7 @@ pub(crate) fn agree(question: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads standard input to its end. A terminal's user is asked for `what`.
+/// Reads standard input to its end. At a terminal, first asks the user to paste `what`.
 pub(crate) fn paste(what: &str) -> anyhow::Result<Zeroizing<String>> {
     if std::io::stdin().is_terminal() {
         eprintln!("Type or paste {what}, then press Ctrl-D on a line of its own:");
@@ -87,11 +88,13 @@ pub(crate) fn paste(what: &str) -> anyhow::Result<Zeroizing<String>> {
     typed(|| read_bounded(std::io::stdin().lock()))?
 }
 
-/// The text of a token, where `-` means standard input. One that is wrapped or written in groups is several `words`.
+/// Returns a token given as arguments, or on standard input for `-`. A token that was wrapped or written in groups
+/// arrives as several `words`.
 pub(crate) fn token(words: &[String]) -> anyhow::Result<Zeroizing<String>> {
     if words == ["-"] { paste("the token") } else { Ok(Zeroizing::new(words.join(" "))) }
 }
 
+/// Reads text that may be secret, up to `MAX_INPUT_BYTES`.
 pub(crate) fn read_bounded(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
-    Ok(Text::read(source, LIMIT).context("standard input or the file cannot be read as text")?.lossy())
+    Ok(Text::read(source, MAX_INPUT_BYTES).context("standard input or the file cannot be read as text")?.lossy())
 }

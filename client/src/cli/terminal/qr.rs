@@ -1,12 +1,13 @@
-//! QR codes drawn with block characters, for a terminal or a printed page. No code is ever put on a web page.
+//! Draws QR codes of tokens and recovery sheets with block characters, for a terminal or a printed page. The web UI
+//! never shows one.
 
 use qrcode::{Color, EcLevel, QrCode};
 
 /// Light modules around a code. The standard asks for four, but then a token's code would not fit on a screen.
 const MARGIN: usize = 2;
 
-/// The lines of a code, with ink for the dark modules and two rows in each line. `text` is put into capitals, which
-/// take less room. There are no lines if it is too long.
+/// Renders `text` as a QR code, with two rows of modules in each line. The text is converted to upper case, which QR
+/// encodes more compactly. Returns no lines if it is too long.
 pub(crate) fn lines(text: &str) -> Vec<String> {
     let Ok(code) = QrCode::with_error_correction_level(text.to_ascii_uppercase(), EcLevel::L) else {
         return Vec::new();

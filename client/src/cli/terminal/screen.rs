@@ -1,4 +1,7 @@
-//! Output: results go to standard output, everything else to standard error. Only terminals get colours.
+//! All output of a command goes through `Screen`, which applies `--json` and `--quiet`.
+//!
+//! Results go to standard output; warnings, notes, errors and progress go to standard error. Only terminals get
+//! colours.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
@@ -15,29 +18,30 @@ use crate::child;
 use crate::cli::options::Options;
 use crate::cli::{os, process};
 
-/// Most columns of a warning or an error, however long the input that it quotes.
-const MESSAGE_COLUMNS: usize = 2000;
+/// The longest warning or error, in columns, however long the input that it quotes.
+const MAX_MESSAGE_COLUMNS: usize = 2000;
 
-/// Most absent machines that a message names.
-const NAMED: usize = 8;
+/// The most offline nodes that a message names.
+const MAX_NAMED_NODES: usize = 8;
 
-/// How to print.
+/// A command's standard output and standard error, with the settings that decide what is printed and how.
 #[derive(Debug, Clone)]
 pub(crate) struct Screen {
-    /// One JSON object a line instead of text.
+    /// Print one JSON object per line instead of text.
     pub(crate) json: bool,
-    /// Only what was asked for, and errors.
+    /// Print only the requested output, warnings and errors.
     pub(crate) quiet: bool,
     /// How wide standard output is, if it is a terminal.
     pub(crate) columns: Option<usize>,
     out_colour: bool,
     err_colour: bool,
     err_terminal: bool,
-    /// Those of the session that was opened last.
+    /// The offline nodes, as seen by the session that was opened last.
     absentees: Arc<Mutex<Option<Absentees>>>,
 }
 
 impl Screen {
+    /// Creates a screen for the process's own streams, detecting terminals and colour support.
     pub(crate) fn real(options: Options) -> Self {
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let plain = set("NO_COLOR") || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
@@ -54,7 +58,7 @@ impl Screen {
         }
     }
 
-    /// A screen that is no terminal.
+    /// Creates a screen that never uses colours or progress bars.
     pub(crate) fn plain(options: &Options) -> Self {
         let Options { json, quiet, .. } = *options;
         Self {
@@ -68,22 +72,22 @@ impl Screen {
         }
     }
 
-    /// Whether the user asked for the log.
+    /// Returns whether `RUST_LOG` asks for a log.
     pub(crate) fn logs_wanted(&self) -> bool {
         std::env::var_os("RUST_LOG").is_some_and(|filter| !filter.is_empty())
     }
 
-    /// Whether progress may be drawn on standard error.
+    /// Returns whether a progress bar may be drawn on standard error.
     pub(crate) fn draws(&self) -> bool {
         self.err_terminal && !self.json && !self.quiet
     }
 
-    /// Whether progress is shown at all, as a bar or as JSON.
+    /// Returns whether progress is shown at all, as a bar or as JSON.
     pub(crate) fn measures(&self) -> bool {
         self.draws() || self.reports()
     }
 
-    /// Whether progress is shown as JSON on standard error.
+    /// Returns whether progress is shown as JSON on standard error.
     pub(crate) fn reports(&self) -> bool {
         self.json && !self.quiet
     }
@@ -93,14 +97,15 @@ impl Screen {
         process::err(value);
     }
 
-    fn side_message(&self, mut line: serde_json::Value, message: &Message) {
+    /// Prints a warning or an error as JSON. If the web UI has started this process, the full `message` is included.
+    fn print_json_message(&self, mut line: serde_json::Value, message: &Message) {
         if child::sends_messages() {
             line["message"] = serde_json::json!(message);
         }
         self.side_object(&line);
     }
 
-    /// `text` in a style, for standard output.
+    /// Applies `style` to `text` if standard output has colours.
     pub(crate) fn paint(&self, text: impl Display, style: Style) -> String {
         if self.out_colour { text.style(style).to_string() } else { text.to_string() }
     }
@@ -115,15 +120,19 @@ impl Screen {
         if self.json || self.quiet { Ok(()) } else { self.line(text) }
     }
 
-    /// Whether a person reads standard output, and wants more than the bare result.
+    /// Returns whether standard output is a terminal, and neither `--json` nor `--quiet` is given.
     pub(crate) fn is_watched(&self) -> bool {
         io::stdout().is_terminal() && !self.json && !self.quiet
     }
 
-    /// Draws a QR code, black on white, if a person is watching.
+    /// Draws a QR code, black on white, if the output is interactive.
     pub(crate) fn code(&self, text: &str) -> io::Result<()> {
-        let lines = if self.is_watched() { qr::lines(text) } else { Vec::new() };
-        lines.iter().try_for_each(|line| self.line(self.paint(line, Style::new().black().on_bright_white())))
+        if self.is_watched() {
+            for line in qr::lines(text) {
+                self.line(self.paint(line, Style::new().black().on_bright_white()))?;
+            }
+        }
+        Ok(())
     }
 
     /// Prints JSON on standard output.
@@ -141,12 +150,12 @@ impl Screen {
         self.tell(Message::folded(text.to_string()));
     }
 
-    /// The same for a warning that also has words for the page.
+    /// Like `warn`, for a warning that also has a wording for the web UI.
     pub(crate) fn tell(&self, mut warning: Message) {
-        warning.text = message(&warning.text);
+        warning.text = sanitize(&warning.text);
         let text = &warning.text;
         if self.json {
-            return self.side_message(serde_json::json!({ "warning": text }), &warning);
+            return self.print_json_message(serde_json::json!({ "warning": text }), &warning);
         }
         let label = if self.err_colour { "warning:".yellow().bold().to_string() } else { "warning:".into() };
         process::err(format_args!("{label} {text}"));
@@ -155,16 +164,17 @@ impl Screen {
     /// Prints a hint on standard error, except with `--quiet` or `--json`.
     pub(crate) fn note(&self, text: impl Display) {
         if !self.json && !self.quiet {
-            process::err(format_args!("note: {}", message(&text.to_string())));
+            process::err(format_args!("note: {}", sanitize(&text.to_string())));
         }
     }
 
-    /// Lets messages name the machines that a session misses.
+    /// Sets the source from which later messages name the offline nodes.
     pub(crate) fn watch(&self, absentees: Absentees) {
         *self.absentees.lock() = Some(absentees);
     }
 
-    /// Those machines, and what ends the wait for them, to follow a message. It is empty if there are none.
+    /// Returns a suffix for a message that names the offline nodes and says how to declare one lost. It is empty if
+    /// there are none.
     pub(crate) fn absence(&self) -> String {
         let absent = self.absentees.lock().as_ref().map(Absentees::list).unwrap_or_default();
         let which = match &absent[..] {
@@ -172,8 +182,8 @@ impl Screen {
             [(only, _)] => only.short(),
             _ => "NAME".into(),
         };
-        let more = (absent.len() > NAMED).then(|| format!("{} more", absent.len() - NAMED));
-        let names: Vec<String> = absent.into_iter().take(NAMED).map(|(_, label)| label).chain(more).collect();
+        let more = (absent.len() > MAX_NAMED_NODES).then(|| format!("{} more", absent.len() - MAX_NAMED_NODES));
+        let names: Vec<String> = absent.into_iter().take(MAX_NAMED_NODES).map(|(_, label)| label).chain(more).collect();
         format!(
             ". Absent: {}. If one is gone for good, or was set up anew, the founder ends the wait with 'potluck node \
              lost {which}'. In a club of two, either member can",
@@ -186,13 +196,13 @@ impl Screen {
         self.fail(Message::folded(text), code);
     }
 
-    /// The same for an error that also has words for the page.
+    /// Like `error`, for an error that also has a wording for the web UI.
     pub(crate) fn fail(&self, mut error: Message, code: ExitCode) {
         let absence = if code == ExitCode::Unavailable { self.absence() } else { String::new() };
-        error.text = message(&format!("{}{absence}", error.text));
+        error.text = sanitize(&format!("{}{absence}", error.text));
         let text = &error.text;
         if self.json {
-            return self.side_message(serde_json::json!({ "error": text, "code": code.number() }), &error);
+            return self.print_json_message(serde_json::json!({ "error": text, "code": code.number() }), &error);
         }
         let label = if self.err_colour { "potluck:".red().bold().to_string() } else { "potluck:".into() };
         process::err(format_args!("{label} {text}"));
@@ -200,7 +210,7 @@ impl Screen {
 }
 
 /// Limits a message's length and escapes all control characters except newlines.
-fn message(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let lines: Vec<String> = text.split('\n').map(|line| human::name(line.as_bytes())).collect();
-    human::within(&lines.join("\n"), MESSAGE_COLUMNS).into_owned()
+    human::within(&lines.join("\n"), MAX_MESSAGE_COLUMNS).into_owned()
 }

@@ -1,4 +1,4 @@
-//! Aligned columns.
+//! Prints tables with aligned columns, and shortens selected cells to fit the terminal's width.
 
 use std::fmt::Write;
 
@@ -12,7 +12,7 @@ use super::screen::Screen;
 const GAP: usize = 2;
 
 /// No cell is shortened to fewer columns.
-const NARROWEST: usize = 12;
+const MIN_SHRUNK_WIDTH: usize = 12;
 
 /// A piece of text in a row, with its style.
 #[derive(Debug, Clone)]
@@ -20,14 +20,14 @@ pub(crate) struct Cell {
     text: String,
     style: Style,
     /// The cell is shortened in the middle if the terminal is too narrow.
-    yields: bool,
+    can_shrink: bool,
 }
 
 /// Rows of cells; columns are as wide as their widest cell.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
     /// The indices of right-aligned columns.
-    right: Vec<usize>,
+    right_aligned: Vec<usize>,
     rows: Vec<Vec<Cell>>,
     indent: usize,
 }
@@ -40,19 +40,20 @@ impl<T: Into<String>> From<T> for Cell {
 
 impl Cell {
     pub(crate) fn styled(text: impl Into<String>, style: Style) -> Self {
-        Self { text: text.into(), style, yields: false }
+        Self { text: text.into(), style, can_shrink: false }
     }
 
-    /// A path or a name, which is shortened in the middle where the terminal is too narrow.
+    /// Creates a cell for a path or a name, which is shortened in the middle if the terminal is too narrow.
     pub(crate) fn yielding(text: impl Into<String>) -> Self {
-        Self { yields: true, ..Self::from(text) }
+        Self { can_shrink: true, ..Self::from(text) }
     }
 }
 
 impl Table {
-    /// An empty table, indented by `indent` spaces, with the columns `right` aligned right.
-    pub(crate) fn new(indent: usize, right: &[usize]) -> Self {
-        Self { right: right.to_vec(), rows: Vec::new(), indent }
+    /// Creates an empty table that is indented by `indent` spaces. The columns with the given indices are
+    /// right-aligned.
+    pub(crate) fn new(indent: usize, right_aligned: &[usize]) -> Self {
+        Self { right_aligned: right_aligned.to_vec(), rows: Vec::new(), indent }
     }
 
     /// Adds the names of the columns.
@@ -69,27 +70,27 @@ impl Table {
         self.row([Cell::styled(name, Style::new().dimmed()), value.into()]);
     }
 
-    /// The column widths. The widest column that can shrink does so first, until all fit into `room`.
-    fn widths(&self, room: Option<usize>) -> Vec<usize> {
+    /// Returns the column widths. The widest column that can shrink does so first, until all fit into `max_width`.
+    fn widths(&self, max_width: Option<usize>) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let mut widths = vec![0; columns];
-        let mut least = vec![NARROWEST; columns];
+        let mut min_widths = vec![MIN_SHRUNK_WIDTH; columns];
         for (column, cell) in self.rows.iter().flat_map(|row| row.iter().enumerate()) {
             widths[column] = widths[column].max(cell.text.width());
-            if !cell.yields {
-                least[column] = least[column].max(cell.text.width());
+            if !cell.can_shrink {
+                min_widths[column] = min_widths[column].max(cell.text.width());
             }
         }
-        let all = self.indent + widths.iter().sum::<usize>() + GAP * columns.saturating_sub(1);
-        for _ in room.unwrap_or(all)..all {
-            let yielding = (0..columns).filter(|column| widths[*column] > least[*column]);
+        let total = self.indent + widths.iter().sum::<usize>() + GAP * columns.saturating_sub(1);
+        for _ in max_width.unwrap_or(total)..total {
+            let yielding = (0..columns).filter(|column| widths[*column] > min_widths[*column]);
             let Some(widest) = yielding.max_by_key(|column| widths[*column]) else { break };
             widths[widest] -= 1;
         }
         widths
     }
 
-    /// The table as text, without a final newline.
+    /// Renders the table, without a final newline.
     pub(crate) fn render(&self, screen: &Screen) -> String {
         let widths = self.widths(screen.columns);
         let mut lines = Vec::new();
@@ -100,10 +101,10 @@ impl Table {
                 let space = " ".repeat(widths[column].saturating_sub(text.width()));
                 let gap = if column == 0 { 0 } else { GAP };
                 let painted = screen.paint(&text, cell.style);
-                let (before, behind) =
-                    if self.right.contains(&column) { (space, String::new()) } else { (String::new(), space) };
+                let (before, after) =
+                    if self.right_aligned.contains(&column) { (space, String::new()) } else { (String::new(), space) };
                 // Writing to a string cannot fail.
-                let _ = write!(line, "{:gap$}{before}{painted}{behind}", "");
+                let _ = write!(line, "{:gap$}{before}{painted}{after}", "");
             }
             lines.push(line.trim_end().to_string());
         }
@@ -117,7 +118,7 @@ mod tests {
     use crate::cli::options::Options;
 
     #[test]
-    fn columns_are_aligned_and_lines_have_no_tail() {
+    fn columns_are_aligned_without_trailing_spaces() {
         let mut table = Table::new(2, &[1]);
         table.head(&["node", "bytes", ""]);
         table.row(["aé".into(), "5".into(), "x".into()]);
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_lose_their_middle_on_a_narrow_terminal_and_nowhere_else() {
+    fn paths_are_shortened_only_on_a_narrow_terminal() {
         let mut table = Table::new(0, &[]);
         table.row([Cell::yielding("/srv/photos/2026/summer/cat.jpg"), "forgotten".into()]);
         table.row([Cell::yielding("/写真/写真/写真/写真/猫.jpg"), "daily".into()]);

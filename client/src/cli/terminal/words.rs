@@ -1,4 +1,7 @@
-//! Reads a vault's words or its sheet, from a file or from the terminal.
+//! Reads a vault's recovery phrase or recovery sheet, from a file, a pipe or the terminal.
+//!
+//! The *phrase* is the 24 words that encode the vault's secret. The *sheet* is the printed page that has the phrase and
+//! the addresses of some nodes.
 
 use std::io::IsTerminal;
 use std::ops::Range;
@@ -14,17 +17,17 @@ use zeroize::Zeroizing;
 use super::prompt;
 use crate::cli::failure::NoKey;
 
-/// Reads a whole sheet from a file, or from standard input without one or for `-`.
+/// Reads a whole sheet from `file`, or from standard input if that is `None` or `-`.
 pub(crate) fn whole_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     match file.filter(|path| *path != Path::new("-")) {
         Some(path) => {
             prompt::read_bounded(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
         }
-        None => corrected(prompt::paste("the recovery sheet")?),
+        None => correct_typos(prompt::paste("the recovery sheet")?),
     }
 }
 
-/// The same where the words are enough. A person who types them is done at the 24th.
+/// Reads a sheet or only the phrase. At a terminal, the input ends after the 24th word.
 pub(crate) fn words_or_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     if file.is_some_and(|path| path != Path::new("-")) || !std::io::stdin().is_terminal() {
         return whole_sheet(file);
@@ -43,10 +46,10 @@ pub(crate) fn words_or_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<St
             break;
         }
     }
-    corrected(text)
+    correct_typos(text)
 }
 
-/// Reads a vault's words or its sheet. Without a file it needs a terminal.
+/// Reads and parses the vault's secret. Without a file, it needs a terminal.
 pub(crate) fn read_words(file: Option<&Path>) -> anyhow::Result<VaultSecret> {
     if file.is_none() && !std::io::stdin().is_terminal() {
         return Err(SessionError::NotOwner.into());
@@ -56,22 +59,22 @@ pub(crate) fn read_words(file: Option<&Path>) -> anyhow::Result<VaultSecret> {
     Ok(words.map_err(|error| NoKey(format!("the words cannot be read: {error}")))?)
 }
 
-/// Lets a terminal's user type each misspelt word again, in place of all of them.
-fn corrected(mut text: Zeroizing<String>) -> anyhow::Result<Zeroizing<String>> {
+/// At a terminal, asks again for each misspelt word, so that the user need not retype the whole phrase.
+fn correct_typos(mut text: Zeroizing<String>) -> anyhow::Result<Zeroizing<String>> {
     while std::io::stdin().is_terminal()
         && let Err(PhraseError::Unknown { line, position, word }) = VaultSecret::from_words(&text)
-        && let Some(place) = place_of(&text, line, &word)
+        && let Some(range) = find_word(&text, line, &word)
     {
         let question =
             format!("Word {position}, \"{word}\", is not in the word list: {}. Type it again: ", hint(&word));
-        let Some(right) = prompt::ask(&question)?.filter(|answer| !answer.is_empty()) else { break };
-        text = Zeroizing::new([&text[..place.start], &right, &text[place.end..]].concat());
+        let Some(correction) = prompt::ask(&question)?.filter(|answer| !answer.is_empty()) else { break };
+        text = Zeroizing::new([&text[..range.start], &correction, &text[range.end..]].concat());
     }
     Ok(text)
 }
 
-/// Where a whole word stands in a line, which counts from 1.
-fn place_of(text: &str, line: usize, word: &str) -> Option<Range<usize>> {
+/// Returns the byte range in `text` of `word` on the given line. Lines count from 1.
+fn find_word(text: &str, line: usize, word: &str) -> Option<Range<usize>> {
     let line = text.lines().nth(line.checked_sub(1)?)?;
     let found = line.split(|letter: char| !letter.is_alphabetic()).find(|other| other.to_lowercase() == word)?;
     let start = found.as_ptr().addr() - text.as_ptr().addr();

@@ -1,4 +1,7 @@
-//! `potluck check`: verifies that the vault's data is present and intact.
+//! `potluck check`: verifies that the vault's data is present and intact, and prints the engine's findings.
+//!
+//! Nodes prove that they hold each shard; file contents are read only on request. In a vault with a deletion grace
+//! period, the check also searches the history for signs of theft.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,16 +23,17 @@ use crate::cli::context::Context;
 use crate::cli::context::from::Folders;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
 
-/// Most faults that are named one by one.
-const NAMED: usize = 20;
+/// The most damaged files that are named.
+const MAX_NAMED_FILES: usize = 20;
 
 const NOT_IN_FOLDERS: &str =
     "cannot be read from these folders. 'potluck copy DIR --verify' mends a copy from the cluster";
 
 /// How long the search for signs of a thief may take.
-const SEARCH_DEADLINE: Duration = Duration::from_secs(3600);
+const THEFT_SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -45,12 +49,13 @@ pub(crate) struct Check {
     read_data: bool,
     /// Read a random part of them, e.g. 5%, or the second of seven parts as 2/7
     #[arg(long, value_name = "PART", value_parser = portion, conflicts_with = "read_data")]
-    read_data_subset: Option<Part>,
+    read_data_subset: Option<DataSubset>,
     #[command(flatten)]
     pub(crate) options: Options,
 }
 
 impl Check {
+    /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("read-data-subset", &["read-data"])?;
         Ok(Self {
@@ -61,23 +66,25 @@ impl Check {
     }
 }
 
-/// A part of all data: a random one, or one of several equal ones.
+/// The part of the data that `--read-data-subset` reads.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Part {
+enum DataSubset {
+    /// A random sample of this share, from 0 to 1.
     Random(f64),
+    /// The first number, counted from 1, selects one of as many equal parts as the second says.
     Nth(u64, u64),
 }
 
-fn portion(text: &str) -> Result<Part, String> {
+fn portion(text: &str) -> Result<DataSubset, String> {
     let wrong = || "a part is written like 5% or 2/7".to_string();
     if text.contains('%') {
         let potluck_proto::human::Percent(percent) = text.parse().map_err(|_| wrong())?;
-        return if percent > 0.0 && percent <= 100.0 { Ok(Part::Random(percent / 100.0)) } else { Err(wrong()) };
+        return if percent > 0.0 && percent <= 100.0 { Ok(DataSubset::Random(percent / 100.0)) } else { Err(wrong()) };
     }
     let (number, of) = text.split_once('/').ok_or_else(wrong)?;
     let number = number.trim().parse().map_err(|_| wrong())?;
     let of = of.trim().parse().map_err(|_| wrong())?;
-    if (1..=of).contains(&number) { Ok(Part::Nth(number, of)) } else { Err(wrong()) }
+    if (1..=of).contains(&number) { Ok(DataSubset::Nth(number, of)) } else { Err(wrong()) }
 }
 
 pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<ExitCode> {
@@ -89,23 +96,24 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     let portion = match check.read_data_subset {
         _ if check.read_data => Some(Portion::all()),
         None => None,
-        Some(Part::Random(share)) => Some(Portion::random(share, session.now_ms())),
-        Some(Part::Nth(number, of)) => Some(Portion::nth(number, of)),
+        Some(DataSubset::Random(share)) => Some(Portion::random(share, session.now_ms())),
+        Some(DataSubset::Nth(number, of)) => Some(Portion::nth(number, of)),
     };
     let progress = Arc::new(Progress::default());
     let mut meter = Meter::bytes(context.screen, "checking", 0);
     meter.follow(&progress, &session);
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let checked = session.maintenance().check(&state, portion, &progress).await?;
     drop(meter);
     let screen = context.screen;
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }
+    // Counts the stripes that tolerate further failures (`Some(1)`), none (`Some(0)`), or are unreadable (`None`).
     let lacking = |spare| checked.lacking.iter().filter(|stripe| stripe.spare().min(Some(1)) == spare).count() as u64;
     if screen.json {
         let mut object = json!(checked);
-        object["seconds"] = begun.elapsed().as_secs_f64().into();
+        object["seconds"] = start_time.elapsed().as_secs_f64().into();
         screen.object(&object)?;
     } else {
         screen.remark(format!(
@@ -116,7 +124,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             // Unlike nodes, folders prove nothing until they are read.
             if session.copies().has_only_folders() { "present" } else { "whole" },
             if checked.read > 0 { format!("; {} read and verified", human::size(checked.read)) } else { String::new() },
-            human::span(begun.elapsed()),
+            human::span(start_time.elapsed()),
         ))?;
         if checked.unproved > 0 {
             screen.warn(format!(
@@ -125,7 +133,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             ));
         }
         if !checked.lacking.is_empty() {
-            screen.remark(in_place(&checked.lacking).render(screen))?;
+            screen.remark(degraded_stripes_table(&checked.lacking).render(screen))?;
         }
         if lacking(Some(1)) > 0 {
             screen.warn(
@@ -148,50 +156,62 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }
         tell_losses(screen, &checked.losses);
-        // A file may lack many pieces.
-        let mut wrong: BTreeMap<&Bytes, (&Broken, u64)> = BTreeMap::new();
-        let pieces = checked.wrong.iter().filter(|part| !part.is_node());
-        pieces.for_each(|part| wrong.entry(&part.near).or_insert((part, 0)).1 += 1);
-        for (path, (Broken { whose, why, .. }, pieces)) in wrong.iter().take(NAMED) {
-            let name = format!("{} (in {whose})", human::name(path));
-            let why = match why {
-                SessionError::Read(why) => why.to_string(),
-                why => why.to_string(),
-            };
-            let more = if *pieces > 1 { format!(", in {pieces} places") } else { String::new() };
-            screen.warn(format!("{name}: {why}{more}"));
-        }
-        if wrong.len() > NAMED {
-            screen.warn(format!("{} more files have faults, and are not named here", wrong.len() - NAMED));
-        }
-        if lacking(None) > 0 && !wrong.is_empty() && !check.read_data {
+        let damaged_files = warn_of_damaged_files(screen, &checked.wrong);
+        if lacking(None) > 0 && damaged_files > 0 && !check.read_data {
             screen.note("some of these files may still be readable: 'potluck check --read-data' tries each of them");
         }
     }
     if check.read_data_subset.is_some() && checked.read == 0 && checked.wrong.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
-    // A sound earlier state does not make a sound copy.
+    // If only an earlier state of a copy could be read, the copy is damaged, even if that state is intact.
     let code = if session.copies().fallback_warning().is_some() { ExitCode::Damaged } else { severity(&checked) };
-    let of_theft = look_for_thief(context, &session, &state).await;
+    let theft_code = check_for_theft(context, &session, &state).await;
     session.close().await;
-    Ok(if code == ExitCode::Success { of_theft } else { code })
+    Ok(if code == ExitCode::Success { theft_code } else { code })
 }
 
-/// The search that `status` has too little time for in a large vault.
-async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State) -> ExitCode {
+/// Names the files that have unreadable parts, each once. Returns how many there are.
+fn warn_of_damaged_files(screen: &Screen, faults: &[Broken]) -> usize {
+    // For each path, its first fault and the number of its faults.
+    let mut files: BTreeMap<&Bytes, (&Broken, u64)> = BTreeMap::new();
+    for fault in faults.iter().filter(|fault| !fault.is_node()) {
+        let (_, count) = files.entry(&fault.near).or_insert((fault, 0));
+        *count += 1;
+    }
+
+    for (path, (Broken { whose, why, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
+        let name = format!("{} (in {whose})", human::name(path));
+        let why = match why {
+            SessionError::Read(why) => why.to_string(),
+            why => why.to_string(),
+        };
+        let more = if *count > 1 { format!(", in {count} places") } else { String::new() };
+        screen.warn(format!("{name}: {why}{more}"));
+    }
+    if files.len() > MAX_NAMED_FILES {
+        screen.warn(format!("{} more files have faults, and are not named here", files.len() - MAX_NAMED_FILES));
+    }
+    files.len()
+}
+
+/// Searches the vault's history for large deletions and other signs of theft. `status` does so too, but runs out of
+/// time in a large vault.
+async fn check_for_theft(context: &Context<'_>, session: &Session, state: &State) -> ExitCode {
     let screen = context.screen;
     let mut guard = Guarded::of(session);
     if session.copies().has_only_folders() {
         return ExitCode::Success;
     }
     if guard.delay_seconds > 0 {
-        // A check takes hours. Against its old state, what was added since would look deleted. A thief may have spoiled
-        // the newest state, though.
+        // A check can take hours, and compared with its old state, files added since would look deleted. So use the
+        // newest state, unless a thief has made that unreadable.
         let newest = session.state().await;
         let state = newest.as_ref().unwrap_or(state);
-        waiting(screen, "the vault's history", guard.search(session, state, SEARCH_DEADLINE)).await;
-        guard.large_deletions.iter().for_each(|large| screen.warn(large.text()));
+        waiting(screen, "the vault's history", guard.search(session, state, THEFT_SEARCH_TIMEOUT)).await;
+        for deletion in &guard.large_deletions {
+            screen.warn(deletion.text());
+        }
         if !guard.searched {
             screen.warn(format!("the vault's history could not be searched for {}", guard.unchecked.join(" and ")));
         }
@@ -201,7 +221,7 @@ async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State)
     ExitCode::Careful
 }
 
-/// The newest state. If it is lost, a warning says how to go on.
+/// Reads the newest state. If that is lost, a warning says how to continue.
 async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
     let state = context.state(session, false).await;
     if state.as_ref().map_or(true, State::lacks_commits)
@@ -214,7 +234,7 @@ async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State
     state
 }
 
-/// What is said of blocks that lack too many pieces.
+/// Explains why some stripes have too few shards to be read.
 fn unreadable(absent: Absent) -> &'static str {
     match absent {
         Absent::Silent(_) => "cannot be read until more of the nodes that hold them are back",
@@ -223,16 +243,16 @@ fn unreadable(absent: Absent) -> &'static str {
     }
 }
 
-/// A table of the stripes that lack shards, starting with those that have the fewest to spare.
-fn in_place(lacking: &[Lacking]) -> Table {
-    let mut alike: BTreeMap<_, Vec<&Lacking>> = BTreeMap::new();
+/// Returns a table of the stripes that lack shards, starting with those that tolerate the fewest failures.
+fn degraded_stripes_table(lacking: &[Lacking]) -> Table {
+    let mut groups: BTreeMap<_, Vec<&Lacking>> = BTreeMap::new();
     for stripe in lacking {
         let scheme = stripe.scheme.map(|scheme| (scheme.k(), scheme.m()));
-        alike.entry((stripe.spare(), scheme, stripe.proved)).or_default().push(stripe);
+        groups.entry((stripe.spare(), scheme, stripe.proved)).or_default().push(stripe);
     }
     let mut table = Table::new(0, &[0, 1]);
     table.head(&["BLOCKS", "PIECES IN PLACE", "SCHEME", "FOR EXAMPLE"]);
-    for ((_, _, proved), stripes) in alike {
+    for ((_, _, proved), stripes) in groups {
         let scheme = stripes[0].scheme.map_or_else(|| "not known".into(), |scheme| scheme.to_string());
         let row = [stripes.len().to_string(), proved.to_string(), scheme, stripes[0].stripe.to_string()];
         table.row(row.map(Cell::from));
@@ -245,8 +265,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_read_as_people_write_them() {
-        assert_eq!((portion("5%"), portion("2/7")), (Ok(Part::Random(0.05)), Ok(Part::Nth(2, 7))));
+    fn subsets_are_percentages_or_fractions() {
+        assert_eq!((portion("5%"), portion("2/7")), (Ok(DataSubset::Random(0.05)), Ok(DataSubset::Nth(2, 7))));
         for wrong in ["", "5", "0%", "101%", "0/3", "4/3", "a/b", "-1%"] {
             assert!(portion(wrong).is_err(), "{wrong}");
         }

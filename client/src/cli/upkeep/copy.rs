@@ -1,4 +1,6 @@
-//! `potluck copy`: keeps the whole vault in a folder.
+//! `potluck copy`: creates or updates a *copy*, which is the whole encrypted vault in a local folder.
+//!
+//! The computer remembers its copies, and the agent updates each whenever its disk is connected.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,36 +62,40 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     if !exists {
         refuse_wrong_place(&path, args.verify || args.free)?;
     }
-    // Older folders must not take revocations out of the copy.
+    // With `--from`, read the copy itself too, so that an older source cannot remove revocations from it.
     if exists && !context.options.sources.is_empty() {
         context.options.sources.push(path.clone());
     }
-    let (context, session, begun) = (&context, context.open().await?, Instant::now());
+    let context = &context;
+    let session = context.open().await?;
+    let start_time = Instant::now();
     Copies::follow_disks(session.folder())?;
     let copy = copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
     if !session.copies().has_only_folders() && copies::is_beside_originals(session.folder(), &path) {
         screen.note(format!("{name} is on the disk of this computer's keys or files, and would be lost with it"));
     }
     let mut options = UpdateOptions::default();
-    (options.verifies_all, options.accepts_loss) = (args.verify, args.accept_loss);
+    options.verifies_all = args.verify;
+    options.accepts_loss = args.accept_loss;
     options.frees = args.free;
     let updated = update(context, &session, &path, Ok(copy), options).await;
     session.close().await;
     let updated = updated?;
     if screen.json {
         let mut object = json!(updated);
-        (object["folder"], object["seconds"]) = (path.to_string_lossy().into(), begun.elapsed().as_secs_f64().into());
+        object["folder"] = path.to_string_lossy().into();
+        object["seconds"] = start_time.elapsed().as_secs_f64().into();
         screen.object(&object)?;
     }
     let Updated { blocks, fetched_bytes, verified, deleted, leftovers, given_back, not_taken, .. } = updated;
-    let asides = [(verified, "read back"), (deleted, "deleted"), (leftovers, "kept for earlier states")];
-    let asides = asides.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
+    let details = [(verified, "read back"), (deleted, "deleted"), (leftovers, "kept for earlier states")];
+    let details = details.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
     let blocks = human::count(blocks, "block");
     let fetched = human::size(fetched_bytes);
     screen.remark(format!(
         "The {}copy in {name} is up to date: {blocks}{}; {fetched} fetched.",
         if exists { "" } else { "new " },
-        String::from_iter(asides)
+        String::from_iter(details)
     ))?;
     if given_back > 0 {
         screen.remark(format!("The cluster had lost {}, and has them again.", human::count(given_back, "block")))?;
@@ -104,7 +110,7 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     })
 }
 
-/// A slip of the hand must not begin a copy, which downloads everything.
+/// Refuses a path that is probably a mistake, because a new copy downloads the whole vault.
 fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
     anyhow::ensure!(!path.is_file(), Usage(format!("{} is a file: name a folder", human::path(path))));
     let above = path.ancestors().find(|above| CopyFolder::open(above).is_ok()).map(PathBuf::from);
@@ -117,7 +123,8 @@ fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Updates a copy, and notes how that has gone.
+/// Updates a copy, records the result for `status`, and warns about problems. An error in `copy` is recorded as a
+/// failed update.
 pub(crate) async fn update(
     context: &Context<'_>,
     session: &Session,
@@ -127,12 +134,12 @@ pub(crate) async fn update(
 ) -> anyhow::Result<Updated> {
     let screen = context.screen;
     let progress = Arc::new(Progress::default());
-    let begun_ms = (context.environment.clock)();
+    let start_ms = (context.environment.clock)();
     let mut meter = Meter::bytes(screen, "copying", 0);
     meter.follow(&progress, session);
     let updated = async {
         let copy = copy?;
-        Copies::note_disk(session.folder(), path, copy.identify(begun_ms)?, begun_ms)?;
+        Copies::note_disk(session.folder(), path, copy.identify(start_ms)?, start_ms)?;
         anyhow::Ok(session.copies().update_copy(&copy, options, &progress).await?)
     }
     .await;
@@ -142,7 +149,7 @@ pub(crate) async fn update(
     Copies::note(
         vault,
         path,
-        updated.as_ref().map(|it| (begun_ms, it.lost)).map_err(|why| (failure::text(why), now_ms)),
+        updated.as_ref().map(|it| (start_ms, it.lost)).map_err(|why| (failure::text(why), now_ms)),
     )?;
     let updated = updated?;
     if updated.lost > 0 {
@@ -165,7 +172,7 @@ pub(crate) async fn update(
     Ok(updated)
 }
 
-/// `agent copy`: updates the chosen copies that are due and there.
+/// Runs `agent copy`: updates the remembered copies that are due and whose disks are connected.
 pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
     let clock = &context.environment.clock;
@@ -177,7 +184,9 @@ pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
             Ok(session) => {
                 let copy = CopyFolder::of(&path, session.vault_id()).map_err(Into::into);
                 let updated = update(context, &session, &path, copy, UpdateOptions::default()).await;
-                updated.err().iter().for_each(|why| context.screen.warn(failure::text(why)));
+                if let Err(why) = &updated {
+                    context.screen.warn(failure::text(why));
+                }
                 session.close().await;
             }
             Err(why) => Copies::note(&vault, &path, Err((why.to_string(), clock())))?,

@@ -1,4 +1,5 @@
-//! `potluck prune` and `stats`: free unused space, and show usage.
+//! `potluck prune` frees the space that no file or snapshot needs. `potluck stats` shows the usage, which it takes from
+//! the plan of a prune.
 
 use std::sync::Arc;
 
@@ -46,6 +47,7 @@ pub(crate) struct Prune {
 }
 
 impl Prune {
+    /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
         Ok(Self {
             max_unused: section.one("max-unused", potluck_proto::human::Percent::whole)?.unwrap_or(MAX_UNUSED),
@@ -57,7 +59,7 @@ impl Prune {
     }
 }
 
-/// Like its flag, this key needs no value: it may be `true`.
+/// Reads `accept-loss` from a profile. Like the flag, it needs no list of ids: it may be `true`.
 pub(crate) fn accepted_losses(section: &Section<'_>) -> Result<Vec<String>, ProfileError> {
     if matches!(section.switch("accept-loss"), Ok(true)) {
         return Ok(vec![COMMITS.into()]);
@@ -76,16 +78,17 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let screen = context.screen;
     let state = context.state(&session, false).await?;
-    let kept = context.snapshots(&session, &state).await?;
+    let snapshots = context.snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     tell_losses(screen, &plan.losses);
     let leftover = session.capacity().on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
-    let in_snapshots: u64 = kept.iter().filter_map(|kept| Some(kept.snapshot.files.as_ref()?.size)).sum();
+    let in_snapshots: u64 =
+        snapshots.iter().filter_map(|snapshots| Some(snapshots.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
         screen.object(&json!({
             "files": state.files,
             "bytes": state.bytes,
-            "snapshots": kept.len(),
+            "snapshots": snapshots.len(),
             "snapshot_bytes": in_snapshots,
             "stored_bytes": plan.needed,
             "stripes": plan.stripes,
@@ -96,7 +99,7 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     } else {
         let mut table = Table::new(0, &[]);
         table.fact("present files", format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)));
-        table.fact("snapshots", format!("{}, {} if each were restored", kept.len(), human::size(in_snapshots)));
+        table.fact("snapshots", format!("{}, {} if each were restored", snapshots.len(), human::size(in_snapshots)));
         table.fact("stored", format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)));
         table.fact("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
         if let Some(bytes @ 1..) = leftover {
@@ -113,7 +116,9 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let mut options = PruneOptions::default();
-    (options.max_unused, options.accept_loss, options.now) = (args.max_unused, args.accept_loss, args.now);
+    options.max_unused = args.max_unused;
+    options.accept_loss = args.accept_loss;
+    options.now = args.now;
     if args.now && !args.dry_run && !session.access().guard().delay.is_zero() {
         context.unlock(&session)?;
     }
@@ -127,7 +132,7 @@ pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<
     Ok(code)
 }
 
-/// Prunes the vault, also as the last step of another command.
+/// Prunes the vault. `forget --prune`, `vault recode` and `vault delete` call this too.
 pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &PruneOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let prune = task::Prune::plan(session, options, screen).await?;
@@ -181,7 +186,7 @@ pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &Prun
     Ok(pruned.exit())
 }
 
-/// Says how much stays and moves. Warns of what must wait for the next prune.
+/// Describes how much data stays and how much is repacked. Warns about data that must wait for the next prune.
 fn needed(screen: &Screen, plan: &Plan) -> String {
     if plan.put_off > 0 {
         screen.warn(format!(
@@ -218,7 +223,9 @@ async fn dry_run(screen: &Screen, session: &Session, plan: &Plan) -> anyhow::Res
 /// Warns about the unreadable parts of files and snapshots.
 pub(crate) fn tell_losses(screen: &Screen, losses: &Losses) {
     let (commits, parts): (Vec<&Loss>, Vec<&Loss>) = losses.all.iter().partition(|loss| loss.is_commit());
-    commits.iter().for_each(|loss| screen.warn(&loss.why));
+    for loss in &commits {
+        screen.warn(&loss.why);
+    }
     for Loss { whose, entries, bytes, why, .. } in parts {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
         screen.warn(format!("{whose}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
@@ -238,7 +245,7 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Words {
+    struct TestParser {
         #[command(flatten)]
         prune: Prune,
     }
@@ -251,7 +258,7 @@ mod tests {
             (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", COMMITS]),
             (&[], &[]),
         ] {
-            let read = Words::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);
+            let read = TestParser::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);
             assert_eq!(read.unwrap(), accepted);
         }
     }

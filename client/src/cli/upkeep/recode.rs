@@ -1,4 +1,7 @@
-//! `potluck vault recode`: applies the current scheme to data stored while the cluster was smaller.
+//! `potluck vault recode`: stores data again whose scheme tolerates fewer failures than the current one, usually
+//! because the cluster was smaller then.
+//!
+//! The nightly run does the same for a limited part of the data each night.
 
 use std::sync::Arc;
 
@@ -37,7 +40,7 @@ pub(crate) struct Recode {
 }
 
 impl Recode {
-    /// `vault recode --prune`, for one night's part of the data.
+    /// Returns the arguments for the nightly step: `vault recode --prune`, for one night's part of the data.
     pub(crate) fn nightly(options: Options) -> Self {
         Self { dry_run: false, prune: true, is_nightly: true, options }
     }
@@ -46,9 +49,10 @@ impl Recode {
 pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let planned = match recode.is_nightly {
-        true => task::Recode::plan_night(&session, &state, context.screen).await?,
-        false => Some(task::Recode::plan(&session, &state, context.screen).await?),
+    let planned = if recode.is_nightly {
+        task::Recode::plan_night(&session, &state, context.screen).await?
+    } else {
+        Some(task::Recode::plan(&session, &state, context.screen).await?)
     };
     let Some(mut planned) = planned else {
         context.screen.remark("Older data stays as it is tonight: it needs more machines up, or more room")?;
@@ -66,9 +70,9 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     if recode.is_nightly && weak.is_empty() {
         context.screen.remark("No older data needs recoding")?;
     } else if recode.dry_run || weak.is_empty() {
-        describe(context, &session, weak)?;
+        print_plan(context, &session, weak)?;
     } else {
-        code = convert(context, &session, &mut planned).await?;
+        code = run_plan(context, &session, &mut planned).await?;
     }
     if recode.is_nightly && state.behind {
         context.screen.remark("Nothing is pruned while commits may be missing")?;
@@ -85,26 +89,33 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     Ok(code)
 }
 
-fn bears(session: &Session) -> String {
+/// Describes how many failures the current scheme tolerates.
+fn tolerance(session: &Session) -> String {
     match session.scheme().m() {
         0 => "is as safe as one machine can make it".into(),
         losses => human::survival(losses),
     }
 }
 
-fn describe(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::Result<()> {
+/// Prints what would be recoded.
+fn print_plan(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::Result<()> {
     let screen = context.screen;
-    let bears = bears(session);
+    let tolerance = tolerance(session);
     if screen.json {
         screen.object(&json!({ "stripes": weak.stripes(), "bytes": weak.bytes }))
     } else if weak.is_empty() {
-        screen.remark(format!("Everything in the vault {bears}: there is nothing to recode"))
+        screen.remark(format!("Everything in the vault {tolerance}: there is nothing to recode"))
     } else {
-        screen.remark(format!("{} would be recoded: new data {bears}, this data does not", human::size(weak.bytes)))
+        screen.remark(format!("{} would be recoded: new data {tolerance}, this data does not", human::size(weak.bytes)))
     }
 }
 
-async fn convert(context: &Context<'_>, session: &Session, planned: &mut task::Recode<'_>) -> anyhow::Result<ExitCode> {
+/// Recodes the planned data, showing a progress bar.
+async fn run_plan(
+    context: &Context<'_>,
+    session: &Session,
+    planned: &mut task::Recode<'_>,
+) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let writer = context.writer(session).await?;
     let size = human::size(planned.weak().bytes);
@@ -113,7 +124,11 @@ async fn convert(context: &Context<'_>, session: &Session, planned: &mut task::R
     meter.follow(&progress, session);
     let meter = Mutex::new(Some(meter));
     let observer = Relay::new(screen, |notice| match notice {
-        Notice::Committing => meter.lock().iter().for_each(|meter| meter.say("committing")),
+        Notice::Committing => {
+            if let Some(meter) = meter.lock().as_ref() {
+                meter.say("committing");
+            }
+        }
         notice => {
             *meter.lock() = None;
             screen.notice(notice);
@@ -123,7 +138,7 @@ async fn convert(context: &Context<'_>, session: &Session, planned: &mut task::R
     if screen.json {
         screen.object(&json!(recoded))?;
     } else {
-        screen.remark(format!("recoded {size} of files and snapshots: the data now {}", bears(session)))?;
+        screen.remark(format!("recoded {size} of files and snapshots: the data now {}", tolerance(session)))?;
     }
     if let Some(why) = &recoded.degraded {
         screen.warn(why);

@@ -30,11 +30,15 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
     delete_all(context, context.open_as_owner().await?, delete.yes).await
 }
 
-/// Empties the vault, after asking unless the user has `agreed`.
-pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: bool) -> anyhow::Result<ExitCode> {
+/// Empties the vault and prunes it. Asks for confirmation unless `is_confirmed` is set.
+pub(crate) async fn delete_all(
+    context: &Context<'_>,
+    session: Session,
+    is_confirmed: bool,
+) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     Deletion::check_right(&session)?;
-    // This comes before the count, as a mount that has ended may still be uploading.
+    // Take over the mounts' staging before counting, because a mount that has ended may still be uploading.
     let staged = Doomed::take(screen, &session).await?;
     let deletion = Deletion::plan(&session, &context.state(&session, false).await?).await?;
     let Deletion { name, devices, .. } = &deletion;
@@ -44,13 +48,13 @@ pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: 
         human::size(deletion.bytes),
         human::count(deletion.snapshots, "snapshot")
     );
-    if !agreed {
-        let sent_away = match &devices[..] {
+    if !is_confirmed {
+        let revoked = match &devices[..] {
             [] => String::new(),
             devices => format!("Devices to be revoked permanently: {}.\n", devices.join(", ")),
         };
         agree(&format!(
-            "This deletes everything in vault {name}, for all of its devices: {what}.\n{sent_away}After a few days \
+            "This deletes everything in vault {name}, for all of its devices: {what}.\n{revoked}After a few days \
              nobody can bring it back.\n"
         ))?;
     }

@@ -1,4 +1,7 @@
-//! `potluck device`: grants and revokes access to the vault for other machines and people.
+//! `potluck device`: grants and revokes access to the vault for other computers and people.
+//!
+//! A *device* is a key that the vault's owner has certified, with rights and an optional expiry. It is handed over as a
+//! token. Revoking a device can also change the vault's keys, which starts a new key *epoch*.
 
 use clap::{Args, Subcommand, ValueEnum};
 use owo_colors::Style;
@@ -12,8 +15,8 @@ use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::{Cell, Table};
 
-/// What revoking does not do.
-const KEYS_STAY: &str = "It keeps the vault's keys: anyone who had access and runs a node can still read what is \
+/// The caveat after a revocation that has not changed the vault's keys.
+const UNCHANGED_KEYS_WARNING: &str = "It keeps the vault's keys: anyone who had access and runs a node can still read what is \
                          stored later. With --new-keys that ends, but versions before 0.3 cannot read the vault then.";
 
 #[derive(Debug, Subcommand)]
@@ -86,7 +89,7 @@ impl Role {
     }
 }
 
-/// What a device may do, in words.
+/// Returns the value of `--may` that corresponds to these rights.
 pub(crate) fn may(rights: Rights) -> &'static str {
     if rights.contains(Rights::ALL) {
         "everything"
@@ -130,7 +133,9 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
         value["token"] = text.into();
         screen.object(&value)?;
     } else {
-        short.map_or(Ok(()), |_| screen.code(&text))?;
+        if short.is_some() {
+            screen.code(&text)?;
+        }
         screen.line(text)?;
         screen.remark("")?;
         screen.remark(
@@ -146,7 +151,8 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::Success)
 }
 
-/// Once the keys have changed the list is no part of the state, which a thief may have spoiled.
+/// Returns the state from which to list the devices. After the first key change, the list is no longer part of the
+/// vault's state, which a thief may have made unreadable, so an empty state is used.
 async fn list_state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
     if session.access().guard().epoch > 0 {
         Ok(session.offline().blank_state().await?)
@@ -168,7 +174,9 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         screen.warn(format!("the entry of {name:?} cannot be read: 'potluck device add' and 'revoke' take its name"));
     }
     if screen.json {
-        devices.iter().try_for_each(|device| screen.object(&object(device, now_ms)))?;
+        for device in &devices {
+            screen.object(&object(device, now_ms))?;
+        }
     } else if devices.is_empty() {
         screen.remark(
             "No device was let in: 'potluck device add NAME' does that. Devices set up with the vault's words are not \
@@ -185,10 +193,9 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
                 (_, ms) => human::date(ms).into(),
             };
             let since = human::date(device.cert.issued_ms());
+            let suffix = if device.cert.device() == session.device() { " (this one)" } else { "" };
             table.row([
-                (human::name(device.name.as_bytes())
-                    + if device.cert.device() == session.device() { " (this one)" } else { "" })
-                .into(),
+                (human::name(device.name.as_bytes()) + suffix).into(),
                 may(device.cert.rights()).into(),
                 since.into(),
                 until,
@@ -208,7 +215,7 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
     let screen = context.screen;
     let (devices, unlisted) = session.devices().list_readable(&state).await?;
     let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::LIVE_SET);
-    let keeps_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
+    let may_have_own_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
     if !is_known && unlisted.lost > 0 {
         screen.warn(format!("the list of devices cannot be read: check that {name:?} is spelt as when it was let in"));
@@ -231,8 +238,12 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
         screen.remark(format!(
             "{name} may not use the vault any more. It may still have the data that it read before."
         ))?;
-        screen.remark(if has_new_keys { "What is stored from now on has new keys." } else { KEYS_STAY })?;
-        if keeps_backups {
+        screen.remark(if has_new_keys {
+            "What is stored from now on has new keys."
+        } else {
+            UNCHANGED_KEYS_WARNING
+        })?;
+        if may_have_own_backups {
             screen.remark(
                 "No agent thins out its backups from now on. 'potluck forget' removes those that you do not need.",
             )?;

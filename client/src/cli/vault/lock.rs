@@ -1,4 +1,7 @@
-//! `potluck vault lock` and `delay`: the words stay on paper, and time guards deletion.
+//! `potluck vault lock` and `vault delay`, the two protections against theft and ransomware.
+//!
+//! *Locking* removes the recovery phrase from this computer and leaves it a device key that can be revoked. The *delay*
+//! is the deletion grace period: how long nodes keep the data that a device has deleted.
 
 use std::time::Duration;
 
@@ -18,8 +21,8 @@ use crate::cli::options::Options;
 use crate::cli::sheet::ask_for_paper;
 use crate::cli::terminal::exposure::warn_of_words;
 
-/// A longer delay is a slip.
-const LONGEST: Duration = Duration::from_secs(3650 * 86_400);
+/// A longer grace period is taken to be a typo.
+const MAX_DELAY: Duration = Duration::from_secs(3650 * 86_400);
 
 #[derive(Debug, Args)]
 #[command(
@@ -40,16 +43,16 @@ pub(crate) struct Lock {
 read a vault that has ever had a delay.")]
 pub(crate) struct Delay {
     /// The new delay, e.g. 14d, or off; omit it to show the delay
-    #[arg(value_name = "TIME", value_parser = span)]
+    #[arg(value_name = "TIME", value_parser = parse_delay)]
     delay: Option<Duration>,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-fn span(text: &str) -> Result<Duration, String> {
+fn parse_delay(text: &str) -> Result<Duration, String> {
     match text.parse() {
         _ if text.eq_ignore_ascii_case("off") => Ok(Duration::ZERO),
-        Ok(Span(delay)) if delay > LONGEST => Err("that is more than ten years".into()),
+        Ok(Span(delay)) if delay > MAX_DELAY => Err("that is more than ten years".into()),
         read => read.map(|Span(delay)| delay).map_err(|error| error.to_string()),
     }
 }
@@ -59,15 +62,16 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
     let passphrase = context.passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
     session.access().unlock(ask_for_paper(context)?)?;
-    let is_for_nights = session.folder().nightly_home().path().exists();
-    let kept = passphrase.clone().filter(|_| args.keep_passphrase || !is_for_nights);
-    waiting(screen, "nodes to list this machine", session.access().lock(protection(&kept))).await?;
-    if kept != passphrase {
+    // The nightly backup cannot type a passphrase, so a key that it shares gets none.
+    let has_nightly_device = session.folder().nightly_home().path().exists();
+    let new_passphrase = if args.keep_passphrase || !has_nightly_device { passphrase.clone() } else { None };
+    waiting(screen, "nodes to list this machine", session.access().lock(protection(&new_passphrase))).await?;
+    if new_passphrase != passphrase {
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
     crate::system::join::use_one_key(crate::cli::machine::host(context), session.folder()).await?;
-    let exposure = search_for_words(context, &session).await;
-    tell(context, &session, Some(&exposure))?;
+    let exposure = search_for_phrase(context, &session).await;
+    print_protection(context, &session, Some(&exposure))?;
     screen.remark(
         "Copies of this machine's old key file still have the words. A founder also runs 'potluck node lock-key'.",
     )?;
@@ -75,42 +79,49 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
     Ok(ExitCode::Success)
 }
 
+/// Runs `vault sheet --check`: tests the user's recovery phrase against the vault.
 pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let folder = context.folder()?;
     let words = context.ask_words()?;
     phrase_check::check_words(&folder, &words, (context.environment.clock)())?;
-    match context.screen.json {
-        true => context.screen.object(&json!({ "checked": true }))?,
-        false => context.screen.line("These are the vault's words. Put the paper back, away from this computer.")?,
+    if context.screen.json {
+        context.screen.object(&json!({ "checked": true }))?;
+    } else {
+        context.screen.line("These are the vault's words. Put the paper back, away from this computer.")?;
     }
     Ok(ExitCode::Success)
 }
 
 pub(super) async fn delay(context: &Context<'_>, args: Delay) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    if let Some(delay) = args.delay.filter(|delay| session.access().guard().epoch > 0 || !delay.is_zero()) {
+    // Before the first key epoch there is no grace period, so turning it off changes nothing.
+    if let Some(delay) = args.delay
+        && (session.access().guard().epoch > 0 || !delay.is_zero())
+    {
         context.unlock(&session)?;
         waiting(context.screen, "nodes to take the new delay", session.access().set_delay(delay)).await?;
     }
-    tell(context, &session, None)?;
+    print_protection(context, &session, None)?;
     session.close().await;
     Ok(ExitCode::Success)
 }
 
-async fn search_for_words(context: &Context<'_>, session: &Session) -> Exposure {
+/// Searches the vault for files that contain its recovery phrase, and warns about them.
+async fn search_for_phrase(context: &Context<'_>, session: &Session) -> Exposure {
     let found =
         waiting(context.screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
     warn_of_words(context.screen, found)
 }
 
-fn tell(context: &Context<'_>, session: &Session, exposure: Option<&Exposure>) -> std::io::Result<()> {
+fn print_protection(context: &Context<'_>, session: &Session, exposure: Option<&Exposure>) -> std::io::Result<()> {
     let screen = context.screen;
     let guard = Guarded::of(session);
     let Guarded { locked, epoch, delay_seconds, outdated, .. } = &guard;
-    match screen.json {
-        true => screen.object(&json!({
+    if screen.json {
+        screen.object(&json!({
             "locked": locked, "epoch": epoch, "delay_seconds": delay_seconds, "outdated": outdated, "words_in": exposure,
-        })),
-        false => screen.line(format!("Vault {}: {}.", session.folder().name(), human::name(guard.text().as_bytes()))),
+        }))
+    } else {
+        screen.line(format!("Vault {}: {}.", session.folder().name(), human::name(guard.text().as_bytes())))
     }
 }

@@ -1,4 +1,6 @@
-//! `potluck vault move`: leads out of a vault whose words somebody else may have.
+//! `potluck vault move`: copies all files and snapshots into another vault, compares them, and deletes the old vault.
+//!
+//! A vault's recovery phrase cannot be changed, so this is the remedy when somebody else may know it.
 
 use std::sync::Arc;
 
@@ -44,40 +46,46 @@ pub(crate) struct MoveVault {
     pub(super) options: Options,
 }
 
-/// Moves the chosen vault into the one with this `name`, and then deletes it. The member has agreed to that.
+/// Moves the selected vault into the one called `name`, and deletes it. The caller has obtained the user's
+/// confirmation.
 pub(in crate::cli) async fn move_into(context: &Context<'_>, name: &str) -> anyhow::Result<ExitCode> {
     run(context, MoveVault { to: name.into(), at: None, keep: false, yes: true, options: Options::default() }).await
 }
 
 pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let ends = !args.keep && args.at.is_none() && context.options.sources.is_empty();
+    let deletes_old = !args.keep && args.at.is_none() && context.options.sources.is_empty();
     let name = &args.to;
     let options = Options { sources: Vec::new(), ..context.options.clone() };
     let to = Context { vault: Some(name.clone()), options, ..context.at(None) }.open().await?;
-    let from = if ends { context.open_as_owner().await? } else { context.open().await? };
-    let mut state = context.state_at(&from, args.at, ends).await?;
+    let from = if deletes_old { context.open_as_owner().await? } else { context.open().await? };
+    let mut state = context.state_at(&from, args.at, deletes_old).await?;
     let mut planned = Move::plan(&from, &state, &to).await?;
-    if ends && !args.yes {
+    if deletes_old && !args.yes {
         agree(&format!(
             "Once vault {name} has all of it, vault {} is deleted, and its devices revoked.\n",
             from.folder().name()
         ))?;
     }
-    if ends && unpublished::publish_unfinished_files(&from, &state).await? {
+    if deletes_old && unpublished::publish_unfinished_files(&from, &state).await? {
         screen.warn("files that a mount has not finished writing are moved as conflict copies");
         state = context.state(&from, true).await?;
         planned = Move::plan(&from, &state, &to).await?;
     }
-    [&from, &to].iter().for_each(|session| session.connection().outlast(OUTAGE));
-    let meter = |doing| {
+    from.connection().outlast(OUTAGE);
+    to.connection().outlast(OUTAGE);
+    let meter = |label| {
         let progress = Arc::new(Progress::default());
-        let mut meter = Meter::bytes(screen, doing, 0);
+        let mut meter = Meter::bytes(screen, label, 0);
         meter.follow(&progress, &to);
         (progress, meter)
     };
-    planned.copy(&meter("copying").0).await?;
-    let copied = planned.compare(&meter("comparing").0).await;
+    let (progress, bar) = meter("copying");
+    planned.copy(&progress).await?;
+    drop(bar);
+    let (progress, bar) = meter("comparing");
+    let copied = planned.compare(&progress).await;
+    drop(bar);
     if matches!(copied, Err(TaskError::NotCopied(_))) {
         screen.warn(format!("a move replaces no file. Move one that has changed aside with 'potluck mv --vault {name}', and run this again"));
     }
@@ -96,11 +104,13 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
         screen
             .note(format!("your copies stay with the old vault: 'potluck copy NEW-FOLDER --vault {name}' begins one"));
     }
-    if !ends {
+    if !deletes_old {
         to.close().await;
         from.close().await;
         return Ok(ExitCode::Success);
     }
+
+    // Delete the old vault only if nothing has changed in it since it was copied.
     if !staged::waits(screen, from.folder()).await.is_empty() {
         return Err(Usage(
             "the old vault stays, as changes of a mount wait: 'potluck mount --flush', then run this again".into(),

@@ -1,4 +1,7 @@
-//! `potluck vault recover`: gets a vault back from its sheet, and locks a thief out.
+//! `potluck vault recover`: sets a vault up on this computer from its recovery sheet.
+//!
+//! After a theft it also *locks the thief out*: it revokes the stolen devices, changes the keys, and undoes recent
+//! deletions. `potluck recover`, which restores a whole computer, shares the advice that is printed afterwards.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -57,8 +60,8 @@ pub(crate) struct Recover {
 
 pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let asks = !args.yes && std::io::stdin().is_terminal();
-    if args.stolen && !args.yes && !asks {
+    let is_interactive = !args.yes && std::io::stdin().is_terminal();
+    if args.stolen && !args.yes && !is_interactive {
         return Err(Usage("there is no terminal for the questions: add --yes. Nothing was changed".into()).into());
     }
     let folder = named_folder(context, &args.keeping)?;
@@ -71,11 +74,11 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         (session, passphrase, None)
     } else {
         let folder = new_folder(context, &args.keeping)?;
-        let paper = Paper::read(context, file)?;
-        // A slip here must not cost the 24 words that were just typed.
+        let sheet_input = Paper::read(context, file)?;
+        // `offer` asks again after a typo, so that the user need not retype the recovery phrase.
         let passphrase =
             if args.keeping.no_passphrase { None } else { passphrase::offer(&context.options, !args.yes)? };
-        let found = paper.recover(context, folder, protection(&passphrase)).await;
+        let found = sheet_input.recover(context, folder, protection(&passphrase)).await;
         if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
             context.screen.warn(
                 "a machine that has moved or was set up anew is found with --at ADDRESS. That needs a member whose \
@@ -87,85 +90,95 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         staged::rescue_stranded(context, &session).await;
         (session, passphrase, Some(recovered.state))
     };
-    let is_stolen = args.stolen || (asks && prompt::yes("Was the old machine stolen, or infected?", false)?);
+    let is_stolen = args.stolen || (is_interactive && prompt::yes("Was the old machine stolen, or infected?", false)?);
     if is_stolen || session.access().guard().was_locked {
         match waiting(screen, "nodes to list this machine", session.access().lock(protection(&passphrase))).await {
             Ok(()) => screen.remark("This machine is locked: it does not keep the words.")?,
-            // Without a quorum, the nodes that are up can still take the revocations.
+            // Without a quorum, the nodes that are up can still accept the revocations.
             Err(SessionError::NoQuorum(_)) if is_stolen && session.access().guard().was_locked => {
                 screen.warn("this machine has the words until this command succeeds")
             }
-            Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(NOT_OUT)),
+            Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(LOCKOUT_UNFINISHED)),
             Err(why) => screen.warn(format!("this machine has the words until 'potluck vault lock' succeeds ({why})")),
         }
     }
-    let out = if is_stolen { Some(lock_out(context, &session, &args, asks).await?) } else { None };
+    let lockout = if is_stolen { Some(lock_out(context, &session, &args, is_interactive).await?) } else { None };
     let state: State = match found {
         Some(state) if !is_stolen => state,
         _ => context.state(&session, false).await?,
     };
     show_found(context, &session, &state).await?;
-    if !out.as_ref().is_some_and(|out| out.secret_exposed) {
+    if !lockout.as_ref().is_some_and(|lockout| lockout.secret_exposed) {
         screen.remark(
             "'potluck recover' puts a lost computer's files and settings here. 'potluck join' only sets up backups.",
         )?;
     }
-    let code = out.map_or(Ok(ExitCode::Success), |out| tell_of_theft(screen, session.folder(), &out))?;
+    let code = lockout.map_or(Ok(ExitCode::Success), |lockout| tell_of_theft(screen, session.folder(), &lockout))?;
     session.close().await;
     Ok(code)
 }
 
-const NOT_OUT: &str = "the vault is on this machine, but this is NOT finished. If the stolen node is missed, the \
+const LOCKOUT_UNFINISHED: &str = "the vault is on this machine, but this is NOT finished. If the stolen node is missed, the \
                        founder runs 'potluck node lost NAME'. Then run 'potluck vault recover --stolen' again";
 
-async fn lock_out(context: &Context<'_>, session: &Session, args: &Recover, asks: bool) -> anyhow::Result<LockedOut> {
+/// Asks which devices were stolen and when, revokes them, and undoes the deletions since then.
+async fn lock_out(
+    context: &Context<'_>,
+    session: &Session,
+    args: &Recover,
+    is_interactive: bool,
+) -> anyhow::Result<LockedOut> {
     let theft = Theft::survey(session).await?;
     let mut stolen = args.device.clone();
-    for device in theft.devices().filter(|_| args.device.is_empty()) {
-        let question =
-            format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));
-        let is_likely = Theft::suspects(device);
-        if if asks { prompt::yes(&question, is_likely)? } else { is_likely } {
-            stolen.push(device.name.clone());
+    if args.device.is_empty() {
+        for device in theft.devices() {
+            let question =
+                format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));
+            let is_likely = Theft::suspects(device);
+            let was_stolen = if is_interactive { prompt::yes(&question, is_likely)? } else { is_likely };
+            if was_stolen {
+                stolen.push(device.name.clone());
+            }
         }
     }
     let question = "When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know: ";
     let since = match args.since {
-        None if asks => prompt::until(question, None, |answer| dates::parse(answer).map(Some))?,
+        None if is_interactive => prompt::until(question, None, |answer| dates::parse(answer).map(Some))?,
         given => given,
     };
-    let mut out = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(NOT_OUT)?;
+    let mut lockout = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(LOCKOUT_UNFINISHED)?;
     let found =
         waiting(context.screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
-    out.secret_exposed |= found.as_ref().is_ok_and(|found| !found.files.is_empty());
+    lockout.secret_exposed |= found.as_ref().is_ok_and(|found| !found.files.is_empty());
     tell_of_search(context.screen, found, since.is_some());
-    Ok(out)
+    Ok(lockout)
 }
 
-pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, out: &LockedOut) -> anyhow::Result<ExitCode> {
+/// Prints the result of locking a thief out, and the steps that remain.
+pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, lockout: &LockedOut) -> anyhow::Result<ExitCode> {
     if screen.json {
-        screen.object(&json!(out))?;
+        screen.object(&json!(lockout))?;
     }
-    screen.remark(match &out.revoked[..] {
+    screen.remark(match &lockout.revoked[..] {
         [] => "\nNo device was left to revoke.".into(),
         names => format!("\nRevoked: {}. What is stored from now on has new keys.", names.join(", ")),
     })?;
-    if !out.remaining.is_empty() {
+    if !lockout.remaining.is_empty() {
         screen.remark(format!(
             "These keep their access, until 'potluck device revoke NAME': {}.",
-            out.remaining.join(", ")
+            lockout.remaining.join(", ")
         ))?;
     }
-    let code = match &out.undone {
+    let code = match &lockout.undone {
         Some(undone) => tell_undone(screen, undone)?,
         None => {
             screen.warn("no machine that is up keeps a history, so nothing was brought back: try 'potluck undelete'");
             ExitCode::LeftOut
         }
     };
-    let [evict, words, missing] = theft_advice(vault, out);
+    let [evict, words, missing] = theft_advice(vault, lockout);
     screen.remark(evict)?;
-    if out.secret_exposed {
+    if lockout.secret_exposed {
         screen.warn(words)
     } else {
         screen.remark(words)?
@@ -174,21 +187,23 @@ pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, out: &LockedOu
     Ok(code)
 }
 
-/// The steps that remain after a theft, in their order: the stolen machine's node, the words, and what is missing.
-pub(crate) fn theft_advice(vault: &VaultFolder, out: &LockedOut) -> [Message; 3] {
-    [eviction(vault, out), new_words(vault, out), still_missing(out)]
+/// Returns the advice after a theft, in order: evicting the stolen computer's node, changing the recovery phrase, and
+/// what is still missing.
+pub(crate) fn theft_advice(vault: &VaultFolder, lockout: &LockedOut) -> [Message; 3] {
+    [eviction_advice(vault, lockout), new_phrase_advice(vault, lockout), still_missing(lockout)]
 }
 
-fn eviction(vault: &VaultFolder, out: &LockedOut) -> Message {
-    let (label, id) = out.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
+/// Explains how to remove the stolen computer's node from the cluster.
+fn eviction_advice(vault: &VaultFolder, lockout: &LockedOut) -> Message {
+    let (label, id) = lockout.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
     let mut text = format!(
         "If {} ran on that machine, the founder now runs 'potluck node evict {id}' on the founder's machine. If that is \
          the stolen one, follow \"A stolen founder\" in the manual's page on theft. It needs the cluster's 24 words.",
         human::name(label.as_bytes())
     );
     let mut guests = String::new();
-    if !out.admitted.is_empty() {
-        let names = human::name(out.admitted.join(", ").as_bytes());
+    if !lockout.admitted.is_empty() {
+        let names = human::name(lockout.admitted.join(", ").as_bytes());
         guests = format!("It has admitted {names}. Is any of them the thief's?");
         text += &format!("\n{guests}");
     }
@@ -201,73 +216,79 @@ fn eviction(vault: &VaultFolder, out: &LockedOut) -> Message {
         );
     };
     let name = table.names().plain_label(&node);
-    let step = match table.losses().is_stolen(&node) {
-        true => {
-            format!(
-                "{name} can no longer open your backups. But it is still one of the club's machines, so Potluck has \
-                 asked the founder to shut it out of the club too."
-            )
-        }
-        false => format!("If your machine {name} was the stolen computer, ask the founder to remove it from the club."),
+    let step = if table.losses().is_stolen(&node) {
+        format!(
+            "{name} can no longer open your backups. But it is still one of the club's machines, so Potluck has \
+             asked the founder to shut it out of the club too."
+        )
+    } else {
+        format!("If your machine {name} was the stolen computer, ask the founder to remove it from the club.")
     };
     let plain =
         format!("{step} If you have the founder's paper with the club's key, you can do that here yourself. {guests}");
     Message::new(plain.trim_end(), text).offering(&Remedy::EvictMachine { node })
 }
 
-fn new_words(vault: &VaultFolder, out: &LockedOut) -> Message {
+/// Explains when and how to move to a vault with a new recovery phrase.
+fn new_phrase_advice(vault: &VaultFolder, lockout: &LockedOut) -> Message {
     const DANGER: &str = "the thief has your 24 words, and can still read and delete everything";
     let advice = format!(
         "{DANGER}. Then move into a vault with new words, with a token from the founder: 'potluck vault create TOKEN \
          --name new', then 'potluck vault move --vault {} --to new'",
         vault.name()
     );
-    let cure = "In that case, move your backups to new words.";
-    let message = match out.secret_exposed {
-        true => Message::new(
+    let remedy = "In that case, move your backups to new words.";
+    let message = if lockout.secret_exposed {
+        Message::new(
             format!(
-                "One of your computers seems to have stored the words. If that is the stolen one, {DANGER}. {cure}"
+                "One of your computers seems to have stored the words. If that is the stolen one, {DANGER}. {remedy}"
             ),
             format!(
                 "it seems that a machine of this vault was never locked, or could read the words. If that is the stolen \
                  one, {advice}"
             ),
-        ),
-        false => Message::new(
+        )
+    } else {
+        Message::new(
             format!(
-                "If your recovery sheet was stolen too, or you kept it as a file on that computer, {DANGER}. {cure}"
+                "If your recovery sheet was stolen too, or you kept it as a file on that computer, {DANGER}. {remedy}"
             ),
             format!("If your 24 words were stored on the stolen computer, {advice}."),
-        ),
+        )
     };
     message.offering(&Remedy::NewWords)
 }
 
-fn still_missing(out: &LockedOut) -> Message {
-    let (Some(undone), Some(snapshots)) = (&out.undone, out.still_missing) else {
-        let doubt = "It is not known whether anything is still missing";
-        let plain = format!("{doubt}. Look at the deleted files when more machines are on.");
-        return Message::new(plain, format!("{doubt}: run this again when more machines are up."))
+/// Says which of the deleted data has not come back.
+fn still_missing(lockout: &LockedOut) -> Message {
+    let (Some(undone), Some(snapshots)) = (&lockout.undone, lockout.still_missing) else {
+        let uncertainty = "It is not known whether anything is still missing";
+        let plain = format!("{uncertainty}. Look at the deleted files when more machines are on.");
+        return Message::new(plain, format!("{uncertainty}: run this again when more machines are up."))
             .offering(&Remedy::FindDeleted);
     };
-    let mut missing = Vec::from_iter(out.still_lost.iter().map(|large| large.text()));
-    missing
-        .extend((undone.unreadable > 0).then(|| format!("{} of the history", human::count(undone.unreadable, "part"))));
-    missing.extend((snapshots > 0).then(|| {
-        format!("{} from before that time, which 'potluck undelete' lists", human::count(snapshots, "snapshot"))
-    }));
-    match missing.is_empty() {
-        true if undone.snapshots + undone.files > 0 => Message::new(
+    let mut missing = Vec::from_iter(lockout.still_lost.iter().map(|large| large.text()));
+    if undone.unreadable > 0 {
+        missing.push(format!("{} of the history", human::count(undone.unreadable, "part")));
+    }
+    if snapshots > 0 {
+        missing.push(format!(
+            "{} from before that time, which 'potluck undelete' lists",
+            human::count(snapshots, "snapshot")
+        ));
+    }
+
+    if !missing.is_empty() {
+        Message::new("Some of what was deleted has not come back.", format!("Still missing: {}.", missing.join("; ")))
+            .offering(&Remedy::FindDeleted)
+    } else if undone.snapshots + undone.files > 0 {
+        Message::new(
             "The recovery has undone recent removals from your backups, as they may have been the thief's. If one was \
              yours, you can repeat it under “Find files”.",
             "No backup is missing now. All recent deletions are undone, as they may have been the thief's. If one was \
              yours, repeat it.",
-        ),
-        true => Message::new("The thief has deleted none of your backups.", "No backup is missing now."),
-        false => Message::new(
-            "Some of what was deleted has not come back.",
-            format!("Still missing: {}.", missing.join("; ")),
         )
-        .offering(&Remedy::FindDeleted),
+    } else {
+        Message::new("The thief has deleted none of your backups.", "No backup is missing now.")
     }
 }

@@ -1,4 +1,6 @@
-//! Reads lists of paths, written by people or by programs.
+//! Reads the lists of paths for `backup --files-from` and `--files-from-raw`.
+//!
+//! The first kind may be written by hand, so it allows comments, quotes and `~`. The second is taken literally.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,12 +17,12 @@ use crate::cli::failure::Usage;
 use crate::os::NameBytes;
 
 /// Longest list, in bytes: some millions of paths.
-const LIMIT: u64 = 512 << 20;
+const MAX_LIST_BYTES: u64 = 512 << 20;
 
 /// Reads one path per line.
 pub(super) fn lines(file: &Path, disks: &MountedDisks) -> anyhow::Result<Vec<PathBuf>> {
-    match open(file).and_then(|source| Text::read(source, LIMIT)) {
-        Ok(list) => Ok(list.all_lines().filter_map(|line| meant(line, disks)).collect()),
+    match open(file).and_then(|source| Text::read(source, MAX_LIST_BYTES)) {
+        Ok(list) => Ok(list.all_lines().filter_map(|line| parse_line(line, disks)).collect()),
         Err(why @ TextError::Nul(_)) => {
             Err(Usage(format!("{}: {why}. --files-from-raw reads what 'find -print0' writes", human::path(file)))
                 .into())
@@ -32,9 +34,9 @@ pub(super) fn lines(file: &Path, disks: &MountedDisks) -> anyhow::Result<Vec<Pat
 /// Reads NUL-separated paths, taking each literally.
 pub(super) fn raw(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut bytes = Vec::new();
-    match open(file).and_then(|source| Ok(source.take(LIMIT + 1).read_to_end(&mut bytes)? as u64)) {
-        Ok(..=LIMIT) => Ok(bytes.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(path).collect()),
-        Ok(_) => Err(typed::unreadable(file, TextError::TooLong(LIMIT))),
+    match open(file).and_then(|source| Ok(source.take(MAX_LIST_BYTES + 1).read_to_end(&mut bytes)? as u64)) {
+        Ok(..=MAX_LIST_BYTES) => Ok(bytes.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(path).collect()),
+        Ok(_) => Err(typed::unreadable(file, TextError::TooLong(MAX_LIST_BYTES))),
         Err(why) => Err(typed::unreadable(file, why)),
     }
 }
@@ -47,39 +49,44 @@ fn path(bytes: &[u8]) -> PathBuf {
     OsStr::from_bytes(bytes).into_owned().into()
 }
 
-/// The path on a line. An existing path is taken literally, even if it begins with `#` or ends in a blank.
-fn meant(line: Line<'_>, disks: &MountedDisks) -> Option<PathBuf> {
+/// Returns the path on a line, or `None` for a comment. An existing path is taken literally, even if it begins with `#`
+/// or ends in a space.
+fn parse_line(line: Line<'_>, disks: &MountedDisks) -> Option<PathBuf> {
     // The names of macOS folder icons end in a carriage return, which was stripped with the line ending.
-    let mut exact = [path(line.raw), path(&[line.raw, b"\r"].concat())].into_iter();
-    exact.find(|path| disks.hung_target(path).is_some() || is_there(path)).or_else(|| {
-        let bare = line.as_str().map_or(line.bytes, |line| text::unquoted(line).as_bytes());
-        (!line.bytes.starts_with(b"#")).then(|| spelled(&path(bare), disks))
-    })
+    let literal = [path(line.raw), path(&[line.raw, b"\r"].concat())];
+    if let Some(existing) = literal.into_iter().find(|path| disks.hung_target(path).is_some() || exists(path)) {
+        return Some(existing);
+    }
+    if line.bytes.starts_with(b"#") {
+        return None;
+    }
+    let unquoted = line.as_str().map_or(line.bytes, |line| text::unquoted(line).as_bytes());
+    Some(spelled(&path(unquoted), disks))
 }
 
 /// Finds a typed path on disk: expands `~`, and tries both Unicode forms of letters like `ü`.
 pub(super) fn spelled(typed: &Path, disks: &MountedDisks) -> PathBuf {
-    // A path in ASCII has no other spelling.
+    // An ASCII path has no other Unicode form, and a disk that hangs must not be touched.
     if typed.as_os_str().is_ascii() || disks.hung_target(&expanded(typed.into())).is_some() {
         return expanded(typed.into());
     }
-    if is_there(typed) {
+    if exists(typed) {
         return typed.into();
     }
-    expanded(typed.into()).iter().fold(PathBuf::new(), |folder, name| {
-        let others = name
-            .to_str()
-            .filter(|name| !name.is_ascii())
-            .map(|name| [name.into(), text::composed(name).into_owned(), text::decomposed(name)]);
-        others
-            .into_iter()
-            .flatten()
-            .map(|name| folder.join(name))
-            .find(|path| is_there(path))
-            .unwrap_or_else(|| folder.join(name))
-    })
+    let mut resolved = PathBuf::new();
+    for name in expanded(typed.into()).iter() {
+        resolved = existing_form(&resolved, name).unwrap_or_else(|| resolved.join(name));
+    }
+    resolved
 }
 
-fn is_there(path: &Path) -> bool {
+/// Finds the entry of `folder` that has this non-ASCII name, as typed or in either Unicode normalization form.
+fn existing_form(folder: &Path, name: &OsStr) -> Option<PathBuf> {
+    let name = name.to_str().filter(|name| !name.is_ascii())?;
+    let forms: [String; 3] = [name.into(), text::composed(name).into_owned(), text::decomposed(name)];
+    forms.into_iter().map(|form| folder.join(form)).find(|path| exists(path))
+}
+
+fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }

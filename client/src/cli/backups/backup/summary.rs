@@ -1,4 +1,4 @@
-//! Prints the result of a backup.
+//! Prints the result of `potluck backup`: warnings about what the snapshot lacks, and one summary line or JSON object.
 
 use std::time::Duration;
 
@@ -18,11 +18,16 @@ pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyho
             "new": new, "changed": changed, "unchanged": unchanged, "gone": gone, "bytes_to_read": bytes, "not_read": left_out,
         }))?);
     }
-    context.screen.line(format!("{}, {} to read; nothing was stored", counted(stats), human::size(stats.bytes)))?;
+    context.screen.line(format!(
+        "{}, {} to read; nothing was stored",
+        change_counts(stats),
+        human::size(stats.bytes)
+    ))?;
     Ok(())
 }
 
-fn counted(stats: &BackupStats) -> String {
+/// Formats the counts of new, changed, unchanged and deleted paths.
+fn change_counts(stats: &BackupStats) -> String {
     let mut text = format!("{} new, {} changed, {} unchanged", stats.new, stats.changed, stats.unchanged);
     if stats.gone > 0 {
         text.push_str(&format!(", {} gone", stats.gone));
@@ -68,23 +73,55 @@ pub(super) fn print_summary(
             "degraded": committed.degraded,
         }))?);
     }
-    for doubt in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
-        screen.warn(doubt);
+    warn_of_vault_problems(context, session, done);
+    warn_of_gaps(context, stats);
+    let id = short(&done.id);
+    if !done.complete {
+        screen.warn(format!(
+            "interrupted. The files stored so far are kept as the incomplete snapshot {id}: run the same command \
+             again to resume"
+        ));
+        return Ok(());
     }
-    if committed.rival {
+    // Only `check` knows how many failures the older data tolerates.
+    let which = if done.new_bytes < done.bytes { "the new data" } else { "it" };
+    screen.remark(format!(
+        "snapshot {id}: {}; {} read ({} new) in {}; {which} {}",
+        change_counts(stats),
+        human::size(stats.bytes),
+        human::size(done.new_bytes),
+        human::pace(stats.bytes, time),
+        human::survival_in_zones(committed.losses_survived, session.cluster().writer().vital_zone()),
+    ))?;
+    Ok(())
+}
+
+/// Warns about problems that concern the vault or this device, and not single files.
+fn warn_of_vault_problems(context: &Context<'_>, session: &Session, done: &BackedUp) {
+    let screen = context.screen;
+    for warning in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
+        screen.warn(warning);
+    }
+    if done.committed.rival {
         screen.warn(
             "another machine backs up with this device's token. The data from both is kept, but each needs a token of \
              its own: the vault's owner makes one with 'potluck device add NAME'",
         );
     }
-    if let Some(why) = &committed.degraded {
+    if let Some(why) = &done.committed.degraded {
         screen.warn(why);
     }
-    let without_room = stats.gaps.totals().get(&GapKind::Room).copied();
-    if let unread @ 1.. = stats.left_out.saturating_sub(without_room.map_or(0, |(files, _)| files)) {
-        screen.warn(format!("{} could not be read completely", human::count(unread, "path")));
+}
+
+/// Warns about the files that the snapshot lacks.
+fn warn_of_gaps(context: &Context<'_>, stats: &BackupStats) {
+    let screen = context.screen;
+    let without_space = stats.gaps.totals().get(&GapKind::Room).copied();
+    let unreadable = stats.left_out.saturating_sub(without_space.map_or(0, |(files, _)| files));
+    if unreadable > 0 {
+        screen.warn(format!("{} could not be read completely", human::count(unreadable, "path")));
     }
-    if let Some((files, bytes)) = without_room {
+    if let Some((files, bytes)) = without_space {
         let limit = if stats.meets_full_nodes { "the cluster" } else { "the vault's share or quota" };
         screen.warn(format!(
             "{limit} has no room for {} of {}; the rest is stored. Leave some folders out, or give \
@@ -93,6 +130,7 @@ pub(super) fn print_summary(
             human::size(bytes)
         ));
     }
+
     for link in stats.gaps.open().filter(|gap| gap.kind == GapKind::Link) {
         screen.warn(format!("{}. Only the link is stored: see 'potluck gaps'", gaps::line(link)));
     }
@@ -105,23 +143,4 @@ pub(super) fn print_summary(
     for mount in stats.gaps.all().iter().filter(|gap| gap.kind == GapKind::Mount) {
         screen.note(gaps::line(mount));
     }
-    let id = short(&done.id);
-    if !done.complete {
-        screen.warn(format!(
-            "interrupted. The files stored so far are kept as the incomplete snapshot {id}: run the same command \
-             again to resume"
-        ));
-        return Ok(());
-    }
-    // Only `check` knows how many losses the older data survives.
-    let which = if done.new_bytes < done.bytes { "the new data" } else { "it" };
-    screen.remark(format!(
-        "snapshot {id}: {}; {} read ({} new) in {}; {which} {}",
-        counted(stats),
-        human::size(stats.bytes),
-        human::size(done.new_bytes),
-        human::pace(stats.bytes, time),
-        human::survival_in_zones(committed.losses_survived, session.cluster().writer().vital_zone()),
-    ))?;
-    Ok(())
 }

@@ -1,4 +1,6 @@
-//! `potluck forget --erase`.
+//! `potluck forget --erase`: removes one path from the snapshots and from the nightly backup, and prunes its data.
+//!
+//! The work is done by `EraseOperation`, which the web UI uses too. This file shows its plan and asks for confirmation.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -20,27 +22,28 @@ use crate::cli::terminal::prompt;
 use crate::operations::erase::Erasing;
 use crate::os::NameBytes;
 
-/// Runs an erasure with a bar.
+/// Carries out a planned erase, showing a progress bar. With `now`, the deletion grace period is skipped.
 pub(crate) async fn run(
     context: &Context<'_>,
-    erasing: &Erasing<'_>,
+    operation: &Erasing<'_>,
     now: bool,
 ) -> anyhow::Result<(Erased, Vec<Message>)> {
     let progress = Arc::new(Progress::default());
     let mut meter = Meter::bytes(context.screen, "pruning", 0);
-    meter.follow(&progress, erasing.session);
-    erasing.run(&context.home, now, &progress, context.screen).await
+    meter.follow(&progress, operation.session);
+    operation.run(&context.home, now, &progress, context.screen).await
 }
 
-/// `None` unless other computers' files stay at the path.
-fn how_to_name_computers(erasing: &Erasing<'_>) -> Option<String> {
-    let flags = erasing.preview.kept_files.keys().map(|host| format!("--host {}", human::shell_word(host)));
+/// Explains how to erase other computers' files at the same path too. Returns `None` if there are none.
+fn other_computers_advice(operation: &Erasing<'_>) -> Option<String> {
+    let flags = operation.preview.kept_files.keys().map(|host| format!("--host {}", human::shell_word(host)));
     let flags = Vec::from_iter(flags).join(", and again with ");
     (!flags.is_empty()).then(|| {
         format!("what only another computer has had at that path stays. To erase that too, run this again with {flags}")
     })
 }
 
+/// Runs `forget --erase` for the path that the user has typed.
 pub(super) async fn erase(
     context: &Context<'_>,
     typed: &Path,
@@ -51,19 +54,22 @@ pub(super) async fn erase(
     let screen = context.screen;
     let session = context.open().await?;
     let of_host = host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
-    // A link stays a link, but a backup has resolved the folders above it.
+    // Try the path as written first. If that finds nothing, resolve links in its parent, as a backup does.
     let [written, _] = absolute(&expanded(typed.into()));
-    let above = written.parent().and_then(|above| potluck_sys::os::canonical(above).ok());
-    let mut erasing = Erasing::plan(&session, as_stored(&written).as_os_str().as_bytes(), host.clone()).await?;
-    if let Some((above, name)) = above.zip(written.file_name()).filter(|_| erasing.preview.is_empty()) {
-        let resolved = Erasing::plan(&session, as_stored(&above.join(name)).as_os_str().as_bytes(), host).await?;
-        if !resolved.preview.is_empty() || erasing.preview.kept_files.is_empty() {
-            erasing = resolved;
+    let parent = written.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
+    let mut operation = Erasing::plan(&session, as_stored(&written).as_os_str().as_bytes(), host.clone()).await?;
+    if operation.preview.is_empty()
+        && let Some(parent) = parent
+        && let Some(name) = written.file_name()
+    {
+        let resolved = Erasing::plan(&session, as_stored(&parent.join(name)).as_os_str().as_bytes(), host).await?;
+        if !resolved.preview.is_empty() || operation.preview.kept_files.is_empty() {
+            operation = resolved;
         }
     }
-    let name = human::name(&erasing.path);
-    let advice = how_to_name_computers(&erasing);
-    if erasing.preview.is_empty() {
+    let name = human::name(&operation.path);
+    let advice = other_computers_advice(&operation);
+    if operation.preview.is_empty() {
         let text = match &advice {
             Some(advice) => format!("nothing was erased, as no backup of this computer has {name}, and {advice}"),
             None => format!(
@@ -74,28 +80,30 @@ pub(super) async fn erase(
         ensure!(!dry_run && Erasure::is_unfinished(&session), Missing(text));
         screen.note("no backup of this computer has that path, so this only finishes an earlier erasure");
     } else if !dry_run && !screen.json && std::io::stdin().is_terminal() {
-        prompt::agree(&(erasing.sentences()?.join("\n") + "\n"))?;
+        prompt::agree(&(operation.sentences()?.join("\n") + "\n"))?;
     } else {
-        screen.remark(erasing.sentences()?.join("\n"))?;
+        screen.remark(operation.sentences()?.join("\n"))?;
     }
-    let mut object = json!(erasing.preview);
-    object["other_places"] = erasing.other_places.paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
-    let copies = erasing.preview.conflict_copies.iter();
+    let mut object = json!(operation.preview);
+    object["other_places"] = operation.other_places.paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
+    let copies = operation.preview.conflict_copies.iter();
     object["conflict_copies"] = copies.map(|key| format!("/{}", String::from_utf8_lossy(key))).collect();
     let mut code = ExitCode::Success;
     if !dry_run {
         if now && !session.access().guard().delay.is_zero() {
             context.unlock(&session)?;
         }
-        let (erased, sentences) = run(context, &erasing, now).await?;
-        sentences.iter().try_for_each(|sentence| screen.remark(sentence))?;
+        let (erased, sentences) = run(context, &operation, now).await?;
+        for sentence in &sentences {
+            screen.remark(sentence)?;
+        }
         code = ExitCode::of_left_out(erased.blocks_left);
         object["erased"] = json!(erased);
     }
     if let Some(advice) = advice {
         screen.warn(advice);
     }
-    if !erasing.other_places.paths.is_empty() {
+    if !operation.other_places.paths.is_empty() {
         screen.warn("to erase the same contents at another place too, run 'potluck forget --erase' with that path");
     }
     if screen.json {

@@ -1,4 +1,5 @@
-//! `potluck forget`: its options, and the table of what became of each snapshot.
+//! `potluck forget`: removes snapshots by id or by retention rules, optionally prunes, and prints which were kept and
+//! why.
 
 use std::path::PathBuf;
 
@@ -24,7 +25,7 @@ use crate::cli::upkeep::prune;
 
 /// The retention rules. Hours, days and so on are in local time, like all dates shown.
 #[derive(Debug, Clone, Default, Args)]
-struct Rules {
+struct RetentionFlags {
     /// Keep the last N snapshots
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
@@ -75,7 +76,7 @@ pub(crate) struct Forget {
     #[arg(value_name = "ID", conflicts_with_all = ["host", "tag", "path"])]
     ids: Vec<String>,
     #[command(flatten)]
-    policy: Rules,
+    policy: RetentionFlags,
     #[command(flatten)]
     filter: FilterFlags,
     /// Apply the rules to each group of snapshots that have this in common
@@ -105,6 +106,7 @@ pub(crate) struct Forget {
 }
 
 impl Forget {
+    /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("paths", &["host", "tag", "path"])?;
         section.refuse_together("prune", &["dry-run"])?;
@@ -116,7 +118,7 @@ impl Forget {
         let group_by = section.all("group-by", groups)?.concat();
         Ok(Self {
             ids: section.all("paths", str::parse)?,
-            policy: Rules {
+            policy: RetentionFlags {
                 keep_last: section.one("keep-last", str::parse)?,
                 keep_hourly: section.one("keep-hourly", str::parse)?,
                 keep_daily: section.one("keep-daily", str::parse)?,
@@ -141,10 +143,11 @@ impl Forget {
         })
     }
 
+    /// Converts the arguments to the engine's options. Fails unless they have either ids or rules, but not both.
     fn task(&self) -> Result<ForgetOptions, Usage> {
         let mut task = ForgetOptions::default();
         let policy = &mut task.policy;
-        Rules {
+        RetentionFlags {
             keep_last: policy.keep_last,
             keep_hourly: policy.keep_hourly,
             keep_daily: policy.keep_daily,
@@ -168,18 +171,20 @@ impl Forget {
             Group::Tags => Some(GroupBy::Tags),
             Group::Nothing => None,
         });
-        (task.ids, task.filter) = (self.ids.clone(), self.filter.filter());
-        (task.group_by, task.dry_run) = (group_by.collect(), self.dry_run);
+        task.ids.clone_from(&self.ids);
+        task.filter = self.filter.filter();
+        task.group_by = group_by.collect();
+        task.dry_run = self.dry_run;
         Ok(task)
     }
 }
 
 pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Result<ExitCode> {
     if let Some(path) = &args.erase {
-        // Without snapshots, only rules make a task.
-        let has_choice = !args.ids.is_empty() || args.task().is_ok();
+        // Without ids, `task` succeeds only if there are retention rules.
+        let has_ids_or_rules = !args.ids.is_empty() || args.task().is_ok();
         let FilterFlags { host, tag, path: paths } = args.filter;
-        let is_alone = !has_choice && tag.is_empty() && paths.is_empty();
+        let is_alone = !has_ids_or_rules && tag.is_empty() && paths.is_empty();
         anyhow::ensure!(is_alone, Usage("--erase takes one path, and chooses snapshots only by --host".into()));
         return Box::pin(super::erase::erase(context, path, host, args.now, args.dry_run)).await;
     }
@@ -187,13 +192,13 @@ pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Resul
     let screen = context.screen;
     let options = args.task()?;
     let session = context.open().await?;
-    // A prune names the state's doubts itself.
+    // The prune that follows warns about a stale state itself.
     let observer = Relay::new(screen, |notice| match notice {
         Notice::BuildsOn(_) if args.prune => {}
         notice => screen.notice(notice),
     });
     let forgotten = task::forget(&session, &options, &observer).await?;
-    tell(screen, &forgotten, args.dry_run)?;
+    print_decisions(screen, &forgotten, args.dry_run)?;
     let mut code = forgotten.exit;
     if args.prune {
         let mut pruning = PruneOptions::default();
@@ -204,10 +209,12 @@ pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Resul
     Ok(code)
 }
 
-fn tell(screen: &Screen, forgotten: &Forgotten, dry_run: bool) -> std::io::Result<()> {
+fn print_decisions(screen: &Screen, forgotten: &Forgotten, dry_run: bool) -> std::io::Result<()> {
     let Forgotten { decisions, gone, left, groups, last_of_paths, .. } = forgotten;
     if screen.json {
-        decisions.iter().try_for_each(|decision| screen.object(&json!(decision)))?;
+        for decision in decisions {
+            screen.object(&json!(decision))?;
+        }
     } else if !screen.quiet && !decisions.is_empty() {
         let mut table = Table::new(0, &[3]);
         table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", "KEPT AS"]);
@@ -219,9 +226,10 @@ fn tell(screen: &Screen, forgotten: &Forgotten, dry_run: bool) -> std::io::Resul
         screen.line(table.render(screen))?;
     }
     let count = human::count(*gone as u64, "snapshot");
-    match dry_run {
-        true => screen.remark(format!("{count} would be forgotten"))?,
-        false => screen.remark(format!("forgot {count}, kept {left}"))?,
+    if dry_run {
+        screen.remark(format!("{count} would be forgotten"))?;
+    } else {
+        screen.remark(format!("forgot {count}, kept {left}"))?;
     }
     if let Some(last) = last_of_paths {
         let paths = human::key(human::names(&last.snapshot.paths).as_bytes());

@@ -1,4 +1,5 @@
-//! Gets the members' reports from the node on this machine.
+//! Collects the status reports of all members through the node on this computer, for status commands that have no
+//! vault.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -16,6 +17,7 @@ use potluck_proto::member::{Aged, Standing};
 use crate::cli::failure::{self, Missing, NotCertain};
 use crate::cli::terminal::screen::Screen;
 
+/// Asks the running node whose data directory is `data`. A member that has not replied is reported as timed out.
 pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result<Reports> {
     match identity::operator(data) {
         Err(none @ IdentityError::Empty(_)) => return Err(Missing(none.to_string()).into()),
@@ -25,8 +27,8 @@ pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result
         ),
         found => drop(found?),
     }
-    let asked = waiting(screen, "the node on this machine", crate::cli::node::reports(data)).await;
-    let (table, mut replies) = asked.map_err(|error| NotCertain(failure::text(&error)))?;
+    let collected = waiting(screen, "the node on this machine", crate::cli::node::reports(data)).await;
+    let (table, mut replies) = collected.map_err(|error| NotCertain(failure::text(&error)))?;
     let nodes = table.records().filter_map(|record| {
         let node = record.node();
         let standing = table.standing(&record.node())?;

@@ -1,4 +1,4 @@
-//! Plots a simulation: daily traffic, stripes that lack shards, and repair times.
+//! Draws the charts of `cluster simulate --plot`: daily traffic, the share of degraded stripes, and repair times.
 
 use anyhow::Context;
 use plotters::coord::Shift;
@@ -16,13 +16,13 @@ const SIZE: (u32, u32) = (900, 960);
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Chart<'a, 'b> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<RangedCoordf64, RangedCoordf64>>;
 
-/// The picture as SVG.
+/// Returns the three charts as one SVG image.
 pub(super) fn draw(report: &Report) -> anyhow::Result<String> {
-    let mut picture = String::new();
-    let root = SVGBackend::with_string(&mut picture, SIZE).into_drawing_area();
+    let mut svg = String::new();
+    let root = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
     charts(&root, report).context("the picture cannot be drawn")?;
     drop(root);
-    Ok(picture)
+    Ok(svg)
 }
 
 fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
@@ -34,11 +34,11 @@ fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
     };
     let moved = by_day(|day| day.moved / 1e9);
     let lacking = by_day(|day| day.lacking * 100.0);
-    chart(&areas[0], "Moved by a node", "day", "GB a day", days, highest(&moved))?
+    chart(&areas[0], "Moved by a node", "day", "GB a day", days, y_max(&moved))?
         .draw_series(LineSeries::new(moved, &BLUE))?;
-    chart(&areas[1], "Stripes that lack shards", "day", "%", days, highest(&lacking))?
+    chart(&areas[1], "Stripes that lack shards", "day", "%", days, y_max(&lacking))?
         .draw_series(LineSeries::new(lacking, &RED))?;
-    // The time axis is logarithmic.
+    // A histogram of repair times. Its time axis is logarithmic, and each class is a quarter of a power of two wide.
     let classes: Vec<(f64, f64)> =
         report.times.classes().map(|(longest, count)| (longest.log2(), count as f64)).collect();
     let last = classes.last().map_or(1.0, |(longest, _)| *longest);
@@ -50,7 +50,7 @@ fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
         .margin(12)
         .x_label_area_size(36)
         .y_label_area_size(64)
-        .build_cartesian_2d(first..last.max(first + 1.0), 0.0..highest(&classes))?;
+        .build_cartesian_2d(first..last.max(first + 1.0), 0.0..y_max(&classes))?;
     times
         .configure_mesh()
         .y_desc("stripes")
@@ -63,16 +63,18 @@ fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn highest(points: &[(f64, f64)]) -> f64 {
-    let highest = points.iter().map(|(_, value)| *value).fold(0.0, f64::max);
-    if highest > 0.0 { highest * 1.05 } else { 1.0 }
+/// Returns the top of the y axis for these points.
+fn y_max(points: &[(f64, f64)]) -> f64 {
+    let y_max = points.iter().map(|(_, value)| *value).fold(0.0, f64::max);
+    if y_max > 0.0 { y_max * 1.05 } else { 1.0 }
 }
 
+/// Draws the title and axes of a line chart.
 fn chart<'a, 'b>(
     area: &'a Area<'b>,
     title: &str,
-    across: &str,
-    up: &str,
+    x_label: &str,
+    y_label: &str,
     width: f64,
     height: f64,
 ) -> anyhow::Result<Chart<'a, 'b>> {
@@ -82,7 +84,7 @@ fn chart<'a, 'b>(
         .x_label_area_size(36)
         .y_label_area_size(64)
         .build_cartesian_2d(0.0..width, 0.0..height)?;
-    chart.configure_mesh().x_desc(across).y_desc(up).draw()?;
+    chart.configure_mesh().x_desc(x_label).y_desc(y_label).draw()?;
     Ok(chart)
 }
 
@@ -93,11 +95,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_picture_has_its_curves() {
+    fn svg_contains_the_curves() {
         let days = vec![Day { moved: 1e9, lacking: 0.1 }, Day { moved: 2e9, lacking: 0.0 }];
-        let picture = draw(&Report { days, ..Report::default() }).unwrap();
-        assert!(picture.starts_with("<svg") && picture.trim_end().ends_with("</svg>"));
-        assert!(picture.matches("<polyline").count() >= 2);
+        let svg = draw(&Report { days, ..Report::default() }).unwrap();
+        assert!(svg.starts_with("<svg") && svg.trim_end().ends_with("</svg>"));
+        assert!(svg.matches("<polyline").count() >= 2);
         // An empty report can be drawn too.
         assert!(draw(&Report::default()).is_ok());
     }

@@ -1,4 +1,5 @@
-//! Describes a vault's contents. Snapshots come first, because most vaults have nothing else.
+//! Summarizes a vault's contents for `vault status`, `vault join` and `vault recover`. Snapshots come first, because
+//! most vaults have nothing else.
 
 use potluck_engine::human;
 use potluck_engine::session::{ListedSnapshot, Session, SessionError, State, latest};
@@ -6,32 +7,34 @@ use serde_json::Value;
 
 use crate::cli::context::Context;
 
-/// The snapshots and the present files of a state.
+/// The snapshots and the live files in one state of a vault.
 pub(super) struct Holds<'s> {
     state: &'s State,
-    kept: Vec<ListedSnapshot>,
+    listed: Vec<ListedSnapshot>,
     /// The snapshot that 'latest' names.
     latest: Option<ListedSnapshot>,
 }
 
 impl<'s> Holds<'s> {
     pub(super) async fn of(context: &Context<'_>, session: &Session, state: &'s State) -> Result<Self, SessionError> {
-        let kept = context.snapshots(session, state).await?;
-        let latest = latest(&kept, |kept| session.snapshot_list().owns(kept), session.now_ms()).cloned();
-        Ok(Self { state, kept, latest })
+        let listed = context.snapshots(session, state).await?;
+        let latest = latest(&listed, |listed| session.snapshot_list().owns(listed), session.now_ms()).cloned();
+        Ok(Self { state, listed, latest })
     }
 
+    /// Formats the numbers of snapshots and live files.
     pub(super) fn text(&self) -> String {
         let entries = potluck_proto::human::many(self.state.files, "entry", "entries");
-        let present = format!("{entries}, {}", human::size(self.state.bytes));
-        let snapshots = human::count(self.kept.len() as u64, "snapshot");
-        match (self.kept.len(), self.state.files) {
-            (0, _) => present,
+        let live_files = format!("{entries}, {}", human::size(self.state.bytes));
+        let snapshots = human::count(self.listed.len() as u64, "snapshot");
+        match (self.listed.len(), self.state.files) {
+            (0, _) => live_files,
             (_, 0) => snapshots,
-            _ => format!("{snapshots}, plus {present}"),
+            _ => format!("{snapshots}, plus {live_files}"),
         }
     }
 
+    /// Describes the latest snapshot, if there is one.
     pub(super) fn newest(&self) -> Option<String> {
         let ListedSnapshot { id, snapshot, .. } = self.latest.as_ref()?;
         Some(format!(
@@ -44,9 +47,9 @@ impl<'s> Holds<'s> {
         ))
     }
 
-    /// The commands that fetch the contents, if there are any.
+    /// Returns the commands that fetch the contents, or `None` if the vault is empty.
     pub(super) fn advice(&self) -> Option<&'static str> {
-        match (self.kept.len(), self.state.files) {
+        match (self.listed.len(), self.state.files) {
             (0, 0) => None,
             (0, _) => Some("potluck get -r / FOLDER"),
             (_, 0) => Some("potluck restore latest --target FOLDER"),
@@ -54,10 +57,10 @@ impl<'s> Holds<'s> {
         }
     }
 
-    /// The contents as JSON, with the state's own fields.
+    /// Returns the summary as JSON, together with the state's own fields.
     pub(super) fn object(&self) -> Value {
         let mut value = super::state_object(self.state);
-        value["snapshots"] = self.kept.len().into();
+        value["snapshots"] = self.listed.len().into();
         value["newest_snapshot"] = serde_json::json!(self.latest);
         value
     }
