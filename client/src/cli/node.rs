@@ -37,7 +37,6 @@ use futures_util::future::LocalBoxFuture;
 use potluck_node::admin::error::error_line;
 use potluck_node::admin::operator::Operator;
 use potluck_node::admin::which::Which;
-use potluck_node::context::Ended;
 use potluck_node::identity;
 use potluck_process::output;
 use potluck_proto::id::NodeId;

@@ -1,27 +1,9 @@
 //! Repair's progress, which the survey task publishes for the node's status and its estimate of the remaining time.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use potluck_proto::id::NodeId;
-use potluck_proto::sync::Mutex;
-use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-
-use super::speed::Speed;
-
-/// The state that the survey task shares with the rest of the node.
-#[derive(Default)]
-pub(crate) struct Repair {
-    /// The latest figures, or `None` before the first pass.
-    pub progress: watch::Sender<Option<Arc<Progress>>>,
-    /// Notified to request a pass: a caller wants newer figures, or shards have turned out to be lost.
-    pub pass_wanted: Notify,
-    pub speed: Mutex<Speed>,
-    /// Counts how often a transfer has waited because the user paused background work.
-    pub pauses: AtomicU64,
-}
 
 /// The repair work that is left.
 pub(crate) struct Progress {
