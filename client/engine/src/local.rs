@@ -1,4 +1,9 @@
-//! What a device keeps on its own disk: its keys and settings, a catalog of its vault, and a cache of file contents.
+//! Everything that a device keeps on its own disk. Nothing here contacts the cluster. LOCAL-STATE.md describes the
+//! layouts.
+//!
+//! `home` has the folder of each vault, with its keys, certificates and settings. `catalog` caches the vault's
+//! metadata, and `disk_cache` its file contents. Most other modules each define one small JSON file, which `state_file`
+//! reads and writes.
 
 pub mod catalog;
 pub mod choices;

@@ -1,11 +1,29 @@
-//! A session is one device at work on a vault. It connects the vault's pure core to the cluster, clock and disk.
+//! A `Session` is one device's open connection to a vault. It ties the pure logic in `vault` to the cluster, the clock
+//! and the device's local folder (`crate::local`).
 //!
-//! A [`Session`] reads the newest [`State`] through a [`Reader`] and commits changes through a [`Writer`]. It decides
-//! nothing about placement or quorums. It never prints or prompts: front ends do that.
+//! A session reads the newest state through a `Reader` and commits changes through a `Writer`. Placement and quorums
+//! belong to `cluster`. A session never prints or prompts: front ends do that.
 //!
-//! This file lists all that a session can do, and the work is done below it.
-//! Five folders tell the story: `local` is the device's disk, `history` finds the newest state, `read` and `write` work
-//! on files, and `upkeep` on the whole vault.
+//! `Session` itself only opens, reads and writes. Everything else is reached through handles, which borrow the session
+//! and are free to create:
+//!
+//! | handle | module | subject |
+//! |---|---|---|
+//! | `history()` | `history`, `past` | finding the newest state, merging heads, earlier states |
+//! | `snapshot_list()` | `write` | listing snapshots |
+//! | `scheme_choice()` | `write` | the erasure coding scheme for new data |
+//! | `maintenance()` | `maintenance` | check, prune, recode and undo |
+//! | `liveness()` | `liveness` | which stripes a state needs; live sets and holds |
+//! | `capacity()` | `capacity` | free space and quota |
+//! | `devices()` | `access` | adding, listing and revoking devices |
+//! | `access()` | `access` | the recovery phrase, the key file and the vault policy |
+//! | `copies()` | `copies` | copies of the vault in local folders |
+//! | `offline()` | `offline` | keeping data readable without the cluster |
+//! | `connection()` | `outage`, `clock`, `vetting` | outages, the clock check and the member table |
+//! | `own_node()` | `setup` | reporting and replacing the member's own node |
+//!
+//! `setup` creates and opens sessions, `read` and `write` implement the `Reader` and the `Writer`, and `gifts` shares
+//! files with other members.
 
 pub mod access;
 pub mod capacity;
@@ -44,20 +62,24 @@ use potluck_proto::stripe::Scheme;
 use potluck_sys::executor::Executor;
 use rand::rngs::StdRng;
 
-pub use self::access::devices::Device;
+pub use self::access::devices::{Device, Devices};
 pub(crate) use self::access::sheet::outdated_sheet;
-pub use self::access::vault_policy::Guard;
-pub use self::capacity::room_on_nodes;
+pub use self::access::vault_policy::{Guard, VaultAccess};
+pub use self::capacity::{Capacity, room_on_nodes};
 pub(crate) use self::clock::OwnClock;
+pub use self::copies::VaultCopies;
 pub use self::copies::open::Opener;
 pub use self::copies::update::{UpdateError, UpdateOptions, Updated};
 use self::environment::host_name;
 pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
+pub use self::history::History;
 pub use self::history::lost_state::LostState;
 use self::history::state;
 pub(crate) use self::history::state::CommitStamp;
 pub use self::history::state::{Freshness, Rollback, State};
+pub use self::liveness::Liveness;
+pub use self::maintenance::Maintenance;
 pub use self::maintenance::checking::{Checked, Lacking};
 pub use self::maintenance::losses::{Absent, Loss, Losses};
 pub(crate) use self::maintenance::mending::Mended;
@@ -65,9 +87,10 @@ pub use self::maintenance::pruning::{Plan, Pruned};
 pub use self::maintenance::recoding::Weak;
 pub use self::maintenance::repack::Moved;
 pub use self::maintenance::undoing::{Undo, Undone};
+pub use self::offline::Offline;
 pub(crate) use self::offline::pins::pin_bases;
-pub use self::outage::OUTAGE;
 use self::outage::Outage;
+pub use self::outage::{Connection, OUTAGE};
 pub use self::past::{Moment, Past};
 pub use self::previews::Preview;
 pub use self::progress::Progress;
@@ -80,11 +103,13 @@ pub use self::read::read_ahead::ReadAhead;
 pub use self::read::reader::{Differences, Listing, Reader, Scan};
 pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
+pub use self::setup::own_node::OwnNode;
 pub(crate) use self::write::chunks::Chunks;
 pub(crate) use self::write::copying::Copying;
 pub use self::write::objects;
 pub use self::write::outcome::{Committed, Meta, Stored};
-pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};
+pub use self::write::scheme_choice::SchemeChoice;
+pub use self::write::snapshots::{Draft, ListedSnapshot, SnapshotList, Unlisted, latest};
 pub use self::write::splice::{Former, Span};
 pub(crate) use self::write::unfinished::Taken;
 pub(crate) use self::write::unpublished::UnpublishedUpload;
@@ -105,7 +130,7 @@ use crate::vault::token::DeviceToken;
 /// How long closing an endpoint waits for calls in flight.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The state of a session. Readers, uploads and merges get only their parts of it.
+/// The state that all clones of a session share. Readers, uploads and merges receive only the parts that they need.
 struct Inner {
     folder: VaultFolder,
     executor: Executor,
@@ -115,26 +140,27 @@ struct Inner {
     secrets: DeviceSecrets,
     keys: VaultKeys,
     keyring: Arc<keyring::Keyring>,
-    /// Set once this session has locked the machine.
+    /// Set once this session has locked the computer, that is, removed the vault's secret from its key file.
     locked: OnceLock<()>,
     cert: DeviceCert,
     fetcher: Arc<Fetcher>,
     readers: Arc<read::Shared>,
     former: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
     outage: Arc<Outage>,
-    names: self::offline::NameKeeper,
-    /// Holds the `folder` of a session that has only copies.
+    names: offline::NameKeeper,
+    /// The temporary directory that holds `folder`, in a session that reads only from copies.
     scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
-    /// Set if such a session reads an earlier state than the newest. It holds the warning.
+    /// The warning to show if such a session reads an earlier state than the newest.
     fallback: OnceLock<String>,
     host: String,
+    /// The ids that nightly devices can have, derived on first use.
     nightlies: OnceLock<Vec<DeviceId>>,
     profile: Mutex<home::VaultSettings>,
     rng: Mutex<StdRng>,
 }
 
 impl Inner {
-    /// What belongs in the key file.
+    /// Returns the secrets that belong in the key file. After a lock, they exclude the vault's secret.
     fn stored_secrets(&self) -> DeviceSecrets {
         let locked = self.locked.get().map(|()| Access::Keys(Box::new(self.keys.clone())));
         DeviceSecrets {
@@ -160,67 +186,71 @@ pub struct Session {
 
 /// This device and its settings.
 impl Session {
-    /// The vault.
+    /// Returns the vault's id.
     #[must_use]
     pub fn vault_id(&self) -> VaultId {
         self.inner.keys.vault()
     }
 
-    /// The cluster that stores the vault.
+    /// Returns the id of the cluster that stores the vault.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.profile().cluster
     }
 
-    /// The cluster client.
+    /// Returns the cluster client.
     #[must_use]
     pub fn cluster(&self) -> &Cluster {
         &self.inner.cluster
     }
 
-    /// The vault's folder on this machine.
+    /// Returns the vault's local folder.
     #[must_use]
     pub fn folder(&self) -> &VaultFolder {
         &self.inner.folder
     }
 
-    /// Why this machine's catalog cannot be used now. It costs one small write, and asks no node.
+    /// Returns why the local catalog cannot be used, if it cannot. This costs one small write and contacts no node.
     pub async fn catalog_fault(&self) -> Option<CatalogFault> {
-        let catalog = (!self.copies().has_only_folders()).then(|| self.inner.fetcher.catalog().clone())?;
+        if self.copies().has_only_folders() {
+            return None;
+        }
+        let catalog = self.inner.fetcher.catalog().clone();
         self.blocking(move || catalog.probe()).await.ok()?
     }
 
-    /// A warning with advice, if a job of this session had to do without the catalog.
+    /// Returns a warning with advice if a job of this session had to run without the catalog.
     #[must_use]
     pub fn catalog_warning(&self) -> Option<String> {
         self.inner.fetcher.catalog().first_fault().map(|fault| format!("{fault}. {}", fault.advice()))
     }
 
-    /// This device's id.
+    /// Returns this device's id.
     #[must_use]
     pub fn device(&self) -> DeviceId {
         self.inner.cert.device()
     }
 
-    /// This machine's name, as it is written into commits.
+    /// Returns this computer's host name, as it is written into commits.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.inner.host
     }
 
-    /// The time of day, milliseconds since 1970, by this machine's clock. If most nodes say that this is off by more
-    /// than a day, it is their time.
+    /// Returns the current time in milliseconds since 1970. This is the local clock, unless most nodes report that it
+    /// is off by more than a day; then it is their time.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.inner.clock.now_ms()
     }
 
-    /// The scheme for new stripes: the chosen one, or the one that the planner finds for the machines.
+    /// Returns the scheme for new stripes: the user's choice, or else the one planned for the cluster's nodes.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
         self.scheme_choice().chosen().unwrap_or_else(|| self.cluster().members().planned())
     }
 
+    /// Changes the vault's settings in memory and, once setup is complete, on disk.
     fn change_profile(
         &self,
         change: impl FnOnce(home::VaultSettings) -> home::VaultSettings,
@@ -235,19 +265,19 @@ impl Session {
         Ok(())
     }
 
-    /// What this device may do.
+    /// Returns this device's rights.
     #[must_use]
     pub fn rights(&self) -> Rights {
         self.inner.cert.rights()
     }
 
-    /// A guest may neither remove snapshots nor live set. It adds its own snapshots, and the owner's devices merge
-    /// them.
+    /// Returns whether this device is a guest. A guest can neither remove snapshots nor prune. It writes its snapshots
+    /// to a head of its own, and the owner's devices merge them.
     fn is_guest(&self) -> bool {
         self.inner.cert.guest_number().is_some()
     }
 
-    /// Fails unless this device may change the current files.
+    /// Fails unless this device may change the live files.
     pub fn may_change(&self) -> Result<(), SessionError> {
         if self.is_guest() { Err(SessionError::NoRight("change the present files")) } else { Ok(()) }
     }
@@ -258,13 +288,13 @@ impl Session {
         if may { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
-    /// Whether this session has the vault's words: from the key file, or by [`Session::unlock`].
+    /// Returns whether this session has the recovery phrase, from the key file or from `VaultAccess::unlock`.
     #[must_use]
     pub fn is_owner(&self) -> bool {
         self.secret().is_ok()
     }
 
-    /// The vault's secret, which only its owner's devices have.
+    /// Returns the vault's secret, which only the owner's devices have.
     fn secret(&self) -> Result<&VaultSecret, SessionError> {
         self.inner.keyring.words.get().ok_or(SessionError::NotOwner)
     }
@@ -281,14 +311,14 @@ impl Session {
     }
 }
 
-/// Opening.
+/// Creating and opening sessions.
 impl Session {
     /// Creates a vault: redeems the invite, sets up this device and commits an empty state. An interrupted call resumes
     /// if repeated with the same protection. Show the sheet to the user: nothing else can recover the vault.
     ///
-    /// The cluster reveals its size only after the invite is redeemed, so only then is too wide a scheme refused
-    /// ([`SessionError::SchemeRefused`]). The keys stay in the folder and the invite stays valid for them: call again
-    /// with another scheme.
+    /// The cluster reveals its size only after the invite is redeemed, so a scheme that is too wide is refused only
+    /// then ([`SessionError::SchemeRefused`]). The keys stay in the folder and the invite stays valid for them, so the
+    /// call can be repeated with another scheme.
     pub fn create<'a>(
         env: &'a Environment,
         folder: VaultFolder,
@@ -299,8 +329,8 @@ impl Session {
         setup::create(env, folder, token, protection, scheme)
     }
 
-    /// Sets this machine up as a new device from the recovery sheet alone. Asks every member for the vault's heads, not
-    /// only the current replicas.
+    /// Sets this computer up as a new device from the recovery sheet alone. Asks every member for the vault's heads,
+    /// not only the current replicas.
     ///
     /// New data uses the vault's last chosen scheme, unless the cluster is now too small for it. If only older programs
     /// have written, it uses the newest commit's scheme, unless that is the default for this or a smaller cluster.
@@ -313,8 +343,8 @@ impl Session {
         setup::recover(env, folder, sheet, protection).await
     }
 
-    /// Like [`Session::recover`], from the words and the node that `env` names. That node says which cluster it is in,
-    /// and is believed only if one of the vault's own devices has signed a head for that cluster.
+    /// Like [`Session::recover`], but needs only the recovery phrase and the node that `env` names. That node reports
+    /// the cluster's id, which is accepted only if one of the vault's own devices has signed a head for that cluster.
     pub async fn recover_at(
         env: &Environment,
         folder: VaultFolder,
@@ -324,8 +354,8 @@ impl Session {
         setup::recover_at(env, folder, secret, protection).await
     }
 
-    /// Sets this machine up as the device in a token, with the rights that the owner granted. Several machines may
-    /// share a read-only token. The first machine to use a backup token claims it ([`SessionError::TokenUsed`]).
+    /// Sets this computer up as the device in a token, with the rights that the owner granted. Several computers may
+    /// share a read-only token. The first computer to use a backup token claims it ([`SessionError::TokenUsed`]).
     pub async fn join_vault(
         env: &Environment,
         folder: VaultFolder,
@@ -344,8 +374,8 @@ impl Session {
         setup::open(env, folder, passphrase).await
     }
 
-    /// Like [`Session::open`], but if no node answers or admits this device, returns the session with that error. It
-    /// then reads only what is on this machine, until the cluster is back.
+    /// Like [`Session::open`], but if no node answers or admits this device, returns the session together with that
+    /// error. The session then reads only local data until the cluster is reachable again.
     pub async fn open_anyway(
         env: &Environment,
         folder: VaultFolder,
@@ -354,8 +384,9 @@ impl Session {
         setup::open_anyway(env, folder, passphrase).await
     }
 
-    /// Like [`Session::join_vault`], for a folder that is set up. Fails with [`HomeError::Taken`] if it has another
-    /// vault, or a device that nodes still admit. The old passphrase is not needed.
+    /// Like [`Session::join_vault`], but replaces the device of a folder that is already set up. Fails with
+    /// `HomeError::AlreadyExists` if the folder belongs to another vault, or if nodes still admit its device. The old
+    /// passphrase is not needed.
     pub async fn succeed(
         env: &Environment,
         folder: VaultFolder,
@@ -368,8 +399,8 @@ impl Session {
 
 /// Reading and writing.
 impl Session {
-    /// The newest state, with concurrent heads merged in memory. Without a quorum it is marked possibly stale. Fails
-    /// only if nothing can be read.
+    /// Returns the newest state, with concurrent heads merged in memory. Without a quorum, the state is marked as
+    /// possibly stale. Fails only if nothing can be read.
     pub async fn state(&self) -> Result<State, SessionError> {
         state::state(self).await
     }
@@ -380,33 +411,33 @@ impl Session {
         Reader::new(self.inner.readers.clone(), state.root.clone(), state.overlay.clone(), state.source.clone())
     }
 
-    /// All snapshots that this program can decode, oldest first. Fails if part of the list is lost.
+    /// Returns all snapshots that this program can decode, oldest first. Fails if part of the list is lost.
     pub async fn snapshots(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         write::snapshots::snapshots(self, state).await
     }
 
-    /// Takes a writer's seat and reads the newest state from a quorum, waiting some seconds for each. Fails at once if
-    /// too many nodes are known to be down.
+    /// Opens a writer: takes a writer's seat and reads the newest state from a quorum, waiting some seconds for each.
+    /// Fails at once if too many nodes are known to be down.
     pub async fn writer(&self) -> Result<Writer, SessionError> {
         writer::writer(self).await
     }
 
-    /// Whether the cluster's operator has ended the vault, which makes it read-only.
+    /// Returns the notice if the cluster's operator has ended the vault, which makes it read-only.
     #[must_use]
     pub fn ended(&self) -> Option<Ended> {
-        self::ending::ended(self)
+        ending::ended(self)
     }
 }
 
-/// The words, and the history that guards a vault against its own devices.
+/// Helpers for long jobs.
 impl Session {
-    /// The journal of the job that these words describe, with the notes of its interrupted runs.
+    /// Opens the journal of the job that `job` identifies, with the records of its interrupted runs.
     pub(crate) fn journal(&self, job: &[&[u8]]) -> Journal {
         let clock = self.inner.clock.clone();
         Journal::open(self.inner.fetcher.catalog().clone(), Arc::new(move || clock.now_ms()), job)
     }
 
-    /// Runs work that blocks its thread.
+    /// Runs blocking work on the session's executor.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

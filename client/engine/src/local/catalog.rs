@@ -1,8 +1,8 @@
-//! The catalog: what this machine has learnt about its vault, so that a job need not ask the cluster again.
+//! The catalog: a local cache of the vault's metadata, so that a job need not fetch it from the cluster again.
 //!
-//! It is one SQLite database, which all processes of the machine share. It stays a cache. Each record is encrypted and
-//! authenticated, and states a fact that never changes. So a lost, stale or damaged record is a miss, and costs time
-//! or a second upload. No failure of the catalog fails a job. Layout: LOCAL-STATE.md, "Catalog".
+//! It is one SQLite database, shared by all processes on the computer. Each record is encrypted and authenticated, and
+//! states a fact that never changes. So a lost, stale or damaged record is only a cache miss, which costs time or a
+//! second upload. No failure of the catalog fails a job. See LOCAL-STATE.md, "Catalog", for the layout.
 
 pub(crate) mod chunks;
 pub(crate) mod fault;
@@ -29,10 +29,11 @@ use super::disk_cache::mark_as_cache;
 use crate::os::files::space;
 use crate::vault::keys::VaultKeys;
 
-/// A program with other tables takes another name.
+/// The database's file name. A version with different tables must use another name.
 const FILE: &str = "1.db";
 
-/// A stripe is named by the first eight bytes of its id, as in a live set. A `role` tells the machine's devices apart.
+/// The schema. A stripe is keyed by the first eight bytes of its id, as in a live set. `role` distinguishes the
+/// computer's devices, and `sweep` is the stored name for a live set.
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS stripes (stripe INTEGER PRIMARY KEY, id BLOB, sweep INTEGER, facts BLOB);
     CREATE TABLE IF NOT EXISTS sweep (one INTEGER PRIMARY KEY, number INTEGER, list BLOB);
@@ -48,77 +49,81 @@ const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS notes (job INTEGER, name INTEGER, sealed BLOB, PRIMARY KEY (job, name)) WITHOUT ROWID;
     PRAGMA user_version = 1;";
 
-/// Each of the two connections caches 8 MiB. The log is written back and synced at 32 MiB.
+/// Each of the two connections caches 8 MiB. The write-ahead log is checkpointed and synced at 32 MiB.
 const SETTINGS: &str = "
     PRAGMA synchronous = NORMAL; PRAGMA cache_size = -8192; PRAGMA temp_store = MEMORY;
     PRAGMA wal_autocheckpoint = 8192; PRAGMA journal_size_limit = 33554432; PRAGMA cell_size_check = ON;";
 
 /// How long to wait for another process's write.
-const BUSY: Duration = Duration::from_secs(10);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The catalog does not grow once its disk has less free than so many bytes, and than a tenth.
-const SPARED: u64 = 128 << 20;
+/// The catalog stops growing once its disk has less than this many bytes free, and also less than a tenth.
+const MIN_FREE_BYTES: u64 = 128 << 20;
 
-/// A vault's catalog on this machine. It is opened or made at its first use. All calls block.
+/// A vault's catalog on this computer. The database is opened or created on first use. All calls block.
 pub(crate) struct Catalog {
     folder: PathBuf,
     sealing: Sealing,
-    open: OnceLock<Option<Open>>,
+    open: OnceLock<Option<Database>>,
     first_fault: OnceLock<CatalogFault>,
-    was_emptied: AtomicBool,
+    was_reset: AtomicBool,
     is_file_synced: AtomicBool,
 }
 
-struct Open {
+/// The open database.
+struct Database {
     /// With two connections, a read never waits for a write.
     reading: Mutex<Connection>,
     writing: Mutex<Connection>,
-    /// A file on the same disk. Closing another handle of the database would drop SQLite's locks.
-    beside: File,
+    /// Another file on the same disk, for querying free space. Closing a second handle of the database itself would
+    /// drop SQLite's locks.
+    tag_file: File,
 }
 
-type Failure = Box<dyn std::error::Error>;
+type OpenError = Box<dyn std::error::Error>;
 
 impl Catalog {
     pub(crate) fn new(folder: PathBuf, keys: &VaultKeys) -> Self {
-        let (open, first_fault, was_emptied) = Default::default();
         Self {
             folder,
             sealing: Sealing::new(&keys.content, &[]),
-            open,
-            first_fault,
-            was_emptied,
+            open: OnceLock::new(),
+            first_fault: OnceLock::new(),
+            was_reset: false.into(),
             is_file_synced: false.into(),
         }
     }
 
-    /// Never opens it, for a session whose vault is on a local disk anyway.
+    /// Disables the catalog, for a session that reads its vault from a local disk anyway.
     pub(crate) fn do_without(&self) {
         self.open.get_or_init(|| None);
     }
 
-    /// The first fault that this session's jobs have met.
+    /// Returns the first fault that this session's jobs have encountered.
     pub(crate) fn first_fault(&self) -> Option<&CatalogFault> {
         self.first_fault.get()
     }
 
-    /// Tries whether the catalog takes a record now. No file keeps the answer, as a full disk could not take one.
+    /// Tests whether the catalog can be written now. The result is not saved, because a full disk could not store it.
     pub(crate) fn probe(&self) -> Option<CatalogFault> {
-        let probe = |open: &Open| match is_nearly_full(&open.beside) {
-            true => Some(self.disk_full()),
-            false => open.try_write().err().map(|error| self.unusable(&error)),
+        let probe = |open: &Database| {
+            if is_nearly_full(&open.tag_file) {
+                return Some(self.disk_full());
+            }
+            open.try_write().err().map(|error| self.unusable(&error))
         };
-        match self.opened() {
+        match self.database() {
             Some(open) => probe(open),
-            // The cause may have passed since this session began.
-            None => Open::at(&self.folder).map_or_else(|error| Some(self.unusable(&error)), |open| probe(&open)),
+            // Opening failed earlier in this session, but the cause may be gone by now.
+            None => Database::at(&self.folder).map_or_else(|error| Some(self.unusable(&error)), |open| probe(&open)),
         }
     }
 
     /// Makes all records so far survive a power cut.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        let Some(open) = self.opened() else { return Ok(()) };
-        // A new database's own file is not synced, and the log is of no use without it. Only SQLite may open that file.
+        let Some(open) = self.database() else { return Ok(()) };
+        // A new database's main file has not been synced, and the log is useless without it. Only SQLite may open that
+        // file, so a checkpoint does the sync.
         if !self.is_file_synced.swap(true, Ordering::Relaxed) {
             let checkpoint = open.writing.lock().query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
             checkpoint.map_err(io::Error::other)?;
@@ -130,7 +135,8 @@ impl Catalog {
         CatalogFault::DiskFull { folder: self.folder.clone() }
     }
 
-    /// A full disk causes errors of many kinds, and most do not name it.
+    /// Classifies an error. The free space is checked, because a full disk causes many kinds of errors that do not
+    /// mention it.
     fn unusable(&self, error: &dyn std::fmt::Display) -> CatalogFault {
         let nearest = self.folder.ancestors().find_map(|folder| File::open(folder).ok());
         if nearest.is_some_and(|folder| is_nearly_full(&folder)) {
@@ -139,20 +145,20 @@ impl Catalog {
         CatalogFault::Unusable { folder: self.folder.clone(), why: error.to_string() }
     }
 
-    fn opened(&self) -> Option<&Open> {
-        self.open.get_or_init(|| Open::at(&self.folder).inspect_err(|error| self.warn(error)).ok()).as_ref()
+    fn database(&self) -> Option<&Database> {
+        self.open.get_or_init(|| Database::at(&self.folder).inspect_err(|error| self.warn(error)).ok()).as_ref()
     }
 
-    /// `None` if the query finds no row, or fails.
+    /// Runs a query. Returns `None` if it finds no row or fails.
     fn read<T>(&self, query: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
-        let found = query(&self.opened()?.reading.lock());
-        found.map_err(|error| self.failed(&error)).ok()
+        let found = query(&self.database()?.reading.lock());
+        found.map_err(|error| self.handle_error(&error)).ok()
     }
 
     /// Makes a change that adds records, unless the disk is nearly full.
     fn add<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
-        if is_nearly_full(&self.opened()?.beside) {
-            self.note(self.disk_full());
+        if is_nearly_full(&self.database()?.tag_file) {
+            self.record_fault(self.disk_full());
             return None;
         }
         self.write(change)
@@ -160,32 +166,35 @@ impl Catalog {
 
     /// Makes a change in one transaction.
     fn write<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
-        let done = self.opened()?.writing.lock().transaction_with_behavior(TransactionBehavior::Immediate).and_then(
+        let done = self.database()?.writing.lock().transaction_with_behavior(TransactionBehavior::Immediate).and_then(
             |transaction| {
                 let result = change(&transaction)?;
                 transaction.commit().map(|()| result)
             },
         );
-        done.map_err(|error| self.failed(&error)).ok()
+        done.map_err(|error| self.handle_error(&error)).ok()
     }
 
-    fn failed(&self, error: &rusqlite::Error) {
+    /// Handles a database error. The first sign of corruption resets the database; other errors are recorded as faults.
+    fn handle_error(&self, error: &rusqlite::Error) {
         if *error == rusqlite::Error::QueryReturnedNoRows {
             return;
         }
-        if !is_damage(error) || self.was_emptied.swap(true, Ordering::Relaxed) {
-            return self.warn(error);
+        if !is_corruption(error) || self.was_reset.swap(true, Ordering::Relaxed) {
+            self.warn(error);
+            return;
         }
-        if let Some(Err(error)) = self.opened().map(|open| empty(&open.writing.lock(), error)) {
+        if let Some(Err(error)) = self.database().map(|open| reset_database(&open.writing.lock(), error)) {
             self.warn(&error);
         }
     }
 
+    /// Records an error as a fault. Only the session's first fault is logged.
     pub(crate) fn warn(&self, error: &dyn std::fmt::Display) {
-        self.note(self.unusable(error));
+        self.record_fault(self.unusable(error));
     }
 
-    fn note(&self, fault: CatalogFault) {
+    fn record_fault(&self, fault: CatalogFault) {
         self.first_fault.get_or_init(|| {
             tracing::warn!("{fault}");
             fault
@@ -194,43 +203,44 @@ impl Catalog {
 }
 
 fn is_nearly_full(on_disk: &File) -> bool {
-    space(on_disk).is_ok_and(|(size, free)| free < SPARED.min(size / 10))
+    space(on_disk).is_ok_and(|(size, free)| free < MIN_FREE_BYTES.min(size / 10))
 }
 
-impl Open {
-    fn at(folder: &Path) -> Result<Self, Failure> {
+impl Database {
+    fn at(folder: &Path) -> Result<Self, OpenError> {
         durable::make_inner_folder(folder)?;
-        let beside = mark_as_cache(folder)?;
+        let tag_file = mark_as_cache(folder)?;
         let path = folder.join(FILE);
         if !path.exists() {
-            // SQLite would not make it private, nor give it to the folder's owner.
+            // Create the file first: SQLite would neither make it private nor give it to the folder's owner.
             durable::open(&path)?;
         }
-        let connect = || Connection::open(&path).and_then(|it| it.busy_timeout(BUSY).map(|()| it));
+        let connect = || Connection::open(&path).and_then(|it| it.busy_timeout(BUSY_TIMEOUT).map(|()| it));
         let writing = connect()?;
         match prepare(&writing) {
-            Err(error) if is_damage(&error) => empty(&writing, &error)?,
+            Err(error) if is_corruption(&error) => reset_database(&writing, &error)?,
             prepared => prepared?,
         }
         let reading = connect()?;
         reading.execute_batch(SETTINGS)?;
-        Ok(Self { reading: Mutex::new(reading), writing: Mutex::new(writing), beside })
+        Ok(Self { reading: Mutex::new(reading), writing: Mutex::new(writing), tag_file })
     }
 
-    /// Writes one page as it is, without waiting for other processes.
+    /// Rewrites one page unchanged, without waiting for other processes.
     fn try_write(&self) -> rusqlite::Result<()> {
         let writing = self.writing.lock();
         writing.busy_timeout(Duration::ZERO)?;
         let written = writing.execute_batch("PRAGMA user_version = 1");
-        writing.busy_timeout(BUSY)?;
+        writing.busy_timeout(BUSY_TIMEOUT)?;
         match written {
-            // Another process is writing, or the next job will fill the catalog anew.
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) || is_damage(&error) => Ok(()),
+            // Neither is a fault: another process is writing, or the next job will rebuild the catalog.
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) || is_corruption(&error) => Ok(()),
             written => written,
         }
     }
 }
 
+/// Applies the connection settings, and creates the tables if the database is new.
 fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     connection.set_prepared_statement_cache_capacity(32);
     connection.execute_batch(SETTINGS)?;
@@ -239,26 +249,26 @@ fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     }
     // There is nothing to lose yet, so nothing is synced.
     connection.execute_batch("PRAGMA synchronous = OFF; PRAGMA auto_vacuum = INCREMENTAL")?;
-    // This change does not wait for another process that makes the same. Either's counts for both.
+    // This pragma fails instead of waiting if another process is making the same change, which then applies to both.
     if let Err(error) = connection.execute_batch("PRAGMA journal_mode = WAL") {
         tracing::debug!(%error, "the catalog's log was not switched on");
     }
     connection.execute_batch(&format!("BEGIN IMMEDIATE; {TABLES} COMMIT; {SETTINGS}"))
 }
 
-/// Whether the file is at fault, and not the disk or another process.
-fn is_damage(error: &rusqlite::Error) -> bool {
+/// Returns whether the error indicates a corrupt database, rather than a problem with the disk or another process.
+fn is_corruption(error: &rusqlite::Error) -> bool {
     let is_of_file = |code| matches!(code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::Unknown);
     error.sqlite_error_code().is_none_or(is_of_file)
 }
 
-/// Starts anew in the same file, which other processes may have open.
-fn empty(connection: &Connection, why: &rusqlite::Error) -> rusqlite::Result<()> {
+/// Empties the database in place, because other processes may have the file open.
+fn reset_database(connection: &Connection, why: &rusqlite::Error) -> rusqlite::Result<()> {
     tracing::warn!(%why, "the catalog is damaged, and is filled again from the cluster");
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, true)?;
-    let emptied = connection.execute_batch("VACUUM");
+    let reset = connection.execute_batch("VACUUM");
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, false)?;
-    emptied.and_then(|()| prepare(connection))
+    reset.and_then(|()| prepare(connection))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! What a member has told one computer to stop warning about. Layout: LOCAL-STATE.md, "Choices".
+//! `choices.json`: the decisions that the user has made on this computer, mostly about which warnings to silence. See
+//! LOCAL-STATE.md, "Choices", for the layout.
 //!
-//! The file stays on the computer, so a stolen device cannot silence the others. Losing it only brings warnings back.
+//! The file stays on the computer, so a stolen device cannot silence warnings on the others. Losing it only brings
+//! warnings back.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,25 +14,25 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
-/// Most erased paths in the record of a computer's set-up, which has little room.
-const ERASED_IN_SETUP: usize = 16;
+/// The most erased paths that go into the record of a computer's setup, whose size is limited.
+const MAX_ERASED_IN_SETUP: usize = 16;
 
 /// A member's choices for one vault on this computer. Its nightly device shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Choices {
-    /// Gaps of this kind at or below this path are accepted for good.
+    /// Gaps of this kind at or below this path are accepted permanently.
     pub accepted: BTreeSet<(GapKind, String)>,
     /// This computer only restores or mounts, and needs no backup.
     pub restores_only: bool,
-    /// The folders of the present files in which a program rotates its own backups. Each ends in a slash.
+    /// The folders of the live files in which a program rotates its own backups. Each ends in a slash.
     pub rotating: BTreeSet<String>,
-    /// Whether the other members are told when this vault's backups stop. `None` if that was not chosen here.
+    /// Whether the other members are notified when this vault's backups stop. `None` if that was not chosen here.
     pub tells_club: Option<bool>,
-    /// `--thin off` was given here, so no other computer thins out this one's backups either.
+    /// `--thin off` was given here, so no other computer applies retention to this one's backups either.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_all: bool,
-    /// The nightly backups begin when the cluster has a second machine.
+    /// The nightly backups wait until the cluster has a second node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_friend: bool,
     /// The erasures that have changed the nightly profile.
@@ -41,12 +43,13 @@ pub struct Choices {
 /// A path that was erased from the backups, and what that has changed in the nightly profile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedPath {
+    /// The path that was erased.
     pub path: String,
-    /// The lineage of the newest backup that had it; `None` until that is rewritten.
+    /// The lineage of the newest backup that contained it; `None` until that backup has been rewritten.
     pub(crate) backup: Option<String>,
-    /// The folders that have left `paths`.
+    /// The folders that were removed from the profile's `paths`.
     pub dropped: Vec<PathBuf>,
-    /// The paths that have joined `exclude-path`.
+    /// The paths that were added to the profile's `exclude-path`.
     pub excluded: Vec<PathBuf>,
     /// When it was erased, in milliseconds since 1970. Version 0.6.0 did not record that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -66,44 +69,47 @@ impl StateFile for Choices {
 }
 
 impl Choices {
-    /// Those of a vault. A damaged file accepts nothing, and lets no other computer thin out the backups.
+    /// Loads a vault's choices. If the file is damaged, nothing is accepted, and no other computer may apply retention
+    /// to this one's backups.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
         vault.read_state().unwrap_or_else(Self::when_damaged)
     }
 
-    /// Changes those of a vault.
+    /// Changes a vault's choices under the file's lock.
     pub fn change(vault: &VaultFolder, change: impl FnOnce(&mut Self)) -> io::Result<()> {
         vault.change_state(change)
     }
 
-    /// Shortens the text of the file for the record of a computer's set-up.
+    /// Shortens the file's JSON text for the record of a computer's setup, by dropping the oldest erased paths.
     pub(crate) fn abridge(text: String) -> String {
         match serde_json::from_str::<Self>(&text) {
-            Ok(mut choices) if choices.erased.len() > ERASED_IN_SETUP => {
-                choices.erased.drain(..choices.erased.len() - ERASED_IN_SETUP);
+            Ok(mut choices) if choices.erased.len() > MAX_ERASED_IN_SETUP => {
+                choices.erased.drain(..choices.erased.len() - MAX_ERASED_IN_SETUP);
                 serde_json::to_string(&choices).unwrap_or(text)
             }
             _ => text,
         }
     }
 
-    /// A gap with its acceptance. An accepted one takes the accepted path, so that many need only one name.
+    /// Marks a gap as accepted if a choice covers it. The gap then takes the accepted path, so that many gaps can share
+    /// one entry.
     pub(crate) fn judge(&self, mut gap: Gap) -> Gap {
         let accepted = self.accepted.iter().find(|(kind, path)| *kind == gap.kind && is_within(&gap.path, path));
         if let Some((_, path)) = accepted {
-            (gap.accepted, gap.path) = (true, path.clone());
+            gap.accepted = true;
+            gap.path = path.clone();
         }
         gap
     }
 
-    /// A snapshot's gaps, with those accepted that the member has accepted since.
+    /// Returns a snapshot's gaps, with those marked that the user has accepted since.
     #[must_use]
     pub fn apply(&self, gaps: &Gaps) -> Gaps {
         gaps.all().iter().map(|gap| self.judge(gap.clone())).collect()
     }
 
-    /// Whether a key of the present files lies in a rotating folder.
+    /// Returns whether a key of the live files lies in a rotating folder.
     pub(crate) fn rotates(&self, key: &[u8]) -> bool {
         self.rotating.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
     }

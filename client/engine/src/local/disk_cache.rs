@@ -1,7 +1,9 @@
-//! Keeps chunks that were read on the local disk, encrypted, for this session and for others.
+//! The disk cache: keeps chunks that were read on the local disk, encrypted, for this session and for others. Mounts
+//! use it to read faster and to work offline.
 //!
-//! The cache never fails a read: an absent, damaged or unreadable page is a miss. A read never waits for a write, and
-//! races a slow disk against the cluster.
+//! Each cached *plaintext* is encrypted in pages, so that a range can be read alone. The cache never fails a read: an
+//! absent, damaged or unreadable page is a miss. Writes are queued for a background thread, so a read never waits for
+//! them. If the disk is slow, a read races it against the cluster.
 
 mod eviction;
 mod files;
@@ -32,14 +34,14 @@ use crate::vault::seal::PLAIN_LIMIT;
 #[cfg(test)]
 const WHOLE: Range<usize> = 0..PLAIN_LIMIT;
 
-/// Most bytes that wait to be written. Further plaintexts are not cached.
+/// The most bytes that may wait to be written. Further plaintexts are not cached.
 const QUEUE_BYTES: u32 = 48 << 20;
 
-/// A waiting plaintext counts this many bytes more than its length.
-const QUEUE_COST: usize = 256;
+/// The bytes that each queued plaintext is charged in addition to its length.
+const QUEUE_ENTRY_OVERHEAD: usize = 256;
 
-/// Most threads that wait for reads. A disk that hangs must leave the runtime some.
-const READERS: usize = 2;
+/// The most threads that block on reads, so that a hanging disk cannot occupy all of the runtime's threads.
+const MAX_READER_THREADS: usize = 2;
 
 /// How long the disk may take before the cluster is asked too.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -48,33 +50,37 @@ const HEAD_START: Duration = Duration::from_millis(250);
 const LAST_RESORT: Duration = Duration::from_secs(10);
 
 /// How long a closing session waits for the queue.
-const SETTLE: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often an idle cache looks whether other programs need its space.
-const FIT_INTERVAL: Duration = Duration::from_secs(10);
+/// How often an idle cache checks whether it must shrink to leave space to other programs.
+const SHRINK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Most bytes of plaintext in one write. The smallest cache holds several writes.
-const BATCH: usize = 6 << 20;
+const MAX_BATCH_BYTES: usize = 6 << 20;
 
-struct Queued {
-    write: Write,
-    _share: OwnedSemaphorePermit,
+/// A queued write, with its share of the queue's capacity.
+struct QueuedWrite {
+    write: CacheWrite,
+    _permit: OwnedSemaphorePermit,
 }
 
-enum Write {
-    Plains(Vec<(Pages, Bytes)>, Route),
-    /// Only those that the cache lacks.
-    Lacking(Vec<(Pages, Bytes)>, Route),
-    /// To another cache on the same disk.
+enum CacheWrite {
+    /// Write these plaintexts.
+    All(Vec<(Pages, Bytes)>, Route),
+    /// Write only the plaintexts that are not cached yet.
+    IfAbsent(Vec<(Pages, Bytes)>, Route),
+    /// Run a write to another cache on the same disk.
     Other(Box<dyn FnOnce() + Send>),
 }
 
+/// An open disk cache, with its writer thread.
 pub(crate) struct DiskCache {
     files: Arc<Files>,
     readers: Executor,
-    /// A read has used up its head start, and no read has ended since.
+    /// Set when a read has exceeded its head start, and cleared when any read ends.
     stuck: Arc<AtomicBool>,
-    queue: mpsc::Sender<Queued>,
+    queue: mpsc::Sender<QueuedWrite>,
+    /// The queue's free capacity, in bytes.
     room: Arc<Semaphore>,
 }
 
@@ -86,29 +92,30 @@ impl DiskCache {
         let written = files.clone();
         std::thread::Builder::new().name("cache".into()).spawn(move || write(&written, &queued))?;
         let room = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
-        Ok(Self { files, readers: Executor::threads(READERS), stuck: Arc::default(), queue, room })
+        Ok(Self { files, readers: Executor::threads(MAX_READER_THREADS), stuck: Arc::default(), queue, room })
     }
 
     /// Queues verified plaintexts, unless the disk is too far behind.
     pub(crate) fn keep(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
-        self.queue_batches(plains, |batch| Write::Plains(batch, route));
+        self.queue_batches(plains, |batch| CacheWrite::All(batch, route));
     }
 
-    /// The same for plaintexts that it may have already. An upload that is tried again must not push all else out.
+    /// Like `keep`, but skips plaintexts that are cached already, so that a retried upload does not evict everything
+    /// else.
     pub(crate) fn keep_once(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
-        self.queue_batches(plains, |batch| Write::Lacking(batch, route));
+        self.queue_batches(plains, |batch| CacheWrite::IfAbsent(batch, route));
     }
 
     fn queue_batches(
         &self,
         plains: impl IntoIterator<Item = (Pages, Bytes)>,
-        write: impl Fn(Vec<(Pages, Bytes)>) -> Write,
+        write: impl Fn(Vec<(Pages, Bytes)>) -> CacheWrite,
     ) {
         let mut batch = Vec::new();
         let mut bytes = 0;
         for (pages, plain) in plains {
-            let cost = plain.len() + QUEUE_COST;
-            if bytes > 0 && bytes + cost > BATCH {
+            let cost = plain.len() + QUEUE_ENTRY_OVERHEAD;
+            if bytes > 0 && bytes + cost > MAX_BATCH_BYTES {
                 self.enqueue(write(take(&mut batch)), take(&mut bytes));
             }
             batch.push((pages, plain));
@@ -119,32 +126,32 @@ impl DiskCache {
         }
     }
 
-    /// Queues a write of about so many `bytes` to another cache on the same disk.
+    /// Queues a write of about `bytes` to another cache on the same disk.
     pub(crate) fn keep_other(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
-        self.enqueue(Write::Other(Box::new(write)), bytes + QUEUE_COST);
+        self.enqueue(CacheWrite::Other(Box::new(write)), bytes + QUEUE_ENTRY_OVERHEAD);
     }
 
-    fn enqueue(&self, write: Write, cost: usize) {
-        if let Ok(share) = self.room.clone().try_acquire_many_owned(cost as u32) {
+    fn enqueue(&self, write: CacheWrite, cost: usize) {
+        if let Ok(permit) = self.room.clone().try_acquire_many_owned(cost as u32) {
             // The writer lives as long as the queue.
-            let _ = self.queue.send(Queued { write, _share: share });
+            let _ = self.queue.send(QueuedWrite { write, _permit: permit });
         }
     }
 
     /// Waits briefly until the queue is written.
     pub(crate) async fn settle(&self) {
-        let _ = timeout(SETTLE, self.room.acquire_many(QUEUE_BYTES)).await;
+        let _ = timeout(FLUSH_TIMEOUT, self.room.acquire_many(QUEUE_BYTES)).await;
     }
 
-    /// Whether the plaintext is probably here. Its first page is the first to be overwritten. If that page is not in
-    /// memory, the kernel begins to load all pages.
+    /// Returns whether the plaintext is probably cached, by reading its first page, which is the first to be
+    /// overwritten. If that page is not in memory, asks the kernel to load all pages.
     pub(crate) async fn prefetch(&self, pages: Pages) -> bool {
         let found = self.read_waiting(pages, 0..1, Wait::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
         found.is_ok_and(|bytes| !bytes.is_empty())
     }
 
-    /// Reads a range of a plaintext, clipped to its end, or gives the result of `fetch`. The first poll suffices if the
-    /// kernel has the pages in memory.
+    /// Reads a range of a plaintext, clipped to its end, or else returns the result of `fetch`. The future completes on
+    /// its first poll if the kernel has the pages in memory.
     pub(crate) async fn read_or<E>(
         &self,
         pages: Pages,
@@ -171,7 +178,7 @@ impl DiskCache {
         }
     }
 
-    /// Gives what `find` reads from this disk, or else the result of `fetch`.
+    /// Returns what `find` reads from this disk, or else the result of `fetch`.
     pub(crate) async fn find_or<E>(
         &self,
         find: impl FnOnce() -> Option<Bytes> + Send + 'static,
@@ -187,7 +194,7 @@ impl DiskCache {
     }
 }
 
-/// Gives the first bytes that arrive. The disk has a head start unless it is stuck.
+/// Returns the bytes from whichever source delivers first. The disk gets a head start unless it is stuck.
 async fn race<E>(
     stuck: &AtomicBool,
     disk: impl Future<Output = Option<Bytes>>,
@@ -215,6 +222,7 @@ async fn race<E>(
     }
 }
 
+/// Reads and decrypts a range of a cached plaintext. Returns `None` on a miss.
 fn read(files: &Files, pages: &Pages, range: &Range<usize>, wait: Wait) -> io::Result<Option<Bytes>> {
     let found = files.find(pages.label, wait)?.filter(|(_, len)| *len <= PLAIN_LIMIT);
     let Some((offset, len)) = found else { return Ok(None) };
@@ -223,25 +231,27 @@ fn read(files: &Files, pages: &Pages, range: &Range<usize>, wait: Wait) -> io::R
     let mut sealed = vec![0; span.len()];
     files.read(&mut sealed, offset.saturating_add(span.start as u64), wait)?;
     let opened = pages.open(len, &range, &sealed);
-    // The index still names plaintexts that others have replaced.
+    // Prefetch only after a page has decrypted, because the index still lists plaintexts that have been overwritten.
     if opened.is_some() && wait == Wait::AndPrefetch {
         files.prefetch(offset, Pages::sealed_len(len));
     }
     Ok(opened)
 }
 
-/// Writes the queue until the cache is dropped.
-fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
-    let buffers = Pool::for_disk(2 * BATCH);
+/// The writer thread: processes the queue until the cache is dropped.
+fn write(files: &Files, queue: &mpsc::Receiver<QueuedWrite>) {
+    let buffers = Pool::for_disk(2 * MAX_BATCH_BYTES);
     let mut failing = false;
     loop {
-        let done = match queue.recv_timeout(FIT_INTERVAL) {
-            Ok(Queued { write: Write::Plains(plains, route), _share }) => write_batch(files, &buffers, plains, route),
-            Ok(Queued { write: Write::Lacking(mut plains, route), _share }) => {
+        let done = match queue.recv_timeout(SHRINK_INTERVAL) {
+            Ok(QueuedWrite { write: CacheWrite::All(plains, route), _permit }) => {
+                write_batch(files, &buffers, plains, route)
+            }
+            Ok(QueuedWrite { write: CacheWrite::IfAbsent(mut plains, route), _permit }) => {
                 plains.retain(|(pages, _)| !matches!(read(files, pages, &(0..1), Wait::Yes), Ok(Some(_))));
                 if plains.is_empty() { Ok(()) } else { write_batch(files, &buffers, plains, route) }
             }
-            Ok(Queued { write: Write::Other(write), _share }) => {
+            Ok(QueuedWrite { write: CacheWrite::Other(write), _permit }) => {
                 write();
                 continue;
             }

@@ -1,4 +1,5 @@
-//! The file with the disks that a computer knows. Without it, a disk is known only at its present mount point.
+//! `disks.json`: which disk each backed-up folder and each copy is on, so that an unplugged, swapped or remounted disk
+//! is recognized. Without the file, a disk is known only by its current mount point.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,8 +17,8 @@ pub(crate) fn known_disks(folder: &VaultFolder) -> KnownDisks {
     folder.read_state().unwrap_or_default()
 }
 
-/// The places in or around these kept folders that say nothing about their files now: a folder whose disk is
-/// unplugged or exchanged, and a mount that hangs. It blocks for a minute for each new such mount.
+/// Returns the paths in or around `folders` whose files cannot be judged now: folders whose disk is unplugged or
+/// swapped, and mounts that hang. Blocks for a minute for each newly hanging mount.
 #[must_use]
 pub fn out_of_reach(folder: &VaultFolder, folders: &[PathBuf]) -> Vec<PathBuf> {
     let mounted = MountedDisks::now();
@@ -31,7 +32,8 @@ pub(crate) fn change_known_disks(folder: &VaultFolder, change: impl FnOnce(&mut 
     folder.change_state(change)
 }
 
-/// The `old` path stays known until the next nightly run, so a crash in between loses nothing.
+/// Records that a folder's disk is now mounted at `new`. The `old` path stays known until the next nightly run, so a
+/// crash in between loses nothing.
 pub(crate) fn note_moved_folder(folder: &VaultFolder, old: &Path, new: &Path) -> io::Result<()> {
     change_known_disks(folder, |KnownDisks(all)| all.extend(all.get(old).map(|disk| (new.into(), disk.clone()))))
 }

@@ -1,4 +1,5 @@
-//! What this computer remembers of the paths that it has erased from all backups. It names none of them.
+//! `erasures.json`: the follow-up work after paths were erased from all backups with `--erase`. The file does not
+//! contain the erased paths themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,19 +11,22 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::snapshot::Identity;
 
-/// No alarm looks further back.
+/// How long a replaced snapshot is remembered. No alarm looks further back.
 const REMEMBERED_MS: u64 = 400 * 86_400_000;
 
+/// The contents of `erasures.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Erasures {
-    /// The stripes that still hold erased bytes or names. Each prune here repacks them, as far as it has room.
+    /// The stripes that still hold erased contents or names. Each prune on this computer repacks them, as far as free
+    /// space allows.
     pub(crate) stripes: BTreeSet<String>,
-    /// When each snapshot was replaced, by a hash of its identity. Their going is no sign of a thief.
+    /// When each snapshot was rewritten, keyed by a hash of its identity. The disappearance of such a snapshot does not
+    /// indicate a theft.
     replaced_ms: BTreeMap<String, u64>,
 }
 
-fn name_of((time_ms, host, root): &Identity) -> String {
+fn identity_hash((time_ms, host, root): &Identity) -> String {
     Digest::of(&[&time_ms.to_le_bytes()[..], host.as_bytes(), &root.map_or([0; 32], |id| id.0)].concat()).to_string()
 }
 
@@ -42,10 +46,10 @@ impl Erasures {
 
     pub(crate) fn add_replaced(&mut self, snapshots: impl Iterator<Item = Identity>, now_ms: u64) {
         self.replaced_ms.retain(|_, ms| now_ms.abs_diff(*ms) < REMEMBERED_MS);
-        self.replaced_ms.extend(snapshots.map(|identity| (name_of(&identity), now_ms)));
+        self.replaced_ms.extend(snapshots.map(|identity| (identity_hash(&identity), now_ms)));
     }
 
     pub(crate) fn has_replaced(&self, snapshot: &Identity) -> bool {
-        self.replaced_ms.contains_key(&name_of(snapshot))
+        self.replaced_ms.contains_key(&identity_hash(snapshot))
     }
 }

@@ -1,8 +1,9 @@
-//! The client's folder on this machine: one folder per vault, each with a profile, keys and a little synced state.
+//! The client's data directory (`Home`), which has one `VaultFolder` per vault. That holds the device's keys and
+//! certificates, its settings (`profile.toml`), the cached member table, and the small state files that writers need.
 //!
-//! This module handles files and knows nothing of the cluster. Every file is replaced atomically, so a crash leaves the
-//! old or the new contents. `profile.toml` is written last: a folder without it is an interrupted setup, which can be
-//! resumed.
+//! This module only handles files, and never contacts the cluster. Every file is replaced atomically, so a crash leaves
+//! the old or the new contents. `profile.toml` is written last: a folder without it is an interrupted setup, which can
+//! be resumed.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -32,7 +33,7 @@ pub const HOME_VARIABLE: &str = "POTLUCK_HOME";
 /// The vault to use when there are several and none is named.
 pub const DEFAULT_VAULT: &str = "default";
 
-/// An empty file in the folder of a vault that was moved into another. That vault is chosen only by its name.
+/// An empty file that marks a vault that was moved into another. Such a vault is selected only by its name.
 pub const MOVED: &str = "moved";
 
 /// Longest name of a vault, in bytes.
@@ -55,8 +56,9 @@ const WIDEST: &str = "widest.json";
 /// The folder of the catalog.
 pub(crate) const CATALOG: &str = "catalog";
 
-/// Begins the file [`CHUNKS`]. Up to version 0.3, that file was the chunk index itself.
-const GENERATION: &[u8; 8] = b"potgener";
+/// The magic number of the file `CHUNKS`, which holds the chunk index's generation. Up to version 0.3, that file was
+/// the index itself.
+const GENERATION_MAGIC: &[u8; 8] = b"potgener";
 
 /// The folder of the changes that mounts have not uploaded yet.
 pub const STAGING: &str = "staging";
@@ -79,7 +81,7 @@ pub enum HomeError {
     /// The name is not a valid folder name.
     #[error("{0:?} cannot be a vault's name: use letters, digits, '-', '_' and '.', but no leading '.'")]
     Name(String),
-    /// This machine has no vault.
+    /// This computer has no vault.
     #[error(
         "there is no vault on this machine yet (in {}): 'potluck join' sets one up, and 'potluck recover' brings a \
          lost computer's files back. By hand, use 'potluck vault create', 'vault join' or 'vault recover'", .0.display()
@@ -121,23 +123,24 @@ pub enum HomeError {
 }
 
 fn advice(path: &Path, source: &io::Error) -> String {
-    match is_full(source) {
-        true => ": make room on this machine's disk and try again. What the cluster has stored is not affected".into(),
-        false => left_by_root(path, source),
+    if is_full(source) {
+        ": make room on this machine's disk and try again. What the cluster has stored is not affected".into()
+    } else {
+        root_owned_advice(path, source)
     }
 }
 
-/// Whether an error only says that the disk has no room.
+/// Returns whether an error means that the disk is full or its quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Advice for when an earlier version, run as root, left a file in the user's folder.
-fn left_by_root(path: &Path, error: &io::Error) -> String {
+/// Returns advice if the error is caused by a file that an earlier version, run as root, left in the user's folder.
+fn root_owned_advice(path: &Path, error: &io::Error) -> String {
     let folder = path.parent().unwrap_or(path);
     let user = crate::os::process::user();
-    let owners = [path, folder].map(|path| fs::metadata(path).ok()?.owner().map(|(user, _)| user));
-    if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owners != [Some(0), Some(user)] {
+    let owner_folder = [path, folder].map(|path| fs::metadata(path).ok()?.owner().map(|(user, _)| user));
+    if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owner_folder != [Some(0), Some(user)] {
         return String::new();
     }
     format!(". It belongs to root: take it back with: sudo chown -R {user} {folder:?}")
@@ -146,8 +149,8 @@ fn left_by_root(path: &Path, error: &io::Error) -> String {
 /// Expands a leading `~` or `$HOME`, unless the literal path exists.
 pub fn expanded(path: PathBuf) -> PathBuf {
     let expanded = in_home(&path, std::env::home_dir().as_deref());
-    // Earlier versions created a folder named `~` by mistake, and it may hold the keys. Any other path is not touched,
-    // as its disk may hang.
+    // Earlier versions created a folder named `~` by mistake, and it may hold the keys. Paths that need no expansion
+    // are not accessed, because their disk may hang.
     if expanded == path || (path.components().count() > 1 && path.exists()) { path } else { expanded }
 }
 
@@ -155,12 +158,12 @@ fn io_at(path: &Path) -> impl FnOnce(io::Error) -> HomeError + '_ {
     move |source| HomeError::Io { path: path.into(), source }
 }
 
-/// The folder of all vaults of this user on this machine.
+/// The data directory, which holds the folders of all of this user's vaults on this computer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Home(PathBuf);
 
 impl Home {
-    /// The home in this folder, which need not exist yet.
+    /// Returns the home at this path, which need not exist yet.
     #[must_use]
     pub fn at(path: PathBuf) -> Self {
         Self(path)
@@ -183,7 +186,7 @@ impl Home {
         &self.0
     }
 
-    /// The names of the vaults that are set up, sorted.
+    /// Returns the names of the vaults that are set up, sorted.
     pub fn vaults(&self) -> Result<Vec<String>, HomeError> {
         let folders = match fs::read_dir(&self.0) {
             Ok(folders) => folders,
@@ -202,7 +205,7 @@ impl Home {
         Ok(names)
     }
 
-    /// The folder of the vault of this name, which need not exist yet.
+    /// Returns the folder of the vault with this name, which need not exist yet.
     pub fn vault(&self, name: &str) -> Result<VaultFolder, HomeError> {
         if !valid_name(name) {
             return Err(HomeError::Name(excerpt(name)));
@@ -210,32 +213,37 @@ impl Home {
         Ok(VaultFolder { name: name.into(), path: self.0.join(name), frugal: false })
     }
 
-    /// The folder of the named vault, which must be set up. Without a name, picks the only vault or [`DEFAULT_VAULT`].
+    /// Returns the folder of the named vault, which must be set up. Without a name, picks the only vault or
+    /// [`DEFAULT_VAULT`].
     pub fn only_or_default(&self, name: Option<&str>) -> Result<VaultFolder, HomeError> {
-        let mut there = self.vaults()?;
+        let mut available = self.vaults()?;
         let is_current = |name: &String| !self.0.join(name).join(MOVED).exists();
-        if name.is_none() && there.iter().any(is_current) {
-            there.retain(is_current);
+        if name.is_none() && available.iter().any(is_current) {
+            available.retain(is_current);
         }
-        match (name, &there[..]) {
+
+        match (name, &available[..]) {
             (_, []) => Err(HomeError::NoVault(self.0.clone())),
-            (Some(name), _) if there.iter().any(|have| have == name) => self.vault(name),
-            (Some(name), _) => match there.iter().filter(|have| same_name(have, bare(name))).collect::<Vec<_>>()[..] {
-                [only] => self.vault(only),
-                _ => Err(HomeError::Unknown { name: excerpt(name), there }),
-            },
+            (Some(name), _) if available.iter().any(|vault| vault == name) => self.vault(name),
+            (Some(name), _) => {
+                match available.iter().filter(|vault| same_name(vault, bare(name))).collect::<Vec<_>>()[..] {
+                    [only] => self.vault(only),
+                    _ => Err(HomeError::Unknown { name: excerpt(name), there: available }),
+                }
+            }
             (None, [only]) => self.vault(only),
-            (None, _) if there.iter().any(|have| have == DEFAULT_VAULT) => self.vault(DEFAULT_VAULT),
-            (None, _) => Err(HomeError::Several(there)),
+            (None, _) if available.iter().any(|vault| vault == DEFAULT_VAULT) => self.vault(DEFAULT_VAULT),
+            (None, _) => Err(HomeError::Several(available)),
         }
     }
 }
 
-/// Whether a folder is a vault's, judged by the names that it has.
+/// Returns whether a folder is a vault's folder. `has` reports whether it contains a file of a given name.
 pub(crate) fn is_vault_folder(has: impl Fn(&str) -> bool) -> bool {
     [VAULT_CERT, DEVICE_CERT, PROFILE].into_iter().all(has)
 }
 
+/// Returns whether `name` is allowed for a vault or a device.
 pub(crate) fn valid_name(name: &str) -> bool {
     let letters = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     letters && (1..=NAME_LIMIT).contains(&name.len()) && !name.starts_with('.')
@@ -253,10 +261,10 @@ pub struct VaultSettings {
     /// The scheme that the user chose for new stripes; `None` lets the cluster's size decide.
     #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
     pub scheme: Option<Scheme>,
-    /// The choice that this device last recorded or found in the vault; empty if a new one is not recorded yet.
+    /// The scheme choice that this device last recorded or found in the vault; empty if a new one is not recorded yet.
     #[serde(rename = "noted_scheme", default, skip_serializing_if = "Option::is_none")]
     pub noted: Option<String>,
-    /// As far as this device knows, all data in the vault survives at least as many losses as this scheme.
+    /// The weakest scheme of the vault's data that this device is aware of.
     #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
     pub coded: Option<Scheme>,
     /// The nodes on the recovery sheet that this device last showed.
@@ -281,7 +289,7 @@ mod text {
     }
 }
 
-/// The same for a list.
+/// Serializes a list as strings.
 mod text_list {
     use std::fmt::Display;
     use std::str::FromStr;
@@ -301,7 +309,7 @@ mod text_list {
     }
 }
 
-/// The same for an optional value.
+/// Serializes an optional value as a string.
 mod text_option {
     use std::fmt::Display;
     use std::str::FromStr;
@@ -326,15 +334,16 @@ mod text_option {
 /// A device's entry in version vectors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counter {
-    /// The number under which it writes.
+    /// The number that identifies the writer in version vectors.
     pub number: u64,
-    /// The last counter that it may have sent.
+    /// The last counter value that the writer may have sent.
     pub counter: u64,
-    /// Every head sent was acknowledged: none is in flight or stranded on too few replicas.
+    /// Whether every head that was sent has been acknowledged, so that none is in flight or stranded on too few
+    /// replicas.
     pub clean: bool,
 }
 
-/// The newest state that this device has seen.
+/// The newest state that this device has seen. It is used to detect a rollback of the vault.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
     /// Its version vector.
@@ -343,16 +352,16 @@ pub struct Seen {
     pub committed_ms: u64,
 }
 
-/// The folder of one vault.
+/// The local folder of one vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultFolder {
     name: String,
     path: PathBuf,
-    /// Commits go on while the disk is full.
+    /// Whether commits continue while the disk is full, without saving all state files.
     frugal: bool,
 }
 
-/// Most concurrent writers per vault on this machine. Each acts like a separate device.
+/// The most concurrent writers per vault on this computer. Each acts like a separate device.
 pub(crate) const SEATS: usize = 8;
 
 /// A writer's exclusive slot, with its own counter.
@@ -364,20 +373,24 @@ pub(crate) struct Seat {
 }
 
 impl Seat {
-    /// The saved counter; `None` if it is missing or damaged, in which case the writer picks a new number.
+    /// Returns the saved counter, or `None` if it is missing or damaged. The writer then picks a new number.
     pub(crate) fn counter(&self) -> Result<Option<Counter>, HomeError> {
-        Ok(self.folder.read(&of_seat(COUNTER, self.number))?.and_then(|bytes| checked(&bytes, decode_counter).ok()))
+        Ok(self
+            .folder
+            .read(&seat_file_name(COUNTER, self.number))?
+            .and_then(|bytes| decode_checked(&bytes, decode_counter).ok()))
     }
 
-    /// Durable when it returns.
+    /// Saves the counter. It is durable when this returns.
     pub(crate) fn set_counter(&self, counter: &Counter) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
-        let file = of_seat(COUNTER, self.number);
-        let bytes = with_sum(encoder);
+        let file = seat_file_name(COUNTER, self.number);
+        let bytes = with_checksum(encoder);
         match self.folder.replace(&file, &bytes) {
-            Err(error) if does_without(&self.folder, &error) => {
-                // The file keeps its length. If it is torn or missing, the next writer picks a new number.
+            Err(error) if is_tolerated_full_disk(&self.folder, &error) => {
+                // The disk is full, so overwrite the file in place: its length does not change. If it ends up torn or
+                // missing, the next writer picks a new number.
                 let path = self.folder.path.join(file);
                 match File::options().write(true).open(&path) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -395,13 +408,13 @@ impl Seat {
     }
 }
 
-/// The name of a per-seat file.
-fn of_seat(file: &str, number: usize) -> String {
+/// Returns the name of a per-seat file.
+fn seat_file_name(file: &str, number: usize) -> String {
     if number == 0 { file.into() } else { format!("{file}.{number}") }
 }
 
 impl VaultFolder {
-    /// The vault's name on this machine.
+    /// Returns the vault's name on this computer.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -413,13 +426,14 @@ impl VaultFolder {
         &self.path
     }
 
-    /// Whether the vault is set up here.
+    /// Returns whether the vault's setup is complete.
     #[must_use]
     pub fn is_set_up(&self) -> bool {
         self.path.join(PROFILE).is_file()
     }
 
-    /// The same folder, for a session that must commit even if the disk is full, because only that makes room.
+    /// Returns the same folder for a session that must commit even if the disk is full, because only committing frees
+    /// space.
     pub fn frugal(self) -> Self {
         Self { frugal: true, ..self }
     }
@@ -438,7 +452,7 @@ impl VaultFolder {
         durable::replace(&path, contents).map_err(io_at(&path))
     }
 
-    /// The profile. [`HomeError::NoVault`] if the vault is not set up.
+    /// Reads the vault's settings. Fails with [`HomeError::NoVault`] if the vault is not set up.
     pub fn profile(&self) -> Result<VaultSettings, HomeError> {
         let path = self.path.join(PROFILE);
         let text = match File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, PROFILE_LIMIT)) {
@@ -480,12 +494,11 @@ impl VaultFolder {
         self.replace(VAULT_CERT, vault.as_bytes())
     }
 
-    /// Takes the keys and certificates of another folder of the same vault, and removes that folder. If this is
-    /// interrupted, the old certificate stays, and it can be done again.
+    /// Takes over the keys and certificates of another folder of the same vault, and removes that folder. The device
+    /// certificate is replaced last, so an interrupted call can be repeated.
     pub(crate) fn take_device(&self, other: &Self) -> Result<(), HomeError> {
-        for file in
-            (0..SEATS).map(|number| of_seat(COUNTER, number)).chain([KEYFILE, VAULT_CERT, DEVICE_CERT].map(Into::into))
-        {
+        let counters = (0..SEATS).map(|number| seat_file_name(COUNTER, number));
+        for file in counters.chain([KEYFILE, VAULT_CERT, DEVICE_CERT].map(Into::into)) {
             match (other.read(&file)?, self.path.join(&file)) {
                 (Some(bytes), _) => self.replace(&file, &bytes)?,
                 (None, path) if path.exists() => fs::remove_file(&path).map_err(io_at(&path))?,
@@ -495,31 +508,31 @@ impl VaultFolder {
         fs::remove_dir_all(&other.path).map_err(io_at(&other.path))
     }
 
-    /// The home of the device that makes this vault's nightly backups.
+    /// Returns the home of the nightly device, which runs this vault's scheduled backups.
     #[must_use]
     pub fn nightly_home(&self) -> Home {
         Home(self.path.join(NIGHTLY))
     }
 
-    /// The profile of those backups.
+    /// Returns the path of the profile for the scheduled backups.
     #[must_use]
     pub fn nightly_profile(&self) -> PathBuf {
         self.path.join("nightly.toml")
     }
 
-    /// The folder of the device that makes the nightly backups, if it is set up.
+    /// Returns the folder of the nightly device, if it is set up.
     pub(crate) fn nightly_device(&self) -> Option<VaultFolder> {
         self.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up)
     }
 
-    /// The weakest scheme that this device or its nightly device knows of, on a ring of `nodes`.
+    /// Returns the weakest scheme, on a ring of `nodes`, that this device or its nightly device has recorded.
     pub(crate) fn weakest_coded(&self, nodes: usize) -> Option<Scheme> {
         let known = [self.clone()].into_iter().chain(self.nightly_device()).filter_map(|it| it.profile().ok()?.coded);
         let too_wide = self.widest_coded().filter(|scheme| scheme.n() > nodes);
         known.chain(too_wide).min_by_key(|scheme| strength(*scheme, nodes))
     }
 
-    /// The scheme with the largest k that this computer knows of. It becomes the weakest when the cluster shrinks.
+    /// Returns the recorded scheme with the largest k. It becomes the weakest when the cluster shrinks.
     pub(crate) fn widest_coded(&self) -> Option<Scheme> {
         serde_json::from_slice::<String>(&self.owners_or_own().read(WIDEST).ok()??).ok()?.parse().ok()
     }
@@ -528,11 +541,12 @@ impl VaultFolder {
         self.owners_or_own().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
     }
 
-    /// The cached member table with the nightly device's, as an owner's may be years old. Damaged ones are left out.
+    /// Returns the cached member table merged with the nightly device's, because an owner's table may be years old.
+    /// Damaged tables are skipped.
     pub(crate) fn all_members(&self) -> Result<wire::Table, HomeError> {
-        let nights = self.nightly_home().vault(DEFAULT_VAULT)?.members();
+        let nightly_table = self.nightly_home().vault(DEFAULT_VAULT)?.members();
         let mut all = wire::Table::default();
-        for bytes in self.members()?.into_iter().chain(nights.ok().flatten()) {
+        for bytes in self.members()?.into_iter().chain(nightly_table.ok().flatten()) {
             let mut more = all.clone();
             if more.merge(&bytes[..]).is_ok() {
                 all = more;
@@ -541,47 +555,47 @@ impl VaultFolder {
         Ok(all)
     }
 
-    /// The members that this machine has heard of, verified.
+    /// Returns the cached member table, verified.
     pub fn known_members(&self) -> Result<MemberTable, HomeError> {
         let mut table = MemberTable::new(self.profile()?.cluster);
         table.merge(&self.all_members()?);
         Ok(table)
     }
 
-    /// Adds the genuine records of a table to the cached one.
+    /// Adds the valid records of a table to the cached one.
     pub fn add_members(&self, more: &wire::Table) -> Result<(), HomeError> {
         let mut table = self.known_members()?;
         table.merge(more);
         self.replace(MEMBERS, &table.to_wire().encode_to_vec())
     }
 
-    /// The cached member table, still encoded; `None` if there is none.
+    /// Returns the cached member table, still encoded, or `None` if there is none.
     pub(crate) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
         self.read(MEMBERS)
     }
 
     pub(crate) fn set_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
         // Every command saves the table, but it seldom changes. Skip the sync if it is the same.
-        if matches!(self.members(), Ok(Some(kept)) if kept == bytes) {
+        if matches!(self.members(), Ok(Some(saved)) if saved == bytes) {
             let path = self.path.join(MEMBERS);
-            let kept = File::options().append(true).open(&path);
-            return kept.and_then(|file| file.set_modified(SystemTime::now())).map_err(io_at(&path));
+            let saved = File::options().append(true).open(&path);
+            return saved.and_then(|file| file.set_modified(SystemTime::now())).map_err(io_at(&path));
         }
         self.replace(MEMBERS, bytes)
     }
 
-    /// Whether the cached member table was confirmed within `age`.
+    /// Returns whether the cached member table was confirmed within `age`.
     pub(crate) fn knows_members_since(&self, age: Duration) -> bool {
-        let kept = fs::metadata(self.path.join(MEMBERS)).and_then(|kept| kept.modified());
-        kept.is_ok_and(|at| at.elapsed().is_ok_and(|since| since < age))
+        let saved = fs::metadata(self.path.join(MEMBERS)).and_then(|saved| saved.modified());
+        saved.is_ok_and(|at| at.elapsed().is_ok_and(|since| since < age))
     }
 
-    /// Whether this machine has ever written to the vault.
+    /// Returns whether this device has ever written to the vault from this folder.
     pub(crate) fn has_written(&self) -> bool {
         self.path.join(COUNTER).is_file()
     }
 
-    /// Locks the seen state against other local processes, which also add to it. Dropping the file unlocks it.
+    /// Locks the `seen` file against other local processes, which also update it. Dropping the file unlocks it.
     pub(crate) fn seen_turn(&self) -> Result<File, HomeError> {
         let path = self.path.join(SEEN_LOCK);
         let file = durable::open(&path).map_err(io_at(&path))?;
@@ -589,8 +603,9 @@ impl VaultFolder {
         Ok(file)
     }
 
-    /// A lock that asks this machine's gateways to hold their commits. A live set must follow all others, and would
-    /// never get its turn. Without the lock, it merely may lose.
+    /// Takes a lock that asks this computer's gateways to pause their commits during a prune. A commit with a new live
+    /// set must come after all other commits, and might otherwise never succeed. If the lock cannot be taken, the prune
+    /// only risks losing that race.
     pub(crate) fn claim_live_set(&self) -> Option<File> {
         durable::open(&self.path.join(LIVE_SET_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
     }
@@ -600,48 +615,49 @@ impl VaultFolder {
             .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
-    /// The newest state seen. Damage is an error, because it could hide the rollback that this file guards against.
+    /// Returns the newest state seen. Damage is an error, because it could hide the rollback that this file guards
+    /// against.
     pub(crate) fn seen(&self) -> Result<Seen, HomeError> {
         let Some(bytes) = self.read(SEEN)? else { return Ok(Seen::default()) };
-        checked(&bytes, decode_seen).map_err(|error| damaged(self, SEEN, error))
+        decode_checked(&bytes, decode_seen).map_err(|error| damaged(self, SEEN, error))
     }
 
-    /// The owner's folder for its nightly device, and otherwise this one.
+    /// Returns the owner's folder if this is the folder of its nightly device, and otherwise this folder.
     pub(crate) fn owners_or_own(&self) -> Self {
         Self { path: self.of_computer().into(), ..self.clone() }
     }
 
-    /// The folder of what this computer's devices of the vault share.
+    /// Returns the directory of the files that this computer's devices of the vault share.
     pub(crate) fn of_computer(&self) -> &Path {
-        owners(self).unwrap_or(&self.path)
+        owner_folder(self).unwrap_or(&self.path)
     }
 
-    /// The folder of the catalog. A nightly device shares its owner's.
+    /// Returns the catalog's directory. A nightly device shares its owner's.
     pub(crate) fn catalog(&self) -> PathBuf {
-        owners(self).unwrap_or(&self.path).join(CATALOG)
+        self.of_computer().join(CATALOG)
     }
 
-    /// Names this device's chunk index. If it has none yet, `draw` gives the random bytes for one.
-    pub(crate) fn index_owner(&self, device: DeviceId, draw: impl FnOnce() -> [u8; 32]) -> Result<Owner, HomeError> {
-        let _turn = self.seen_turn()?;
+    /// Returns the identity of this device's chunk index. If it has none yet, `random` supplies a new generation.
+    pub(crate) fn index_owner(&self, device: DeviceId, random: impl FnOnce() -> [u8; 32]) -> Result<Owner, HomeError> {
+        let _lock = self.seen_turn()?;
         let path = self.path.join(CHUNKS);
-        let mut kept = [[0; 8]; 5];
-        let read = File::open(&path).and_then(|file| file.read_exact_at(kept.as_flattened_mut(), 0));
+        let mut saved = [[0; 8]; 5];
+        let read = File::open(&path).and_then(|file| file.read_exact_at(saved.as_flattened_mut(), 0));
         let mut generation = [0; 32];
-        if read.is_ok() && kept[0] == *GENERATION {
-            generation.copy_from_slice(kept[1..].as_flattened());
+        if read.is_ok() && saved[0] == *GENERATION_MAGIC {
+            generation.copy_from_slice(saved[1..].as_flattened());
         } else {
             self.forget_chunks()?;
-            generation = draw();
-            self.replace(CHUNKS, &[&GENERATION[..], &generation].concat())?;
+            generation = random();
+            self.replace(CHUNKS, &[&GENERATION_MAGIC[..], &generation].concat())?;
         }
-        Ok(Owner { device, is_nightly: owners(self).is_some(), generation })
+        Ok(Owner { device, is_nightly: owner_folder(self).is_some(), generation })
     }
 
     /// Makes this device's chunk index unreadable, and deletes those of older versions. A writer that has the index
     /// open keeps using it.
     pub(crate) fn forget_chunks(&self) -> Result<(), HomeError> {
-        for path in (0..SEATS).map(|number| self.path.join(of_seat(CHUNKS, number))) {
+        for path in (0..SEATS).map(|number| self.path.join(seat_file_name(CHUNKS, number))) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
                 Err(_) => {}
@@ -656,15 +672,17 @@ impl VaultFolder {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(seen.committed_ms);
         seen.vector.encode(&mut encoder);
-        // At worst a rollback is noticed later.
-        self.replace(SEEN, &with_sum(encoder))
-            .or_else(|error| if does_without(self, &error) { Ok(()) } else { Err(error) })
+        match self.replace(SEEN, &with_checksum(encoder)) {
+            // At worst, a rollback is detected later.
+            Err(error) if is_tolerated_full_disk(self, &error) => Ok(()),
+            result => result,
+        }
     }
 
     /// Takes the first free seat out of `seats`, or fails with [`HomeError::Busy`].
     pub(crate) fn seat(&self, seats: usize) -> Result<Seat, HomeError> {
         for number in 0..seats {
-            let path = self.path.join(of_seat(LOCK, number));
+            let path = self.path.join(seat_file_name(LOCK, number));
             let file = durable::open(&path).map_err(io_at(&path))?;
             match file.try_lock() {
                 Ok(()) => return Ok(Seat { folder: self.clone(), number, _lock: file }),
@@ -676,7 +694,8 @@ impl VaultFolder {
     }
 }
 
-fn does_without(folder: &VaultFolder, error: &HomeError) -> bool {
+/// Returns whether the error is a full disk, and the folder is set to tolerate that.
+fn is_tolerated_full_disk(folder: &VaultFolder, error: &HomeError) -> bool {
     folder.frugal && matches!(error, HomeError::Io { source, .. } if is_full(source))
 }
 
@@ -684,27 +703,31 @@ fn damaged(folder: &VaultFolder, file: &str, why: impl ToString) -> HomeError {
     HomeError::Damaged { path: folder.path.join(file), why: why.to_string() }
 }
 
-/// The owner's folder, if this is the folder of its nightly device.
-fn owners(folder: &VaultFolder) -> Option<&Path> {
+/// Returns the owner's folder, if this is the folder of its nightly device.
+fn owner_folder(folder: &VaultFolder) -> Option<&Path> {
     let above = folder.path.parent().filter(|home| home.ends_with(NIGHTLY))?.parent()?;
     is_vault_folder(|file| above.join(file).is_file()).then_some(above)
 }
 
-const SUM_LEN: usize = 16;
+const CHECKSUM_LEN: usize = 16;
 
 /// Appends a truncated BLAKE3 checksum.
-fn with_sum(encoder: Encoder) -> Vec<u8> {
+fn with_checksum(encoder: Encoder) -> Vec<u8> {
     let mut bytes = encoder.into_bytes();
     let sum = blake3::hash(&bytes);
-    bytes.extend_from_slice(&sum.as_bytes()[..SUM_LEN]);
+    bytes.extend_from_slice(&sum.as_bytes()[..CHECKSUM_LEN]);
     bytes
 }
 
-fn checked<T>(bytes: &[u8], read: impl FnOnce(&mut Decoder<'_>) -> Result<T, DecodeError>) -> Result<T, DecodeError> {
+/// Verifies the checksum and the version of a state file, and decodes the rest with `read`.
+fn decode_checked<T>(
+    bytes: &[u8],
+    read: impl FnOnce(&mut Decoder<'_>) -> Result<T, DecodeError>,
+) -> Result<T, DecodeError> {
     let damaged = DecodeError::Invalid { field: "checksum", why: "does not match" };
-    let split = bytes.len().checked_sub(SUM_LEN).ok_or_else(|| damaged.clone())?;
+    let split = bytes.len().checked_sub(CHECKSUM_LEN).ok_or_else(|| damaged.clone())?;
     let (body, sum) = bytes.split_at(split);
-    if blake3::hash(body).as_bytes()[..SUM_LEN] != *sum {
+    if blake3::hash(body).as_bytes()[..CHECKSUM_LEN] != *sum {
         return Err(damaged);
     }
     let mut decoder = Decoder::new(body);

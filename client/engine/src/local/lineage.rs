@@ -1,7 +1,8 @@
-//! Which nightly backups this very computer has made, and what it has learnt of a twin or a successor.
+//! `lineage.json`: which scheduled backups this computer has made itself, and whether it has a *twin* (another computer
+//! that backs up with the same key, such as a clone) or a *successor* (a computer that has replaced it).
 //!
-//! The nightly backup writes this file. Reading it asks nobody, so it still answers once the key is revoked.
-//! Layout: FORMAT.md, "A computer's set-up".
+//! The nightly backup writes this file. Reading it contacts no node, so it still works once the key is revoked. See
+//! FORMAT.md, "A computer's set-up", for the layout.
 
 use std::io;
 
@@ -11,21 +12,21 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::setup::Trail;
 
-/// A twin that has not backed up for so many milliseconds is out of use.
+/// A twin that has not backed up for this many milliseconds counts as out of use.
 const TWIN_LIFE_MS: u64 = 30 * 86_400_000;
 
 /// Another computer that backs up with this one's key. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Twin {
-    /// Its name, which may be this computer's too.
+    /// Its host name, which may be the same as this computer's.
     pub host: String,
-    /// When it was noticed.
+    /// When it was first detected.
     pub since_ms: u64,
-    /// Its last backup.
+    /// When it last backed up.
     pub last_ms: u64,
 }
 
-/// Another computer has replaced this one, and this one has made its last backup.
+/// Records that another computer has replaced this one, and that this one has made its last backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retired {
     /// The other computer's name.
@@ -34,7 +35,7 @@ pub struct Retired {
     pub since_ms: u64,
 }
 
-/// This computer among those that have had its key or its files. Its nightly device shares it.
+/// This computer's relation to others that have had its key or its files. Its nightly device shares the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Lineage {
@@ -50,13 +51,13 @@ impl StateFile for Lineage {
 }
 
 impl Lineage {
-    /// That of a vault. If the file is missing or damaged, the next backups find it all out again.
+    /// Loads a vault's lineage. If the file is missing or damaged, the next backups rebuild it.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
         vault.read_state().unwrap_or_default()
     }
 
-    /// The twin, unless it has stopped backing up.
+    /// Returns the twin, unless it has stopped backing up.
     #[must_use]
     pub fn twin(&self, now_ms: u64) -> Option<&Twin> {
         self.twin.as_ref().filter(|twin| now_ms.abs_diff(twin.last_ms) < TWIN_LIFE_MS)
@@ -66,9 +67,9 @@ impl Lineage {
         vault.change_state(|saved: &mut Self| saved.clone_from(self))
     }
 
-    /// Forgets the twin and the successor, as this computer no longer backs up with its former key.
+    /// Forgets the twin and the successor. Call this when the computer stops backing up with its former key.
     pub fn part_with_key(vault: &VaultFolder) -> io::Result<()> {
-        // The trail stays: it shows a former twin that this computer has gone on with another key.
+        // The trail stays, because it shows a former twin that this computer has continued with another key.
         vault.change_state(|saved: &mut Self| {
             saved.twin = None;
             saved.retired = None;

@@ -1,4 +1,5 @@
-//! The folders that the last nightly backup has left out for their kind, or for a `CACHEDIR.TAG`.
+//! `omitted.json`: the folders that the last nightly backup skipped automatically, because of their kind or a
+//! `CACHEDIR.TAG`.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::state_file::StateFile;
 
-/// The name of each folder's kind, by its path in the form of a snapshot's paths.
+/// Maps each folder's path, in the form that snapshots use, to the name of its kind.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Omissions(pub(crate) BTreeMap<String, String>);
 

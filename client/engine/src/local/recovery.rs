@@ -1,4 +1,5 @@
-//! What backups and `status` must know of this computer's recovery. The module `recovery` writes these files.
+//! Reads the state of this computer's recovery (the restore of a lost or replaced computer's files), as far as backups
+//! and `status` need it. `crate::recovery` writes these files.
 
 use std::path::PathBuf;
 
@@ -16,14 +17,14 @@ pub(crate) struct RecoveryStanding {
     pub(crate) ended_ms: Option<u64>,
     pub(crate) provisional_ms: Option<u64>,
     pub(crate) gaps: Gaps,
-    /// It waits for the last backup of the computer that this one replaces.
+    /// Set while the recovery waits for the last backup of the computer that this one replaces.
     pub(crate) handover: Option<serde::de::IgnoredAny>,
     pub(crate) plan: PlanStanding,
-    /// Files that a later backup has brought, and whose places were taken. Nobody was watching then.
+    /// The number of files from a later backup whose paths were already taken. They arrived in an unattended run.
     pub(crate) late_conflicts: u64,
 }
 
-/// The same for its plan.
+/// The fields of the recovery's plan that are needed here.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct PlanStanding {
@@ -33,11 +34,11 @@ pub(crate) struct PlanStanding {
     pub(crate) unasked_loss: Option<UnaskedLoss>,
 }
 
-/// The large losses that a backup had suffered, which came back without a question.
+/// A large loss of files in the backups, which the recovery restored without asking the user.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct UnaskedLoss {
     pub(crate) files: u64,
-    /// The id of the last backup before them.
+    /// The id of the last backup before the loss.
     pub(crate) before: String,
 }
 
@@ -49,19 +50,23 @@ pub(crate) fn shut_out_file(folder: &VaultFolder) -> PathBuf {
     folder.of_computer().join("recovery.shut-out")
 }
 
-/// `None` if there has been no recovery. One that cannot be read has not ended, and its next run says why.
+/// Returns the recovery's status, or `None` if there has been no recovery. An unreadable file counts as an unfinished
+/// recovery, whose next run reports the error.
 pub(crate) fn recovery_standing(folder: &VaultFolder) -> Option<RecoveryStanding> {
     let bytes = durable::read(&recovery_file(folder)).transpose()?;
     Some(bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
 }
 
-/// The devices of the computer whose files this one has taken over, unless that was stolen.
+/// Returns the devices of the computer whose files this one has taken over, unless that computer was stolen.
 pub(crate) fn predecessors(folder: &VaultFolder) -> Vec<DeviceId> {
     let plan = recovery_standing(folder).unwrap_or_default().plan;
-    plan.devices.iter().filter(|_| !plan.is_stolen).flat_map(|id| id.parse()).collect()
+    if plan.is_stolen {
+        return Vec::new();
+    }
+    plan.devices.iter().flat_map(|id| id.parse()).collect()
 }
 
-/// The files that the recovery has ended without.
+/// Returns the files that the recovery could not restore.
 pub(crate) fn unrecovered(folder: &VaultFolder) -> Gaps {
     recovery_standing(folder).unwrap_or_default().gaps
 }

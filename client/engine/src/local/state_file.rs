@@ -1,7 +1,7 @@
-//! The one reader and writer of the JSON files that a computer's devices share in a vault's folder.
+//! Reads and writes the JSON *state files* that a computer's devices share in a vault's folder.
 //!
-//! The agent, the page and commands change them at the same time, so each change holds a lock. A damaged file never
-//! stops a backup. Layout: LOCAL-STATE.md, "A computer's notes".
+//! The agent, the web UI and commands may change them concurrently, so each change holds a lock. A damaged file never
+//! stops a backup. See LOCAL-STATE.md, "A computer's notes", for the layout.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -17,36 +17,38 @@ use super::home::VaultFolder;
 const LOCK: &str = "notes.lock";
 
 /// A change holds the lock for one sync, for which a disk may have to spin up.
-const LOCK_DEADLINE: Duration = Duration::from_secs(60);
-const LOCK_PAUSE: Duration = Duration::from_millis(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The contents of such a file. The default stands for a missing one.
+/// The contents of a state file. A missing file is read as the default value.
 pub(crate) trait StateFile: Default + Clone + PartialEq + Serialize + DeserializeOwned {
+    /// The file's name.
     const NAME: &str;
 
-    /// Whether it holds what a person has decided. Potluck can find everything else out again.
+    /// Whether the file holds decisions of the user. Everything else can be rebuilt automatically.
     const IS_DECISION: bool;
 
-    /// What stands for a damaged file.
+    /// Returns the value to use if the file is damaged.
     fn when_damaged() -> Self {
         Self::default()
     }
 }
 
 impl VaultFolder {
-    /// `None` if the file is damaged, or cannot be read.
+    /// Reads a state file. Returns `None` if it is damaged or cannot be read.
     pub(crate) fn read_state<T: StateFile>(&self) -> Option<T> {
         parse_state(self).inspect_err(|error| tracing::warn!(%error, "{} cannot be read", T::NAME)).ok()?
     }
 
-    /// The file's path, if it is damaged or cannot be read.
+    /// Returns the file's path if it is damaged or cannot be read.
     pub(crate) fn unreadable_state<T: StateFile>(&self) -> Option<PathBuf> {
         self.read_state::<T>().is_none().then(|| self.of_computer().join(T::NAME))
     }
 
-    /// Writes only if `change` changes something. So a damaged decision stays in sight until a person decides anew.
+    /// Applies `change` under the lock, and writes the file only if the value has changed. So a damaged file of
+    /// decisions keeps being reported until the user makes a new one.
     pub(crate) fn change_state<T: StateFile, R>(&self, change: impl FnOnce(&mut T) -> R) -> io::Result<R> {
-        // A disk that is read-only has no lock, which matters only if there is something to write.
+        // Locking fails on a read-only disk, which matters only if there is something to write.
         let lock = lock_states(self);
         let parsed = if T::IS_DECISION { parse_state(self)? } else { self.read_state() };
         let is_damaged = parsed.is_none();
@@ -65,7 +67,7 @@ impl VaultFolder {
     }
 }
 
-/// `None` if the file is damaged.
+/// Reads and parses a state file. Returns `None` if it is damaged.
 fn parse_state<T: StateFile>(folder: &VaultFolder) -> io::Result<Option<T>> {
     let Some(bytes) = durable::read(&folder.of_computer().join(T::NAME))? else { return Ok(Some(T::default())) };
     Ok(serde_json::from_slice(&bytes).inspect_err(|error| tracing::warn!(%error, "{} is damaged", T::NAME)).ok())
@@ -73,12 +75,12 @@ fn parse_state<T: StateFile>(folder: &VaultFolder) -> io::Result<Option<T>> {
 
 fn lock_states(folder: &VaultFolder) -> io::Result<File> {
     let file = durable::open(&folder.of_computer().join(LOCK))?;
-    let deadline = Instant::now() + LOCK_DEADLINE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::Error(error)) => return Err(error),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_PAUSE),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_POLL_INTERVAL),
             Err(TryLockError::WouldBlock) => {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, format!("another program holds {LOCK}")));
             }
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_decision_stays_until_a_person_decides_anew() {
+    fn a_damaged_decision_file_stays_until_the_next_change() {
         let folder = tempfile::tempdir().unwrap();
         let vault = &vault_in(&folder);
         fs::write(vault.path().join("choices.json"), "{").unwrap();

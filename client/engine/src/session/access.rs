@@ -1,4 +1,4 @@
-//! Who may use a vault: its devices, its recovery sheet, and the policy that its recovery phrase signs.
+//! Access control for a vault: its devices, its recovery sheet, and the vault policy that its recovery phrase signs.
 
 pub mod devices;
 pub mod phrase_check;

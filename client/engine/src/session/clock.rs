@@ -1,6 +1,7 @@
-//! A session's time. It is this machine's, unless most nodes say that this is off by more than a day.
+//! A session's clock. It is the local clock, unless most nodes report that this is off by more than a day.
 //!
-//! A snapshot with such a date would pass for the newest when its day came, or for the oldest at once.
+//! A snapshot with a date far in the future would count as the newest for a long time, and one with a date far in the
+//! past would be treated as the oldest at once.
 
 use potluck_proto::clocks::judge;
 use potluck_proto::sync::Mutex;
@@ -9,61 +10,79 @@ use tokio::time::Instant;
 use crate::cluster::WallClock;
 use crate::session::outage::Connection;
 
-/// How many nodes must agree with this machine's clock, one of which may be its own; and how many decide otherwise.
-const WITNESSES: usize = 3;
-const JUDGES: usize = 15;
+/// How many nodes must agree with the local clock. One of them may run on this computer and share its clock.
+const CONFIRMING_NODES: usize = 3;
 
-fn is_far(ahead_ms: &i64) -> bool {
-    ahead_ms.unsigned_abs() > 86_400_000
+/// How many nodes are asked once any node disagrees.
+const DECIDING_NODES: usize = 15;
+
+/// The largest offset from a node's clock that is tolerated: one day.
+const MAX_OFFSET_MS: u64 = 86_400_000;
+
+fn is_excessive(ahead_ms: &i64) -> bool {
+    ahead_ms.unsigned_abs() > MAX_OFFSET_MS
 }
 
+/// The local clock, corrected by the nodes' time if necessary.
 pub(super) struct Clock {
     own: WallClock,
-    /// While it is wrong: by how many milliseconds it is ahead, the nodes' time, and when they told it.
-    told: Mutex<Option<(i64, u64, Instant)>>,
+    /// Set while the local clock is known to be wrong.
+    correction: Mutex<Option<Correction>>,
+}
+
+#[derive(Clone, Copy)]
+struct Correction {
+    /// How far the local clock is ahead; negative if it is behind.
+    ahead_ms: i64,
+    /// The nodes' time at `measured_at`.
+    cluster_ms: u64,
+    measured_at: Instant,
 }
 
 impl Clock {
     pub(super) fn new(own: WallClock) -> Self {
-        Self { own, told: Mutex::default() }
+        Self { own, correction: Mutex::default() }
     }
 
+    /// Returns the uncorrected local time.
     pub(super) fn own_ms(&self) -> u64 {
         (self.own)()
     }
 
     pub(super) fn now_ms(&self) -> u64 {
         let own_ms = self.own_ms();
-        let Some((ahead_ms, told_ms, at)) = *self.told.lock() else { return own_ms };
-        // The own clock may have been set right since, and the running time stands still in a sleep.
-        let roughly_ms = told_ms.saturating_add(at.elapsed().as_millis() as u64);
-        let corrected_ms = less(own_ms, ahead_ms);
-        if own_ms.abs_diff(roughly_ms) < corrected_ms.abs_diff(roughly_ms) { own_ms } else { corrected_ms }
+        let Some(Correction { ahead_ms, cluster_ms, measured_at }) = *self.correction.lock() else { return own_ms };
+
+        // The local clock may have been fixed since the measurement. The monotonic clock stops while the computer
+        // sleeps, so it only serves to choose between the two readings.
+        let estimate_ms = cluster_ms.saturating_add(measured_at.elapsed().as_millis() as u64);
+        let corrected_ms = subtract_offset(own_ms, ahead_ms);
+        if own_ms.abs_diff(estimate_ms) < corrected_ms.abs_diff(estimate_ms) { own_ms } else { corrected_ms }
     }
 }
 
-fn less(time_ms: u64, ahead_ms: i64) -> u64 {
+fn subtract_offset(time_ms: u64, ahead_ms: i64) -> u64 {
     time_ms.saturating_add_signed(ahead_ms.saturating_neg())
 }
 
-/// What the nodes say of this machine's clock.
+/// The result of comparing the local clock with the nodes' clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OwnClock {
-    /// Most agree with it.
+    /// Most nodes agree with the local clock.
     Right,
-    /// Half of them disagree, or the only one that answers. Either side may be wrong.
+    /// At least half of the nodes disagree, but there is no clear majority. Either side may be wrong.
     InDoubt,
-    /// It is so many milliseconds ahead, or behind if negative. The session goes by the nodes' time.
+    /// The local clock is this many milliseconds ahead, or behind if negative. The session uses the nodes' time.
     Wrong(i64),
 }
 
 impl OwnClock {
-    fn by(ahead_ms: Vec<i64>) -> Self {
-        let far = ahead_ms.iter().filter(|ms| is_far(ms)).count();
+    fn from_offsets(ahead_ms: Vec<i64>) -> Self {
+        let disagreeing = ahead_ms.iter().filter(|ms| is_excessive(ms)).count();
         let all = ahead_ms.len();
-        match judge(ahead_ms).filter(is_far) {
+        match judge(ahead_ms).filter(is_excessive) {
             Some(ahead_ms) => Self::Wrong(ahead_ms),
-            None if far > 0 && 2 * far >= all => Self::InDoubt,
+            None if disagreeing > 0 && 2 * disagreeing >= all => Self::InDoubt,
             None => Self::Right,
         }
     }
@@ -74,30 +93,35 @@ impl Connection<'_> {
         self.session.cluster().clock_offsets(self.session.inner.clock.own_ms())
     }
 
-    /// Asks more nodes if one of those that have answered so far disagrees.
+    /// Checks the clock if one of the nodes that have answered so far disagrees with it.
     pub(super) async fn check_clock_if_doubted(self) {
-        if self.offsets().iter().any(is_far) {
+        if self.offsets().iter().any(is_excessive) {
             self.check_clock().await;
         }
     }
 
-    /// Call this before anything is dated or deleted by its age.
+    /// Compares the local clock with the nodes' clocks, and corrects the session's time if needed. Call this before
+    /// anything is dated, or deleted because of its age.
     pub(crate) async fn check_clock(self) -> OwnClock {
-        let heard = self.offsets();
+        let offsets_ms = self.offsets();
         let up = self.session.cluster().members().relied_on().len();
-        if heard.len() < WITNESSES.min(up) && !heard.iter().any(is_far) {
-            Box::pin(self.session.cluster().hear_clocks(WITNESSES)).await;
+        if offsets_ms.len() < CONFIRMING_NODES.min(up) && !offsets_ms.iter().any(is_excessive) {
+            Box::pin(self.session.cluster().hear_clocks(CONFIRMING_NODES)).await;
         }
-        if self.offsets().iter().any(is_far) {
-            Box::pin(self.session.cluster().hear_clocks(JUDGES)).await;
+        if self.offsets().iter().any(is_excessive) {
+            Box::pin(self.session.cluster().hear_clocks(DECIDING_NODES)).await;
         }
-        let found = OwnClock::by(self.offsets());
+        let status = OwnClock::from_offsets(self.offsets());
         let clock = &self.session.inner.clock;
-        *clock.told.lock() = match found {
-            OwnClock::Wrong(ahead_ms) => Some((ahead_ms, less(clock.own_ms(), ahead_ms), Instant::now())),
+        *clock.correction.lock() = match status {
+            OwnClock::Wrong(ahead_ms) => Some(Correction {
+                ahead_ms,
+                cluster_ms: subtract_offset(clock.own_ms(), ahead_ms),
+                measured_at: Instant::now(),
+            }),
             OwnClock::Right | OwnClock::InDoubt => None,
         };
-        found
+        status
     }
 }
 
@@ -106,15 +130,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_own_node_shares_a_wrong_clock_and_cannot_clear_it() {
+    fn one_agreeing_node_does_not_confirm_the_local_clock() {
         const FAR: i64 = 2 * 86_400_000;
-        assert_eq!(OwnClock::by(vec![0, FAR, FAR]), OwnClock::Wrong(FAR));
-        assert_eq!(OwnClock::by(vec![-FAR, -FAR]), OwnClock::Wrong(-FAR));
-        for heard in [vec![0, FAR], vec![FAR], vec![-FAR, 0, FAR]] {
-            assert_eq!(OwnClock::by(heard), OwnClock::InDoubt);
+        assert_eq!(OwnClock::from_offsets(vec![0, FAR, FAR]), OwnClock::Wrong(FAR));
+        assert_eq!(OwnClock::from_offsets(vec![-FAR, -FAR]), OwnClock::Wrong(-FAR));
+        for offsets_ms in [vec![0, FAR], vec![FAR], vec![-FAR, 0, FAR]] {
+            assert_eq!(OwnClock::from_offsets(offsets_ms), OwnClock::InDoubt);
         }
-        for heard in [vec![0, 9, FAR], vec![0], vec![]] {
-            assert_eq!(OwnClock::by(heard), OwnClock::Right);
+        for offsets_ms in [vec![0, 9, FAR], vec![0], vec![]] {
+            assert_eq!(OwnClock::from_offsets(offsets_ms), OwnClock::Right);
         }
     }
 }

@@ -1,9 +1,11 @@
-//! A vault ends when its owner deletes its contents or the cluster's operator ends it.
+//! The end of a vault's life: the owner deletes all its contents, or the cluster's operator ends it, which makes it
+//! read-only.
 
 use potluck_proto::ending::Ending;
 
 use crate::session::{Ended, Session, SessionError, Writer};
 
+/// Returns the operator's notice from the member table, if the vault has ended.
 pub(crate) fn ended(session: &Session) -> Option<Ended> {
     let table = session.inner.cluster.members().view().table;
     let ending = table.vault_states().ending(&session.vault_id()).filter(|ending| ending.ends());
@@ -22,6 +24,8 @@ impl Session {
 pub fn remove_all(writer: &mut Writer) -> Result<(), SessionError> {
     writer.session.may_remove()?;
     writer.changes.clear();
-    (writer.joined.files, writer.joined.snapshots, writer.dirty) = (None, None, true);
+    writer.joined.files = None;
+    writer.joined.snapshots = None;
+    writer.dirty = true;
     Ok(())
 }

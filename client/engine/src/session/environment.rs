@@ -1,4 +1,5 @@
-//! What a session takes from the outside world: a socket, threads, a clock and randomness. Tests replace each.
+//! `Environment` holds everything that a session takes from the outside world: a socket, threads, a clock and
+//! randomness. The program uses `Environment::real`; tests replace each part.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZero;
@@ -24,7 +25,7 @@ pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, Limits) -> Result<Endpoint
 pub struct Speed {
     /// Bytes sent, including packet headers.
     pub upload: Option<u64>,
-    /// Fetched by reads.
+    /// Bytes fetched by reads.
     pub download: Option<u64>,
 }
 
@@ -43,8 +44,8 @@ pub struct Environment {
     pub speed: Speed,
     /// A node address from the user, for when the known addresses are missing or outdated.
     pub node: Option<NodeAddress>,
-    /// The session makes only a few requests. It then skips path MTU discovery, which costs both sides as much as many
-    /// replies.
+    /// Set this if the session makes only a few requests. It then skips path MTU discovery, which costs both sides as
+    /// much as many replies.
     pub brief: bool,
 }
 
@@ -70,13 +71,13 @@ impl Environment {
         })
     }
 
-    /// Whether it may look on the DHT. A simulated world has none.
+    /// Returns whether the DHT may be queried. A simulated environment has no DHT.
     #[must_use]
     pub fn has_dht(&self) -> bool {
         self.seed.is_none() && Dht::is_allowed()
     }
 
-    /// Where the DHT says that the cluster or the vault with this id is.
+    /// Looks up the addresses of the cluster or vault with this id in the DHT. They are unverified.
     pub async fn hints(&self, id: [u8; 32]) -> Vec<Address> {
         let found = Box::pin(Dht::hints(id, (self.clock)())).await;
         let found = found.inspect_err(|error| tracing::warn!(%error, "the club cannot be looked for"));
@@ -98,6 +99,7 @@ impl Environment {
     }
 }
 
+/// Returns this computer's host name, or "unnamed" if it has none.
 pub(super) fn host_name() -> String {
     let real = || potluck_sys::os::host_name().to_string_lossy().into_owned();
     let name = crate::os::simulated::host().unwrap_or_else(real);

@@ -1,4 +1,5 @@
-//! Session errors. Their messages tell the user what state remains and what to do.
+//! `SessionError`, the error of nearly all operations on a vault, and its exit codes. The messages are shown to users,
+//! and say what state remains and what to do next.
 
 use potluck_net::BindError;
 use potluck_proto::ending::READ_ONLY;
@@ -59,13 +60,13 @@ pub enum SessionError {
         up: usize,
         /// Nodes of the ring.
         admitted: usize,
-        /// Nodes that a degraded put needs.
+        /// Nodes that a degraded write needs.
         needed: usize,
         /// How new data is coded.
         scheme: Scheme,
     },
     /// Data could not be stored.
-    #[error("{}", not_stored(.0))]
+    #[error("{}", put_failure_message(.0))]
     Put(PutError),
     /// Data is currently unavailable.
     #[error("{}: {}", .0, if matches!(.0, ReadError::NotFound { asked: 0, .. }) { MORE_FOLDERS } else { MORE_NODES })]
@@ -96,7 +97,7 @@ pub enum SessionError {
         stripes: usize,
     },
     /// Part of a forgotten snapshot has already been deleted.
-    #[error("{}", too_late(snapshot, *bytes, example.as_deref(), *away))]
+    #[error("{}", too_late_message(snapshot, *bytes, example.as_deref(), *away))]
     TooLate {
         /// The snapshot's id.
         snapshot: String,
@@ -160,13 +161,13 @@ pub enum SessionError {
         /// When the newer state was committed, milliseconds since 1970; 0 if not known.
         seen_ms: u64,
     },
-    /// The device does not have the vault's secret.
+    /// The operation needs the recovery phrase, and the device does not have it.
     #[error(
         "that needs the vault's words, which a locked machine and one that was set up with a device token do not have: \
          give them with --words FILE. Nothing was changed"
     )]
     NotOwner,
-    /// The given words are valid, but not this vault's.
+    /// The given recovery phrase is valid, but belongs to something other than this vault.
     #[error("these words belong to another vault, or to the cluster. Nothing was changed")]
     OtherWords,
     /// The vault's policy has no keys for this device.
@@ -191,9 +192,9 @@ pub enum SessionError {
     #[error("this vault's keys cannot change any more: 'potluck vault move' leads into a new vault")]
     NoEpochLeft,
     /// The nodes keep no state from before the given time.
-    #[error("{}", no_history(*.0))]
+    #[error("{}", no_history_message(*.0))]
     NoHistory(Option<u64>),
-    /// Another machine backs up with the same device token.
+    /// Another computer backs up with the same device token.
     #[error(
         "another machine backs up with this device token: each needs one of its own, or they would lose each other's snapshots. The vault's owner \
          makes one with 'potluck device add NAME'"
@@ -238,18 +239,18 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// Whether it is the failure of a commit that the same writer can try again.
+    /// Returns whether a commit has failed in a way that the same writer can retry.
     pub(crate) fn may_commit_later(&self) -> bool {
         matches!(self, Self::NoQuorum(_) | Self::Head(_) | Self::Contended { .. })
     }
 
-    /// The number of [`Self::exit`].
+    /// Returns [`Self::exit`] as a number.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         self.exit().number()
     }
 
-    /// How work ends that fails for this reason.
+    /// Returns the exit code of a command that fails with this error.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {
@@ -309,15 +310,15 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// The earliest time at which a node deletes the vault's data, in milliseconds since 1970. Each node counts its own
-    /// uptime since it learned of the end, so a node that is sometimes off keeps the data longer.
+    /// Returns the earliest time at which a node deletes the vault's data, in milliseconds since 1970. Each node counts
+    /// its own uptime since it received the notice, so a node that is sometimes off keeps the data longer.
     #[must_use]
     pub fn kept_until_ms(&self) -> u64 {
         self.since_ms.saturating_add(READ_ONLY.as_millis() as u64)
     }
 }
 
-/// Whether the error means that some data is lost or unavailable, so that work can continue with the rest.
+/// Returns whether the error means that some data is lost or unavailable, so that work can continue with the rest.
 #[must_use]
 pub fn is_loss(why: &SessionError) -> bool {
     matches!(
@@ -335,14 +336,14 @@ pub(super) fn unless_lost<T>(read: Result<T, SessionError>) -> Result<Option<T>,
     }
 }
 
-fn no_history(first_ms: Option<u64>) -> String {
+fn no_history_message(first_ms: Option<u64>) -> String {
     match first_ms {
         Some(ms) => format!("the vault's history begins only at {}", crate::dates::exact(ms)),
         None => "no machine that is up keeps a history of this vault: they may run an older Potluck".into(),
     }
 }
 
-fn not_stored(error: &PutError) -> String {
+fn put_failure_message(error: &PutError) -> String {
     if error.is_for_space() {
         return "the machines' disks are full. Not all was stored; earlier backups are safe. What was sent \
                 stays for the next try, until 'potluck prune' frees it. Ask for more space"
@@ -351,7 +352,7 @@ fn not_stored(error: &PutError) -> String {
     format!("storing data failed: {error}. Nothing was committed: the vault is as it was")
 }
 
-fn too_late(snapshot: &str, bytes: u64, example: Option<&str>, away: usize) -> String {
+fn too_late_message(snapshot: &str, bytes: u64, example: Option<&str>, away: usize) -> String {
     let id = snapshot.get(..8).unwrap_or(snapshot);
     let what = match (bytes, example) {
         (0, _) => "the list of its files".into(),

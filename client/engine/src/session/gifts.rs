@@ -1,8 +1,8 @@
-//! Gifts: files that one member lets another read where they are stored already.
+//! Gifts: files that one member shares with another, who reads them from the stripes in which they are already stored.
 //!
-//! A gift is one stripe with an encrypted *list* of paths, pointers and chunk keys. Its *code* names that stripe and
-//! has the list's key. A *record* in the giver's vault makes prunes keep all these stripes until the gift ends.
-//! Layouts: FORMAT.md, "Gifts".
+//! A gift is one stripe with an encrypted *list* of paths, pointers and chunk keys. Its *code*, which the giver passes
+//! on, names that stripe and contains the list's key. A *record* in the giver's vault makes prunes keep the gift's
+//! stripes until it expires. See FORMAT.md, "Gifts", for the layouts.
 
 pub mod code;
 pub mod error;

@@ -1,4 +1,7 @@
-//! Keeps a device's keys in step with its vault's policy.
+//! Keeps a session's encryption keys up to date with the vault policy.
+//!
+//! Each key change starts a new *epoch*. The policy contains the *roster*: the device list, with the epoch's key seed
+//! sealed for each device. A device with the recovery phrase can also derive every epoch's keys itself.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,12 +19,14 @@ use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::roster::{Bearer, Roster};
 use crate::vault::unreadable;
 
+/// A session's source of keys for new epochs.
 pub(super) struct Keyring {
-    /// From the key file, or given for this session.
+    /// The vault's secret, from the key file or given for this session only.
     pub(super) words: OnceLock<VaultSecret>,
     device: SecretKey,
     keys: VaultKeys,
     cluster: Cluster,
+    /// The last policy that was decrypted, and its roster.
     opened: Mutex<Option<(VaultPolicy, Arc<Roster>)>>,
 }
 
@@ -31,7 +36,7 @@ impl Keyring {
         Self { words, device: secrets.device.clone(), keys, cluster, opened: Mutex::default() }
     }
 
-    /// Takes the keys from the newest known vault policy, if there is one, and returns its devices. It asks nobody.
+    /// Loads the keys from the newest known vault policy, if there is one, and returns its roster. Contacts no node.
     pub(super) fn follow(&self) -> Result<Option<Arc<Roster>>, SessionError> {
         let table = self.cluster.members().table();
         let mut opened = self.opened.lock();
@@ -47,11 +52,13 @@ impl Keyring {
         Ok(opened.as_ref().map(|(_, roster)| roster.clone()))
     }
 
-    /// With the words, takes the keys of the epochs that these heads name. They need no vault policy.
+    /// Derives the keys of the epochs that these heads use, if the recovery phrase is available. This needs no vault
+    /// policy.
     pub(super) fn reach(&self, heads: &[SignedHead]) {
         for head in heads {
             let epoch = RootPointer::epoch(&head.root).filter(|it| *it > self.keys.newest().epoch && *it <= LAST_EPOCH);
-            // A thief may name any epoch, and no other device would have the keys for what is then sealed in it.
+            // Accept the epoch only if the head really opens with its keys. A thief may name any epoch, and no other
+            // device could read what was then sealed in it.
             if let Some((words, epoch)) = self.words.get().zip(epoch)
                 && RootPointer::open(&words.keys_until(epoch), &head.root).is_ok()
             {
@@ -60,7 +67,7 @@ impl Keyring {
         }
     }
 
-    /// The name of a revoked device that has this roster's keys.
+    /// Returns the name of a revoked device that has this roster's keys.
     pub(super) fn leak<'a>(&self, roster: &'a Roster) -> Option<&'a String> {
         let table = self.cluster.members().table();
         let leaks =
@@ -68,7 +75,7 @@ impl Keyring {
         roster.devices.iter().find(|(_, cert)| leaks(cert.device())).map(|(name, _)| name)
     }
 
-    /// Fails unless new data would be out of every revoked device's reach.
+    /// Fails if a revoked device could decrypt new data.
     pub(super) fn may_seal(&self) -> Result<(), SessionError> {
         let leak = self.follow()?.and_then(|roster| self.leak(&roster).cloned());
         leak.map_or(Ok(()), |device| Err(SessionError::KeysExposed { device }))

@@ -1,4 +1,7 @@
-//! Looks after a vault as a whole: checks, mends, prunes and recodes it, names its losses, and admits its devices.
+//! Jobs that work on a whole vault: check, repair after a loss, prune, recode and undo.
+//!
+//! The `Maintenance` handle has the operations that read a state or plan a job. Most operations that change the vault
+//! are functions that take a `Writer`. Their callers are the commands in `tasks`.
 
 pub mod checking;
 pub mod erased;
@@ -12,14 +15,14 @@ pub mod undoing;
 
 use super::Session;
 
-/// Checks the vault, plans prunes and recodes, and undoes changes.
+/// A handle for checking the vault, planning prunes and recodes, and undoing changes.
 #[derive(Clone, Copy)]
 pub struct Maintenance<'a> {
     pub(crate) session: &'a Session,
 }
 
 impl Session {
-    /// Checks the vault, plans prunes and recodes, and undoes changes.
+    /// Returns the handle for checks, prunes, recodes and undos.
     #[must_use]
     pub fn maintenance(&self) -> Maintenance<'_> {
         Maintenance { session: self }

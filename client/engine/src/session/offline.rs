@@ -1,10 +1,11 @@
 //! Lets a mount work without the cluster, from the *offline state*: this computer's last commit of live files, or a
-//! newer state whose names are all here.
+//! newer state whose *names* (its tree nodes and chunk lists) are all in the catalog.
 //!
-//! That state's heads lie beside the cache on disk. The catalog has its commits, tree nodes and chunk lists, and
-//! spares them when it follows a live set. A commit does not sync the heads, so a second file names the last state that
-//! is complete and survives a power cut. All of it is a cache: losing it loses nothing.
-//! Layout: LOCAL-STATE.md, "Disk cache".
+//! The heads of that state are saved next to the disk cache. The catalog holds its commits and names, and keeps them
+//! even when a live set drops their stripes. A commit does not sync the saved heads, so a second file records the last
+//! state that is complete and survives a power cut.
+//!
+//! All of this is a cache: losing it loses no data. See LOCAL-STATE.md, "Disk cache", for the layout.
 
 mod names;
 pub(crate) mod pins;
@@ -25,21 +26,23 @@ use crate::session::history::state::{Heads, Origin, joined};
 use crate::session::read::fetch::Source;
 use crate::session::{Freshness, Session, SessionError, State};
 
-/// The files in `cache/` with the heads of the offline state, and of the last one that is complete and durable.
+/// The file in `cache/` with the heads of the offline state.
 const NEWEST: &str = "heads";
+
+/// The file in `cache/` with the heads of the last state that is complete and durable.
 const DURABLE: &str = "durable-heads";
 
-/// The reason why a recalled state may be stale.
-const RECALLED: &str = "it is the last that this machine has read";
+/// The reason shown to users why a cached state may be stale.
+const CACHED_STATE_REASON: &str = "it is the last that this machine has read";
 
-/// Keeps and reads the state that a mount uses while the cluster cannot be reached.
+/// A handle for the state that a mount uses while the cluster is unreachable.
 #[derive(Clone, Copy)]
 pub struct Offline<'a> {
     pub(crate) session: &'a Session,
 }
 
 impl Session {
-    /// Keeps and reads the state that a mount uses while the cluster cannot be reached.
+    /// Returns the handle for the offline state.
     #[must_use]
     pub fn offline(&self) -> Offline<'_> {
         Offline { session: self }
@@ -47,12 +50,12 @@ impl Session {
 }
 
 impl State {
-    /// Whether it comes from this machine, and not from the cluster.
+    /// Returns whether the state was built from heads saved on this computer, rather than read from the cluster.
     pub fn is_recalled(&self) -> bool {
         self.is_recalled
     }
 
-    /// The bytes from which [`Session::files_of_heads`] gets its files again.
+    /// Encodes the heads of the state's files, from which `Offline::files_of_heads` can rebuild them.
     pub(crate) fn encoded_heads(&self) -> Bytes {
         encode_heads(&self.file_heads).into()
     }
@@ -61,8 +64,9 @@ impl State {
 /// What a commit has changed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CommitEffect {
+    /// The live files.
     LiveFiles,
-    /// An older state does not hide anything that the user has saved.
+    /// Only snapshots or other records. An older offline state then hides nothing that the user has saved.
     Other,
 }
 
@@ -80,15 +84,16 @@ fn is_newer(left: &[SignedHead], right: &[SignedHead]) -> bool {
     joined(left).compare(&joined(right)) == Causality::After
 }
 
-/// Replaces a file atomically, although not for a power cut. The caller must be its only writer.
+/// Replaces a file atomically, but without a sync, so a power cut may undo or damage it. The caller must be the file's
+/// only writer.
 fn replace_unsynced(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let draft = path.with_extension("new");
-    durable::open_empty(&draft)?.write_all(contents)?;
-    std::fs::rename(draft, path)
+    let temporary = path.with_extension("new");
+    durable::open_empty(&temporary)?.write_all(contents)?;
+    std::fs::rename(temporary, path)
 }
 
 impl Offline<'_> {
-    /// The state that sessions with a cache on disk keep for work without the cluster; `None` if the cache has lost it.
+    /// Returns the offline state, or `None` if the cache no longer has it.
     pub async fn last_state(self) -> Option<State> {
         for heads in self.offline_heads() {
             if let Ok(state) = self.recalled(heads, Source::Cluster).await {
@@ -98,7 +103,7 @@ impl Offline<'_> {
         None
     }
 
-    /// A state without files, on which a mount can show its staged changes alone.
+    /// Returns a state without files, on which a mount can show only its staged changes.
     pub async fn blank_state(self) -> Result<State, SessionError> {
         self.recalled(Vec::new(), Source::Cluster).await
     }
@@ -107,39 +112,41 @@ impl Offline<'_> {
         self.session.inner.folder.of_computer().join("cache").join(name)
     }
 
-    fn kept_heads(self, file: &str) -> Option<Vec<SignedHead>> {
+    fn saved_heads(self, file: &str) -> Option<Vec<SignedHead>> {
         self.decode_heads(&std::fs::read(self.cache_file(file)).ok()?).filter(|heads| !heads.is_empty())
     }
 
-    /// The heads that a mount can start from, the best first. A power cut may have taken the newer ones back.
+    /// Returns the sets of heads that a mount can start from, the newest first. After a power cut, the durable heads
+    /// may be the newer ones.
     fn offline_heads(self) -> Vec<Vec<SignedHead>> {
-        let mut all = Vec::from_iter([NEWEST, DURABLE].into_iter().filter_map(|file| self.kept_heads(file)));
+        let mut all = Vec::from_iter([NEWEST, DURABLE].into_iter().filter_map(|file| self.saved_heads(file)));
         if matches!(&all[..], [newest, durable] if is_newer(durable, newest)) {
             all.reverse();
         }
         all
     }
 
-    /// Whether this session keeps the offline state up to date. A computer that has never mounted has none, and a
-    /// backup-only device needs one only for its own mount.
+    /// Returns whether this session keeps the offline state up to date. A computer that has never mounted has none, and
+    /// a backup-only device needs one only for its own mount.
     pub(crate) fn has_offline_state(self) -> bool {
         self.session.inner.fetcher.has_disk() || (!self.session.is_guest() && self.cache_file("index").exists())
     }
 
-    /// Keeps up to `bytes` of file contents in `cache/` of the vault's folder, encrypted, and reads all else through
-    /// the catalog. Several sessions may share both. Only the first call counts, and 0 does nothing. After an error,
-    /// reads work without the cache.
+    /// Enables the encrypted disk cache for up to `bytes` of file contents, in `cache/` of the vault's folder, and
+    /// reads all metadata through the catalog. Several sessions may share both.
+    ///
+    /// Only the first call has an effect, and 0 does nothing. After an error, reads work without the cache.
     pub fn cache_on_disk(self, bytes: u64) -> io::Result<()> {
         let bytes = if self.session.copies().has_only_folders() { 0 } else { bytes };
         self.session.inner.fetcher.cache_on_disk(&self.cache_file(""), bytes)
     }
 
-    /// Like [`Session::cache_on_disk`] with the limit of the last mount. It does nothing if there is no cache.
+    /// Like `cache_on_disk`, with the limit of the last mount. Does nothing if there is no cache.
     pub fn reopen_cache(self) -> io::Result<()> {
         last_limit(&self.cache_file("")).map_or(Ok(()), |bytes| self.cache_on_disk(bytes))
     }
 
-    /// The state with the files of [`State::encoded_heads`]; `None` if these are not heads of this vault.
+    /// Rebuilds a state from the result of `State::encoded_heads`. Returns `None` if these are not heads of this vault.
     pub(crate) async fn files_of_heads(self, encoded: &[u8]) -> Result<Option<State>, SessionError> {
         let Some(heads) = self.decode_heads(encoded) else { return Ok(None) };
         Ok(Some(self.recalled(heads, Source::Cluster).await?))
@@ -150,34 +157,37 @@ impl Offline<'_> {
         let mut heads = Vec::new();
         while input.left() > 0 {
             let head = SignedHead::decode(Bytes::copy_from_slice(input.bytes("head", bytes.len()).ok()?)).ok()?;
-            heads.push(Some(head).filter(|head| head.vault() == self.session.vault_id())?);
+            if head.vault() != self.session.vault_id() {
+                return None;
+            }
+            heads.push(head);
         }
         Some(heads)
     }
 
-    /// Without any offline state, one that lacks some names is better than none.
+    /// Makes `state` the offline state if there is none yet. A state that lacks some names is better than none.
     pub(crate) fn keep_first_heads(self, state: &State) {
         if self.session.inner.fetcher.has_disk() && !self.cache_file(NEWEST).exists() {
             self.keep_heads(&state.newest_heads);
         }
     }
 
-    /// Makes a state with a commit of this mount the offline one, even if it lacks names of other devices so far. The
-    /// staging is about to forget those changes, and an older state would hide them.
+    /// Makes a state that contains this mount's commit the offline state, even if names from other devices are still
+    /// missing. The staging is about to forget the committed changes, and an older state would hide them.
     pub(crate) fn keep_own_commit(self, state: &State) {
         if self.session.inner.fetcher.has_disk() {
             self.keep_heads(&state.newest_heads);
         }
     }
 
-    /// Begins to sync what a mount's commit has entered into the catalog, so that this overlaps with sending the head.
-    /// Afterwards the staging records that commit as its base, which must then survive a power cut too.
+    /// Starts syncing what a mount's commit has added to the catalog, so that the sync overlaps with sending the head.
+    /// The staging then records that commit as its base, which must therefore survive a power cut too.
     pub(crate) fn begin_catalog_sync(self) -> Option<Started<io::Result<()>>> {
         let catalog = self.session.inner.fetcher.catalog().clone();
         self.session.inner.fetcher.has_disk().then(|| self.session.inner.executor.start(move || catalog.sync()))
     }
 
-    /// Advances the offline state to the heads of an acknowledged commit, and has their names fetched.
+    /// Advances the offline state to the heads of an acknowledged commit, and schedules fetching their names.
     pub(crate) fn advance_offline_state(self, heads: Vec<SignedHead>, effect: CommitEffect) {
         // A guest's head is not a whole state.
         if self.session.is_guest() || !self.has_offline_state() {
@@ -189,10 +199,11 @@ impl Offline<'_> {
         self.fetch_names_soon(heads);
     }
 
-    /// Whether a file should get these heads.
+    /// Returns whether `file` should be updated to these heads.
     fn is_behind(self, file: &str, heads: &[SignedHead]) -> bool {
-        let is_current = |kept: Vec<SignedHead>| is_newer(&kept, heads) || encode_heads(&kept) == encode_heads(heads);
-        !heads.is_empty() && !self.kept_heads(file).is_some_and(is_current)
+        let is_current =
+            |saved: Vec<SignedHead>| is_newer(&saved, heads) || encode_heads(&saved) == encode_heads(heads);
+        !heads.is_empty() && !self.saved_heads(file).is_some_and(is_current)
     }
 
     /// Saves the heads of the offline state, unless it has newer ones.
@@ -212,7 +223,7 @@ impl Offline<'_> {
         }
     }
 
-    /// The same for a state whose names were all entered into the catalog. It then survives a power cut.
+    /// Like `save_heads`, for a state whose names are all in the catalog. Also makes the state survive a power cut.
     async fn keep_complete_heads(self, heads: Vec<SignedHead>) -> Result<(), SessionError> {
         let session = self.session.clone();
         let save = move || {
@@ -232,7 +243,7 @@ impl Offline<'_> {
         Ok(())
     }
 
-    /// The state of these heads alone.
+    /// Builds the state of these heads without asking the head replicas. The state is marked as possibly stale.
     pub(crate) async fn recalled(self, heads: Vec<SignedHead>, source: Source) -> Result<State, SessionError> {
         Ok(self.recalled_with_origin(heads, source).await?.0)
     }
@@ -242,10 +253,13 @@ impl Offline<'_> {
         heads: Vec<SignedHead>,
         source: Source,
     ) -> Result<(State, Origin), SessionError> {
-        // No replica was asked, and none is to be.
+        // Marking the heads as stale keeps the code below from contacting any replica.
         let stale = Some(Stale::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
         let heads = Heads { heads, stale, behind: false, rollback: None, salvages: false };
         let (state, origin) = Box::pin(self.session.history().state_and_origin(&heads, source)).await?;
-        Ok((State { freshness: Freshness::PossiblyStale(RECALLED.into()), is_recalled: true, ..state }, origin))
+        Ok((
+            State { freshness: Freshness::PossiblyStale(CACHED_STATE_REASON.into()), is_recalled: true, ..state },
+            origin,
+        ))
     }
 }

@@ -1,4 +1,7 @@
-//! Rides out network outages, such as a router restart or a switch of networks.
+//! Retries operations during a network outage, such as a router restart or a switch of networks.
+//!
+//! An *outage* is a period in which too few nodes are reachable. By default a session does not wait; long jobs opt in
+//! through the `Connection` handle.
 
 use std::time::Duration;
 
@@ -10,23 +13,23 @@ use tokio::time::Instant;
 use super::Session;
 use crate::cluster::Cluster;
 
-/// How long an upload should keep retrying while too few nodes are reachable ([`Session::outlast`]).
+/// How long an upload should keep retrying while too few nodes are reachable. See `Connection::retry_outages_for`.
 pub const OUTAGE: Duration = Duration::from_secs(900);
 
 /// Average interval between reachability checks.
-const PAUSE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Failures are retried for this long after an outage, because reconnecting takes time.
-const RETURN: Duration = Duration::from_secs(30);
+const RECONNECT_PERIOD: Duration = Duration::from_secs(30);
 
-/// Follows the cluster's members and clocks, and waits out network outages.
+/// A handle for the session's connection to the cluster: outages, the clock check and the member table.
 #[derive(Clone, Copy)]
 pub struct Connection<'a> {
     pub(in crate::session) session: &'a Session,
 }
 
 impl Session {
-    /// Follows the cluster's members and clocks, and waits out network outages.
+    /// Returns the handle for the connection to the cluster.
     #[must_use]
     pub fn connection(&self) -> Connection<'_> {
         Connection { session: self }
@@ -36,72 +39,73 @@ impl Session {
 /// A session's retry policy while too few nodes are reachable.
 pub(super) struct Outage {
     cluster: Cluster,
-    patience: Mutex<Patience>,
+    settings: Mutex<RetrySettings>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Patience {
+struct RetrySettings {
     /// How long an operation is retried after its first failure.
-    longest: Duration,
+    timeout: Duration,
     /// Nodes needed to store anything. `None` for a reader, for which any one node will do.
     needed: Option<usize>,
     /// When too few nodes were last reachable.
-    last: Option<Instant>,
+    last_outage: Option<Instant>,
 }
 
-/// An operation's retry deadline, set by its first failure.
+/// An operation's retry deadline, which its first failure sets.
 #[derive(Default)]
 pub(super) struct Until(Option<Instant>);
 
 impl Outage {
     pub(super) fn new(cluster: Cluster) -> Self {
-        Self { cluster, patience: Mutex::default() }
+        Self { cluster, settings: Mutex::default() }
     }
 
-    /// Whether an operation that has just failed still has time for a retry.
-    pub(super) fn has_time(&self, until: &mut Until) -> bool {
+    /// Returns whether an operation that has just failed still has time for a retry.
+    pub(super) fn has_time(&self, deadline: &mut Until) -> bool {
         let now = Instant::now();
-        !self.cluster.is_folders() && now < *until.0.get_or_insert_with(|| now + self.patience.lock().longest)
+        !self.cluster.is_folders() && now < *deadline.0.get_or_insert_with(|| now + self.settings.lock().timeout)
     }
 
     /// Waits between two attempts, with jitter.
     pub(super) async fn pause(&self) {
-        self.cluster.pause(PAUSE).await;
+        self.cluster.pause(POLL_INTERVAL).await;
     }
 
-    /// Whether too few nodes are reachable to store data or, by estimate, to commit it.
-    fn is_on(&self) -> bool {
+    /// Returns whether too few nodes are reachable to store data or, by estimate, to commit it.
+    fn is_ongoing(&self) -> bool {
         self.are_too_few(self.cluster.count_reached())
     }
 
     fn are_too_few(&self, reached: usize) -> bool {
-        let Some(needed) = self.patience.lock().needed else { return reached == 0 };
+        let Some(needed) = self.settings.lock().needed else { return reached == 0 };
         let all = self.cluster.members().ring().len();
         let replicas = head_replicas(all);
         reached < needed || reached * replicas < head_quorum(replicas) * all
     }
 
-    /// Waits out an outage and returns whether to retry the failed operation. A failure with enough nodes reachable has
-    /// another cause. Once a wait has timed out, later calls do not wait.
-    pub(super) async fn has_passed(&self, until: &mut Until) -> bool {
-        if !self.has_time(until) {
+    /// Waits until an outage is over, and returns whether to retry the failed operation. A failure while enough nodes
+    /// are reachable has another cause and is not retried. Once a wait has timed out, later calls do not wait.
+    pub(super) async fn has_passed(&self, deadline: &mut Until) -> bool {
+        if !self.has_time(deadline) {
             return false;
         }
-        if !self.is_on() {
-            let is_new = self.patience.lock().last.is_some_and(|last| last.elapsed() < RETURN);
-            // Finding many nodes silent can take so long that the first no longer counts as away.
-            let is_unsure = self.are_too_few(self.cluster.count_not_silent());
-            if is_new || is_unsure {
+        if !self.is_ongoing() {
+            let has_just_ended =
+                self.settings.lock().last_outage.is_some_and(|last_outage| last_outage.elapsed() < RECONNECT_PERIOD);
+            // Timing out on many nodes can take so long that the first of them no longer counts as unreachable.
+            let may_be_ongoing = self.are_too_few(self.cluster.count_not_silent());
+            if has_just_ended || may_be_ongoing {
                 self.pause().await;
             }
-            return is_new || is_unsure;
+            return has_just_ended || may_be_ongoing;
         }
         tracing::info!(reached = self.cluster.count_reached(), "too few nodes can be reached: waiting for more");
-        while self.is_on() {
-            self.patience.lock().last = Some(Instant::now());
+        while self.is_ongoing() {
+            self.settings.lock().last_outage = Some(Instant::now());
             self.pause().await;
-            if !self.has_time(until) {
-                self.patience.lock().longest = Duration::ZERO;
+            if !self.has_time(deadline) {
+                self.settings.lock().timeout = Duration::ZERO;
                 return false;
             }
             self.cluster.try_refresh().await;
@@ -111,7 +115,7 @@ impl Outage {
 }
 
 impl Connection<'_> {
-    /// Bytes sent and received so far. Shows whether a transfer is making progress.
+    /// Returns the bytes sent and received so far, which shows whether a transfer is making progress.
     pub fn traffic(self) -> u64 {
         self.session.inner.endpoint.traffic()
     }
@@ -119,16 +123,16 @@ impl Connection<'_> {
     /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
     pub fn outlast(self, outage: Duration) {
         let needed = Some(self.session.scheme_choice().for_now().degraded_minimum());
-        *self.session.inner.outage.patience.lock() = Patience { longest: outage, needed, last: None };
+        *self.session.inner.outage.settings.lock() = RetrySettings { timeout: outage, needed, last_outage: None };
     }
 
-    /// Like [`Session::outlast`], but waits only while no node is reachable. Even a few nodes may hold other data that
-    /// the caller wants.
+    /// Like `retry_outages_for`, but waits only while no node at all is reachable. Even a few nodes may hold other data
+    /// that the caller wants.
     pub fn outlast_silence(self, outage: Duration) {
-        *self.session.inner.outage.patience.lock() = Patience { longest: outage, needed: None, last: None };
+        *self.session.inner.outage.settings.lock() = RetrySettings { timeout: outage, needed: None, last_outage: None };
     }
 
-    /// Refreshes the member table and returns the nodes that are away.
+    /// Refreshes the member table and returns the nodes that do not answer.
     pub async fn nodes_away(self) -> Vec<NodeId> {
         self.session.cluster().try_refresh().await;
         self.session.cluster().silent()

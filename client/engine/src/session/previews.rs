@@ -1,6 +1,7 @@
-//! An encrypted cache of small pictures, by the content that each shows. Layout: LOCAL-STATE.md, "The agent".
+//! An encrypted cache of the thumbnails that the web UI shows, keyed by file content. See LOCAL-STATE.md, "The agent",
+//! for the layout.
 //!
-//! A content has one of a fixed number of slots, so the cache is bounded without any bookkeeping.
+//! Each content hashes to one of a fixed number of slots, so the cache is bounded without any bookkeeping.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -13,14 +14,14 @@ use crate::vault::entry::Entry;
 
 const SLOTS: u16 = 16_384;
 
-/// The place of one file's preview.
+/// The cache slot and the encryption key for one file's thumbnail.
 pub struct Preview {
     path: PathBuf,
     key: Zeroizing<[u8; 32]>,
 }
 
 impl Preview {
-    /// That of a file.
+    /// Returns the slot for a file's content.
     #[must_use]
     pub fn of(session: &Session, entry: &Entry) -> Self {
         let keys = &session.inner.keys;
@@ -30,7 +31,7 @@ impl Preview {
         Self { path, key: blake3::derive_key("potluck 2026 vault 1 preview key", &secret).into() }
     }
 
-    /// `None` if the slot is empty, damaged, or taken by another content.
+    /// Returns the thumbnail, or `None` if the slot is empty, damaged or used by another content.
     #[must_use]
     pub fn read(&self) -> Option<Vec<u8>> {
         let bytes = fs::read(&self.path).ok()?;
@@ -38,7 +39,7 @@ impl Preview {
         cipher::decrypt(&self.key, *nonce, &[], sealed).ok()
     }
 
-    /// Takes the slot.
+    /// Stores a thumbnail, replacing whatever the slot held.
     pub fn write(&self, picture: &[u8]) -> io::Result<()> {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut sealed = picture.to_vec();

@@ -1,15 +1,15 @@
-//! Upload counters for progress bars.
+//! Counters that a long job (a backup, check, prune or copy) updates, and that a front end reads for its progress bar.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// An upload's progress, readable from any thread. All counters but `bytes_waiting` only grow.
+/// A job's progress, readable from any thread. During an upload, all counters but `bytes_waiting` only grow.
 #[derive(Debug, Default)]
 pub struct Progress {
     /// Files done.
     pub files: AtomicU64,
     /// Bytes of plaintext that were read, and then packed or found to be stored already.
     pub bytes_read: AtomicU64,
-    /// Bytes of plaintext that the vault did not have yet, as far as this upload knows.
+    /// Bytes of plaintext that deduplication did not find in the vault.
     pub bytes_new: AtomicU64,
     /// The same bytes after compression and encryption.
     pub bytes_stored: AtomicU64,

@@ -19,9 +19,9 @@ use potluck_proto::id::{ClusterId, DeviceId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::MemberTable;
-use potluck_proto::scheme::{self, ASSUMED_UPTIME};
+use potluck_proto::scheme::ASSUMED_UPTIME;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::wire;
+use potluck_proto::{scheme, wire};
 use potluck_sys::executor::Executor;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -35,10 +35,11 @@ use super::history::state::Heads;
 use super::keyring::Keyring;
 use super::outage::Outage;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, Inner, Session, SessionError, State};
+use crate::cluster;
 use crate::cluster::address::NodeAddress;
 use crate::cluster::gate::ClientGate;
-use crate::cluster::join::{self, JoinError};
-use crate::cluster::{self, Cluster};
+use crate::cluster::join::JoinError;
+use crate::cluster::{Cluster, join};
 use crate::local::catalog::Catalog;
 use crate::local::copies::Copies;
 use crate::local::home::{HomeError, VaultFolder, VaultSettings};
@@ -46,37 +47,38 @@ use crate::local::shortcuts;
 use crate::session::outage::Connection;
 use crate::session::write::scheme_choice::SchemeChoice;
 use crate::vault::commit::RootPointer;
-use crate::vault::keyfile::{self, Access, Cost, DeviceSecrets, Protection};
+use crate::vault::keyfile;
+use crate::vault::keyfile::{Access, Cost, DeviceSecrets, Protection};
 use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::{RecoverySheet, SheetNode};
 use crate::vault::token::DeviceToken;
 
 /// Timeout for a new vault's first commit. Its head replicas must find each other first.
-const FIRST_STATE: Duration = Duration::from_secs(90);
+const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long cached node addresses are assumed to be current.
-const YOUNG: Duration = Duration::from_secs(3600);
+const CACHED_ADDRESS_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Pause between attempts at the first commit.
 const FIRST_STATE_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long a new device searches the vault for weak data.
+/// How long setup waits for optional work: the search for weakly coded data, or a change of the ring.
 const LOOK_TIME: Duration = Duration::from_secs(20);
 
 /// The result of a recovery.
 #[derive(Debug, Clone)]
 pub struct Recovered {
-    /// The newest state that any member knows. Show its date and freshness to the user.
+    /// The newest state found on any node. Show its date and freshness to the user.
     pub state: State,
 }
 
-/// An owned [`Protection`].
-enum Wrap {
+/// An owned [`Protection`], which can be moved to another thread.
+enum OwnedProtection {
     Passphrase(Zeroizing<String>, Cost),
     Bare,
 }
 
-impl Wrap {
+impl OwnedProtection {
     fn new(protection: &Protection<'_>) -> Self {
         match protection {
             Protection::Passphrase(passphrase, cost) => Self::Passphrase(Zeroizing::new((*passphrase).into()), *cost),
@@ -100,13 +102,13 @@ impl Wrap {
 }
 
 impl VaultFolder {
-    /// Whether the key file asks for a passphrase; `None` if there is no key file yet.
+    /// Returns whether the key file needs a passphrase, or `None` if there is no key file yet.
     pub fn needs_passphrase(&self) -> Result<Option<bool>, SessionError> {
         let Some(keyfile) = self.keyfile()? else { return Ok(None) };
         Ok(Some(keyfile::needs_passphrase(&keyfile)?))
     }
 
-    /// Whether the key file is intact and has another passphrase. It takes as long as opening the file.
+    /// Returns whether the key file is intact and `passphrase` is wrong. This takes as long as opening the file.
     pub fn refuses(&self, passphrase: &str) -> Result<bool, SessionError> {
         let opened = self.keyfile()?.map(|keyfile| keyfile::read(&keyfile, Some(passphrase)));
         Ok(matches!(opened, Some(Err(keyfile::KeyfileError::WrongPassphrase))))
@@ -120,7 +122,7 @@ pub(super) fn create<'a>(
     protection: Protection<'a>,
     scheme: Option<Scheme>,
 ) -> BoxFuture<'a, Result<(Session, RecoverySheet), SessionError>> {
-    Box::pin(Session::make(env, folder, token.into(), protection, scheme))
+    Box::pin(create_vault(env, folder, token.into(), protection, scheme))
 }
 
 pub(super) async fn recover(
@@ -130,7 +132,7 @@ pub(super) async fn recover(
     protection: Protection<'_>,
 ) -> Result<(Session, Recovered), SessionError> {
     let (session, heads) = find_vault(env, folder, sheet, protection).await?;
-    found(session, heads).await
+    finish_setup(session, heads).await
 }
 
 pub(super) async fn recover_at(
@@ -141,7 +143,7 @@ pub(super) async fn recover_at(
 ) -> Result<(Session, Recovered), SessionError> {
     let gate = Arc::new(ClientGate::lost());
     let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate.clone(), env.endpoint_limits())?;
-    // With a key, the node would not be met.
+    // Drop the node's key from the address. `contacts` then has to connect to the node, which reveals its cluster.
     let keyless = env.node.clone().map(NodeAddress::keyless);
     let nodes = contacts(&Environment { node: keyless, ..env.clone() }, &endpoint, &[]).await;
     endpoint.close(CLOSE_DEADLINE).await;
@@ -151,23 +153,23 @@ pub(super) async fn recover_at(
         session.close().await;
         return Err(JoinError::Unconfirmed.into());
     }
-    found(session, heads).await
+    finish_setup(session, heads).await
 }
 
-/// Fetches and opens the device token for which a short one stands.
+/// Fetches and unseals the device token that a short token refers to.
 pub async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
-    let endpoint = passer_by(env, short.cluster)?;
-    let short = with_door(env, short).await;
+    let endpoint = anonymous_endpoint(env, short.cluster)?;
+    let short = with_named_bootstrap(env, short).await;
     let key_bundle = join::fetch_key_bundle(&endpoint, &short).await;
     endpoint.close(CLOSE_DEADLINE).await;
     let unsealed = DeviceToken::unseal(&short, &key_bundle?);
     Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
 }
 
-/// Voids the half of an invite that nobody has redeemed, so that nobody else can.
+/// Voids the unredeemed half of an invite, so that nobody else can redeem it.
 pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
-    let endpoint = passer_by(env, invite.cluster)?;
-    let invite = with_door(env, invite).await;
+    let endpoint = anonymous_endpoint(env, invite.cluster)?;
+    let invite = with_named_bootstrap(env, invite).await;
     let used = join::use_up(&endpoint, &invite).await;
     endpoint.close(CLOSE_DEADLINE).await;
     Ok(used?)
@@ -175,29 +177,29 @@ pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), Session
 
 /// The members and the terms of an invite, which stays unused.
 pub async fn preview(env: &Environment, invite: ShortToken) -> Result<wire::Redeemed, SessionError> {
-    let endpoint = passer_by(env, invite.cluster)?;
-    let invite = with_door(env, invite).await;
+    let endpoint = anonymous_endpoint(env, invite.cluster)?;
+    let invite = with_named_bootstrap(env, invite).await;
     let shown = join::preview(&endpoint, &invite).await;
     endpoint.close(CLOSE_DEADLINE).await;
     Ok(shown?)
 }
 
 impl OwnNode<'_> {
-    /// Makes the node that has joined by this invite the vault's machine, if its former one is absent. That one then
-    /// counts as lost, and its label is returned.
+    /// Makes the node that has joined with this invite the vault's own node, if the former one is offline. The former
+    /// node then counts as lost, and its label is returned.
     pub async fn come_back(self, env: &Environment, invite: ShortToken) -> Result<Option<String>, SessionError> {
-        let machine = |table: &MemberTable| table.admin_records().owner(&self.session.vault_id())?.node;
-        let former = machine(&self.session.cluster().members().view().table);
+        let own_node = |table: &MemberTable| table.admin_records().owner(&self.session.vault_id())?.node;
+        let former = own_node(&self.session.cluster().members().view().table);
         let endpoint = stranger(env, self.session.secret()?, invite.cluster)?;
-        let claimed = join::come_back(&endpoint, &with_door(env, invite).await).await;
+        let claimed = join::come_back(&endpoint, &with_named_bootstrap(env, invite).await).await;
         endpoint.close(CLOSE_DEADLINE).await;
         self.session.cluster().members().merge(&claimed?);
         let table = self.session.cluster().members().view().table;
-        let is_replaced = |node: &_| machine(&table) != Some(*node) && table.record(node).is_some_and(|it| !it.left);
+        let is_replaced = |node: &_| own_node(&table) != Some(*node) && table.record(node).is_some_and(|it| !it.left);
         let Some(former) = former.filter(is_replaced) else { return Ok(None) };
-        // The members take it off the ring in a moment. Until then a write may lack its quorum.
-        let over = Instant::now() + LOOK_TIME;
-        while self.session.cluster().connect().await?.ring.contains(&former) && Instant::now() < over {
+        // The members will shortly remove the former node from the ring. Until then, a write may lack its quorum.
+        let deadline = Instant::now() + LOOK_TIME;
+        while self.session.cluster().connect().await?.ring.contains(&former) && Instant::now() < deadline {
             tokio::time::sleep(FIRST_STATE_PAUSE).await;
         }
         Ok(table.names().labels().remove(&former))
@@ -213,10 +215,11 @@ pub(super) async fn join_vault(
     let certs = (token.cert.clone(), token.vault_cert.clone());
     let table = members_for(env, token).await?;
     let secrets = DeviceSecrets { device: token.device.clone(), vault: Access::Keys(Box::new(token.keys.clone())) };
-    let same = |kept: &DeviceSecrets| kept.device.public() == token.device.public();
-    let secrets = prepare(env, &folder, protection, same, |_| secrets).await?;
+    let is_same = |existing: &DeviceSecrets| existing.device.public() == token.device.public();
+    let secrets = prepare(env, &folder, protection, is_same, |_| secrets).await?;
     let session = admitted(env, folder, secrets, certs, &table, None).await?;
     let heads = session.history().read_heads().await?;
+    // A backup token can be claimed by only one computer. The first write under its guest number claims it.
     let used = session.inner.cert.guest_number().filter(|_| session.rights().contains(Rights::WRITE));
     if let Some(number) = used
         && !session.inner.folder.has_written()
@@ -227,7 +230,7 @@ pub(super) async fn join_vault(
         }
         session.writer().await?.begin().await?;
     }
-    found(session, heads).await
+    finish_setup(session, heads).await
 }
 
 pub(super) async fn open(
@@ -235,8 +238,8 @@ pub(super) async fn open(
     folder: VaultFolder,
     passphrase: Option<&str>,
 ) -> Result<Session, SessionError> {
-    let (session, cut_off) = Session::open_anyway(env, folder, passphrase).await?;
-    cut_off.map_or(Ok(session), Err)
+    let (session, connect_error) = Session::open_anyway(env, folder, passphrase).await?;
+    connect_error.map_or(Ok(session), Err)
 }
 
 pub(super) async fn open_anyway(
@@ -251,10 +254,11 @@ pub(super) async fn open_anyway(
     let certs = folder.certs()?;
     let table = folder.all_members()?;
     let session = assemble(env, folder, secrets, certs, &table, profile)?;
+
     let mut named = Ok(());
     if env.node.is_some() {
-        named = session.connection().ask_named(env).await;
-    } else if session.inner.folder.knows_members_since(YOUNG) {
+        named = session.connection().query_named_node(env).await;
+    } else if session.inner.folder.knows_members_since(CACHED_ADDRESS_LIFETIME) {
         session.inner.cluster.heads().approach(session.vault_id());
     }
     if let Err(error) = session.inner.cluster.connect().await
@@ -273,35 +277,36 @@ impl VaultAccess<'_> {
     pub async fn protect(self, protection: Protection<'_>) -> Result<(), SessionError> {
         let inner = &self.session.inner;
         let rng = StdRng::from_rng(&mut *inner.rng.lock().unwrap_or_else(PoisonError::into_inner));
-        keep(&inner.executor, &inner.folder, &inner.stored_secrets(), Wrap::new(&protection), rng).await
+        write_keyfile(&inner.executor, &inner.folder, &inner.stored_secrets(), OwnedProtection::new(&protection), rng)
+            .await
     }
 }
 
-impl Session {
-    async fn make(
-        env: &Environment,
-        folder: VaultFolder,
-        token: Invitation,
-        protection: Protection<'_>,
-        scheme: Option<Scheme>,
-    ) -> Result<(Session, RecoverySheet), SessionError> {
-        let (secrets, vault) = prepare_owner(env, &folder, protection, None).await?;
-        let endpoint = stranger(env, &vault, token.cluster())?;
-        let redeemed = join::redeem_vault(&endpoint, &placed(env, token).await, (env.clock)()).await;
-        endpoint.close(CLOSE_DEADLINE).await;
-        let (vault_cert, table) = redeemed?;
-        let cert = owner_cert(env, &folder, &secrets, &vault);
-        let session = admitted(env, folder, secrets, (cert, vault_cert), &table, scheme).await?;
-        let fits = scheme.map_or(Ok(()), |scheme| scheme::fits(scheme, session.inner.cluster.members().ring().len()));
-        if let Err(error) = fits {
-            session.close().await;
-            return Err(SessionError::SchemeRefused(error));
-        }
-        first_state(&session).await?;
-        session.inner.folder.set_profile(&session.inner.profile())?;
-        let sheet = session.access().recovery_sheet()?;
-        Ok((session, sheet))
+async fn create_vault(
+    env: &Environment,
+    folder: VaultFolder,
+    token: Invitation,
+    protection: Protection<'_>,
+    scheme: Option<Scheme>,
+) -> Result<(Session, RecoverySheet), SessionError> {
+    let (secrets, vault) = prepare_owner(env, &folder, protection, None).await?;
+    let endpoint = stranger(env, &vault, token.cluster())?;
+    let redeemed = join::redeem_vault(&endpoint, &with_named_address(env, token).await, (env.clock)()).await;
+    endpoint.close(CLOSE_DEADLINE).await;
+    let (vault_cert, table) = redeemed?;
+
+    let cert = owner_cert(env, &folder, &secrets, &vault);
+    let session = admitted(env, folder, secrets, (cert, vault_cert), &table, scheme).await?;
+    let fits = scheme.map_or(Ok(()), |scheme| scheme::fits(scheme, session.inner.cluster.members().ring().len()));
+    if let Err(error) = fits {
+        session.close().await;
+        return Err(SessionError::SchemeRefused(error));
     }
+
+    commit_first_state(&session).await?;
+    session.inner.folder.set_profile(&session.inner.profile())?;
+    let sheet = session.access().recovery_sheet()?;
+    Ok((session, sheet))
 }
 
 /// Connects as a new device of the sheet's vault, and returns the heads that name the sheet's cluster.
@@ -326,14 +331,14 @@ async fn find_vault(
 }
 
 /// Completes a new device's setup from the heads that it found.
-async fn found(session: Session, heads: Heads) -> Result<(Session, Recovered), SessionError> {
+async fn finish_setup(session: Session, heads: Heads) -> Result<(Session, Recovered), SessionError> {
     session.copies().read_from_chosen().await;
     let adopted = async {
         let state = session.history().readable(&heads).await?;
         session.scheme_choice().adopt_scheme(&heads.heads, &state).await.map(|()| state)
     };
     let state = match adopted.await {
-        // A thief's last head must not keep the owner out.
+        // An unreadable head left by a thief must not lock the owner out.
         Err(why) if session.is_owner() && session.access().guard().epoch > 0 => {
             session.history().past().await.last_readable().await.ok_or(why)?
         }
@@ -344,10 +349,10 @@ async fn found(session: Session, heads: Heads) -> Result<(Session, Recovered), S
 }
 
 /// Commits the first state unless one exists. Retries for a while, since a new cluster may still be settling.
-async fn first_state(session: &Session) -> Result<(), SessionError> {
-    let over = Instant::now() + FIRST_STATE;
+async fn commit_first_state(session: &Session) -> Result<(), SessionError> {
+    let deadline = Instant::now() + FIRST_COMMIT_TIMEOUT;
     loop {
-        let result = try_first_state(session).await;
+        let result = try_first_commit(session).await;
         match result {
             Err(
                 error @ (SessionError::NoQuorum(_)
@@ -355,7 +360,7 @@ async fn first_state(session: &Session) -> Result<(), SessionError> {
                 | SessionError::Head(_)
                 | SessionError::Put(_)
                 | SessionError::Contended { .. }),
-            ) if Instant::now() < over => {
+            ) if Instant::now() < deadline => {
                 tracing::debug!(%error, "the first state is not written yet");
                 tokio::time::sleep(FIRST_STATE_PAUSE).await;
             }
@@ -364,7 +369,7 @@ async fn first_state(session: &Session) -> Result<(), SessionError> {
     }
 }
 
-async fn try_first_state(session: &Session) -> Result<(), SessionError> {
+async fn try_first_commit(session: &Session) -> Result<(), SessionError> {
     session.cluster().heads().begin_vault(session.vault_id()).await;
     let writer = session.writer().await?;
     if writer.base().heads == 0 {
@@ -384,7 +389,7 @@ impl SchemeChoice<'_> {
             None => {}
         }
         // Data from when the cluster was smaller may be weaker. Leave that unknown if the vault is too large or nodes
-        // are away, so that recovery is not delayed.
+        // are offline, so that recovery is not delayed.
         let weakest = tokio::time::timeout(LOOK_TIME, self.weakest(state)).await;
         let present = self.session.scheme();
         let coded = weakest.ok().and_then(Result::ok).map(|weakest| {
@@ -394,7 +399,8 @@ impl SchemeChoice<'_> {
         self.session.change_profile(|profile| VaultSettings { coded, ..profile })
     }
 
-    /// Older programs store data and commits in the same stripes.
+    /// Infers the scheme from the stripe of the newest commit. Programs that record no scheme store data and commits in
+    /// the same stripes.
     async fn adopt_scheme_of_commit(self, heads: &[SignedHead], nodes: usize) -> Result<(), SessionError> {
         let owners = heads.iter().filter(|head| !head.is_guests());
         let Some(newest) = owners.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
@@ -403,20 +409,19 @@ impl SchemeChoice<'_> {
         // The default of a smaller cluster was not the user's choice.
         let suggested =
             (1..=nodes.min(scheme::COMPUTED_FROM)).any(|nodes| used == scheme::default_scheme(nodes, ASSUMED_UPTIME));
-        let scheme = Some(used).filter(|used| !suggested && scheme::fits(*used, nodes).is_ok());
+        let was_chosen = !suggested && scheme::fits(used, nodes).is_ok();
+        let scheme = was_chosen.then_some(used);
         self.session.change_profile(|profile| VaultSettings { scheme, ..profile })
     }
 }
 
 impl Connection<'_> {
-    /// Fetches current addresses from the node that the user named, and keeps the way to it.
-    async fn ask_named(self, env: &Environment) -> Result<(), JoinError> {
+    /// Fetches the member table from the node that the user named, and saves that node's address for later sessions.
+    async fn query_named_node(self, env: &Environment) -> Result<(), JoinError> {
         let inner = &self.session.inner;
         let contacts = contacts(env, &inner.endpoint, &[]).await?;
-        inner
-            .cluster
-            .members()
-            .merge(&join::fetch_members(&inner.endpoint, self.session.cluster_id(), &contacts).await?);
+        let table = join::fetch_members(&inner.endpoint, self.session.cluster_id(), &contacts).await?;
+        inner.cluster.members().merge(&table);
         if let Some((named, found)) = env.node.clone().zip(contacts.first()) {
             let shortcut = named.of(found.node);
             if let Err(error) = shortcuts::keep_shortcut(&inner.folder, &shortcut) {
@@ -427,7 +432,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Connects through a member that the DHT names, if the cluster uses that.
+    /// Connects through a node found in the DHT, if the cluster publishes its addresses there.
     async fn connect_by_dht(self, env: &Environment) -> Option<()> {
         if !env.has_dht() || !self.session.cluster().members().table().routes().uses_dht() {
             return None;
@@ -436,10 +441,11 @@ impl Connection<'_> {
         // Only the address at which a member has proved its key is kept.
         let found = join::find(&self.session.inner.endpoint, &hints).await.ok()?;
         let proved = NodeAddress::from(Address::Numeric(*found.addresses.first()?)).of(found.node);
-        self.ask_named(&Environment { node: Some(proved), ..env.clone() }).await.ok()?;
+        self.query_named_node(&Environment { node: Some(proved), ..env.clone() }).await.ok()?;
         self.session.cluster().connect().await.ok().map(drop)
     }
 
+    /// Saves the member table in the vault's folder, and records newly seen nodes.
     pub(super) fn keep_members(self) {
         // The table is only a cache: the next session asks anyway.
         if let Err(error) = self.session.inner.folder.set_members(&self.session.inner.cluster.members().table_bytes()) {
@@ -449,7 +455,7 @@ impl Connection<'_> {
     }
 }
 
-/// Fetches the members as the device in a token.
+/// Fetches the member table, authenticating as the device in a token.
 async fn members_for(env: &Environment, token: &DeviceToken) -> Result<wire::Table, SessionError> {
     let gate = Arc::new(ClientGate::device(token.cluster(), token.cert.clone(), token.vault_cert.clone()));
     let endpoint = (env.bind)(&token.device, gate, env.endpoint_limits())?;
@@ -468,59 +474,62 @@ async fn prepare_owner(
     protection: Protection<'_>,
     vault: Option<&VaultSecret>,
 ) -> Result<(DeviceSecrets, VaultSecret), SessionError> {
-    let same = |kept: &DeviceSecrets| kept.vault.secret().is_some_and(|kept| vault.is_none_or(|vault| vault == kept));
+    let is_same = |existing: &DeviceSecrets| {
+        existing.vault.secret().is_some_and(|existing| vault.is_none_or(|vault| vault == existing))
+    };
     let make = |rng: &mut StdRng| {
         let vault = vault.cloned().unwrap_or_else(|| VaultSecret::generate(rng));
         DeviceSecrets { device: SecretKey::generate(rng), vault: Access::Owner(vault) }
     };
-    let secrets = prepare(env, folder, protection, same, make).await?;
+    let secrets = prepare(env, folder, protection, is_same, make).await?;
     let vault = secrets.vault.secret().cloned().ok_or(SessionError::NotOwner)?;
     Ok((secrets, vault))
 }
 
-/// Creates the folder and this device's keys. Reuses the keys of an earlier attempt if they pass `same`.
+/// Creates the folder and this device's keys. Reuses the keys of an earlier attempt if they pass `is_same`.
 async fn prepare(
     env: &Environment,
     folder: &VaultFolder,
     protection: Protection<'_>,
-    same: impl FnOnce(&DeviceSecrets) -> bool,
+    is_same: impl FnOnce(&DeviceSecrets) -> bool,
     make: impl FnOnce(&mut StdRng) -> DeviceSecrets,
 ) -> Result<DeviceSecrets, SessionError> {
     if folder.is_set_up() {
         return Err(HomeError::Taken(folder.name().into()).into());
     }
     folder.make()?;
-    let wrap = Wrap::new(&protection);
+    let wrap = OwnedProtection::new(&protection);
     if let Some(keyfile) = folder.keyfile()? {
         let is_bare = !keyfile::needs_passphrase(&keyfile)?;
         let secrets = unwrap(env, keyfile, wrap.passphrase()).await?;
-        if !same(&secrets) {
+        if !is_same(&secrets) {
             return Err(SessionError::Mismatch("the setup of another vault was started here"));
         }
         if is_bare && wrap.passphrase().is_some() {
-            keep(&env.executor, folder, &secrets, wrap, env.rng()?).await?;
+            write_keyfile(&env.executor, folder, &secrets, wrap, env.rng()?).await?;
         }
         return Ok(secrets);
     }
     let mut rng = env.rng()?;
     let secrets = make(&mut rng);
-    keep(&env.executor, folder, &secrets, wrap, rng).await?;
+    write_keyfile(&env.executor, folder, &secrets, wrap, rng).await?;
     Ok(secrets)
 }
 
 /// Writes a device's secrets to its folder.
-async fn keep(
+async fn write_keyfile(
     executor: &Executor,
     folder: &VaultFolder,
     secrets: &DeviceSecrets,
-    wrap: Wrap,
+    wrap: OwnedProtection,
     mut rng: StdRng,
 ) -> Result<(), SessionError> {
-    let kept = secrets.clone();
-    let written = executor.run(move || keyfile::write(&kept, &wrap.borrow(), &mut rng)).await?;
+    let existing = secrets.clone();
+    let written = executor.run(move || keyfile::write(&existing, &wrap.borrow(), &mut rng)).await?;
     Ok(folder.set_keyfile(&written?)?)
 }
 
+/// Decrypts a key file. This runs on the executor, because deriving the key from a passphrase is slow.
 pub(in crate::session) async fn unwrap(
     env: &Environment,
     keyfile: Vec<u8>,
@@ -530,7 +539,7 @@ pub(in crate::session) async fn unwrap(
     Ok(env.executor.run(read).await??)
 }
 
-/// The nodes to ask first: the one that the user named, if any, and the `given` ones.
+/// Returns the nodes to contact first: the one that the user named, if any, and the `given` ones.
 async fn contacts(env: &Environment, endpoint: &Endpoint, given: &[SheetNode]) -> Result<Vec<SheetNode>, JoinError> {
     let Some(named) = &env.node else { return Ok(given.to_vec()) };
     match join::find(endpoint, named).await {
@@ -543,10 +552,11 @@ async fn contacts(env: &Environment, endpoint: &Endpoint, given: &[SheetNode]) -
     }
 }
 
-/// Adds the user's node address to an invite. One whose secret is sent only takes an address of the inviter.
-async fn placed(env: &Environment, token: Invitation) -> Invitation {
+/// Adds the node address that the user gave to an invite. An invite that sends its secret accepts only an address that
+/// may be the inviter's.
+async fn with_named_address(env: &Environment, token: Invitation) -> Invitation {
     match token {
-        Invitation::Short(token) => Invitation::Short(with_door(env, token).await),
+        Invitation::Short(token) => Invitation::Short(with_named_bootstrap(env, token).await),
         Invitation::Single(mut token) => {
             if let Some(named) = env.node.as_ref().filter(|named| named.key.is_none_or(|key| key == token.inviter)) {
                 token.addresses.splice(..0, named.look_up().await.unwrap_or_default());
@@ -556,20 +566,21 @@ async fn placed(env: &Environment, token: Invitation) -> Invitation {
     }
 }
 
-async fn with_door(env: &Environment, mut token: ShortToken) -> ShortToken {
+/// Adds the node address that the user gave to a short token's bootstrap addresses.
+async fn with_named_bootstrap(env: &Environment, mut token: ShortToken) -> ShortToken {
     if let Some(named) = &env.node {
         token.doors.extend(named.look_up().await.unwrap_or_default().into_iter().map(Address::Numeric));
     }
     token
 }
 
-/// An endpoint with a key that is used only once.
-fn passer_by(env: &Environment, cluster: ClusterId) -> Result<Endpoint, SessionError> {
+/// Binds an endpoint with a throwaway key.
+fn anonymous_endpoint(env: &Environment, cluster: ClusterId) -> Result<Endpoint, SessionError> {
     let gate = Arc::new(ClientGate::stranger(cluster));
     Ok((env.bind)(&SecretKey::generate(&mut env.rng()?), gate, env.endpoint_limits())?)
 }
 
-/// An endpoint that authenticates with the vault's own key.
+/// Binds an endpoint that authenticates with the vault's own key.
 fn stranger(env: &Environment, vault: &VaultSecret, cluster: ClusterId) -> Result<Endpoint, SessionError> {
     let gate = Arc::new(ClientGate::stranger(cluster));
     Ok((env.bind)(&vault.signing(), gate, env.endpoint_limits())?)
@@ -579,8 +590,9 @@ fn stranger(env: &Environment, vault: &VaultSecret, cluster: ClusterId) -> Resul
 fn owner_cert(env: &Environment, folder: &VaultFolder, secrets: &DeviceSecrets, vault: &VaultSecret) -> DeviceCert {
     let signing = vault.signing();
     let device = DeviceId::from(secrets.device.public());
-    let kept = folder.certs().ok().map(|(cert, _)| cert);
-    kept.filter(|cert| cert.device() == device && cert.vault() == signing.public().into())
+    let existing = folder.certs().ok().map(|(cert, _)| cert);
+    existing
+        .filter(|cert| cert.device() == device && cert.vault() == signing.public().into())
         .unwrap_or_else(|| DeviceCert::issue(&signing, device, Rights::ALL, (env.clock)(), 0))
 }
 
@@ -599,7 +611,7 @@ async fn admitted(
     let profile = VaultSettings { cluster, vault, scheme, noted: None, coded: None, sheet: Vec::new() };
     let session = assemble(env, folder, secrets, certs, table, profile)?;
     if env.node.is_some()
-        && let Err(error) = session.connection().ask_named(env).await
+        && let Err(error) = session.connection().query_named_node(env).await
     {
         tracing::debug!(%error, "cannot use the named node");
     }

@@ -223,7 +223,7 @@ const ALL: [Fault; 3] = [Fault::None; 3];
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[tokio::test]
-async fn what_too_few_replicas_took_is_never_an_ancestor_of_a_state_without_it() {
+async fn a_minority_commit_is_never_an_ancestor_of_a_state_without_it() {
     let setup = Setup::new().await;
     setup.put("a").await;
     setup.set([Fault::None, Fault::HeadsRefused, Fault::HeadsRefused]);
@@ -240,7 +240,7 @@ async fn what_too_few_replicas_took_is_never_an_ancestor_of_a_state_without_it()
 }
 
 #[tokio::test]
-async fn what_too_few_replicas_took_is_not_missed_after_a_read_without_a_quorum() {
+async fn a_minority_commit_is_not_missed_after_a_read_without_a_quorum() {
     let setup = Setup::new().await;
     setup.put("a").await;
     setup.stripes_of(async || setup.try_put("b").await.unwrap_err()).await;
@@ -251,7 +251,7 @@ async fn what_too_few_replicas_took_is_not_missed_after_a_read_without_a_quorum(
 }
 
 #[tokio::test]
-async fn what_too_few_replicas_took_is_not_said_to_be_stored_when_it_is_committed_again() {
+async fn a_minority_commit_is_not_reported_as_stored_when_retried() {
     let setup = Setup::new().await;
     setup.put("a").await;
     let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
@@ -413,7 +413,7 @@ async fn a_stripe_that_cannot_be_read_is_tried_again_after_a_while_and_not_at_on
 }
 
 #[tokio::test]
-async fn a_vault_takes_no_more_files_than_its_quota_has_room_for() {
+async fn writes_stop_at_the_quota() {
     let setup = Setup::new().await;
     setup.world.set_quota(600_000);
     let (device, _home) = Setup::device(&setup.world, 9).await;
@@ -446,7 +446,7 @@ async fn a_vault_takes_no_more_files_than_its_quota_has_room_for() {
 
 /// A later prune deletes the head's stripes. That must block neither readers nor writers.
 #[tokio::test]
-async fn what_too_few_replicas_took_hinders_nobody_once_it_is_pruned() {
+async fn a_pruned_minority_commit_blocks_nobody() {
     let setup = Setup::new().await;
     setup.put("a").await;
     let gone = setup.stripes_of(async || setup.try_put("b").await.unwrap_err()).await;
@@ -459,7 +459,7 @@ async fn what_too_few_replicas_took_hinders_nobody_once_it_is_pruned() {
 
 /// Both prunes have the same number but different lists.
 #[tokio::test]
-async fn a_prune_that_too_few_replicas_took_hinders_nobody_after_the_next() {
+async fn a_minority_prune_blocks_nobody_after_the_next_prune() {
     // A merge of both follows the list with the greater hash.
     for list in [Digest([0; 32]), Digest([0xff; 32])] {
         let setup = Setup::new().await;

@@ -1,4 +1,5 @@
-//! When this device has first seen each machine of the cluster. See [`Arrivals`].
+//! Records when this device first saw each node of the cluster. A node counts as vetted only once it has been known for
+//! a while. See [`Arrivals`].
 
 use potluck_proto::clocks::Stamp;
 use potluck_proto::member::Arrivals;
@@ -8,15 +9,15 @@ use crate::session::outage::Connection;
 const FILE: &str = "arrivals";
 
 impl Connection<'_> {
-    /// A damaged file begins anew, and all machines with it.
+    /// Loads the arrival times. If the file is missing or damaged, the list starts empty and all nodes count as new.
     pub(crate) fn arrivals(self) -> Arrivals {
         let bytes = self.session.folder().read(FILE).ok().flatten();
         bytes.and_then(|bytes| Arrivals::decode(&bytes).ok()).unwrap_or_default()
     }
 
-    /// Notes the machines that are known now, and tells the cluster which are no longer new.
+    /// Records the nodes that are known now, and updates the member table with those that are no longer new.
     pub(crate) fn vet_members(self) {
-        // Most of the nodes may be the very ones in question, so their clocks can only lengthen the wait.
+        // Most nodes may be the very ones being vetted, so their clocks may only lengthen the wait, never shorten it.
         let own_ms = self.session.inner.clock.own_ms();
         let behind_ms = self.session.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
         let seen = Stamp { wall_ms: Some(own_ms.saturating_add(behind_ms)), running_ms: 0 };

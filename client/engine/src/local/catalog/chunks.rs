@@ -1,9 +1,9 @@
-//! The chunk index: where the vault has a chunk, so that data which was renamed, copied or sent before a crash is not
-//! uploaded again.
+//! The chunk index, which writers use for deduplication. It maps chunk ids to their locations in the vault, so that
+//! data which was renamed, copied or sent before a crash is not uploaded again.
 //!
-//! A *pack* is a sealed record with some chunks of one stripe. A small table leads from a chunk's id to its packs.
-//! Each pack says under which live set its stripe was alive, and every look-up checks that against the writer's live
-//! set. So a record that should have gone is never used.
+//! A *pack* is an encrypted record of some chunks of one stripe. The *lookup table* (`chunks`) maps a keyed hash of
+//! each chunk's id to its packs. Each pack records under which live set its stripe was alive, and every lookup checks
+//! that against the writer's live set. So a record that should have been deleted is never used.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -21,49 +21,52 @@ use super::stripes::{enter, short};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::{PendingPointer, Pointer};
 
-/// Most chunks in a pack. A hit opens a whole one.
-const PACK: usize = 32;
+/// The most chunks in a pack. A hit decrypts the whole pack.
+const PACK_SIZE: usize = 32;
 
-/// New chunks are found through memory until there are so many, as each row in the table costs a page's write.
-const RECENT: usize = 200_000;
+/// Up to this many new chunks are indexed only in memory, because each row in the lookup table costs a page write.
+const MAX_RECENT_CHUNKS: usize = 200_000;
 
-/// Chunks that are sorted together before they enter the table, and rows in one transaction.
-const SORTED: usize = 1 << 20;
-const ROWS: usize = 50_000;
+/// The number of chunks that are sorted together before they are inserted into the lookup table.
+const SORT_BATCH: usize = 1 << 20;
 
-/// Most packs that [`Index::stripes_after`] looks at, which keeps it to about a millisecond.
+/// The number of rows that are inserted in one transaction.
+const ROWS_PER_TRANSACTION: usize = 50_000;
+
+/// The most packs that `stripes_after` examines, which keeps it to about a millisecond.
 const LOOKAHEAD_PACKS: i64 = 2048;
 
-/// Why a stripe was alive when its chunks were entered.
+/// Why a stripe was known to be alive when its chunks were indexed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Basis {
-    /// This device stored it, and knew of the live set with this number.
+    /// This device stored the stripe while the live set with this number was the newest.
     Born(u64),
-    /// A state that follows the live set with this list needs it.
+    /// The stripe is needed by a state that follows the live set with this hash.
     Needed(Digest),
-    /// A state needs it whose parts follow different live sets.
+    /// The stripe is needed by a merged state whose parts follow different live sets.
     Unknown,
 }
 
-/// Whose index it is. Devices of one machine trust different snapshots, so each has its own.
+/// Identifies a device's index. The devices of one computer trust different snapshots, so each has its own.
 pub(crate) struct Owner {
     pub(crate) device: DeviceId,
     pub(crate) is_nightly: bool,
-    /// A new one makes all earlier records unreadable.
+    /// Changing this makes all earlier records unreadable.
     pub(crate) generation: [u8; 32],
 }
 
-/// The live set that a writer follows: its number, its list's stripe, and the list if that can be read.
+/// The live set that a writer follows: its number and hash, and its contents if they can be read.
 pub(crate) struct Followed(pub(crate) (u64, Digest), pub(crate) Option<LiveSet>);
 
 impl Followed {
+    /// Returns whether a stripe that was indexed on this basis is still alive under the live set.
     fn keeps(&self, stripe: &StripeId, basis: Basis) -> bool {
         let Self((number, list), live_set) = self;
         let is_younger = matches!(basis, Basis::Born(born) if born >= *number);
         *number == 0
             || is_younger
             || basis == Basis::Needed(*list)
-            || live_set.as_ref().is_some_and(|it| it.lists(stripe))
+            || live_set.as_ref().is_some_and(|live_set| live_set.lists(stripe))
     }
 }
 
@@ -74,10 +77,10 @@ pub(crate) struct Index {
     role: i64,
     generation: i64,
     followed: Followed,
-    /// The packs of the chunks that may not be in the table yet.
+    /// Maps the names of chunks that may not be in the lookup table yet to their packs.
     recent: Mutex<HashMap<i64, i64>>,
     is_table_empty: AtomicBool,
-    /// The stripes that no commit has followed, and that this writer has stored or had proved.
+    /// The uncommitted stripes that this writer may use: it has stored them, or the nodes have proved them.
     own: Mutex<HashSet<StripeId>>,
 }
 
@@ -123,25 +126,35 @@ impl Pack {
     }
 }
 
-/// Looking up.
+/// Lookups.
 impl Index {
-    /// `None` if the catalog cannot be written.
+    /// Opens a device's index. Returns `None` if the catalog cannot be written.
     pub(crate) fn open(catalog: Arc<Catalog>, owner: &Owner, followed: Followed) -> Option<Self> {
         let sealing = catalog.sealing.within(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
         let role = i64::from(owner.is_nightly);
         let generation = sealing.name(&[]);
-        let (recent, is_table_empty, own) = Default::default();
-        let index = Self { catalog, sealing, role, generation, followed, recent, is_table_empty, own };
-        if index.catalog.read(|connection| index.indexed(connection)).is_none() {
-            index.begin()?;
+        let index = Self {
+            catalog,
+            sealing,
+            role,
+            generation,
+            followed,
+            recent: Mutex::default(),
+            is_table_empty: AtomicBool::default(),
+            own: Mutex::default(),
+        };
+        if index.catalog.read(|connection| index.last_indexed_pack(connection)).is_none() {
+            index.start_generation()?;
         }
         index.settle();
-        index.is_table_empty.store(index.catalog.read(|it| index.indexed(it))? == 0, Ordering::Relaxed);
+        index
+            .is_table_empty
+            .store(index.catalog.read(|connection| index.last_indexed_pack(connection))? == 0, Ordering::Relaxed);
         Some(index)
     }
 
-    /// Drops the records of an earlier generation.
-    fn begin(&self) -> Option<()> {
+    /// Starts a new generation, and drops the records of the earlier one.
+    fn start_generation(&self) -> Option<()> {
         let had_packs = self.catalog.write(|connection| {
             connection.execute("INSERT OR REPLACE INTO roles VALUES (?, ?, 0)", [self.role, self.generation])?;
             connection.execute("DELETE FROM covered WHERE role = ?", [self.role])?;
@@ -154,8 +167,9 @@ impl Index {
         Some(())
     }
 
-    /// The last pack whose chunks are in the table. It fails once another writer has begun a new generation.
-    fn indexed(&self, connection: &Connection) -> rusqlite::Result<i64> {
+    /// Returns the last pack whose chunks are in the lookup table. Fails once another writer has started a new
+    /// generation.
+    fn last_indexed_pack(&self, connection: &Connection) -> rusqlite::Result<i64> {
         let mut query = connection.prepare_cached("SELECT indexed FROM roles WHERE role = ? AND generation = ?")?;
         query.query_row([self.role, self.generation], |row| row.get(0))
     }
@@ -164,7 +178,7 @@ impl Index {
         self.sealing.name(&[id.as_bytes()])
     }
 
-    fn name_of_place(&self, at: &Pointer) -> i64 {
+    fn name_of_location(&self, at: &Pointer) -> i64 {
         self.sealing.name(&[at.stripe.as_bytes(), &at.offset.to_le_bytes(), at.hash.as_bytes()])
     }
 
@@ -172,22 +186,23 @@ impl Index {
         Pack::decode(&self.sealing.open(b"pack", sealed)?).ok()
     }
 
-    /// The newest copy of a chunk that a commit may refer to, in a stripe that is `wanted`.
+    /// Returns the newest usable location of a chunk, in a stripe that is `wanted`.
     pub(crate) fn find(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
-        self.find_recent(id, wanted).or_else(|| {
-            let packs: Vec<i64> = match self.is_table_empty.load(Ordering::Relaxed) {
-                true => Vec::new(),
-                false => self.catalog.read(|connection| {
-                    let mut query =
-                        connection.prepare_cached("SELECT pack FROM chunks WHERE name = ? ORDER BY pack DESC")?;
-                    query.query_map([self.name(id)], |row| row.get(0))?.collect()
-                })?,
-            };
-            packs.into_iter().find_map(|pack| self.find_in(pack, id, wanted))
-        })
+        if let Some(chunk) = self.find_recent(id, wanted) {
+            return Some(chunk);
+        }
+        if self.is_table_empty.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let packs: Vec<i64> = self.catalog.read(|connection| {
+            let mut query = connection.prepare_cached("SELECT pack FROM chunks WHERE name = ? ORDER BY pack DESC")?;
+            query.query_map([self.name(id)], |row| row.get(0))?.collect()
+        })?;
+        packs.into_iter().find_map(|pack| self.find_in(pack, id, wanted))
     }
 
-    /// The same among the chunks that this writer has stored a moment ago. A miss costs no query.
+    /// Like `find`, but only among the chunks that this writer has stored recently. A miss costs no query.
     pub(crate) fn find_recent(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         let name = self.name(id);
         let pack = *self.recent.lock().get(&name)?;
@@ -201,25 +216,27 @@ impl Index {
         })?;
         let Pack { stripe, basis, chunks } = self.open_pack(&sealed)?;
         let is_usable = self.followed.keeps(&stripe, basis) && (!is_uncommitted || self.own.lock().contains(&stripe));
-        chunks.into_iter().find(|chunk| chunk.id == *id).filter(|_| is_usable && wanted(&stripe))
+        let chunk = chunks.into_iter().find(|chunk| chunk.id == *id)?;
+        (is_usable && wanted(&stripe)).then_some(chunk)
     }
 
-    /// Whether all chunks below the tree node or chunk list at this place have been entered.
+    /// Returns whether all chunks below the tree node or chunk list at this location have been indexed.
     pub(crate) fn covers(&self, object: &PendingPointer) -> bool {
         let found = object.sealed().ok().and_then(|at| {
-            let name = self.name_of_place(&at);
-            self.catalog.read(|it| it.prepare_cached("SELECT 1 FROM covered WHERE name = ?")?.exists([name]))
+            let name = self.name_of_location(&at);
+            self.catalog
+                .read(|connection| connection.prepare_cached("SELECT 1 FROM covered WHERE name = ?")?.exists([name]))
         });
         found == Some(true)
     }
 
-    /// The stripes that hold its chunks.
+    /// Returns the stripes that hold the indexed chunks.
     pub(crate) fn stripes(&self) -> BTreeSet<StripeId> {
         self.stripes_of("packs")
     }
 
-    /// Some of the stripes that were entered after this one, in that order. Data that is stored a second time tends to
-    /// come in the same order.
+    /// Returns some of the stripes that were indexed after this one, in that order. Data that is stored a second time
+    /// tends to arrive in the same order.
     pub(crate) fn stripes_after(&self, stripe: &StripeId) -> Vec<StripeId> {
         let sql = "SELECT id FROM (
                 SELECT pack, stripe FROM packs
@@ -233,52 +250,56 @@ impl Index {
         found.unwrap_or_default()
     }
 
-    /// The stripes that were stored after the last commit. Nobody would have missed them.
+    /// Returns the stripes that were stored but never committed. Their loss would have gone unnoticed.
     pub(crate) fn uncommitted(&self) -> BTreeSet<StripeId> {
         self.stripes_of("uncommitted")
     }
 
     fn stripes_of(&self, table: &str) -> BTreeSet<StripeId> {
         let sql = format!("SELECT id FROM stripes WHERE stripe IN (SELECT stripe FROM {table} WHERE role = ?)");
-        let all =
-            self.catalog.read(|it| it.prepare(&sql)?.query_map([self.role], |row| row.get(0).map(StripeId))?.collect());
+        let all = self.catalog.read(|connection| {
+            connection.prepare(&sql)?.query_map([self.role], |row| row.get(0).map(StripeId))?.collect()
+        });
         all.unwrap_or_default()
     }
 }
 
-/// Entering.
+/// Updates.
 impl Index {
-    /// Enters chunks that the vault has, and the objects that are `covered` with them. Returns whether it has.
+    /// Indexes chunks that the vault has, and marks the `covered` objects as completely indexed. Returns whether that
+    /// succeeded.
     pub(crate) fn add(&self, basis: Basis, chunks: &mut [(ChunkRef, Pointer)], covered: &[Pointer]) -> bool {
         chunks.sort_unstable_by_key(|(_, at)| (at.stripe, at.offset));
         self.catalog.add(|connection| self.insert(connection, basis, chunks, covered)).is_some()
     }
 
-    /// The same for a stripe that this writer has just stored.
+    /// Like `add`, for a stripe that this writer has just stored. The stripe is marked as uncommitted.
     pub(crate) fn add_own(&self, born: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
         let stripe = chunks.first().map(|(_, at)| at.stripe);
         let packs = self.catalog.add(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO uncommitted VALUES (?, ?)")?;
-            stripe.iter().try_for_each(|stripe| insert.execute([short(stripe), self.role]).map(drop))?;
+            if let Some(stripe) = &stripe {
+                insert.execute([short(stripe), self.role])?;
+            }
             self.insert(connection, Basis::Born(born), chunks, covered)
         });
         self.own.lock().extend(stripe);
         let names = chunks
-            .chunks(PACK)
+            .chunks(PACK_SIZE)
             .zip(packs.unwrap_or_default())
             .flat_map(|(chunks, pack)| chunks.iter().map(move |(chunk, _)| (self.name(&chunk.id), pack)));
         let names = Vec::from_iter(names);
         let is_full = {
             let mut recent = self.recent.lock();
             recent.extend(names);
-            recent.len() >= RECENT
+            recent.len() >= MAX_RECENT_CHUNKS
         };
         if is_full {
             self.settle();
         }
     }
 
-    /// Returns the numbers of the new packs. Chunks of one stripe must be adjacent.
+    /// Inserts packs and returns their numbers. Chunks of one stripe must be adjacent.
     fn insert(
         &self,
         connection: &Connection,
@@ -286,39 +307,48 @@ impl Index {
         chunks: &[(ChunkRef, Pointer)],
         covered: &[Pointer],
     ) -> rusqlite::Result<Vec<i64>> {
-        self.indexed(connection)?;
+        // Fails if this index's generation has been replaced.
+        self.last_indexed_pack(connection)?;
         let mut insert = connection.prepare_cached("INSERT INTO packs VALUES (NULL, ?, ?, ?)")?;
         let mut packs = Vec::new();
-        for same in chunks.chunk_by(|(_, left), (_, right)| left.stripe == right.stripe) {
-            let stripe = same[0].1.stripe;
+        for same_stripe in chunks.chunk_by(|(_, left), (_, right)| left.stripe == right.stripe) {
+            let stripe = same_stripe[0].1.stripe;
             enter(connection, &stripe, 0, None)?;
-            for some in same.chunks(PACK) {
-                let sealed = self.sealing.seal(b"pack", &Pack::encode(&stripe, basis, some));
+            for batch in same_stripe.chunks(PACK_SIZE) {
+                let sealed = self.sealing.seal(b"pack", &Pack::encode(&stripe, basis, batch));
                 packs.push(insert.insert(params![self.role, short(&stripe), sealed])?);
             }
         }
         let mut cover = connection.prepare_cached("INSERT OR IGNORE INTO covered VALUES (?, ?, ?)")?;
-        covered
-            .iter()
-            .try_for_each(|at| cover.execute([self.name_of_place(at), self.role, short(&at.stripe)]).map(drop))?;
+        for at in covered {
+            cover.execute([self.name_of_location(at), self.role, short(&at.stripe)])?;
+        }
         Ok(packs)
     }
 
-    /// Brings the table up to date with all packs, also with those of a process that was killed.
+    /// Brings the lookup table up to date with all packs, including those of a process that was killed.
     pub(crate) fn settle(&self) {
         let last = self.recent.lock().values().copied().max().unwrap_or(0);
-        while let Some((mut rows, through)) =
-            self.catalog.read(|it| self.indexed(it)).and_then(|it| self.rows_after(it))
+        while let Some((mut rows, through)) = self
+            .catalog
+            .read(|connection| self.last_indexed_pack(connection))
+            .and_then(|last_pack| self.rows_after(last_pack))
         {
             rows.sort_unstable();
-            let insert = |connection: &Connection, some: &[(i64, i64)]| {
+            let insert = |connection: &Connection, batch: &[(i64, i64)]| {
                 let mut insert = connection.prepare_cached("INSERT OR IGNORE INTO chunks VALUES (?, ?)")?;
-                some.iter().try_for_each(|row| insert.execute(*row).map(drop))
+                batch.iter().try_for_each(|row| insert.execute(*row).map(drop))
             };
-            let note = "UPDATE roles SET indexed = max(indexed, ?) WHERE role = ? AND generation = ?";
-            let inserted = rows.chunks(ROWS).try_for_each(|some| self.catalog.add(|it| insert(it, some)));
-            if inserted
-                .and_then(|()| self.catalog.write(|it| it.execute(note, [through, self.role, self.generation])))
+            let advance = "UPDATE roles SET indexed = max(indexed, ?) WHERE role = ? AND generation = ?";
+            let inserted = rows
+                .chunks(ROWS_PER_TRANSACTION)
+                .try_for_each(|batch| self.catalog.add(|connection| insert(connection, batch)));
+            if inserted.is_none() {
+                break;
+            }
+            if self
+                .catalog
+                .write(|connection| connection.execute(advance, [through, self.role, self.generation]))
                 .is_none()
             {
                 break;
@@ -328,12 +358,13 @@ impl Index {
         self.recent.lock().retain(|_, pack| *pack > last);
     }
 
-    /// The table's rows for some packs after this one, and the last of those packs. `None` if there are no more.
+    /// Returns the lookup table's rows for a batch of the packs after `after`, and the last pack of that batch. Returns
+    /// `None` if there are no more packs.
     fn rows_after(&self, after: i64) -> Option<(Vec<(i64, i64)>, i64)> {
         let mut rows = Vec::new();
         let mut through = after;
-        while rows.len() < SORTED {
-            // In small steps, as look-ups wait meanwhile.
+        while rows.len() < SORT_BATCH {
+            // Read in small steps, because lookups wait meanwhile.
             let packs: Vec<(i64, Vec<u8>)> = self.catalog.read(|connection| {
                 let sql = "SELECT pack, sealed FROM packs WHERE pack > ? AND role = ? ORDER BY pack LIMIT 256";
                 connection.prepare_cached(sql)?.query_map([through, self.role], |row| row.try_into())?.collect()
@@ -357,18 +388,22 @@ impl Index {
         self.delete(stripes, &["DELETE FROM packs WHERE stripe = ?", "DELETE FROM uncommitted WHERE stripe = ?"]);
     }
 
-    /// Notes that a commit has followed this writer's stripes.
+    /// Records that this writer's stripes have been committed.
     pub(crate) fn set_committed(&self) {
         let own = Vec::from_iter(self.own.lock().iter().copied());
         if self.delete(&own, &["DELETE FROM uncommitted WHERE stripe = ?"]).is_some() {
             let mut all = self.own.lock();
-            own.iter().for_each(|stripe| _ = all.remove(stripe));
+            for stripe in &own {
+                all.remove(stripe);
+            }
         }
         self.settle();
     }
 
     fn delete(&self, stripes: &[StripeId], statements: &[&str]) -> Option<()> {
-        stripes.first()?;
+        if stripes.is_empty() {
+            return None;
+        }
         self.catalog.write(|connection| {
             let mut all = statements.iter().flat_map(|sql| stripes.iter().map(move |stripe| (sql, stripe)));
             all.try_for_each(|(sql, stripe)| connection.prepare_cached(sql)?.execute([short(stripe)]).map(drop))
@@ -377,7 +412,8 @@ impl Index {
 }
 
 impl Catalog {
-    /// Removes the table's rows whose packs are gone. Other processes get a turn after each sixteenth.
+    /// Removes the lookup table's rows whose packs are gone. It takes sixteen transactions, so that other processes can
+    /// write in between.
     pub(crate) fn tidy_chunks(&self) {
         let live: Option<Vec<i64>> = self.read(|connection| {
             connection

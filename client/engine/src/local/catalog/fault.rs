@@ -1,9 +1,9 @@
-//! Why the catalog cannot be used, in words for the member.
+//! Describes why the catalog cannot be used, for `status` and for warnings at the end of a job.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// Why this machine's catalog takes no new records. Jobs still work, but may upload what the vault already has.
+/// Why the local catalog cannot store new records. Jobs still work, but may upload data that the vault already has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CatalogFault {
     /// Its disk is full, or nearly so.
@@ -21,7 +21,7 @@ pub enum CatalogFault {
 }
 
 impl CatalogFault {
-    /// What to do, as a sentence.
+    /// Returns advice for the user, as a sentence.
     #[must_use]
     pub fn advice(&self) -> &'static str {
         match self {

@@ -1,6 +1,7 @@
-//! A long job's place: notes on what it has done, for the run after an interruption.
+//! The journal of a long job, such as a check. It stores *notes* (small key-value records) about finished work in the
+//! catalog, so that the next run can resume after an interruption.
 //!
-//! A job that ends within a minute saves nothing. Without a note, a job does that work again.
+//! Notes are saved once a minute, so a short job saves nothing. A lost note only means that the work is done again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,11 +15,13 @@ use super::Catalog;
 use super::sealing::Sealing;
 use crate::cluster::WallClock;
 
-/// The time between two saves, and the most notes that wait for one.
-const INTERVAL: Duration = Duration::from_secs(60);
-const UNSAVED: usize = 50_000;
+/// The time between two saves.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A job that has saved nothing for so many milliseconds starts over.
+/// The number of unsaved notes at which a save is due earlier.
+const MAX_UNSAVED_NOTES: usize = 50_000;
+
+/// A job that has saved nothing for this many milliseconds starts over.
 const EXPIRY_MS: u64 = 14 * 86_400_000;
 
 /// The notes of one job.
@@ -27,13 +30,13 @@ pub(crate) struct Journal {
     sealing: Sealing,
     job: i64,
     clock: WallClock,
-    state: Mutex<Unsaved>,
+    state: Mutex<JournalState>,
 }
 
-struct Unsaved {
+struct JournalState {
     notes: HashMap<i64, Box<[u8]>>,
-    since: Instant,
-    /// The catalog has notes of this job.
+    last_save: Instant,
+    /// Whether the catalog has notes of this job.
     has_saved: bool,
     has_failed: bool,
 }
@@ -44,6 +47,7 @@ fn remove(connection: &Connection, job: i64) -> rusqlite::Result<()> {
 }
 
 impl Journal {
+    /// Opens the journal of the job that `job` identifies, and deletes all expired journals.
     pub(crate) fn open(catalog: Arc<Catalog>, clock: WallClock, job: &[&[u8]]) -> Self {
         let sealing = catalog.sealing.within(&[&[&b"journal"[..]], job].concat());
         let jobs: Option<Vec<(i64, i64)>> = catalog
@@ -57,40 +61,44 @@ impl Journal {
                 has_saved |= other == job;
             }
         }
-        let state = Mutex::new(Unsaved { notes: HashMap::new(), since: Instant::now(), has_saved, has_failed: false });
+        let state =
+            Mutex::new(JournalState { notes: HashMap::new(), last_save: Instant::now(), has_saved, has_failed: false });
         Self { catalog, sealing, job, clock, state }
     }
 
-    /// Whether any note has been saved, by this run or an earlier one.
+    /// Returns whether any note has been saved, by this run or an earlier one.
     pub(crate) fn has_saved(&self) -> bool {
         self.state.lock().has_saved
     }
 
-    /// Whether notes were lost, as they could not be saved.
+    /// Returns whether notes were lost because they could not be saved.
     pub(crate) fn has_failed(&self) -> bool {
         self.state.lock().has_failed
     }
 
-    /// A keyed hash of 64 bits, as the name of a note.
+    /// Returns the name of the note about `subject`, which is a keyed 64-bit hash.
     pub(crate) fn name(&self, subject: &[&[u8]]) -> i64 {
         self.sealing.name(subject)
     }
 
+    /// Returns the note with this name, whether saved or not.
     pub(crate) fn note(&self, name: i64) -> Option<Vec<u8>> {
         match &*self.state.lock() {
-            Unsaved { notes, .. } if notes.contains_key(&name) => return notes.get(&name).map(|note| note.to_vec()),
-            Unsaved { has_saved: false, .. } => return None,
+            JournalState { notes, .. } if notes.contains_key(&name) => {
+                return notes.get(&name).map(|note| note.to_vec());
+            }
+            JournalState { has_saved: false, .. } => return None,
             _ => {}
         }
         let sealed: Vec<u8> = self.catalog.read(|connection| {
             let mut query = connection.prepare_cached("SELECT sealed FROM notes WHERE job = ? AND name = ?")?;
             query.query_row([self.job, name], |row| row.get(0))
         })?;
-        // The name of an empty note vouches for it.
+        // An empty note is not encrypted. Its name is a keyed hash, which authenticates it.
         if sealed.is_empty() { Some(sealed) } else { self.sealing.open(&name.to_le_bytes(), &sealed) }
     }
 
-    /// A note that is a number.
+    /// Returns a note that holds a little-endian `u64`.
     pub(crate) fn number(&self, name: i64) -> Option<u64> {
         Some(u64::from_le_bytes(self.note(name)?.try_into().ok()?))
     }
@@ -99,15 +107,15 @@ impl Journal {
         self.note(name).is_some()
     }
 
-    /// Adds or replaces a note. It outlasts the process once it is saved.
+    /// Adds or replaces a note. It survives the process only once it has been saved.
     pub(crate) fn set(&self, name: i64, note: &[u8]) {
         self.state.lock().notes.insert(name, note.into());
     }
 
-    /// Whether it is time to save.
+    /// Returns whether it is time to save.
     pub(crate) fn is_due(&self) -> bool {
         let state = self.state.lock();
-        state.since.elapsed() >= INTERVAL || state.notes.len() >= UNSAVED
+        state.last_save.elapsed() >= SAVE_INTERVAL || state.notes.len() >= MAX_UNSAVED_NOTES
     }
 
     pub(crate) fn save_if_due(&self) {
@@ -129,11 +137,12 @@ impl Journal {
                 insert.execute(params![self.job, name, sealed]).map(drop)
             })
         });
-        (state.since, state.has_saved) = (Instant::now(), state.has_saved || saved.is_some());
+        state.last_save = Instant::now();
+        state.has_saved |= saved.is_some();
         state.has_failed |= saved.is_none();
     }
 
-    /// The job is done, and its next run starts over.
+    /// Deletes all notes, so that the job's next run starts over.
     pub(crate) fn end(&self) {
         let mut state = self.state.lock();
         state.notes.clear();

@@ -1,6 +1,7 @@
-//! The catalog's tree nodes, chunk lists and commits, and the footprints of subtrees.
+//! The catalog's *objects* (tree nodes, chunk lists and commits) and *footprints* (the stripes that a subtree uses).
 //!
-//! An object is kept as it lies in its stripe, so its reader decrypts and verifies it like one from the cluster.
+//! An object is stored exactly as it is in its stripe, so its reader decrypts and verifies it like one from the
+//! cluster.
 
 use bytes::Bytes;
 use potluck_proto::id::StripeId;
@@ -10,7 +11,7 @@ use super::Catalog;
 use super::stripes::{Facts, enter, short};
 use crate::vault::pointer::Pointer;
 
-/// A stripe that this machine has stored.
+/// A stripe that this computer has uploaded, with the objects in it.
 pub(crate) struct Written {
     pub(crate) stripe: StripeId,
     pub(crate) facts: Facts,
@@ -19,9 +20,10 @@ pub(crate) struct Written {
 
 fn insert(connection: &Connection, objects: &[(Pointer, Bytes)]) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO objects VALUES (?, ?, ?)")?;
-    objects
-        .iter()
-        .try_for_each(|(at, stored)| insert.execute(params![short(&at.stripe), at.offset, &stored[..]]).map(drop))
+    for (at, stored) in objects {
+        insert.execute(params![short(&at.stripe), at.offset, &stored[..]])?;
+    }
+    Ok(())
 }
 
 impl Catalog {
@@ -32,7 +34,7 @@ impl Catalog {
         });
     }
 
-    /// The bytes that were stored at this place. They are not verified.
+    /// Returns the cached bytes of the object at this location. They are not verified.
     pub(crate) fn object(&self, at: &Pointer) -> Option<Bytes> {
         self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT stored FROM objects WHERE stripe = ? AND start = ?")?;
@@ -48,18 +50,21 @@ impl Catalog {
         found == Some(true)
     }
 
-    /// Keeps objects that came from the cluster and were verified. Returns whether that worked.
+    /// Stores objects that were fetched from the cluster and verified. Returns whether that succeeded.
     pub(crate) fn keep_objects(&self, objects: &[(Pointer, Bytes)]) -> bool {
         let kept = self.add(|connection| {
-            let mut stripes = objects.chunk_by(|(left, _), (right, _)| left.stripe == right.stripe);
-            stripes.try_for_each(|same| enter(connection, &same[0].0.stripe, 0, None))?;
+            for same_stripe in objects.chunk_by(|(left, _), (right, _)| left.stripe == right.stripe) {
+                let (at, _) = &same_stripe[0];
+                enter(connection, &at.stripe, 0, None)?;
+            }
             insert(connection, objects)
         });
         kept.is_some()
     }
 
-    /// Up to `most` of the stripes from which it has objects. They follow `start` in the order of their ids.
-    pub(crate) fn stripes_with_objects(&self, start: i64, most: usize) -> Vec<StripeId> {
+    /// Returns up to `limit` stripes of which objects are cached, in the order of their keys from `start`, wrapping
+    /// around.
+    pub(crate) fn stripes_with_objects(&self, start: i64, limit: usize) -> Vec<StripeId> {
         let found = self.read(|connection| {
             let mut query = connection.prepare(
                 "SELECT id FROM stripes WHERE stripe IN
@@ -67,7 +72,7 @@ impl Catalog {
             )?;
             let mut found = Vec::new();
             for (from, to) in [(start, i64::MAX), (i64::MIN, start.saturating_sub(1))] {
-                for id in query.query_map(params![from, to, (most - found.len()) as i64], |row| row.get(0))? {
+                for id in query.query_map(params![from, to, (limit - found.len()) as i64], |row| row.get(0))? {
                     found.push(StripeId(id?));
                 }
             }
@@ -76,9 +81,9 @@ impl Catalog {
         found.unwrap_or_default()
     }
 
-    /// The encoded footprint of the subtree with this fingerprint.
-    pub(crate) fn footprint(&self, mark: u128) -> Option<Vec<u8>> {
-        let subject = mark.to_le_bytes();
+    /// Returns the encoded footprint of the subtree with this fingerprint.
+    pub(crate) fn footprint(&self, fingerprint: u128) -> Option<Vec<u8>> {
+        let subject = fingerprint.to_le_bytes();
         let sealed: Vec<u8> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT sealed FROM footprints WHERE name = ?")?;
             query.query_row([self.sealing.name(&[&subject])], |row| row.get(0))
@@ -86,9 +91,9 @@ impl Catalog {
         self.sealing.open(&subject, &sealed)
     }
 
-    /// Keeps it for as long as the `stripe` of the subtree's top node lives.
-    pub(crate) fn keep_footprint(&self, mark: u128, stripe: &StripeId, footprint: &[u8]) {
-        let subject = mark.to_le_bytes();
+    /// Stores a footprint. It is deleted together with `stripe`, which holds the subtree's top node.
+    pub(crate) fn keep_footprint(&self, fingerprint: u128, stripe: &StripeId, footprint: &[u8]) {
+        let subject = fingerprint.to_le_bytes();
         let name = self.sealing.name(&[&subject]);
         let sealed = self.sealing.seal(&subject, footprint);
         self.add(|connection| {

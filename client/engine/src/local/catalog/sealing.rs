@@ -1,4 +1,5 @@
-//! Encrypts the catalog's records, and names them so that the names reveal nothing.
+//! Encrypts the catalog's records, and derives their database keys (*names*) by a keyed hash, so that the database
+//! reveals nothing about the vault.
 
 use zeroize::Zeroizing;
 
@@ -12,7 +13,7 @@ pub(crate) struct Sealing {
     cipher: Key,
 }
 
-/// Hashes parts so that no other list of parts gives the same.
+/// Hashes a list of parts. Each is prefixed with its length, so that different lists never give the same input.
 fn hash(key: &[u8; KEY_LEN], parts: &[&[u8]]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_keyed(key);
     for part in parts {
@@ -28,22 +29,24 @@ impl Sealing {
         Self { names, cipher }
     }
 
-    /// Other keys, for a family within this one.
+    /// Derives independent keys for a family of records within this one.
     pub(crate) fn within(&self, family: &[&[u8]]) -> Self {
         Self::new(&self.cipher, family)
     }
 
+    /// Returns the database key for the record about `parts`.
     pub(crate) fn name(&self, parts: &[&[u8]]) -> i64 {
         i64::from_le_bytes(hash(&self.names, parts).as_chunks().0[0])
     }
 
-    /// A record that opens only for the same `subject`. The nonce follows from both, so none is used for two messages.
+    /// Encrypts a record so that it opens only for the same `subject`. The nonce is derived from the subject and the
+    /// plaintext, so no nonce is used for two messages.
     pub(crate) fn seal(&self, subject: &[u8], plain: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = hash(&self.names, &[b"nonce", subject, plain]).as_chunks().0[0];
         let mut sealed = [&nonce[..], plain].concat();
         match cipher::encrypt(&self.cipher, nonce, subject, &mut sealed[NONCE_LEN..]) {
             Ok(tag) => sealed.extend(tag),
-            // Such a record is a miss.
+            // An empty record never opens, so it is a cache miss.
             Err(_) => sealed.clear(),
         }
         sealed

@@ -1,4 +1,5 @@
-//! What the catalog knows of whole stripes, and how it follows a live set: the records of a stripe go with the stripe.
+//! The catalog's table of stripes. Every other record belongs to a stripe, and is deleted when the catalog *follows* a
+//! live set that omits that stripe.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use rusqlite::{Connection, params};
 
 use super::Catalog;
 
-/// Removes the records of the stripes that are no longer entered. Only the objects of spared ones stay.
+/// Deletes the records whose stripe is no longer in the table. The objects of `spared` stripes stay.
 const REMOVE_ORPHANS: &str = "
     DELETE FROM objects WHERE rowid IN (SELECT rowid FROM objects
         WHERE stripe NOT IN (SELECT stripe FROM stripes) AND stripe NOT IN (SELECT stripe FROM spared));
@@ -19,12 +20,13 @@ const REMOVE_ORPHANS: &str = "
     DELETE FROM uncommitted WHERE stripe NOT IN (SELECT stripe FROM stripes);
     DELETE FROM packs WHERE pack IN (SELECT pack FROM packs WHERE stripe NOT IN (SELECT stripe FROM stripes));";
 
-/// The part of a stripe's header that a prune and a recode go by.
+/// The fields of a stripe's header that prune and recode need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub(crate) scheme: Scheme,
     pub(crate) data_len: u32,
     pub(crate) shard_len: u32,
+    /// The number of the newest live set when the stripe was written.
     pub(crate) born: u64,
 }
 
@@ -49,13 +51,13 @@ impl Facts {
     }
 }
 
-/// A stripe's name in the tables.
+/// Returns a stripe's key in the tables.
 pub(crate) fn short(stripe: &StripeId) -> i64 {
     i64::from_be_bytes(stripe.0.as_chunks().0[0])
 }
 
-/// Enters a stripe, or renews its entry. It stays until a later live set than `live_set` and the followed one leaves it
-/// out.
+/// Inserts or updates a stripe's row. The row stays until it is omitted by a live set that is newer than both
+/// `live_set` and the one that the catalog follows.
 pub(crate) fn enter(
     connection: &Connection,
     id: &StripeId,
@@ -86,35 +88,42 @@ impl Catalog {
         self.add(|connection| all.iter().try_for_each(|(stripe, facts)| self.enter_with(connection, stripe, facts)));
     }
 
-    /// The live set with this list, if it is the one that the catalog follows.
+    /// Returns the live set with this hash, if it is the one that the catalog follows.
     pub(crate) fn live_set(&self, list: &Digest) -> Option<LiveSet> {
         let sealed: Vec<u8> =
             self.read(|connection| connection.query_row("SELECT list FROM sweep", [], |row| row.get(0)))?;
         LiveSet::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
     }
 
-    /// Keeps a live set that a head names, and removes the records of the stripes that it condemns. The objects of the
-    /// `spared` ones stay. They say nothing of what the cluster has: only the table of stripes does.
+    /// Stores a live set that a head names, and deletes the records of the stripes that it omits. The objects of the
+    /// `spared` stripes stay. They do not imply that the cluster has those stripes: only the table of stripes does.
     pub(crate) fn follow(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
         let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &live_set.encode());
-        let packs = self.write(|connection| {
+        let deleted_packs = self.write(|connection| {
             let mut dead = Vec::new();
             for id in
                 connection.prepare("SELECT id FROM stripes WHERE sweep < ?")?.query_map([number], |row| row.get(0))?
             {
-                dead.extend(Some(StripeId(id?)).filter(|id| !live_set.lists(id)).map(|id| short(&id)));
+                let id = StripeId(id?);
+                if !live_set.lists(&id) {
+                    dead.push(short(&id));
+                }
             }
             let mut delete = connection.prepare("DELETE FROM stripes WHERE stripe = ?")?;
-            dead.iter().try_for_each(|stripe| delete.execute([stripe]).map(drop))?;
+            for stripe in dead {
+                delete.execute([stripe])?;
+            }
             connection.execute("INSERT OR REPLACE INTO sweep VALUES (1, ?, ?)", params![number, sealed])?;
             connection.execute_batch("CREATE TEMP TABLE IF NOT EXISTS spared (stripe INTEGER); DELETE FROM spared")?;
             let mut insert = connection.prepare("INSERT INTO spared VALUES (?)")?;
-            spared.iter().try_for_each(|stripe| insert.execute([short(stripe)]).map(drop))?;
+            for stripe in spared {
+                insert.execute([short(stripe)])?;
+            }
             connection.execute_batch(REMOVE_ORPHANS)?;
             Ok(connection.changes())
         });
-        if packs > Some(0) {
+        if deleted_packs > Some(0) {
             self.tidy_chunks();
         }
         self.write(|connection| {

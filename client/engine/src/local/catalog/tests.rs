@@ -40,7 +40,7 @@ fn found<const N: usize>(index: &Index, numbers: [u8; N]) -> [bool; N] {
 }
 
 #[test]
-fn what_no_commit_has_followed_is_used_only_once_it_is_adopted() {
+fn uncommitted_stripes_are_used_only_after_adoption() {
     let folder = tempfile::tempdir().unwrap();
     let first = index(&open(folder.path()), 1, NO_LIVE_SET);
     first.add_own(0, &[chunk(1, 7)], &[]);
@@ -63,7 +63,7 @@ fn what_no_commit_has_followed_is_used_only_once_it_is_adopted() {
 
 /// The catalog does not follow the live set here, as if that write had been lost.
 #[test]
-fn a_record_that_should_have_gone_with_a_live_set_is_not_used() {
+fn records_that_the_live_set_omits_are_not_used() {
     let folder = tempfile::tempdir().unwrap();
     let [older, newer] = [Digest([1; 32]), Digest([2; 32])];
     let catalog = open(folder.path());
@@ -78,7 +78,7 @@ fn a_record_that_should_have_gone_with_a_live_set_is_not_used() {
 }
 
 #[test]
-fn a_live_set_takes_all_records_of_a_dead_stripe_and_leaves_another_copy() {
+fn following_a_live_set_deletes_only_the_records_of_dead_stripes() {
     let folder = tempfile::tempdir().unwrap();
     let list = Digest([1; 32]);
     let catalog = open(folder.path());
@@ -99,7 +99,7 @@ fn a_live_set_takes_all_records_of_a_dead_stripe_and_leaves_another_copy() {
 }
 
 #[test]
-fn a_new_generation_knows_nothing_and_ignores_a_writer_of_the_old() {
+fn a_new_generation_starts_empty_and_rejects_old_writers() {
     let folder = tempfile::tempdir().unwrap();
     let catalog = open(folder.path());
     let (_, object) = chunk(9, 7);
@@ -173,7 +173,7 @@ fn damage_gives_misses_and_never_a_wrong_record() {
 }
 
 #[test]
-fn a_fault_ends_with_its_cause_and_another_writer_is_none() {
+fn probe_recovers_after_a_fault_and_ignores_concurrent_writers() {
     let folder = tempfile::tempdir().unwrap();
     let obstacle = folder.path().join("catalog").join(FILE);
     std::fs::create_dir_all(&obstacle).unwrap();

@@ -1,7 +1,8 @@
-//! Overwrites everything in the disk cache that is not named as still needed.
+//! Overwrites everything in the disk cache except the plaintexts that the caller names. Used after files have been
+//! erased from the vault.
 //!
-//! The index cannot find all that belongs to an erased file: its older versions, areas of stripes around it, and pages
-//! whose slots have been reused. So the caller names what stays.
+//! The index cannot find everything that belongs to an erased file: its older versions, the surrounding ranges of its
+//! stripes, and pages whose index slots have been reused. So the caller lists what stays instead.
 
 use std::io;
 use std::ops::Range;
@@ -11,21 +12,22 @@ use super::files::{Files, Wait};
 use super::read;
 use crate::vault::pages::Pages;
 
-/// No process writes to the cache while this exists. All its calls block.
+/// An eviction in progress. It locks out all writers of the cache, and all its methods block.
 pub(crate) struct Eviction {
     files: Files,
     kept: Vec<Range<u64>>,
 }
 
 impl Eviction {
-    /// `None` if the cache in this folder has nothing.
+    /// Locks the cache in this folder. Returns `None` if the cache is empty.
     pub(crate) fn begin(folder: &Path) -> io::Result<Option<Self>> {
         Ok(Files::lock_existing(folder)?.map(|files| Self { files, kept: Vec::new() }))
     }
 
     /// Keeps this plaintext, if the cache has it.
     pub(crate) fn keep(&mut self, pages: &Pages) {
-        // The index still names plaintexts that others have replaced. The first page is the first to be overwritten.
+        // The index still lists plaintexts that have been overwritten. Reading the first page detects that, because it
+        // is overwritten first.
         if let Ok(Some((offset, len))) = self.files.find(pages.label, Wait::Yes)
             && let Ok(Some(_)) = read(&self.files, pages, &(0..1), Wait::Yes)
         {
@@ -33,6 +35,7 @@ impl Eviction {
         }
     }
 
+    /// Durably overwrites everything that was not kept.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.kept.sort_unstable_by_key(|range| range.start);
         self.files.zero_all_but(&self.kept)

@@ -29,30 +29,30 @@ async fn until_written(cache: &DiskCache) {
 }
 
 /// The plaintexts that can be read. Wrong bytes fail the test.
-async fn held(cache: &DiskCache) -> Vec<u8> {
-    let mut held = Vec::new();
+async fn cached(cache: &DiskCache) -> Vec<u8> {
+    let mut cached = Vec::new();
     for number in 0..40 {
         if let Ok(bytes) = cache.read_or(pages(number), WHOLE, ready(Err(()))).await {
             assert!(bytes == plain(number));
-            held.push(number);
+            cached.push(number);
         }
     }
-    held
+    cached
 }
 
 #[tokio::test]
-async fn the_newest_stay_within_the_size_and_over_restarts() {
+async fn newest_entries_fit_the_limit_and_survive_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let open = |bytes| DiskCache::open(folder.path(), bytes).unwrap();
     let file = |name| fs::read(folder.path().join(name)).unwrap();
     let size = || (file("index").len() + file("data").len()) as u64;
     fill(&open(MIB), 0..13).await;
     fill(&open(MIB), 13..25).await;
-    assert_eq!(held(&open(2 * MIB)).await, Vec::from_iter(15..25));
+    assert_eq!(cached(&open(2 * MIB)).await, Vec::from_iter(15..25));
     assert!(size() <= MIB);
     assert!(!file("data").chunks(16).any(|bytes| bytes == [24; 16]), "plaintext on the disk");
     assert!(file("CACHEDIR.TAG").starts_with(b"Signature: 8a477f597d28d172789f06886806bc55"));
-    assert_eq!(held(&open(MIB / 2)).await, Vec::from_iter(20..25));
+    assert_eq!(cached(&open(MIB / 2)).await, Vec::from_iter(20..25));
     assert!(size() <= MIB / 2);
     fill(&open(1000), 0..1).await;
     assert!(size() <= 1000);
@@ -63,7 +63,7 @@ async fn two_caches_write_one_folder_at_once() {
     let folder = tempfile::tempdir().unwrap();
     let [one, other] = [8 * MIB, 16 * MIB].map(|bytes| DiskCache::open(folder.path(), bytes).unwrap());
     tokio::join!(fill(&one, 0..20), fill(&other, 20..40));
-    assert_eq!((held(&one).await.len(), held(&other).await.len()), (40, 40));
+    assert_eq!((cached(&one).await.len(), cached(&other).await.len()), (40, 40));
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn direct_and_buffered_writes_replace_each_other() {
         cache.keep((first..first + 3).map(|number| (pages(number), plain(number))), Route::Direct);
         fill(&cache, first + 3..first + 4).await;
         // Reading brings pages into the kernel's cache, where a later write must not leave them.
-        assert!(held(&cache).await.ends_with(&Vec::from_iter(first.saturating_sub(4)..first + 4)), "{first}");
+        assert!(cached(&cache).await.ends_with(&Vec::from_iter(first.saturating_sub(4)..first + 4)), "{first}");
         assert!(fs::metadata(folder.path().join("data")).unwrap().len() <= MIB);
     }
 }
@@ -85,7 +85,7 @@ async fn more_than_a_batch_leaves_its_end_in_a_small_cache() {
     let cache = DiskCache::open(folder.path(), 16 * MIB).unwrap();
     cache.keep((0..200).rev().map(|number| (pages(number), plain(number))), Route::Direct);
     until_written(&cache).await;
-    assert_eq!(held(&cache).await.len(), 40);
+    assert_eq!(cached(&cache).await.len(), 40);
 }
 
 #[tokio::test]
@@ -103,14 +103,14 @@ async fn damage_is_a_miss_until_the_next_write() {
         damage(&mut bytes);
         fs::write(folder.path().join(name), bytes).unwrap();
         let cache = DiskCache::open(folder.path(), MIB).unwrap();
-        assert!(held(&cache).await.is_empty());
+        assert!(cached(&cache).await.is_empty());
         fill(&cache, 0..2).await;
-        assert_eq!(held(&cache).await, [0, 1]);
+        assert_eq!(cached(&cache).await, [0, 1]);
     }
 }
 
 #[tokio::test]
-async fn a_writer_that_hangs_holds_up_no_read() {
+async fn a_blocked_writer_does_not_block_reads() {
     let folder = tempfile::tempdir().unwrap();
     let cache = DiskCache::open(folder.path(), MIB).unwrap();
     fill(&cache, 0..1).await;
@@ -120,10 +120,10 @@ async fn a_writer_that_hangs_holds_up_no_read() {
     let bytes = plain(1);
     (0..QUEUE_BYTES as usize / bytes.len()).for_each(|_| cache.keep([(key.clone(), bytes.clone())], Route::Buffered));
     cache.keep([(pages(2), plain(2))], Route::Buffered);
-    assert_eq!(held(&cache).await, [0]);
+    assert_eq!(cached(&cache).await, [0]);
     other.unlock().unwrap();
     fill(&cache, 0..0).await;
-    assert_eq!(held(&cache).await, [1], "the full queue took no more");
+    assert_eq!(cached(&cache).await, [1], "the full queue took no more");
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! Folders of vaults: names, files that are damaged or half-written, and the writers' lock.
+//! Tests of vault folders: names, damaged or half-written files, and the writers' seats.
 
 use potluck_proto::id::NodeId;
 
 use super::*;
 
 #[test]
-fn names_and_which_vault_is_meant() {
+fn vault_names_are_validated_and_resolved() {
     let folder = tempfile::tempdir().unwrap();
     let home = Home::at(folder.path().join("home"));
     assert!(matches!(home.only_or_default(None), Err(HomeError::NoVault(_))));
@@ -80,7 +80,7 @@ fn each_writer_has_a_seat_of_its_own() {
 }
 
 #[test]
-fn the_widest_scheme_counts_as_weak_once_the_club_is_smaller() {
+fn the_widest_scheme_counts_as_weak_once_the_cluster_is_smaller() {
     let folder = tempfile::tempdir().unwrap();
     let vault = Home::at(folder.path().join("home")).vault("default").unwrap();
     vault.make().unwrap();

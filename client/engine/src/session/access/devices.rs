@@ -1,7 +1,11 @@
-//! Guest devices that a vault's owner admits, such as an append-only laptop or a read-only friend.
+//! Adds, lists and revokes the guest devices of a vault, such as an append-only laptop or a read-only friend.
 //!
-//! The snapshot tree has one entry per device, holding its certificate. A device's key derives from the vault's secret
-//! and the device's name, so the owner can show a token again. Once there is a vault policy, its list counts instead.
+//! The snapshot tree has one entry per device, which holds its certificate. Once the vault has a vault policy, the
+//! policy's device list (the *roster*) is authoritative instead. A device's key is derived from the vault's secret and
+//! the device's name, so the owner can show a token again.
+//!
+//! A *nightly device* is a guest that runs the scheduled backups on one of the owner's computers. It needs no
+//! passphrase and cannot delete.
 
 use std::time::Duration;
 
@@ -22,34 +26,37 @@ use crate::vault::token::DeviceToken;
 use crate::vault::unwritable;
 
 /// Key prefix of devices in the snapshot tree.
-const FOLDER: &str = "device/";
+const DEVICE_PREFIX: &str = "device/";
 
-/// Precedes the number of a nightly device.
-const NIGHTLY: &str = "nightly:";
+/// The name prefix of a nightly device. Its number follows.
+const NIGHTLY_PREFIX: &str = "nightly:";
 
 /// Most nightly devices that a vault can ever have.
-const NIGHTLIES: usize = 256;
+const MAX_NIGHTLY_DEVICES: usize = 256;
 
-/// How long a node may take to keep a key bundle.
-const KEY_BUNDLE_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a node may take to store a key bundle.
+const KEY_BUNDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Adds, lists and revokes the vault's devices.
+/// Timeout for merging a device's last writes before revoking it.
+const LAST_MERGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A handle for adding, listing and revoking the vault's devices.
 #[derive(Clone, Copy)]
 pub struct Devices<'a> {
     pub(crate) session: &'a Session,
 }
 
 impl Session {
-    /// Adds, lists and revokes the vault's devices.
+    /// Returns the handle for the vault's devices.
     #[must_use]
     pub fn devices(&self) -> Devices<'_> {
         Devices { session: self }
     }
 }
 
-/// The name of a nightly device. No other device can have a colon in its name.
-fn nightly(number: usize) -> String {
-    format!("{NIGHTLY}{}", number + 1)
+/// Returns the name of a nightly device. It cannot clash, because names chosen by users contain no colon.
+fn nightly_name(number: usize) -> String {
+    format!("{NIGHTLY_PREFIX}{}", number + 1)
 }
 
 /// A device that the vault's owner has admitted.
@@ -59,40 +66,41 @@ pub struct Device {
     pub name: String,
     /// Its key, rights and validity period.
     pub cert: DeviceCert,
-    /// The owner has revoked its certificate.
+    /// Whether the owner has revoked its certificate.
     pub revoked: bool,
 }
 
 impl Device {
-    /// Whether it was made for the nightly backups of one of the owner's machines.
+    /// Returns whether the device runs the scheduled backups on one of the owner's computers.
     #[must_use]
     pub fn is_nightly(&self) -> bool {
-        (0..NIGHTLIES).any(|number| nightly(number) == self.name)
+        (0..MAX_NIGHTLY_DEVICES).any(|number| nightly_name(number) == self.name)
     }
 }
 
-fn key(name: &str) -> Bytes {
-    [FOLDER, name].concat().into()
+/// Returns the key of a device's entry in the snapshot tree.
+fn entry_key(name: &str) -> Bytes {
+    [DEVICE_PREFIX, name].concat().into()
 }
 
-fn name_of(key: &[u8]) -> String {
-    String::from_utf8_lossy(key.strip_prefix(FOLDER.as_bytes()).unwrap_or(key)).into_owned()
+fn name_from_key(key: &[u8]) -> String {
+    String::from_utf8_lossy(key.strip_prefix(DEVICE_PREFIX.as_bytes()).unwrap_or(key)).into_owned()
 }
 
 impl Unlisted {
-    /// The names of the devices whose entries cannot be read.
+    /// Returns the names of the devices whose entries cannot be read.
     pub fn devices(&self) -> impl Iterator<Item = String> {
-        self.unreadable.iter().map(|key| name_of(key))
+        self.unreadable.iter().map(|key| name_from_key(key))
     }
 }
 
 impl VaultFolder {
-    /// The id of the device that is set up in this folder.
+    /// Returns the id of the device that is set up in this folder.
     pub fn device(&self) -> Result<DeviceId, SessionError> {
         Ok(self.certs()?.0.device())
     }
 
-    /// Whether the vault had revoked a device when this folder's last session ended. It asks nobody.
+    /// Returns whether the vault had revoked a device when this folder's last session ended. Contacts no node.
     pub fn has_revoked(&self, device: DeviceId) -> Result<bool, SessionError> {
         let settings = self.profile()?;
         let mut table = MemberTable::new(settings.cluster);
@@ -101,44 +109,49 @@ impl VaultFolder {
     }
 }
 
-/// Timeout for merging a device's last writes before revoking it.
-const BEFORE: Duration = Duration::from_secs(15);
+/// When a revocation also changes the vault's keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rekey {
+    Always,
+    IfVaultHasPolicy,
+}
 
 impl<'a> Devices<'a> {
-    /// Revokes a device for good. Nodes refuse it from its next call on: some are told now and tell the rest. If the
-    /// vault's keys have ever changed, they change again.
+    /// Revokes a device permanently. Nodes refuse it from its next request on: some are notified now, and pass the
+    /// revocation on to the rest. If the vault's keys have ever changed, they change again.
     pub async fn revoke(self, name: &str) -> Result<(), SessionError> {
-        Box::pin(revoke(self.session, &[name], false)).await
+        Box::pin(revoke(self.session, &[name], Rekey::IfVaultHasPolicy)).await
     }
 
-    /// Revokes devices, and changes the keys in any case. Older programs cannot read the vault from then on.
+    /// Revokes devices and always changes the keys. Programs that predate key changes can no longer read the vault.
     pub async fn revoke_and_rekey(self, names: &[&str]) -> Result<(), SessionError> {
-        Box::pin(revoke(self.session, names, true)).await
+        Box::pin(revoke(self.session, names, Rekey::Always)).await
     }
 
-    /// The locked machines and the devices admitted with tokens, by name. Machines with the secret are not listed.
+    /// Returns the locked computers and the devices admitted with tokens, sorted by name. Computers that hold the
+    /// vault's secret are not listed.
     pub async fn list(self, state: &State) -> Result<Vec<Device>, SessionError> {
         Ok(self.list_readable(state).await?.0)
     }
 
-    /// Like [`Session::devices`], but also reports the unreadable part of the list.
+    /// Like `list`, but also reports the unreadable part of the list.
     pub async fn list_readable(self, state: &State) -> Result<(Vec<Device>, Unlisted), SessionError> {
         let table = self.session.inner.cluster.members().view().table;
         if let Some(roster) = self.session.inner.keyring.follow()? {
-            let listed = roster.devices.clone().into_iter();
-            return Ok((
-                listed
-                    .map(|(name, cert)| Device { name, revoked: table.vault_states().revoked(&cert), cert })
-                    .collect(),
-                Unlisted::default(),
-            ));
+            let devices = roster
+                .devices
+                .clone()
+                .into_iter()
+                .map(|(name, cert)| Device { name, revoked: table.vault_states().revoked(&cert), cert })
+                .collect();
+            return Ok((devices, Unlisted::default()));
         }
         let read = |key: &Bytes, entry: &Entry| {
             let Content::Inline(cert) = &entry.content else { return Ok(None) };
             let cert = DeviceCert::decode(cert)?;
-            Ok(Some(Device { name: name_of(key), revoked: table.vault_states().revoked(&cert), cert }))
+            Ok(Some(Device { name: name_from_key(key), revoked: table.vault_states().revoked(&cert), cert }))
         };
-        self.session.snapshot_list().list_records(state, FOLDER, true, read).await
+        self.session.snapshot_list().list_records(state, DEVICE_PREFIX, true, read).await
     }
 
     /// Admits a device until `expires_ms` (0: forever) and returns its token. Repeating the call returns it again.
@@ -150,7 +163,7 @@ impl<'a> Devices<'a> {
         self.admit_device(name, rights, expires_ms).await
     }
 
-    /// Admits a new device for the nightly backups of one of the owner's machines. It cannot delete.
+    /// Admits a new nightly device for one of the owner's computers.
     pub async fn add_nightly(self) -> Result<DeviceToken, SessionError> {
         let known = self.list(&self.session.state().await?).await?;
         let table = self.session.inner.cluster.members().view().table;
@@ -159,13 +172,14 @@ impl<'a> Devices<'a> {
                 && !table.vault_states().has_revoked(self.session.vault_id(), **id)
         };
         self.session.secret()?;
-        let all_taken = SessionError::DeviceName { name: nightly(NIGHTLIES), why: "this vault has no number left" };
+        let all_taken =
+            SessionError::DeviceName { name: nightly_name(MAX_NIGHTLY_DEVICES), why: "this vault has no number left" };
         let (number, _) = self.nightlies().iter().enumerate().find(is_free).ok_or(all_taken)?;
-        self.admit_device(&nightly(number), Rights::READ.and(Rights::WRITE), 0).await
+        self.admit_device(&nightly_name(number), Rights::READ.and(Rights::WRITE), 0).await
     }
 
-    /// Leaves a token sealed with up to two members, and returns the short token that fetches it. `None` if no member
-    /// takes it.
+    /// Stores a sealed token on up to two nodes, and returns the short token that fetches it. Returns `None` if no node
+    /// accepts it.
     pub async fn shorten(self, token: &DeviceToken) -> Option<ShortToken> {
         let view = self.session.inner.cluster.members().view();
         let sealed = token.seal(self.session.inner.with_rng(|rng| rng.random()))?.into();
@@ -174,7 +188,7 @@ impl<'a> Devices<'a> {
         for (node, door) in view.table.routes().doors(None, |node| view.up.contains(node)) {
             let peer = view.table.routes().peer(&node)?;
             let call = wire::request::Kind::KeyBundle(key_bundle.clone());
-            match self.session.inner.endpoint.call(&peer, call, Vec::new(), KEY_BUNDLE_DEADLINE).await {
+            match self.session.inner.endpoint.call(&peer, call, Vec::new(), KEY_BUNDLE_TIMEOUT).await {
                 Ok(_) => doors.push(door),
                 Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
             }
@@ -182,13 +196,15 @@ impl<'a> Devices<'a> {
         (!doors.is_empty()).then(|| token.short(doors))
     }
 
-    /// Revokes a device that is no longer needed. Unlike a stolen one, it keeps its snapshots' claim to be the latest,
-    /// and there is no hurry: if its last writes cannot be merged now, nothing is revoked and the result is false.
+    /// Revokes a device that is no longer needed. Unlike those of a stolen device, its snapshots can still count as the
+    /// latest.
+    ///
+    /// Returns false, and revokes nothing, if the device's last writes cannot be merged now.
     pub async fn retire(self, device: DeviceId) -> Result<bool, SessionError> {
         self.publish_retirement(self.sign_retirement(device)?).await
     }
 
-    /// Needs the words. The result can be published later, without them.
+    /// Signs a retirement, which needs the recovery phrase. The result can be published later without the phrase.
     pub(crate) fn sign_retirement(self, device: DeviceId) -> Result<Revocation, SessionError> {
         Ok(Revocation::retire(&self.session.secret()?.signing(), device))
     }
@@ -196,54 +212,49 @@ impl<'a> Devices<'a> {
     /// Returns false, and retires nothing, if the device's last writes cannot be merged now.
     pub(crate) async fn publish_retirement(self, retirement: Revocation) -> Result<bool, SessionError> {
         self.session.writer().await?.begin().await?;
-        if self
-            .session
-            .history()
-            .read_heads()
-            .await?
-            .heads
-            .iter()
-            .any(|head| head.device.device() == retirement.device())
-        {
+        let heads = self.session.history().read_heads().await?.heads;
+        if heads.iter().any(|head| head.device.device() == retirement.device()) {
             return Ok(false);
         }
         if self.session.inner.keyring.follow()?.is_some() {
-            // The next index has the chunks that this machine inherits.
+            // Rebuild the chunk index, so that it includes the chunks that this computer inherits from the device.
             self.session.inner.folder.forget_chunks()?;
         }
         self.publish(&[retirement]).await.map(|()| true)
     }
 
-    /// The name of a device that is revoked and still has the newest keys. Nothing is written while there is one.
+    /// Returns the name of a revoked device that still has the newest keys. Nothing is written while there is one.
     pub(crate) fn revoked_key_holder(self) -> Result<Option<String>, SessionError> {
         let keyring = &self.session.inner.keyring;
         Ok(keyring.follow()?.and_then(|roster| keyring.leak(&roster).cloned()))
     }
 
+    /// Returns whether `device` is one of the vault's nightly devices.
     pub(crate) fn is_nightly(self, device: DeviceId) -> bool {
         match self.session.inner.keyring.follow() {
             Ok(Some(roster)) => {
-                roster.devices.iter().any(|(name, it)| it.device() == device && name.starts_with(NIGHTLY))
+                roster.devices.iter().any(|(name, cert)| cert.device() == device && name.starts_with(NIGHTLY_PREFIX))
             }
             _ => self.session.is_owner() && self.nightlies().contains(&device),
         }
     }
 
-    /// This machine's nightly device. After a loss, the vault may no longer list it.
+    /// Returns this computer's nightly device. After a data loss, the vault may no longer list it.
     pub(crate) fn own_nightly(self) -> Option<Device> {
         let (cert, _) = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).ok()?.certs().ok()?;
-        let name = nightly(self.nightlies().iter().position(|id| *id == cert.device())?);
+        let name = nightly_name(self.nightlies().iter().position(|id| *id == cert.device())?);
         Some(Device { name, revoked: self.session.cluster().members().table().vault_states().revoked(&cert), cert })
     }
 
-    /// The ids that nightly devices can have. Only the owner's devices know them.
+    /// Returns the ids that nightly devices can have. Empty without the vault's secret, from which they are derived.
     fn nightlies(self) -> &'a [DeviceId] {
         self.session.inner.nightlies.get_or_init(|| {
             let Ok(secret) = self.session.secret() else { return Vec::new() };
-            (0..NIGHTLIES).map(|number| secret.device(&nightly(number)).public().into()).collect()
+            (0..MAX_NIGHTLY_DEVICES).map(|number| secret.device(&nightly_name(number)).public().into()).collect()
         })
     }
 
+    /// Issues or reuses the device's certificate, records it in the snapshot tree or the roster, and builds its token.
     async fn admit_device(self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
         let secret = self.session.secret()?;
         let refused = |why| SessionError::DeviceName { name: name.into(), why };
@@ -258,6 +269,7 @@ impl<'a> Devices<'a> {
         if self.session.inner.cluster.members().view().table.vault_states().revoked(&cert) {
             return Err(refused("a device with this name was revoked permanently"));
         }
+
         let mut writer = self.session.writer().await?;
         let known = self.list(writer.base()).await?.into_iter().find(|device| device.name == name);
         let cert = match known {
@@ -267,7 +279,7 @@ impl<'a> Devices<'a> {
             None => {
                 DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
                 let entry = Entry::inline(Kind::File, cert.as_bytes().clone());
-                writer.change_snapshots(vec![(key(name), Some(entry))]).await?;
+                writer.change_snapshots(vec![(entry_key(name), Some(entry))]).await?;
                 writer.commit().await?;
                 cert
             }
@@ -276,11 +288,13 @@ impl<'a> Devices<'a> {
             Box::pin(self.session.access().amend(&[], |_, roster| roster.admit(secret, name, &device, cert.clone())))
                 .await?;
         }
+
         let keys = self.session.inner.keys.clone();
         let vault_cert = self.session.inner.folder.certs()?.1;
         Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.session.access().contacts() })
     }
 
+    /// Adds revocations to the member table and sends them to the cluster.
     pub(crate) async fn publish(self, revocations: &[Revocation]) -> Result<(), SessionError> {
         let revocations = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
         let members = self.session.inner.cluster.members();
@@ -292,8 +306,8 @@ impl<'a> Devices<'a> {
 }
 
 impl SnapshotList<'_> {
-    /// Whether a snapshot counts as this user's own when `latest` is chosen: it is [trusted](Session::trusts), or a
-    /// nightly device has made it that is not revoked. One that is merely [retired](Session::retire_device) counts.
+    /// Returns whether a snapshot counts as the user's own when `latest` is chosen. That is the case if it is trusted,
+    /// or if it was made by a nightly device that is not revoked. A device that is merely retired still counts.
     #[must_use]
     pub fn owns(self, kept: &ListedSnapshot) -> bool {
         let is_revoked = |by| {
@@ -302,7 +316,7 @@ impl SnapshotList<'_> {
         self.trusts(kept) || kept.by.is_some_and(|by| self.session.devices().is_nightly(by) && !is_revoked(by))
     }
 
-    /// Whether a snapshot is of a nightly device whose work a locked machine has taken over.
+    /// Returns whether a snapshot was made by a nightly device whose work a locked computer has taken over.
     pub(crate) fn inherits(self, kept: &ListedSnapshot) -> bool {
         let table = self.session.cluster().members().table();
         let vault = self.session.vault_id();
@@ -312,12 +326,12 @@ impl SnapshotList<'_> {
     }
 }
 
-pub(crate) async fn revoke(session: &Session, names: &[&str], rekeys: bool) -> Result<(), SessionError> {
+async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), SessionError> {
     let secret = session.secret()?;
     // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
     let committed = async { session.writer().await?.begin().await };
-    // Do not give a thief much time.
-    match tokio::time::timeout(BEFORE, committed).await {
+    // The merge has a timeout, because a thief can use the device until it is revoked.
+    match tokio::time::timeout(LAST_MERGE_TIMEOUT, committed).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => {
             tracing::warn!(%error, "cannot merge the device's last writes before revoking it")
@@ -326,6 +340,7 @@ pub(crate) async fn revoke(session: &Session, names: &[&str], rekeys: bool) -> R
             tracing::warn!("timed out merging the device's last writes before revoking it")
         }
     }
+
     let roster = session.inner.keyring.follow()?;
     let listed = |name: &str| Some(roster.as_ref()?.devices.get(name)?.device());
     let devices =
@@ -334,13 +349,13 @@ pub(crate) async fn revoke(session: &Session, names: &[&str], rekeys: bool) -> R
         return Err(SessionError::NoRight("revoke itself"));
     }
     let revocations =
-        Vec::from_iter(devices.iter().map(|it| Revocation::issue(&secret.signing(), *it, session.now_ms())));
-    if !rekeys && roster.is_none() {
+        Vec::from_iter(devices.iter().map(|device| Revocation::issue(&secret.signing(), *device, session.now_ms())));
+    if rekey == Rekey::IfVaultHasPolicy && roster.is_none() {
         return session.devices().publish(&revocations).await;
     }
     match session.access().amend(&revocations, |_, _| ()).await {
         Ok(()) => session.access().turn_older_programs_away().await,
-        // The nodes that are up can refuse the device at least.
+        // Publish the revocations anyway, so that at least the nodes that are up refuse the device.
         Err(why) => session.devices().publish(&revocations).await.and(Err(SessionError::KeysUnchanged(Box::new(why)))),
     }
 }

@@ -1,4 +1,5 @@
-//! When the member has last shown the vault's words on this computer.
+//! Verifies a recovery phrase that the user has entered, and records when that last happened on this computer. The time
+//! is used to remind the user to check the phrase.
 
 use crate::local::home::VaultFolder;
 use crate::session::SessionError;
@@ -7,7 +8,7 @@ use crate::vault::keys::VaultSecret;
 /// Holds a time in milliseconds since 1970, as text.
 const FILE: &str = "words.checked";
 
-/// Fails unless these are the vault's words, and notes that the member still has them. It asks nobody.
+/// Fails unless `words` is the vault's recovery phrase. On success, records the time. Contacts no node.
 pub fn check_words(folder: &VaultFolder, words: &VaultSecret, now_ms: u64) -> Result<(), SessionError> {
     if folder.profile()?.vault != words.signing().public().into() {
         return Err(SessionError::OtherWords);
@@ -15,7 +16,7 @@ pub fn check_words(folder: &VaultFolder, words: &VaultSecret, now_ms: u64) -> Re
     Ok(folder.replace(FILE, now_ms.to_string().as_bytes())?)
 }
 
-/// The time of the last [check](Self::check_words), or else that at which this device was set up.
+/// Returns the time of the last successful `check_phrase`, or else the time at which this device was set up.
 #[must_use]
 pub fn words_checked_ms(folder: &VaultFolder) -> Option<u64> {
     let checked = || str::from_utf8(&folder.read(FILE).ok()??).ok()?.parse().ok();

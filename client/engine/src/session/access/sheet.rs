@@ -1,4 +1,5 @@
-//! Picks the nodes that a recovery sheet or a token names, and notices when a printed sheet is out of date.
+//! Picks the bootstrap nodes that are listed on a recovery sheet or in a device token, and detects when the nodes on a
+//! printed sheet are out of date.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use crate::session::{Session, SessionError};
 use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
 
 impl VaultAccess<'_> {
-    /// The recovery sheet. Show it to the vault's owner only.
+    /// Returns the recovery sheet. It contains the vault's secret, so show it only to the owner.
     pub fn recovery_sheet(self) -> Result<RecoverySheet, SessionError> {
         let secret = self.session.secret()?.clone();
         let nodes = self.contacts();
@@ -22,8 +23,8 @@ impl VaultAccess<'_> {
         Ok(RecoverySheet { secret, cluster: self.session.cluster_id(), nodes })
     }
 
-    /// A warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the cluster,
-    /// or fewer than two still have the printed address.
+    /// Returns a warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the
+    /// cluster, or fewer than two still have the printed address.
     #[must_use]
     pub fn sheet_doubt(self) -> Option<String> {
         let advice =
@@ -31,8 +32,8 @@ impl VaultAccess<'_> {
         outdated_sheet(self.session).map(|why| format!("{why}. {advice}"))
     }
 
-    /// Picks bootstrap nodes for another machine, preferably up and in different zones. The pick is random, so an
-    /// operator cannot arrange to own them all. Each node comes with a local and a public address.
+    /// Picks bootstrap nodes for another computer, preferring nodes that are up and in different zones. The pick is
+    /// random, so an operator cannot arrange to own them all. Each node comes with a local and a public address.
     pub(crate) fn contacts(self) -> Vec<SheetNode> {
         let view = self.session.inner.cluster.members().view();
         let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
@@ -42,7 +43,8 @@ impl VaultAccess<'_> {
             records.swap(0, named);
         }
         let mut zones = BTreeSet::new();
-        // A new machine has no rendezvous node yet. A node that has just joined does not know whether it is hidden.
+        // Hidden nodes come last, because a new computer has no rendezvous node yet. Publicly reachable nodes are
+        // preferred to those that have just joined and whose reachability is still unknown.
         records.sort_by_cached_key(|record| {
             (
                 view.table.routes().way(&record.node()).is_hidden(),
@@ -51,11 +53,12 @@ impl VaultAccess<'_> {
                 !zones.insert(record.cert.zone()),
             )
         });
+
         let nodes = records.iter().take(NODES_LIMIT).map(|record| {
             // If all addresses are private, the second is the one that other nodes see.
-            let is_outer = is_global(record.addresses[0].ip());
-            let other = record.addresses.iter().skip(1).find(|address| is_global(address.ip()) != is_outer);
-            let other = other.or(record.addresses.get(1).filter(|_| !is_outer));
+            let is_first_global = is_global(record.addresses[0].ip());
+            let other = record.addresses.iter().skip(1).find(|address| is_global(address.ip()) != is_first_global);
+            let other = other.or(record.addresses.get(1).filter(|_| !is_first_global));
             SheetNode {
                 node: record.node(),
                 addresses: record.addresses.iter().take(1).chain(other).copied().collect(),
@@ -65,33 +68,39 @@ impl VaultAccess<'_> {
         nodes.collect()
     }
 
+    /// Saves which nodes the sheet lists, for `outdated_sheet`.
     pub(crate) fn remember_sheet(self, nodes: &[SheetNode]) -> Result<(), SessionError> {
         let sheet = nodes.to_vec();
         self.session.change_profile(|profile| home::VaultSettings { sheet, ..profile })
     }
 }
 
-/// Why the sheet is out of date, if it is.
+/// Returns why the last shown sheet is out of date, or `None` if it is current.
 pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
     let named = session.inner.profile().sheet;
     let members = session.inner.cluster.members();
     let ring = members.ring();
     let table = members.view().table;
-    let there: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
-    let is_found = |named: &&&SheetNode| {
+    if named.is_empty() {
+        return None;
+    }
+
+    let in_ring: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
+    let has_printed_address = |named: &&SheetNode| {
         let record = table.record(&named.node);
         (named.name.is_some() && named.name == name_of(&table, &named.node))
             || record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
     };
-    let found = there.iter().filter(is_found).count();
-    // From another house, only an open machine is of any use.
-    let is_open = |node: &_| table.routes().way(node).is_open();
-    let old = match table.members().filter(|record| is_open(&record.node())).count() {
-        _ if named.is_empty() => false,
-        0 => there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),
-        open => there.iter().filter(is_found).filter(|named| is_open(&named.node)).count() < open.min(2),
+    let current: Vec<&SheetNode> = in_ring.iter().copied().filter(has_printed_address).collect();
+    let found = current.len();
+
+    // From another LAN, only a publicly reachable node is of any use.
+    let is_public = |node: &_| table.routes().way(node).is_open();
+    let is_outdated = match table.members().filter(|record| is_public(&record.node())).count() {
+        0 => in_ring.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),
+        public_nodes => current.iter().filter(|named| is_public(&named.node)).count() < public_nodes.min(2),
     };
-    old.then(|| {
+    is_outdated.then(|| {
         format!("the recovery sheet names {found} of the cluster's {} nodes at their current addresses", ring.len())
     })
 }

@@ -1,4 +1,5 @@
-//! Opens a vault from folders alone: copies, and those of stopped nodes. It sends nothing, and changes nothing.
+//! Opens a vault from local folders alone: copies, and the data directories of stopped nodes. It contacts no node and
+//! changes nothing in those folders.
 
 mod fallback;
 
@@ -16,14 +17,15 @@ use crate::session::{Environment, Session, SessionError};
 use crate::vault::keyfile::{Access, DeviceSecrets};
 use crate::vault::keys::VaultSecret;
 
-/// What opens a vault's folders.
+/// The credentials that decrypt a vault's folders.
 pub enum Opener<'a> {
-    /// The vault's words.
+    /// The vault's recovery phrase.
     Words(VaultSecret),
-    /// A device that is set up on this machine, with its passphrase.
+    /// A device that is set up on this computer, with its passphrase.
     Device(&'a VaultFolder, Option<&'a str>),
 }
 
+/// Implements `Session::from_folders`.
 pub(crate) async fn open(env: &Environment, sources: Sources, opener: Opener<'_>) -> Result<Session, UpdateError> {
     let (secrets, cert) = match opener {
         Opener::Words(words) => {
@@ -42,11 +44,13 @@ pub(crate) async fn open(env: &Environment, sources: Sources, opener: Opener<'_>
     let cluster = vault_cert.cluster();
     let vault = vault_cert.vault();
     let profile = VaultSettings { cluster, vault, scheme: None, noted: None, coded: None, sheet: Vec::new() };
-    // What it notes must not mix with what a device has seen of the cluster.
+    // Use a temporary vault folder, so that this session's state does not mix with what a real device has seen of the
+    // cluster.
     let scratch = tempfile::Builder::new().prefix("potluck-").tempdir();
     let scratch = scratch.map_err(|source| SessionError::from(HomeError::Io { path: std::env::temp_dir(), source }))?;
     let folder = Home::at(scratch.path().into()).vault("copy").map_err(SessionError::from)?;
     folder.make().map_err(SessionError::from)?;
+
     let session = assemble(env, folder, secrets, (cert, vault_cert), table, profile)?;
     session.inner.fetcher.catalog().do_without();
     *session.inner.scratch.lock() = Some(scratch);

@@ -1,4 +1,5 @@
-//! The text that a giver passes on: where the gift's list is, its key, and when the gift ends.
+//! The gift code: the text that a giver sends to the recipient. It contains the stripe of the gift's list, the list's
+//! key and the expiry time, encoded as Bech32m.
 
 use std::fmt;
 use std::str::FromStr;
@@ -24,13 +25,14 @@ pub(super) const LIFE_MS: u64 = 30 * 86_400_000;
 
 const MINUTE_MS: u64 = 60_000;
 
+/// Everything that a recipient needs to open a gift. It is parsed from and displayed as `potgift1…`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GiftCode {
     pub(super) stripe: StripeId,
     pub(super) key: ListKey,
 }
 
-/// The key of one list. It depends on the gift's end, so that nobody can change that in a code.
+/// The key of one gift's list. It is derived from the expiry time too, so that nobody can change that time in a code.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct ListKey {
     secret: Zeroizing<[u8; 16]>,
@@ -48,7 +50,8 @@ impl ListKey {
         blake3::derive_key("potluck 2027 gift 1 list key", &material).into()
     }
 
-    /// Call it once: the nonce is fixed. The length goes first, since a stripe is padded.
+    /// Encrypts the list. Call this only once per key, because the nonce is fixed. The result starts with its length,
+    /// since a stripe is padded.
     pub(super) fn seal(&self, mut list: Vec<u8>) -> Result<Vec<u8>, SessionError> {
         let tag = cipher::encrypt(&self.derived(), [0; NONCE_LEN], &[], &mut list);
         list.extend(tag.map_err(|_| VaultError::from(SealError::Library("cipher")))?);
@@ -64,7 +67,7 @@ impl ListKey {
 }
 
 impl GiftCode {
-    /// When the gift ends, in milliseconds since 1970.
+    /// Returns when the gift expires, in milliseconds since 1970.
     #[must_use]
     pub fn until_ms(&self) -> u64 {
         u64::from(self.key.until_minute) * MINUTE_MS
@@ -110,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_survives_a_mail_but_neither_a_typo_nor_a_later_end() {
+    fn code_survives_mail_quoting_but_not_a_typo_or_a_changed_expiry() {
         let code = GiftCode { stripe: StripeId([1; 32]), key: ListKey::new([2; 16], 0) };
         assert_eq!(code.encode().as_slice(), [&[1; 32][..], &[2; 16], &43_200_u32.to_le_bytes()].concat());
         let text = code.to_string();

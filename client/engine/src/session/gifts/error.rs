@@ -1,4 +1,4 @@
-//! Why something cannot be given or received.
+//! The errors of giving and receiving gifts, and their exit codes.
 
 use potluck_proto::encoding::DecodeError;
 
@@ -7,7 +7,7 @@ use crate::human;
 use crate::session::SessionError;
 use crate::vault::VaultError;
 
-/// Names in it are ready for display.
+/// Why a gift cannot be given, received or ended. The names in it are already escaped for display.
 #[derive(Debug, thiserror::Error)]
 pub enum GiftError {
     #[error(transparent)]
@@ -52,6 +52,7 @@ impl From<VaultError> for GiftError {
 }
 
 impl GiftError {
+    /// Returns the exit code of a command that fails with this error.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {

@@ -1,4 +1,5 @@
-//! Makes a gift. It reads trees and chunk lists, but none of the files' bytes.
+//! Creates a gift: builds its list, stores it in a stripe, and commits its record. This reads trees and chunk lists,
+//! but no file contents.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +18,16 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::seal::ChunkKey;
 use crate::vault::{VaultError, path};
 
-/// Another member who has a vault and a node.
+/// A member who can receive gifts: one who has a vault and a node.
 #[derive(Debug, Clone)]
 pub struct Recipient {
+    /// The member's name.
     pub name: String,
     zone: String,
 }
 
 impl Recipient {
+    /// Returns all possible recipients other than this vault's owner, sorted by zone.
     #[must_use]
     pub fn all(session: &Session) -> Vec<Self> {
         let table = session.cluster().members().table();
@@ -37,9 +40,10 @@ impl Recipient {
         by_zone.into_iter().map(|(zone, name)| Self { name: name.into(), zone: zone.into() }).collect()
     }
 
+    /// Finds a recipient by zone or by name.
     pub fn named(session: &Session, name: &str) -> Result<Self, GiftError> {
         let all = Self::all(session);
-        // A zone is certified, while a machine names itself.
+        // Prefer the zone: it is certified, while a node chooses its own name.
         let certified = all.iter().find(|it| same_name(&it.zone, name));
         certified.or_else(|| all.iter().find(|it| same_name(&it.name, name))).cloned().ok_or_else(|| {
             let names = Vec::from_iter(all.iter().map(|it| human::name(it.name.as_bytes())));
@@ -49,19 +53,22 @@ impl Recipient {
     }
 }
 
-/// A gift that has been made.
+/// A gift that has been created.
 pub struct Given {
+    /// The code to send to the recipient.
     pub code: GiftCode,
+    /// The number of files in the gift.
     pub files: u64,
+    /// Their total size.
     pub bytes: u64,
-    /// Links, special files, and keys that are no paths.
+    /// The number of entries that were skipped: links, special files, and keys that are not plain paths.
     pub left_out: u64,
     /// The size of its list, before coding.
     pub list_bytes: u64,
 }
 
-/// Gives a file or folder, as [`Reader::lookup`] has returned it, and commits. The reader must be of this writer's
-/// base or of one of its snapshots, or else a prune may have freed the data.
+/// Gives a file or folder, as [`Reader::lookup`] returned it, and commits. The reader must be for this writer's base
+/// state or one of its snapshots; otherwise a prune may have freed the data.
 pub async fn give(
     mut writer: Writer,
     reader: &Reader,
@@ -73,20 +80,25 @@ pub async fn give(
     if key.is_empty() || !matches!(entry.kind, Kind::File | Kind::Dir) {
         return Err(GiftError::NotGivable);
     }
+
     let reader = &reader.clone().with_catalog();
     let now_ns = session.now_ms().cast_signed().saturating_mul(1_000_000);
     let list = GiftList { to: to.zone.clone(), items: Vec::new() };
     let mut builder = ListBuilder { reader, list, now_ns, left_out: 0, chunks: 0, other_bytes: 0 };
-    let above = path::parent(&key).len();
-    builder.add(&key[above..], &entry).await?;
+    let parent_len = path::parent(&key).len();
+    builder.add(&key[parent_len..], &entry).await?;
     let mut scan = reader.scan_whole(key.clone());
     while entry.kind == Kind::Dir
         && let Some((key, entry)) = scan.next().await?
     {
-        builder.add(&key[above..], &entry).await?;
+        builder.add(&key[parent_len..], &entry).await?;
     }
     let ListBuilder { list, left_out, .. } = builder;
-    let encoded = Some(list.encode()).filter(|it| it.len() <= LIST_LIMIT).ok_or(GiftError::TooLarge)?;
+    let encoded = list.encode();
+    if encoded.len() > LIST_LIMIT {
+        return Err(GiftError::TooLarge);
+    }
+    // Never store a list that the recipient's decoder would reject.
     GiftList::decode(&encoded)?;
     let list_bytes = encoded.len() as u64;
 
@@ -98,14 +110,15 @@ pub async fn give(
     Ok(Given { code, files: list.files(), bytes: list.bytes(), left_out, list_bytes })
 }
 
+/// Collects the entries of a gift, and enforces the list's limits along the way.
 struct ListBuilder<'a> {
     reader: &'a Reader,
     list: GiftList,
-    /// For a file without a time. The recipient tells versions apart by size and time.
+    /// The time given to a file that has none. The recipient distinguishes versions by size and time.
     now_ns: i64,
     left_out: u64,
     chunks: usize,
-    /// Of the keys and the inline files.
+    /// The total bytes of the keys and the inline files.
     other_bytes: usize,
 }
 
@@ -116,7 +129,7 @@ impl ListBuilder<'_> {
             self.left_out += 1;
             return Ok(());
         }
-        // A folder of the present files need not have an entry.
+        // Add missing parent folders. In the live files, a folder need not have an entry of its own.
         for folder in (0..key.len()).filter(|at| key[*at] == b'/').map(|at| &key[..=at]) {
             if !self.list.has(folder) {
                 self.push(GiftItem { key: Bytes::copy_from_slice(folder), ..GiftItem::default() })?;

@@ -1,5 +1,7 @@
-//! A gift's list. It is foreign input, so the format has no way to say what must not happen: it knows no link, owner
-//! or mode, and a path that decodes lies below the first one.
+//! The encoding of a gift's list: its paths, and the location and key of each chunk.
+//!
+//! A list is untrusted input for the recipient, so the format cannot express anything dangerous. It has no links,
+//! owners or modes, and the decoder accepts only paths below the first one.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -20,15 +22,18 @@ const VERSION: u16 = 1;
 /// Longest encoded list, in bytes. It fills one stripe.
 pub(super) const LIST_LIMIT: usize = DATA_LIMIT - size_of::<u32>() - TAG_LEN;
 
-/// Most files and folders, and most chunks of all files.
+/// The most files and folders in a gift.
 pub(super) const ITEM_LIMIT: usize = 120_000;
+
+/// The most chunks of all its files together.
 pub(super) const CHUNK_LIMIT: usize = 300_000;
 
+/// The decrypted contents of a gift's stripe.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GiftList {
     /// The recipient's zone.
     pub(super) to: String,
-    /// In the order of their keys. The first is the file or folder that was given.
+    /// Sorted by key. The first is the file or folder that was given.
     pub(super) items: Vec<GiftItem>,
 }
 
@@ -42,6 +47,7 @@ pub(super) struct GiftItem {
     pub(super) inline: Bytes,
 }
 
+/// The location and the key of one chunk in the giver's stripes.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct GiftChunk {
     pub(super) stripe: StripeId,
@@ -69,6 +75,7 @@ impl GiftList {
         self.chunks().map(|chunk| chunk.stripe).collect()
     }
 
+    /// Returns the paths in the gift, sorted. Those of folders end in a slash.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.items.iter().map(|item| &item.key)
     }
@@ -82,6 +89,7 @@ impl GiftList {
         self.chunks().map(|chunk| u64::from(chunk.key.size)).chain(inline).sum()
     }
 
+    /// Encodes the list. Each stripe id is written once, and referred to by its number afterwards.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
@@ -109,6 +117,7 @@ impl GiftList {
         encoder.into_bytes()
     }
 
+    /// Decodes a list, and validates its paths and limits.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         ensure(bytes.len() <= LIST_LIMIT, "gift", "longer than its limit")?;
         let mut decoder = Decoder::new(bytes);
@@ -139,6 +148,7 @@ impl GiftList {
         self.items.binary_search_by(|item| item.key[..].cmp(key)).is_ok()
     }
 
+    /// Checks that `item` may follow the items so far.
     fn check_next(&self, item: &GiftItem) -> Result<(), DecodeError> {
         ensure(is_plain(&item.key), "path", "not a plain relative path")?;
         let parent = path::parent(&item.key);
@@ -148,7 +158,7 @@ impl GiftList {
     }
 }
 
-/// Whether a key is relative, and has no part that a file system would misread.
+/// Returns whether a key is a relative path without components that a file system would misinterpret.
 pub(super) fn is_plain(key: &[u8]) -> bool {
     path::file(key).is_ok_and(|normal| normal == key.strip_suffix(b"/").unwrap_or(key))
 }
@@ -180,7 +190,7 @@ mod tests {
 
     /// Golden: FORMAT.md, "Gifts".
     #[test]
-    fn the_list_is_as_documented() {
+    fn encoding_matches_the_documented_layout() {
         let mut gift = list(&["a/", "a/b", "a/c"]);
         let key = ChunkKey { key: [4; 32].into(), nonce: [5; 12], size: 3 };
         gift.items[1].chunks = vec![GiftChunk { stripe: StripeId([9; 32]), offset: 1, len: 20, key }; 2];

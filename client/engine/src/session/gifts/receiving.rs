@@ -1,4 +1,5 @@
-//! Opens a gift. Its list becomes a tree in memory, from which an ordinary restore gets the files.
+//! Opens a gift for its recipient. The gift's list is turned into a tree in memory, from which an ordinary restore
+//! reads the files.
 
 use std::collections::HashMap;
 
@@ -20,19 +21,22 @@ use crate::vault::pointer::{PendingPointer, StripeRef};
 use crate::vault::seal::ChunkKey;
 use crate::vault::{NodeStore, StoredObject, VaultError, path, tree};
 
-/// A gift for this member.
+/// An opened gift for this member.
 pub struct Gift {
-    /// The member in whose vault it lies, ready for display.
+    /// The name of the member who gave it, escaped for display.
     pub from: String,
     /// The name of its one file or folder.
     pub name: Bytes,
+    /// The number of files in the gift.
     pub files: u64,
+    /// Their total size.
     pub bytes: u64,
     pub(crate) reader: Reader,
 }
 
 impl Gift {
-    /// Afterwards the session is of use only for this gift.
+    /// Fetches and decrypts a gift's list. This switches the session to reading gifts, so it is of no use for anything
+    /// else afterwards.
     pub async fn open(session: &Session, code: &GiftCode) -> Result<Self, GiftError> {
         let table = session.cluster().members().table();
         let own = table.admin_records().serving_zone(&session.vault_id()).ok_or(GiftError::NoNode)?;
@@ -67,7 +71,7 @@ impl Gift {
         })
     }
 
-    /// What must happen before all machines serve gifts, such as "nas is on". `None` if all do.
+    /// Returns what must happen before all nodes can serve gifts, such as "nas is on", or `None` if they all can.
     pub async fn obstacle(session: &Session) -> Option<String> {
         let away = session.connection().nodes_away().await;
         let table = session.cluster().members().table();
@@ -76,12 +80,13 @@ impl Gift {
             Some(said) if !said.capabilities.serves_gifts => Some(format!("{label} has Potluck 0.5 or later")),
             _ => away.contains(&node).then(|| format!("{label} is on")),
         };
-        Some(Vec::from_iter(table.names().labels().into_iter().filter_map(needs)).join(" and "))
-            .filter(|it| !it.is_empty())
+        let conditions = Vec::from_iter(table.names().labels().into_iter().filter_map(needs));
+        if conditions.is_empty() { None } else { Some(conditions.join(" and ")) }
     }
 }
 
-/// Tree nodes and chunk lists that are never stored, and the keys of their chunks. Both go by their pointers' hashes.
+/// Tree nodes and chunk lists that exist only in memory, and the keys of their chunks. Both are indexed by the hash in
+/// their pointer.
 struct MemoryTree {
     keys: VaultKeys,
     objects: HashMap<Digest, Bytes>,
@@ -105,7 +110,7 @@ impl MemoryTree {
         let mut entry = Entry { mtime_ns: item.mtime_ns, ..Entry::inline(kind, item.inline) };
         let mut content = ContentBuilder::new();
         for GiftChunk { stripe, offset, len, key } in item.chunks {
-            // No giver can choose this hash, and so none can stand in for a chunk of the recipient's own.
+            // The giver cannot choose this hash, so a gift's chunk cannot be mistaken for one of the recipient's own.
             let hash = Digest::of(&[&key.key[..], &key.nonce, &key.size.to_le_bytes()].concat());
             let pointer = PendingPointer { stripe: StripeRef::Sealed(stripe), offset, len, hash };
             content.push_ref(self, ChunkRef { id: ChunkId(hash.0), size: key.size.into(), pointer }).await?;

@@ -1,4 +1,5 @@
-//! The giver's record of a gift: an entry of the snapshot tree, which no guest can write.
+//! The giver's records of gifts. Each is an entry in the snapshot tree, under a prefix that no guest can write to. A
+//! prune keeps the stripes of all *open* gifts, meaning those that have not expired or been ended.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,10 @@ use crate::vault::entry::{Content, Entry, INLINE_LIMIT, Kind};
 use crate::vault::tree::{Change, Root, Scan};
 use crate::vault::{NodeStore, path};
 
-const FOLDER: &str = "gift/";
+/// The key prefix of gift records in the snapshot tree.
+const GIFT_PREFIX: &str = "gift/";
 
+/// The giver's record of one gift.
 pub(crate) struct GiftRecord {
     pub(crate) code: GiftCode,
     /// The key of what was given, in the giver's tree.
@@ -29,7 +32,7 @@ pub(crate) struct GiftRecord {
 
 impl GiftRecord {
     fn key(&self) -> Bytes {
-        [format!("{FOLDER}{}/", self.code.stripe).as_bytes(), &self.given].concat().into()
+        [format!("{GIFT_PREFIX}{}/", self.code.stripe).as_bytes(), &self.given].concat().into()
     }
 
     pub(in crate::session) fn is_same_as(&self, other: &Self) -> bool {
@@ -46,52 +49,54 @@ impl GiftRecord {
         let Content::Inline(value) = &entry.content else { return None };
         let mut decoder = Decoder::new(value);
         let code = GiftCode::decode(&mut decoder).ok()?;
-        let given = key.slice_ref(key.strip_prefix(format!("{FOLDER}{}/", code.stripe).as_bytes())?);
+        let given = key.slice_ref(key.strip_prefix(format!("{GIFT_PREFIX}{}/", code.stripe).as_bytes())?);
         Some(Self { code, given, to: decoder.text("recipient", INLINE_LIMIT).ok()?.into() })
     }
 
-    /// Those in a snapshot tree.
+    /// Returns all records in a snapshot tree, skipping unreadable parts.
     async fn all(session: &Session, store: &impl NodeStore, root: &Root) -> Result<Vec<Self>, SessionError> {
-        let mut scan = Scan::new(&session.inner.keys, root, FOLDER.into());
+        let mut scan = Scan::new(&session.inner.keys, root, GIFT_PREFIX.into());
         let mut records = Vec::new();
         loop {
             match scan.next(store).await {
                 Ok(Some((key, entry))) => records.extend(Self::decode(&key, &entry)),
                 Ok(None) => return Ok(records),
-                // A prune or an erasure meets the same loss, and goes on only if that is accepted.
+                // A prune or an erase hits the same loss elsewhere, and continues only if the user accepts it.
                 Err(error) => _ = scan.skip().ok_or(error)?,
             }
         }
     }
 
-    /// Those of a state that have not ended.
+    /// Returns the open gifts of a state.
     pub(crate) async fn open(session: &Session, state: &State) -> Result<Vec<Self>, SessionError> {
         let all = Self::all(session, &session.reader(state).with_catalog(), &state.snapshots).await?;
         Ok(all.into_iter().filter(|gift| gift.is_open(session.now_ms())).collect())
     }
 
-    /// An end far ahead comes from a wrong clock or a thief, and must not tie up the vault's room.
+    /// Returns whether the gift is still open. An expiry too far in the future comes from a wrong clock or a thief, and
+    /// must not tie up the vault's space.
     fn is_open(&self, now_ms: u64) -> bool {
         (now_ms..now_ms.saturating_add(2 * LIFE_MS)).contains(&self.code.until_ms())
     }
 
-    /// Whether the path with this key is the given one, or lies above or below it.
+    /// Returns whether `key` is the path that was given, or lies above or below it.
     pub(crate) fn touches(&self, key: &[u8]) -> bool {
         let [Ok(given), Ok(other)] = [&self.given[..], key].map(path::dir) else { return false };
         given.starts_with(&other) || other.starts_with(&given)
     }
 
-    /// For example "the gift of /photos/holiday to Bob".
+    /// Returns a description such as "the gift of /photos/holiday to Bob".
     pub(crate) fn label(&self) -> String {
         format!("the gift of /{} to {}", human::name(&self.given), human::name(self.to.as_bytes()))
     }
 
-    /// The stripes of its files.
+    /// Returns the stripes of the gift's files.
     pub(crate) async fn stripes(&self, session: &Session) -> Result<BTreeSet<StripeId>, GiftError> {
         Ok(fetch_list(session, &self.code).await?.stripes())
     }
 }
 
+/// Fetches, decrypts and decodes the list that a code refers to.
 pub(super) async fn fetch_list(session: &Session, code: &GiftCode) -> Result<GiftList, GiftError> {
     let cluster = session.cluster();
     let header = cluster.reader().header(code.stripe).await.map_err(SessionError::from)?;
@@ -99,16 +104,17 @@ pub(super) async fn fetch_list(session: &Session, code: &GiftCode) -> Result<Gif
     Ok(GiftList::decode(&code.key.open(&sealed)?)?)
 }
 
-/// What open gifts need.
+/// The open gifts, and the stripes that a prune must keep for them.
 #[derive(Default)]
 pub(crate) struct PinnedGifts {
-    /// Each with the stripes of its files.
+    /// The gifts whose lists were read, each with the stripes of its files.
     pub(crate) readable: Vec<(GiftRecord, BTreeSet<StripeId>)>,
-    /// Their lists cannot be read, so nothing can be kept for them.
+    /// The gifts whose lists cannot be read, so that nothing can be kept for them.
     pub(crate) unreadable: Vec<(GiftRecord, GiftError)>,
 }
 
 impl PinnedGifts {
+    /// Fetches the lists of the open gifts among `records`.
     pub(in crate::session) async fn by(session: &Session, mut records: Vec<GiftRecord>) -> Self {
         let mut pinned = Self::default();
         records.retain(|record| record.is_open(session.now_ms()));
@@ -121,35 +127,39 @@ impl PinnedGifts {
         pinned
     }
 
+    /// Returns all stripes to keep, including those of the lists themselves.
     pub(in crate::session) fn stripes(&self) -> BTreeSet<StripeId> {
         self.readable.iter().flat_map(|(record, files)| files.iter().chain([&record.code.stripe])).copied().collect()
     }
 }
 
 impl Writer {
-    /// The records that the next commit will have.
+    /// Returns the gift records that the next commit will have.
     pub(in crate::session) async fn gifts(&self) -> Result<Vec<GiftRecord>, SessionError> {
         GiftRecord::all(&self.session, &self.upload, &self.joined.snapshots).await
     }
 }
 
-/// Removes the records of the gifts that have ended or cannot be read. Returns what the others need.
+/// Removes the records of gifts that have expired or cannot be read. Returns the stripes that the others need.
 pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<PinnedGifts, SessionError> {
     let now_ms = writer.session.now_ms();
     let (open, ended): (Vec<_>, Vec<_>) = writer.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
     let mut pinned = PinnedGifts::by(&writer.session, open).await;
     for (_, why) in &pinned.unreadable {
-        // The rest of the list may be on a machine that is only asleep.
+        // The missing shards of the list may be on a node that is only offline, so do not drop the gift.
         if let GiftError::Session(SessionError::Read(why @ ReadError::Unreadable { .. })) = why
             && !writer.session.connection().nodes_away().await.is_empty()
         {
             return Err(why.clone().into());
         }
     }
-    // The nodes would miss a lost stripe for as long as a live set lists it, even after the vault has been mended.
+
+    // The nodes would report a lost stripe for as long as a live set lists it, even after the vault has been repaired.
     let missing = writer.session.cluster().auditor().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
     for lost in missing.lost(writer.upload.scheme().k()) {
-        pinned.readable.iter_mut().for_each(|(_, stripes)| _ = stripes.remove(&lost));
+        for (_, stripes) in &mut pinned.readable {
+            stripes.remove(&lost);
+        }
     }
     drop_gifts(writer, &ended).await?;
     for (record, _) in &pinned.unreadable {
@@ -158,7 +168,7 @@ pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<Pinne
     Ok(pinned)
 }
 
-/// Their codes stop working with the next prune.
+/// Removes these records in the next commit. Their codes stop working after the next prune.
 pub(crate) async fn drop_gifts(writer: &mut Writer, gifts: &[GiftRecord]) -> Result<(), SessionError> {
     if gifts.is_empty() {
         return Ok(());
@@ -166,17 +176,18 @@ pub(crate) async fn drop_gifts(writer: &mut Writer, gifts: &[GiftRecord]) -> Res
     writer.change_snapshots(gifts.iter().map(|gift| (gift.key(), None)).collect()).await
 }
 
-/// Ends the open gifts to this member of any of these keys, or of a path above or below one. Returns their labels.
+/// Ends the open gifts to the member `to` whose path is one of `keys`, or lies above or below one. Returns their
+/// descriptions.
 pub async fn end_gifts(session: &Session, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
     session.may_remove().map_err(|_| GiftError::NoRight)?;
     let mut writer = session.writer().await?;
-    let is_meant = |gift: &GiftRecord| same_name(&gift.to, to) && keys.iter().any(|key| gift.touches(key));
-    let (meant, others): (Vec<_>, Vec<_>) =
-        GiftRecord::open(session, writer.base()).await?.into_iter().partition(is_meant);
-    if meant.is_empty() {
+    let is_selected = |gift: &GiftRecord| same_name(&gift.to, to) && keys.iter().any(|key| gift.touches(key));
+    let (selected, others): (Vec<_>, Vec<_>) =
+        GiftRecord::open(session, writer.base()).await?.into_iter().partition(is_selected);
+    if selected.is_empty() {
         return Err(GiftError::UnknownGift(others.iter().map(GiftRecord::label).collect()));
     }
-    drop_gifts(&mut writer, &meant).await?;
+    drop_gifts(&mut writer, &selected).await?;
     writer.commit().await?;
-    Ok(meant.iter().map(GiftRecord::label).collect())
+    Ok(selected.iter().map(GiftRecord::label).collect())
 }

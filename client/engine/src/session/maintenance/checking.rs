@@ -1,8 +1,9 @@
-//! Checks a vault: its trees must lead to all files, and nodes must prove that they hold the shards. On request, file
-//! contents are read and verified too.
+//! The integrity check of a vault. It walks every tree and has the nodes prove that they hold the shards of every
+//! stripe. On request, it also reads and verifies a portion of the file contents.
 //!
-//! A check fetches the trees from the cluster even if the catalog has them. Its journal names all that was found sound,
-//! so nothing is read twice, not even after an interruption. If a prune overtakes it, it goes on with the newest state.
+//! A check fetches the trees from the cluster even if the catalog has them. It records everything that it has verified
+//! in a journal, so nothing is read twice, even after an interruption. If a concurrent prune deletes stripes of the
+//! state being checked, the check continues with the newest state.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -26,11 +27,12 @@ use crate::session::read::traversal::{Traversal, Visit, all_trees, mark_chunk};
 use crate::session::read::{WINDOW, window_cost};
 use crate::session::{Broken, Losses, Progress, Reader, Session, SessionError, State};
 
-/// The chunks that a check is reading.
+/// The chunk reads that are in flight.
 #[derive(Default)]
-struct OpenReads {
-    /// Their fingerprints, and those of the chunks that have failed.
-    marks: HashSet<u128>,
+struct PendingReads {
+    /// The fingerprints of the chunks in flight, and of the chunks that could not be read.
+    fingerprints: HashSet<u128>,
+    /// How much of the read window they occupy.
     bytes: u64,
 }
 
@@ -39,11 +41,11 @@ struct OpenReads {
 pub struct Checked {
     /// Files, folders and links in all snapshots and the current files. Shared entries count once.
     pub entries: u64,
-    /// Stripes that hold them.
+    /// The number of stripes that hold these entries.
     pub stripes: u64,
-    /// Stripes with every shard proved.
+    /// The number of stripes whose shards were all proved.
     pub whole: u64,
-    /// The remaining stripes.
+    /// The stripes with at least one unproved shard.
     pub lacking: Vec<Lacking>,
     /// Shards that a node claimed to hold but could not prove.
     pub unproved: u64,
@@ -53,7 +55,7 @@ pub struct Checked {
     pub away: usize,
     /// Unreadable parts, in the order found.
     pub wrong: Vec<Broken>,
-    /// Entries that snapshots and the current files have lost below unreadable parts.
+    /// The entries that snapshots and the live files have lost below unreadable parts.
     pub losses: Losses,
 }
 
@@ -69,7 +71,7 @@ pub struct Lacking {
 }
 
 impl Lacking {
-    /// How many more shards the stripe can lose; `None` if it is already unreadable.
+    /// Returns how many more shards the stripe can lose, or `None` if it is already unreadable.
     #[must_use]
     pub fn spare(&self) -> Option<usize> {
         self.scheme.and_then(|scheme| self.proved.checked_sub(scheme.k()))
@@ -77,8 +79,11 @@ impl Lacking {
 }
 
 impl Maintenance<'_> {
-    /// Checks a state and all its snapshots, continuing past any damage. An interrupted check goes on where it was.
-    /// If a prune has taken stripes of that state meanwhile, the result is about the newest state.
+    /// Checks a state and all its snapshots, continuing past any damage. `read` selects the stripes whose file contents
+    /// are read as well.
+    ///
+    /// An interrupted check resumes where it stopped. If a prune has deleted stripes of `state` in the meantime, the
+    /// result describes the newest state.
     pub async fn check(
         self,
         state: &State,
@@ -88,15 +93,15 @@ impl Maintenance<'_> {
         let Portion { seed, from, to } = read.unwrap_or(Portion::random(0.0, 0));
         let journal =
             Arc::new(self.session.journal(&[b"check", &from.to_le_bytes(), &to.to_le_bytes(), &[(seed == 0).into()]]));
-        // An interrupted check of a random portion goes on with the same.
+        // An interrupted check of a random portion resumes with the same portion.
         let name = journal.name(&[b"seed"]);
         let seed = journal.number(name).unwrap_or(seed);
         journal.set(name, &seed.to_le_bytes());
         let read = read.map(|portion| Portion { seed, ..portion });
-        Check { session: self.session, journal, read, sampled: None, progress }.run(state.clone()).await
+        CheckRun { session: self.session, journal, read, sampled: None, progress }.run(state.clone()).await
     }
 
-    /// Like [`Session::check`], but reads and proves only the stripes of this portion.
+    /// Like `check`, but reads and proves only the stripes in `portion`.
     pub(crate) async fn sample(
         self,
         state: &State,
@@ -104,31 +109,44 @@ impl Maintenance<'_> {
         progress: &Progress,
     ) -> Result<Checked, SessionError> {
         let journal = Arc::new(self.session.journal(&[b"sample"]));
-        // It is short, and is to read anew what was sound last time.
+        // A sample is short and must not skip what the previous sample verified, so it starts with an empty journal.
         journal.end();
-        Check { session: self.session, journal, read: Some(portion), sampled: Some(portion), progress }
+        CheckRun { session: self.session, journal, read: Some(portion), sampled: Some(portion), progress }
             .run(state.clone())
             .await
     }
 
-    /// Adds the files that need an unreadable stripe, unless the portion that was `read` has it.
-    async fn name_unreadable(self, state: &State, read: Option<Portion>, checked: &mut Checked) {
-        let is_open = |it: &&Lacking| it.spare().is_none() && !read.is_some_and(|portion| portion.has(&it.stripe));
-        let open: BTreeMap<_, _> = checked.lacking.iter().filter(is_open).map(|it| (it.stripe, *it)).collect();
-        if open.is_empty() {
+    /// Adds the files that need an unreadable stripe to the report. Stripes in the `read` portion are skipped, because
+    /// reading them has already reported their files.
+    async fn add_unreadable_files(self, state: &State, read: Option<Portion>, checked: &mut Checked) {
+        let unreadable: BTreeMap<_, _> = checked
+            .lacking
+            .iter()
+            .filter(|degraded| degraded.spare().is_none())
+            .filter(|degraded| !read.is_some_and(|portion| portion.has(&degraded.stripe)))
+            .map(|degraded| (degraded.stripe, *degraded))
+            .collect();
+        if unreadable.is_empty() {
             return;
         }
+
         let reader = self.session.reader(state).with_catalog();
         let asked = self.session.inner.cluster.members().view().holders().len();
         let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
-        let mut met_chunks = Footprint::default();
-        while let Some(met) = traversal.next(&reader).await {
-            let Visit::Chunk(near, chunk) = met else { continue };
-            let at = chunk.pointer.sealed().ok().filter(|at| open.contains_key(&at.stripe) && !met_chunks.covers(at));
-            at.iter().for_each(|at| met_chunks.add(at, false));
-            let lacking = at.and_then(|at| open.get(&at.stripe));
-            let is_named = checked.wrong.last().is_some_and(|last| last.near == near);
-            let (Some(&Lacking { stripe, proved, scheme }), false) = (lacking, is_named) else { continue };
+        let mut seen_chunks = Footprint::default();
+        while let Some(visit) = traversal.next(&reader).await {
+            let Visit::Chunk(near, chunk) = visit else { continue };
+            let Ok(at) = chunk.pointer.sealed() else { continue };
+            let Some(&Lacking { stripe, proved, scheme }) = unreadable.get(&at.stripe) else { continue };
+            if seen_chunks.covers(&at) {
+                continue;
+            }
+            seen_chunks.add(&at, false);
+
+            let is_reported = checked.wrong.last().is_some_and(|last| last.near == near);
+            if is_reported {
+                continue;
+            }
             let why = SessionError::Read(match scheme {
                 Some(scheme) => ReadError::Unreadable { stripe, needed: scheme.k(), reachable: proved },
                 None => ReadError::NotFound { stripe, asked },
@@ -137,12 +155,12 @@ impl Maintenance<'_> {
         }
     }
 
-    /// Tells the nodes which stripes of a state lack shards, so that repair and the verdict take them up.
-    async fn report_lacking(self, state: &State, lacking: &[Lacking]) {
+    /// Reports the degraded stripes of a state to the nodes, so that repair and the verdict take them into account.
+    async fn report_degraded(self, state: &State, lacking: &[Lacking]) {
         if lacking.is_empty() {
             return;
         }
-        // If the state's live set is not known, nodes take only the stripes that no live set condemns.
+        // If the state's live set is unknown, nodes accept only stripes that no live set has marked as unreferenced.
         let heads = self.session.history().read_heads().await.map(|heads| heads.heads).unwrap_or_default();
         let live_set =
             heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
@@ -156,22 +174,31 @@ impl Maintenance<'_> {
 }
 
 /// One run of a check.
-struct Check<'a> {
+struct CheckRun<'a> {
     session: &'a Session,
     journal: Arc<Journal>,
     read: Option<Portion>,
-    /// The only stripes to look at, if this is a sample.
+    /// The only stripes to check, if this run is a sample.
     sampled: Option<Portion>,
     progress: &'a Progress,
 }
 
-/// A chunk's fingerprint, its bytes in the file and in its stripe, and why it could not be read.
-type Read = (u128, u64, u32, Option<Broken>);
+/// The outcome of reading one chunk.
+struct ChunkRead {
+    fingerprint: u128,
+    /// The chunk's length in the file.
+    plain_len: u64,
+    /// The chunk's length in its stripe.
+    stored_len: u32,
+    /// Set if the chunk could not be read.
+    failure: Option<Broken>,
+}
 
-impl<'a> Check<'a> {
+impl<'a> CheckRun<'a> {
+    /// Checks `state`. If problems are found and the vault has been pruned since, checks the newer state instead.
     fn run(self, mut state: State) -> BoxFuture<'a, Result<Checked, SessionError>> {
         Box::pin(async move {
-            let mut checked = self.pass(&state).await;
+            let mut checked = self.check_state(&state).await;
             for _ in 0..OVERTAKEN_LIMIT {
                 if checked.wrong.is_empty() && checked.lacking.is_empty() {
                     break;
@@ -180,30 +207,31 @@ impl<'a> Check<'a> {
                 state = newer;
                 self.progress.bytes_read.store(0, Ordering::Relaxed);
                 self.progress.files.store(0, Ordering::Relaxed);
-                checked = self.pass(&state).await;
+                checked = self.check_state(&state).await;
             }
+
             checked.losses = self.session.maintenance().losses(&state, &checked.wrong).await?;
-            self.session.maintenance().report_lacking(&state, &checked.lacking).await;
-            self.session.maintenance().name_unreadable(&state, self.read, &mut checked).await;
+            self.session.maintenance().report_degraded(&state, &checked.lacking).await;
+            self.session.maintenance().add_unreadable_files(&state, self.read, &mut checked).await;
             self.journal.end();
             Ok(checked)
         })
     }
 
-    /// Reads and proves those parts of a state that the journal does not name as sound.
-    async fn pass(&self, state: &State) -> Checked {
+    /// Reads and proves the parts of a state that the journal does not list as verified.
+    async fn check_state(&self, state: &State) -> Checked {
         let trees = all_trees(&state.root, &state.snapshots);
         let mut reader = self.session.reader(state);
         reader.source = Source::Again(Arc::new((self.sampled.unwrap_or(Portion::all()), self.journal.clone())));
         let Survey { footprint, others, .. } = match self.sampled {
             None => Survey { others: HashSet::new(), ..reader.survey(trees.clone()).await },
             Some(portion) => {
-                // This tells the catalog which trees the nodes have lost.
+                // As a side effect, this records in the catalog which trees the nodes have lost.
                 drop(self.session.liveness().needed(state).await);
                 reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| portion.has(stripe)).await
             }
         };
-        // The progress is that of the reading, if there is any, and else that of the proofs.
+        // Progress counts the bytes read, or the bytes proved if no contents are read.
         let counted = footprint.iter().filter(|(stripe, _)| self.read.is_none_or(|portion| portion.has(stripe)));
         self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
         let mut checked = Checked::default();
@@ -217,29 +245,32 @@ impl<'a> Check<'a> {
     async fn walk(&self, reader: &Reader, mut traversal: Traversal<'_>, checked: &mut Checked) -> BTreeSet<StripeId> {
         let mut stripes = BTreeSet::new();
         let mut reads = FuturesUnordered::new();
-        let [read, stored] = [&b"read"[..], b"stored"].map(|it| self.journal.number(self.journal.name(&[it])));
-        checked.read = read.unwrap_or(0);
-        Progress::add(&self.progress.bytes_read, stored.unwrap_or(0));
-        let mut open = OpenReads::default();
+        let journaled = |key: &[u8]| self.journal.number(self.journal.name(&[key])).unwrap_or(0);
+        checked.read = journaled(b"read");
+        Progress::add(&self.progress.bytes_read, journaled(b"stored"));
+        let mut pending = PendingReads::default();
         loop {
-            let met = {
+            let visit = {
                 let mut next = std::pin::pin!(traversal.next(reader));
                 loop {
                     // Keep polling the reads: they hold locks that the traversal may need.
                     tokio::select! {
                         biased;
-                        Some(done) = reads.next() => self.note(done, &mut open, checked),
-                        met = &mut next => break met,
+                        Some(done) = reads.next() => self.record_read(done, &mut pending, checked),
+                        visit = &mut next => break visit,
                     }
                 }
             };
-            let Some(met) = met else { break };
+            let Some(visit) = visit else { break };
             // Objects merged in memory are not in any stripe yet.
-            let stripe = met.place().map(|at| at.stripe);
-            stripes.extend(
-                stripe.filter(|stripe| !stripes.contains(stripe) && self.sampled.is_none_or(|it| it.has(stripe))),
-            );
-            let (near, chunk) = match met {
+            let stripe = visit.place().map(|at| at.stripe);
+            if let Some(stripe) = stripe
+                && !stripes.contains(&stripe)
+                && self.sampled.is_none_or(|portion| portion.has(&stripe))
+            {
+                stripes.insert(stripe);
+            }
+            let (near, chunk) = match visit {
                 Visit::Chunk(near, chunk) if self.read.zip(stripe).is_some_and(|(it, stripe)| it.has(&stripe)) => {
                     (near, chunk)
                 }
@@ -254,46 +285,49 @@ impl<'a> Check<'a> {
                 }
                 Visit::Chunk(..) | Visit::Object(_) => continue,
             };
-            let mark = mark_chunk(&chunk, 0);
+            let fingerprint = mark_chunk(&chunk, 0);
             let whose = traversal.whose().clone();
-            if self.journal.has(self.name_of(mark)) || !open.marks.insert(mark) {
+            if self.journal.has(self.journal_key(fingerprint)) || !pending.fingerprints.insert(fingerprint) {
                 continue;
             }
-            open.bytes += window_cost(chunk.pointer.len.into());
-            while open.bytes > WINDOW
+            pending.bytes += window_cost(chunk.pointer.len.into());
+            while pending.bytes > WINDOW
                 && let Some(done) = reads.next().await
             {
-                self.note(done, &mut open, checked);
+                self.record_read(done, &mut pending, checked);
             }
             reads.push(async move {
                 let why = self.session.inner.fetcher.obtain(&chunk, WINDOW).await.err();
-                (
-                    mark,
-                    chunk.size,
-                    chunk.pointer.len,
-                    why.map(|why| Broken { whose, near, object: None, entries: 1, why }),
-                )
+                ChunkRead {
+                    fingerprint: fingerprint,
+                    plain_len: chunk.size,
+                    stored_len: chunk.pointer.len,
+                    failure: why.map(|why| Broken { whose, near, object: None, entries: 1, why }),
+                }
             });
         }
         while let Some(done) = reads.next().await {
-            self.note(done, &mut open, checked);
+            self.record_read(done, &mut pending, checked);
         }
         stripes
     }
 
-    fn name_of(&self, mark: u128) -> i64 {
-        self.journal.name(&[b"chunk", &mark.to_le_bytes()])
+    fn journal_key(&self, fingerprint: u128) -> i64 {
+        self.journal.name(&[b"chunk", &fingerprint.to_le_bytes()])
     }
 
-    fn note(&self, (mark, size, stored, broken): Read, open: &mut OpenReads, checked: &mut Checked) {
-        open.bytes -= window_cost(stored.into());
-        if let Some(part) = broken {
-            return checked.wrong.push(part);
+    /// Adds a finished read to the report and, if it succeeded, to the journal.
+    fn record_read(&self, read: ChunkRead, pending: &mut PendingReads, checked: &mut Checked) {
+        pending.bytes -= window_cost(read.stored_len.into());
+        if let Some(part) = read.failure {
+            checked.wrong.push(part);
+            return;
         }
-        open.marks.remove(&mark);
-        checked.read += size;
-        Progress::add(&self.progress.bytes_read, stored.into());
-        self.journal.set(self.name_of(mark), &[]);
+
+        pending.fingerprints.remove(&read.fingerprint);
+        checked.read += read.plain_len;
+        Progress::add(&self.progress.bytes_read, read.stored_len.into());
+        self.journal.set(self.journal_key(read.fingerprint), &[]);
         for (name, bytes) in
             [(&b"read"[..], checked.read), (b"stored", self.progress.bytes_read.load(Ordering::Relaxed))]
         {
@@ -302,7 +336,7 @@ impl<'a> Check<'a> {
         self.journal.save_if_due();
     }
 
-    /// Has the nodes prove the stripes that no earlier run has found whole. Returns the nodes that did not answer.
+    /// Has the nodes prove the stripes that no earlier run has found complete. Returns the nodes that did not answer.
     async fn prove(
         &self,
         stripes: BTreeSet<StripeId>,
@@ -314,11 +348,12 @@ impl<'a> Check<'a> {
             Progress::add(&self.progress.bytes_read, if self.read.is_none() { footprint.bytes_in(stripe) } else { 0 });
         };
         checked.stripes = stripes.len() as u64;
-        let (whole, open): (Vec<_>, Vec<_>) = stripes.into_iter().partition(|stripe| self.journal.has(name(stripe)));
-        checked.whole = whole.into_iter().inspect(advance).count() as u64;
+        let (whole, pending): (Vec<_>, Vec<_>) = stripes.into_iter().partition(|stripe| self.journal.has(name(stripe)));
+        whole.iter().for_each(advance);
+        checked.whole = whole.len() as u64;
         let mut silent = BTreeSet::new();
-        for some in open.chunks(ASKED_AT_ONCE) {
-            for (stripe, proved) in self.session.inner.cluster.auditor().prove(some, &mut silent).await {
+        for batch in pending.chunks(ASKED_AT_ONCE) {
+            for (stripe, proved) in self.session.inner.cluster.auditor().prove(batch, &mut silent).await {
                 advance(&stripe);
                 checked.unproved += proved.failed.len() as u64;
                 let scheme = proved.scheme;
@@ -341,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_portion_has_its_size_and_all_together_are_everything() {
+    fn portions_have_the_requested_size_and_cover_all_stripes() {
         let stripes: Vec<StripeId> =
             (0..1000u32).map(|n| StripeId(*blake3::hash(&n.to_le_bytes()).as_bytes())).collect();
         let some = |portion: Portion| -> Vec<_> { stripes.iter().filter(|id| portion.has(id)).collect() };

@@ -1,4 +1,5 @@
-//! Removes what has been erased from this computer's caches, and keeps the rest of them usable offline.
+//! Removes erased files from this computer's caches after `--erase`: the previews, the disk cache and the catalog.
+//! Everything else stays cached, so that it remains usable offline.
 
 use std::io;
 
@@ -8,11 +9,11 @@ use crate::session::read::traversal::{Traversal, Visit};
 use crate::session::{SessionError, State};
 use crate::vault::pages::Pages;
 
-/// Chunks that are looked up in the cache in one job.
-const BATCH: usize = 4096;
+/// The number of chunks that one blocking job looks up in the disk cache.
+const EVICTION_BATCH: usize = 4096;
 
 impl Maintenance<'_> {
-    /// Deletes the previews, and evicts from the disk cache all that no file or snapshot of this state has.
+    /// Deletes the previews, and evicts every chunk from the disk cache that no file or snapshot of `state` uses.
     pub(crate) async fn forget_cached(self, state: &State) -> io::Result<()> {
         let owners = self.session.folder().owners_or_own();
         for folder in [&owners, self.session.folder()] {
@@ -22,13 +23,13 @@ impl Maintenance<'_> {
             }
         }
         let cache = owners.path().join("cache");
-        let Some(mut eviction) = self.on_disk(move || Eviction::begin(&cache)).await? else { return Ok(()) };
+        let Some(mut eviction) = self.run_blocking_io(move || Eviction::begin(&cache)).await? else { return Ok(()) };
         let reader = self.session.reader(state).with_catalog();
         let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
         loop {
             let mut batch = Vec::new();
             // The chunks below an unreadable part are evicted too.
-            while batch.len() < BATCH
+            while batch.len() < EVICTION_BATCH
                 && let Some(visit) = traversal.next(&reader).await
             {
                 if let Visit::Chunk(_, chunk) = visit {
@@ -36,21 +37,26 @@ impl Maintenance<'_> {
                 }
             }
             if batch.is_empty() {
-                return self.on_disk(move || eviction.finish()).await;
+                return self.run_blocking_io(move || eviction.finish()).await;
             }
             let keep = move || {
-                batch.iter().for_each(|pages| eviction.keep(pages));
+                for pages in &batch {
+                    eviction.keep(pages);
+                }
                 Ok(eviction)
             };
-            eviction = self.on_disk(keep).await?;
+            eviction = self.run_blocking_io(keep).await?;
         }
     }
 
-    async fn on_disk<T: Send + 'static>(self, job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    async fn run_blocking_io<T: Send + 'static>(
+        self,
+        job: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         self.session.blocking(job).await.map_err(io::Error::other)?
     }
 
-    /// Makes this state the offline one, and removes the tree nodes that the catalog has spared for the one before.
+    /// Makes `state` the offline state, and removes the tree nodes that the catalog kept only for the previous one.
     pub(crate) async fn forget_erased_names(self, state: &State) -> Result<(), SessionError> {
         self.session.offline().fetch_names(state).await?;
         let Some(list) = state.live_set else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Attributes unreadable parts of a vault's trees to their snapshots, and lets the vault continue without them.
+//! Works out which snapshots and files are affected by unreadable tree parts, and drops those parts on request.
 //!
 //! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
 //! not: its live set would omit the hidden stripes, and nodes would delete them. So it first drops the lost parts, and
@@ -20,8 +20,8 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Missing, without};
 
-/// The error's message without the advice.
-fn reason(why: &SessionError) -> String {
+/// Returns the error's message without the advice.
+fn message_without_advice(why: &SessionError) -> String {
     match why {
         SessionError::Read(why) => why.to_string(),
         other => other.to_string(),
@@ -31,22 +31,24 @@ fn reason(why: &SessionError) -> String {
 /// The unreadable entries of one tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
-    /// The tree.
+    /// The affected tree.
     pub whose: Whose,
-    /// Files, folders and links that cannot be read.
+    /// The number of files, folders and links that cannot be read.
     pub entries: u64,
-    /// Bytes in them.
+    /// The total size of those files in bytes.
     pub bytes: u64,
-    /// One of the errors.
+    /// The message of one of the read errors.
     pub why: String,
+    /// The parts to remove from the tree.
     missing: Missing,
+    /// The snapshot that owns the tree, if there is one.
     kept: Option<ListedSnapshot>,
-    /// The guest's commit, if the entries belong to the list of snapshots but never got into it.
+    /// Set if the loss is a guest's commit whose entries were never merged into the snapshot list.
     commit: Option<Unheard>,
 }
 
 impl Loss {
-    /// Whether it is a commit of a backup-only device, rather than a part of one of the vault's trees.
+    /// Returns whether the loss is a commit of a backup-only device, rather than a part of one of the vault's trees.
     #[must_use]
     pub fn is_commit(&self) -> bool {
         self.commit.is_some()
@@ -65,7 +67,7 @@ impl Loss {
 pub struct Losses {
     /// One item per affected tree.
     pub all: Vec<Loss>,
-    /// Nodes that do not answer and may hold the missing data.
+    /// The number of nodes that do not answer and may hold the missing data.
     pub away: usize,
     /// Some of the data is readable again, so another check would find fewer losses.
     pub passing: bool,
@@ -79,23 +81,25 @@ impl Losses {
     }
 }
 
-/// Who may have unreadable data.
+/// The unavailable nodes that may hold the unreadable data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Absent {
     /// All nodes answer.
     Nobody,
-    /// So many nodes do not answer.
+    /// This many nodes do not answer.
     Silent(usize),
-    /// All members answer, and so many other nodes were declared lost.
+    /// All current members answer, but this many former nodes were declared lost.
     Lost(usize),
 }
 
 impl Absent {
-    /// Tells apart the nodes that a check has counted as `away`.
+    /// Classifies the `away` nodes that a check has counted.
     #[must_use]
     pub fn of(session: &Session, away: usize) -> Self {
+        if away == 0 {
+            return Self::Nobody;
+        }
         match away.saturating_sub(session.maintenance().called_lost()) {
-            _ if away == 0 => Self::Nobody,
             0 => Self::Lost(away),
             silent => Self::Silent(silent),
         }
@@ -103,33 +107,35 @@ impl Absent {
 }
 
 impl Maintenance<'_> {
-    /// The commits of backup-only devices that a state lacks ([`State::lacks_commits`]). Reads no trees.
+    /// Returns the commits of backup-only devices that could not be merged into `state`. Reads no trees.
     pub async fn lost_commits(self, state: &State) -> Result<Losses, SessionError> {
         self.losses(state, &[]).await
     }
 
-    /// Works out the losses that these broken parts cause, and adds the guests' commits that the state lacks. Ignores
-    /// errors that are not losses.
+    /// Computes the losses that the `broken` parts cause, plus the guests' commits that `state` lacks. Errors that do
+    /// not indicate a loss are ignored.
     pub(crate) async fn losses(self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {
         // In the snapshot list, even a single entry leads to a whole tree.
-        let leads_on = |part: &&Broken| part.object.is_some() || part.whose == Whose::Snapshots;
-        let parts: Vec<&Broken> = broken.iter().filter(leads_on).filter(|part| is_loss(&part.why)).collect();
+        let hides_subtree = |part: &&Broken| part.object.is_some() || part.whose == Whose::Snapshots;
+        let parts: Vec<&Broken> = broken.iter().filter(hides_subtree).filter(|part| is_loss(&part.why)).collect();
         let all: Vec<Loss> = state.unheard.iter().filter(|unheard| unheard.is_loss()).map(Loss::of_commit).collect();
         if parts.is_empty() && all.is_empty() {
             return Ok(Losses::default());
         }
+
         let is_unreachable = |part: &Broken| matches!(part.why, SessionError::Read(_));
         let mut lost: HashMap<PendingPointer, bool> =
             parts.iter().filter_map(|part| Some((part.object?, is_unreachable(part)))).collect();
         let objects = lost.keys().copied().collect::<HashSet<_>>();
-        let mut sound = HashSet::new();
+        let mut intact = HashSet::new();
         lost.extend(state.unheard.iter().filter_map(|unheard| match unheard.cause {
             Cause::Unreachable(object, _) => Some((object, true)),
             _ => None,
         }));
         let (away, passing) = self.who_may_have(&lost).await;
         let mut losses = Losses { all, away, passing };
-        let Some(why) = parts.first().map(|part| reason(&part.why)) else { return Ok(losses) };
+        let Some(why) = parts.first().map(|part| message_without_advice(&part.why)) else { return Ok(losses) };
+
         let reader = self.session.reader(state).with_catalog();
         let keys = &self.session.inner.keys;
         let trees = [(Whose::Files, state.root.clone(), None), (Whose::Snapshots, state.snapshots.clone(), None)];
@@ -139,7 +145,7 @@ impl Maintenance<'_> {
             (id, root, Some(kept))
         });
         for (whose, root, kept) in trees.into_iter().chain(kept) {
-            let missing = Missing::of(&reader, keys, &root, &objects, &mut sound).await?;
+            let missing = Missing::of(&reader, keys, &root, &objects, &mut intact).await?;
             if !missing.is_empty() {
                 let entries = missing.entries;
                 let bytes = missing.bytes;
@@ -150,24 +156,25 @@ impl Maintenance<'_> {
         Ok(losses)
     }
 
-    /// Returns how many silent nodes may hold the lost objects, and whether any of the objects is available again.
-    /// Each object comes with whether it was out of reach, rather than damaged.
+    /// Returns how many unavailable nodes may hold the lost objects, and whether any of the objects is available again.
+    ///
+    /// The value in `lost` is true if the object was unreachable, and false if it was damaged.
     pub(in crate::session) async fn who_may_have(self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
         let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
         let stripes = stripes.into_iter().collect::<Vec<_>>();
         let mut silent = BTreeSet::new();
         let proved = self.session.inner.cluster.auditor().prove(&stripes, &mut silent).await;
-        let is_there = |object: &PendingPointer| {
+        let is_available = |object: &PendingPointer| {
             let proved = stripe(object).and_then(|stripe| proved.get(&stripe));
             proved.is_some_and(|proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k()))
         };
         // Only a read error can be temporary. A damaged object is available but stays damaged.
-        let passing = lost.iter().any(|(object, was_unreachable)| *was_unreachable && is_there(object));
+        let passing = lost.iter().any(|(object, was_unreachable)| *was_unreachable && is_available(object));
         (self.with_those_called_lost(silent).len(), passing)
     }
 
-    /// How many nodes were declared lost. [`Losses::away`] includes them.
+    /// Returns how many nodes were declared lost. `Losses::away` includes them.
     pub(crate) fn called_lost(self) -> usize {
         self.with_those_called_lost(BTreeSet::new()).len()
     }
@@ -188,8 +195,8 @@ pub async fn readable(writer: &mut Writer, snapshot: &Snapshot) -> Result<(Snaps
     let mut lost = HashSet::new();
     let mut traversal = Traversal::of(&keys, None, None);
     traversal.add(snapshot);
-    while let Some(met) = traversal.next(&writer.upload).await {
-        let Visit::Wrong(part) = met else { continue };
+    while let Some(visit) = traversal.next(&writer.upload).await {
+        let Visit::Wrong(part) = visit else { continue };
         match part.object.filter(|_| is_loss(&part.why)) {
             Some(object) => _ = lost.insert(object),
             None => return Err(part.why),
@@ -227,6 +234,7 @@ pub async fn let_go(writer: &mut Writer, losses: &Losses) -> Result<(), SessionE
     changes.extend(writer.joined.unblock());
     writer.change_snapshots(changes).await?;
     writer.count_given_up();
-    (writer.dirty, writer.moved) = (true, true);
+    writer.dirty = true;
+    writer.moved = true;
     Ok(())
 }

@@ -1,8 +1,9 @@
-//! Mends files and snapshots after a loss, from the same bytes in other places.
+//! Repairs files and snapshots after the cluster has lost stripes, using duplicates of the lost chunks.
 //!
-//! A backup stores lost chunks again, but older trees still point into the lost stripes. This points them to the new
-//! copies, and stores lost tree nodes and lists again from the catalog. Like a repack it changes only places, so all
-//! ids, authors and times stay. It gives nothing up: a chunk without a copy keeps its pointer, as a disk may come back.
+//! The next backup stores lost chunks again, but older trees still point into the lost stripes. This module points
+//! those trees to the duplicates, and stores lost tree nodes and chunk lists again from the catalog. Like a repack, it
+//! changes only locations, so all ids, authors and times stay the same. It never drops data: a chunk without a
+//! duplicate keeps its pointer, because the disk that held it may come back.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -23,21 +24,22 @@ use crate::session::{Checked, Progress, Reader, Session, SessionError};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::PendingPointer;
 
-/// Most lost chunks that one run looks for: some 1.7 TB of files, in 40 MB of memory. The next run takes the rest.
-const WANTED_LIMIT: usize = 3_500_000;
+/// The most lost chunks that one run searches for: about 1.7 TB of files, in 40 MB of memory. The next run handles the
+/// rest.
+const MAX_WANTED_CHUNKS: usize = 3_500_000;
 
-/// The result of mending.
+/// The result of repairing a vault's trees.
 #[derive(Debug, Default)]
 pub(crate) struct Mended {
-    /// Stored bytes that were lost, and that no tree lacks any more.
+    /// The stored bytes that were lost and have been repaired in every tree.
     pub(crate) bytes: u64,
-    /// The trees that still lack something. It is empty if no stripe was lost.
+    /// The trees that are still damaged. Empty if no stripe was lost.
     pub(crate) damaged: Vec<Whose>,
     lost: HashSet<StripeId>,
 }
 
 impl Mended {
-    /// Takes out of a check's result what the lost stripes explain, so that only other faults remain.
+    /// Removes the findings that the lost stripes explain from a check's report, so that only other faults remain.
     pub(crate) fn explain(&self, checked: &mut Checked) {
         checked.lacking.retain(|lacking| !self.lost.contains(&lacking.stripe));
         checked.wrong.retain(|part| match &part.why {
@@ -53,32 +55,34 @@ fn bytes_among(footprint: &Footprint, stripes: &HashSet<StripeId>) -> u64 {
     footprint.iter().filter(|(stripe, _)| stripes.contains(*stripe)).map(|(_, used)| used.bytes()).sum()
 }
 
-/// Stands for an id in a large set. Two ids with the same prefix only leave one chunk to the next run.
+/// Shortens an id to save memory in a large set. A collision only postpones one chunk to the next run.
 fn id_prefix(id: &ChunkId) -> u64 {
     u64::from_le_bytes(id.0.as_chunks().0[0])
 }
 
-/// Looks for sound copies of lost chunks.
+/// A search for intact duplicates of lost chunks.
 #[derive(Default)]
-struct CopySearch {
-    /// The prefixes of the lost chunks that have no verified copy yet.
+struct DuplicateSearch {
+    /// The id prefixes of the lost chunks that have no verified duplicate yet.
     wanted: HashSet<u64>,
-    /// The copies to be read next, and what they take of the read window.
+    /// The candidates to read next.
     unverified: Vec<ChunkRef>,
+    /// How much of the read window those candidates need.
     unverified_bytes: u64,
-    /// The copies that were verified since the last checkpoint.
-    places: HashMap<ChunkId, PendingPointer>,
+    /// The locations of the duplicates that were verified since the last checkpoint.
+    locations: HashMap<ChunkId, PendingPointer>,
 }
 
-impl CopySearch {
+impl DuplicateSearch {
+    /// Starts a search for the chunks of `trees` that lie in the `lost` stripes.
     async fn for_chunks_in(lost: &HashSet<StripeId>, reader: &Reader, trees: Trees) -> Self {
-        let sound = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.others;
-        let mut damaged = Traversal::over(reader.keys(), trees).without(sound);
+        let intact = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.others;
+        let mut damaged = Traversal::over(reader.keys(), trees).without(intact);
         let mut wanted = HashSet::new();
-        while wanted.len() < WANTED_LIMIT
-            && let Some(met) = damaged.next(reader).await
+        while wanted.len() < MAX_WANTED_CHUNKS
+            && let Some(visit) = damaged.next(reader).await
         {
-            if let (Some(at), Visit::Chunk(_, chunk)) = (met.place(), met)
+            if let (Some(at), Visit::Chunk(_, chunk)) = (visit.place(), visit)
                 && lost.contains(&at.stripe)
             {
                 wanted.insert(id_prefix(&chunk.id));
@@ -87,14 +91,16 @@ impl CopySearch {
         Self { wanted, ..Self::default() }
     }
 
-    fn offer(&mut self, chunk: ChunkRef) {
+    /// Queues a chunk for verification if it has the id of a lost chunk.
+    fn consider(&mut self, chunk: ChunkRef) {
         if self.wanted.contains(&id_prefix(&chunk.id)) && !self.unverified.contains(&chunk) {
             self.unverified_bytes += window_cost(chunk.size.max(chunk.pointer.len.into())).min(WINDOW);
             self.unverified.push(chunk);
         }
     }
 
-    /// Reads the offered copies. Any guest can write a reference with the right id and other bytes behind it.
+    /// Reads the queued candidates. Their ids cannot be trusted, because any guest can write a reference that has the
+    /// right id but points to other bytes.
     async fn verify(&mut self, session: &Session, progress: &Progress) {
         let copies = std::mem::take(&mut self.unverified);
         self.unverified_bytes = 0;
@@ -104,27 +110,29 @@ impl CopySearch {
             if let Err(error) = result {
                 tracing::debug!(%error, "a copy of a lost chunk cannot be read either");
             } else if self.wanted.remove(&id_prefix(&copy.id)) {
-                self.places.insert(copy.id, copy.pointer);
+                self.locations.insert(copy.id, copy.pointer);
                 Progress::add(&progress.bytes_read, copy.pointer.len.into());
             }
         }
     }
 }
 
-/// The trees of a copy's states, and the stripes that the copy has.
+/// The data in a copy (a vault kept in a folder): the trees of its states, and its stripes.
 #[derive(Default)]
 pub(in crate::session) struct CopiedData {
     pub(in crate::session) trees: Trees,
     pub(in crate::session) stripes: BTreeSet<StripeId>,
 }
 
-/// Mends all trees as far as it can, and commits that. Data that sleeping nodes may have is not lost, and stays.
-/// The nodes miss the lost stripes until the next prune.
+/// Repairs all trees as far as possible, and commits the result.
+///
+/// Data that offline nodes may hold does not count as lost and is left alone. The nodes keep reporting the lost stripes
+/// as missing until the next prune.
 pub(crate) fn mend<'a>(writer: &'a mut Writer, progress: &'a Progress) -> BoxFuture<'a, Result<Mended, SessionError>> {
     mend_from(writer, CopiedData::default(), progress)
 }
 
-/// The same, and it also stores again the lost chunks that a copy has.
+/// Like `repair`, but also uploads the lost chunks that a copy still has.
 pub(in crate::session) fn mend_from<'a>(
     writer: &'a mut Writer,
     copied: CopiedData,
@@ -148,8 +156,8 @@ pub(in crate::session) fn mend_from<'a>(
 
         writer.upload.source = Source::Salvage;
         let linked = async {
-            let wanted = link_to_copies(writer, &lost, &reader, trees, progress).await?;
-            store_again(writer, wanted, &lost, &reader, copied, progress).await
+            let wanted = link_to_duplicates(writer, &lost, &reader, trees, progress).await?;
+            upload_from_copy(writer, wanted, &lost, &reader, copied, progress).await
         }
         .await;
         writer.upload.read_through_catalog();
@@ -163,9 +171,9 @@ pub(in crate::session) fn mend_from<'a>(
     })
 }
 
-/// Searches all trees for copies. A long search commits what it has found, so an interruption loses little.
-/// Returns the prefixes of the chunks that have none.
-async fn link_to_copies(
+/// Searches all trees for duplicates and points the damaged trees to them. A long search makes checkpoints, so an
+/// interruption loses little. Returns the id prefixes of the chunks that have no duplicate.
+async fn link_to_duplicates(
     writer: &mut Writer,
     lost: &HashSet<StripeId>,
     reader: &Reader,
@@ -173,24 +181,24 @@ async fn link_to_copies(
     progress: &Progress,
 ) -> Result<HashSet<u64>, SessionError> {
     let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
-    let mut search = CopySearch::for_chunks_in(lost, reader, trees.clone()).await;
-    let mut all = Traversal::over(reader.keys(), trees);
+    let mut search = DuplicateSearch::for_chunks_in(lost, reader, trees.clone()).await;
+    let mut traversal = Traversal::over(reader.keys(), trees);
     loop {
-        let met = if search.wanted.is_empty() { None } else { all.next(reader).await };
-        let is_done = met.is_none();
-        if let Some(Visit::Chunk(_, chunk)) = met
+        let visit = if search.wanted.is_empty() { None } else { traversal.next(reader).await };
+        let is_done = visit.is_none();
+        if let Some(Visit::Chunk(_, chunk)) = visit
             && chunk.pointer.sealed().is_ok_and(|at| !lost.contains(&at.stripe))
         {
-            search.offer(chunk);
+            search.consider(chunk);
         }
         if !is_done && search.unverified_bytes < WINDOW {
             continue;
         }
         search.verify(&writer.session, progress).await;
-        if is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || search.places.len() >= COPIES {
-            let places = std::mem::take(&mut search.places);
-            let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
-            repack::link(writer, &job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
+        if is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || search.locations.len() >= COPIES {
+            let locations = std::mem::take(&mut search.locations);
+            let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
+            repack::link(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await?;
             if is_done {
                 return Ok(search.wanted);
             }
@@ -199,8 +207,9 @@ async fn link_to_copies(
     }
 }
 
-/// The nodes would not keep a copy's stripes as they are, so their chunks need new places.
-async fn store_again(
+/// Uploads the `wanted` chunks from a copy. They are packed into new stripes, because the nodes would not keep the
+/// copy's stripes as they are.
+async fn upload_from_copy(
     writer: &mut Writer,
     mut wanted: HashSet<u64>,
     lost: &HashSet<StripeId>,
@@ -209,30 +218,32 @@ async fn store_again(
     progress: &Progress,
 ) -> Result<(), SessionError> {
     let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
-    let mut all = Traversal::over(reader.keys(), copied.trees);
-    let mut places = HashMap::new();
+    let mut traversal = Traversal::over(reader.keys(), copied.trees);
+    let mut locations = HashMap::new();
     loop {
-        let met = if wanted.is_empty() { None } else { all.next(reader).await };
-        let is_done = met.is_none();
-        if let Some(Visit::Chunk(_, chunk)) = met
+        let visit = if wanted.is_empty() { None } else { traversal.next(reader).await };
+        let is_done = visit.is_none();
+        if let Some(Visit::Chunk(_, chunk)) = visit
             && wanted.contains(&id_prefix(&chunk.id))
             && chunk.pointer.sealed().is_ok_and(|at| copied.stripes.contains(&at.stripe))
         {
             let id = chunk.id;
             match writer.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
                 Ok(sealed) => {
-                    // As for repair, no quota may stop this.
+                    // As with repair on the nodes, the quota must not block this.
                     writer.upload.ignore_quota();
-                    places.insert(id, writer.upload.pack_moved(&sealed, progress).await?);
+                    locations.insert(id, writer.upload.pack_moved(&sealed, progress).await?);
                     wanted.remove(&id_prefix(&id));
                 }
                 Err(error) => tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either"),
             }
         }
-        if !places.is_empty() && (is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || places.len() >= COPIES) {
-            let places = std::mem::take(&mut places);
-            let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
-            repack::link(writer, &job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
+        if !locations.is_empty()
+            && (is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || locations.len() >= COPIES)
+        {
+            let locations = std::mem::take(&mut locations);
+            let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
+            repack::link(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await?;
             writer.try_checkpoint(progress).await?;
         }
         if is_done {
@@ -241,6 +252,7 @@ async fn store_again(
     }
 }
 
+/// Returns the trees that still have unreadable parts or point into a lost stripe.
 async fn damaged_trees(writer: &Writer, lost: &HashSet<StripeId>, reader: &Reader) -> Result<Vec<Whose>, SessionError> {
     let (listed, _) = writer.session.snapshot_list().readable(&writer.base).await?;
     let mut trees = vec![(Whose::Files, writer.joined.files.clone())];

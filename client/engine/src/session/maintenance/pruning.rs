@@ -1,8 +1,12 @@
 //! Pruning frees the space that no file or snapshot needs. Forgotten snapshots can be restored until it is freed.
 //!
-//! A prune first repacks mostly dead stripes. It then writes a live set that lists the live stripes, and a head that
-//! names the live set. Nodes do the rest ([`potluck_proto::live_set`]). Concurrent writers are not blocked: a writer
-//! that finds a newer live set places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
+//! A prune first repacks stripes that are mostly dead, meaning that little of their data is still referenced. It then
+//! writes a live set, which lists the stripes to keep, and a head that names the live set. The nodes delete all other
+//! stripes (see `potluck_proto::live_set`).
+//!
+//! Concurrent writers are not blocked. A writer that finds a newer live set places a *hold* on the stripes that it
+//! needs and that the live set omits, so that the nodes keep them. It does so before it commits
+//! (`Writer::protect_from_prune`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -33,14 +37,15 @@ use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::entry::ChunkRef;
 use crate::vault::{VaultError, unwritable};
 
-/// Most commits searched for forgotten snapshots, within [`FORGOTTEN_MS`]. The last [`ANCESTORS`] always are.
-const FORGOTTEN: usize = 8192;
+/// The most commits that a search for forgotten snapshots reads within `FORGOTTEN_MS`. A thorough search reads the last
+/// `ANCESTORS` commits regardless of their age.
+const MAX_SEARCHED_COMMITS: usize = 8192;
 
 /// Stripes per hold request.
-const HELD_AT_ONCE: usize = 128;
+const HOLD_BATCH: usize = 128;
 
 /// Attempts per hold, since a busy node's proof may be late.
-const HOLD_TRIES: usize = 3;
+const HOLD_ATTEMPTS: usize = 3;
 
 /// What a prune will do.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,16 +66,16 @@ pub struct Plan {
     pub moves: u64,
     /// Bytes freed by repacking.
     pub freed: u64,
-    /// Dead bytes left for a later prune, because there is no room to repack their stripes now.
+    /// Dead bytes left for a later prune, because there is not enough free space to repack their stripes now.
     pub put_off: u64,
-    /// Unreadable parts of files and snapshots. Their stripes are unknown, so the prune loses them for good: see
-    /// [`Writer::let_go`].
+    /// Unreadable parts of files and snapshots. The stripes below them are unknown, so a prune would lose them
+    /// permanently. See `losses::drop_lost_parts`.
     pub losses: Losses,
 }
 
-/// The part of a hold that failed.
+/// The stripes on which a hold could not be placed.
 #[derive(Default)]
-struct Lost {
+struct FailedHolds {
     /// Stripes with too few shards left.
     stripes: BTreeSet<StripeId>,
     /// Nodes that did not answer and may hold more shards.
@@ -88,30 +93,40 @@ pub struct Pruned {
     pub live_set: u64,
 }
 
+/// How far back to search for forgotten snapshots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SearchDepth {
+    Recent,
+    Thorough,
+}
 impl Maintenance<'_> {
-    /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an
-    /// altered program prunes that way. If the vault was pruned after `state`, the newest state is judged.
+    /// Counts the parts of a state that nodes will delete when the running grace period ends, although the state still
+    /// needs them.
+    ///
+    /// Only a tampered client prunes that way. If the vault was pruned after `state`, the newest state is examined
+    /// instead.
     pub async fn endangered(self, state: &State) -> Result<u64, SessionError> {
-        Box::pin(endangered(self.session, state)).await
+        Box::pin(count_endangered_parts(self.session, state)).await
     }
 
-    /// The bytes that backups have added within the last delay. It is 0 if the snapshots cannot be listed.
+    /// Returns the bytes that backups have added within the last grace period, or 0 if the snapshots cannot be listed.
     pub(crate) async fn growth_in_one_delay(self, state: &State) -> u64 {
-        self.added_in_one_delay(state).await.into_iter().fold(0, u64::saturating_add)
+        self.recent_backup_sizes(state).await.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// The same without the largest backup, which may be the first.
+    /// Like `growth_in_grace_period`, but leaves out the largest backup, which may be the initial one.
     pub(crate) async fn steady_growth(self, state: &State) -> u64 {
-        let mut added = self.added_in_one_delay(state).await;
+        let mut added = self.recent_backup_sizes(state).await;
         added.sort_unstable();
         added.into_iter().rev().skip(1).fold(0, u64::saturating_add)
     }
 
-    async fn added_in_one_delay(self, state: &State) -> Vec<u64> {
+    /// Returns the bytes added by each backup within the last grace period.
+    async fn recent_backup_sizes(self, state: &State) -> Vec<u64> {
         let since_ms = self.session.now_ms().saturating_sub(self.session.access().guard().delay.as_millis() as u64);
         let (kept, _) = self.session.snapshot_list().readable(state).await.unwrap_or_default();
-        let lately = kept.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
-        lately.map(|kept| kept.snapshot.new_bytes).collect()
+        let recent = kept.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
+        recent.map(|kept| kept.snapshot.new_bytes).collect()
     }
 
     /// Plans a prune. A stripe is repacked if more than the fraction `dead` (0 to 1) of it is dead.
@@ -124,8 +139,9 @@ impl Maintenance<'_> {
             Erasures::of(self.session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
         // Repacking a stripe that a gift needs would free nothing.
         let pinned = PinnedGifts::by(self.session, GiftRecord::open(self.session, state).await?).await.stripes();
-        let mut take = |stripe, live: u64, facts: Option<Facts>| {
-            (plan.stripes, plan.needed) = (plan.stripes + 1, plan.needed + live);
+        let mut add_stripe = |stripe, live: u64, facts: Option<Facts>| {
+            plan.stripes += 1;
+            plan.needed += live;
             // An unavailable stripe stays where it is.
             let Some(Facts { scheme, data_len, shard_len, .. }) = facts else {
                 plan.lost.insert(stripe);
@@ -134,10 +150,12 @@ impl Maintenance<'_> {
             plan.on_nodes += u64::from(shard_len) * scheme.n() as u64;
             let unused = u64::from(data_len).saturating_sub(live);
             let is_sparse = unused as f64 > dead * f64::from(data_len) && !pinned.contains(&stripe);
-            let must_move = is_sparse || erased.contains(&stripe);
-            sparse.extend(must_move.then_some(Sparse { stripe, live, dead: unused }));
+            if is_sparse || erased.contains(&stripe) {
+                sparse.push(Sparse { stripe, live, dead: unused });
+            }
         };
-        self.session.liveness().each_stripe(&needed, &mut take).await;
+        self.session.liveness().each_stripe(&needed, &mut add_stripe).await;
+
         let room = if sparse.is_empty() {
             0
         } else {
@@ -153,18 +171,20 @@ impl Maintenance<'_> {
         Ok(plan)
     }
 
-    /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
-    /// [`Writer::bring_back`].
+    /// Returns the forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
+    /// `restore_forgotten`.
     pub async fn forgotten(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        self.search_forgotten(state, true).await
+        self.search_forgotten(state, SearchDepth::Thorough).await
     }
 
-    /// Those that were forgotten within the usual trash time. This reads far fewer commits.
+    /// Returns only the snapshots that were forgotten within the default trash period. This reads far fewer commits.
     pub async fn forgotten_recently(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        self.search_forgotten(state, false).await
+        self.search_forgotten(state, SearchDepth::Recent).await
     }
 
-    async fn search_forgotten(self, state: &State, is_thorough: bool) -> Result<Vec<ListedSnapshot>, SessionError> {
+    /// Walks the commit history breadth first, and collects the snapshots that `state` no longer lists.
+    async fn search_forgotten(self, state: &State, depth: SearchDepth) -> Result<Vec<ListedSnapshot>, SessionError> {
+        let is_thorough = depth == SearchDepth::Thorough;
         // Each commit costs a round trip, and a gateway makes many.
         let reader = if is_thorough { self.session.reader(state) } else { self.session.catalog_reader() };
         let keys = &self.session.inner.keys;
@@ -175,39 +195,37 @@ impl Maintenance<'_> {
             let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
             match commit.await {
                 Ok(commit) => commits.push_back(commit),
-                // The state names that loss.
+                // A guest's unreadable commit is already reported as a loss in the state.
                 Err(_) if head.is_guests() => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        let mut met = BTreeSet::new();
+
+        let mut visited = BTreeSet::new();
         let mut trees = BTreeSet::new();
         let mut forgotten = Vec::new();
         let since = self.session.now_ms().saturating_sub(FORGOTTEN_MS);
-        // The head of a device that has long been silent lists what was forgotten long ago.
+        // The head of a long inactive device lists snapshots that were forgotten long ago.
         commits.retain(|head| is_thorough || head.time_ms >= since);
         while let Some(commit) = commits.pop_front() {
             let tree = commit.snapshots.as_ref().map(|root| root.id);
-            if trees.insert(tree)
-                && let Ok(then) = self
-                    .session
-                    .snapshot_list()
-                    .snapshots_beside(
-                        &State { snapshots: commit.snapshots, source: reader.source.clone(), ..state.clone() },
-                        &known,
-                    )
-                    .await
-            {
-                forgotten.extend(then.into_iter().filter(|kept| known.insert(same(kept))));
+            if trees.insert(tree) {
+                let earlier = State { snapshots: commit.snapshots, source: reader.source.clone(), ..state.clone() };
+                if let Ok(listed) = self.session.snapshot_list().snapshots_beside(&earlier, &known).await {
+                    forgotten.extend(listed.into_iter().filter(|kept| known.insert(same(kept))));
+                }
             }
             for parent in &commit.parents {
-                // Commits older than the trash time are gone.
-                let near = match is_thorough {
-                    true => met.len() < ANCESTORS || (met.len() < FORGOTTEN && commit.time_ms >= since),
-                    false => met.len() < ANCESTORS && commit.time_ms >= since,
+                // Commits older than the trash period have been deleted.
+                let is_recent = commit.time_ms >= since;
+                let is_in_range = match depth {
+                    SearchDepth::Thorough => {
+                        visited.len() < ANCESTORS || (visited.len() < MAX_SEARCHED_COMMITS && is_recent)
+                    }
+                    SearchDepth::Recent => visited.len() < ANCESTORS && is_recent,
                 };
-                if near
-                    && met.insert(parent.commit.id)
+                if is_in_range
+                    && visited.insert(parent.commit.id)
                     && let Ok(older) = Commit::load(&reader, keys, &parent.commit).await
                 {
                     commits.push_back(older);
@@ -227,36 +245,40 @@ impl Liveness<'_> {
 
     /// Places a hold on stripes, so that they survive a live set that does not list them.
     pub(crate) async fn hold(self, stripes: impl Iterator<Item = StripeId>, live_set: u64) -> Result<(), SessionError> {
-        let lost = self.hold_what_is_left(stripes, live_set).await?;
+        let lost = self.hold_remaining(stripes, live_set).await?;
         if lost.stripes.is_empty() { Ok(()) } else { Err(SessionError::Swept { stripes: lost.stripes.len() }) }
     }
 
-    /// Like [`Session::hold`], but returns the stripes with too few shards left. Nodes short of space may be deleting
-    /// them, so a held stripe needs as many shards as a new put.
-    async fn hold_what_is_left(
+    /// Like `hold`, but returns the stripes with too few shards left instead of failing. Nodes that are short of space
+    /// may already be deleting a stripe, so a hold requires as many shards as a new write does.
+    async fn hold_remaining(
         self,
         stripes: impl Iterator<Item = StripeId>,
         live_set: u64,
-    ) -> Result<Lost, SessionError> {
-        let mut old = BTreeMap::new();
-        let mut lost = Lost::default();
+    ) -> Result<FailedHolds, SessionError> {
+        // The stripes that are older than the live set, each with the number of shards that it needs.
+        let mut required_shards = BTreeMap::new();
+        let mut lost = FailedHolds::default();
         let mut headers = self.headers(stripes.collect());
         while let Some((stripe, header)) = headers.next().await {
             match header {
                 Ok(header) if header.born >= live_set => {}
-                Ok(header) => _ = old.insert(stripe, header.scheme.degraded_minimum()),
+                Ok(header) => _ = required_shards.insert(stripe, header.scheme.degraded_minimum()),
                 Err(ReadError::NotFound { .. }) => _ = lost.stripes.insert(stripe),
                 Err(error) => return Err(error.into()),
             }
         }
-        let mut stripes: Vec<StripeId> = old.keys().copied().collect();
-        for some in stripes.chunks(HELD_AT_ONCE) {
-            let mut lacking = some.to_vec();
-            for _ in 0..HOLD_TRIES {
+
+        let mut stripes: Vec<StripeId> = required_shards.keys().copied().collect();
+        for batch in stripes.chunks(HOLD_BATCH) {
+            let mut lacking = batch.to_vec();
+            for _ in 0..HOLD_ATTEMPTS {
                 lost.silent.clear();
                 let proved =
                     self.session.inner.cluster.auditor().prove_held(&lacking, Some(live_set), &mut lost.silent).await;
-                lacking.retain(|stripe| proved.get(stripe).map_or(0, |proved| proved.shards.len()) < old[stripe]);
+                lacking.retain(|stripe| {
+                    proved.get(stripe).map_or(0, |proved| proved.shards.len()) < required_shards[stripe]
+                });
                 if lacking.is_empty() {
                     break;
                 }
@@ -269,14 +291,14 @@ impl Liveness<'_> {
     }
 }
 
-pub(crate) async fn endangered(session: &Session, state: &State) -> Result<u64, SessionError> {
+async fn count_endangered_parts(session: &Session, state: &State) -> Result<u64, SessionError> {
     if session.access().guard().delay.is_zero() {
         return Ok(0);
     }
     let mut state = state.clone();
     let mut overtaken = 0;
     loop {
-        let parts = condemned_parts(session, &state).await;
+        let parts = count_unreferenced_parts(session, &state).await;
         if parts == 0 || overtaken == OVERTAKEN_LIMIT {
             return Ok(parts);
         }
@@ -286,26 +308,29 @@ pub(crate) async fn endangered(session: &Session, state: &State) -> Result<u64, 
     }
 }
 
-/// How many parts of a state the live sets condemn that the nodes follow now.
-async fn condemned_parts(session: &Session, state: &State) -> u64 {
+/// Counts the parts of a state that are unreferenced according to the live sets that the nodes currently follow.
+async fn count_unreferenced_parts(session: &Session, state: &State) -> u64 {
     let waiting = session.liveness().follow_live_set(0).await.into_iter().filter(|reply| reply.delay_elapsed.is_some());
     let lists = BTreeSet::from_iter(waiting.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()));
     if lists.is_empty() {
         return 0;
     }
     let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
-    let misleading = survey.broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
-    // Only a stripe that a followed live set leaves out can be waiting. The catalog does not follow a suspect's live
-    // set.
+    let invalid_parts = survey.broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
+    // Only a stripe that one of those live sets omits can be awaiting deletion. The catalog does not follow the live
+    // set of a suspect device.
     let mut suspects = BTreeSet::new();
     for list in lists {
-        let kept = session.inner.fetcher.catalog().live_set(&list);
-        match if kept.is_some() { kept } else { session.liveness().fetch_live_set(list).await.ok() } {
+        let live_set = match session.inner.fetcher.catalog().live_set(&list) {
+            Some(cached) => Some(cached),
+            None => session.liveness().fetch_live_set(list).await.ok(),
+        };
+        match live_set {
             Some(live_set) => suspects.extend(session.liveness().left_out_by(&live_set, survey.footprint.stripes())),
             None => suspects.extend(survey.footprint.stripes()),
         }
     }
-    misleading + session.cluster().auditor().count_waiting(&Vec::from_iter(suspects)).await
+    invalid_parts + session.cluster().auditor().count_waiting(&Vec::from_iter(suspects)).await
 }
 
 impl Writer {
@@ -320,8 +345,8 @@ impl Writer {
         Ok((self.session.catalog_reader(), all_trees(&self.joined.files, &self.joined.snapshots)))
     }
 
-    /// Ensures that the next commit's stripes survive the live set that it names. Some come from a state that did not
-    /// follow that live set.
+    /// Places holds so that the next commit's stripes survive the live set that the commit names. This is needed when
+    /// some of them come from a state that was older than that live set.
     pub(crate) async fn outlive(&mut self, progress: &Progress) -> Result<(), SessionError> {
         let (number, _) = self.joined.live_set;
         if number > 0 {
@@ -330,15 +355,16 @@ impl Writer {
             let live_set = self.session.liveness().live_set_of(self.joined.live_set).await?;
             let unlisted = self.session.liveness().left_out_by(&live_set, needed.stripes());
             if self.takes_remains && self.session.cluster().auditor().missing_among(&unlisted).await.silent.is_empty() {
-                self.session.liveness().hold_what_is_left(unlisted.into_iter(), number).await?;
+                self.session.liveness().hold_remaining(unlisted.into_iter(), number).await?;
             } else {
                 self.session.liveness().hold(unlisted.into_iter(), number).await?;
             }
-            // A gift may have been made during that prune. One that is lost must not stop all commits.
+            // A gift may have been created during that prune. A lost gift must not block all commits, so lost stripes
+            // are ignored here.
             let mut pinned = PinnedGifts::by(&self.session, Box::pin(self.gifts()).await?).await.stripes();
             pinned.retain(|stripe| !live_set.lists(stripe));
             if !pinned.is_empty() {
-                self.session.liveness().hold_what_is_left(pinned.into_iter(), number).await?;
+                self.session.liveness().hold_remaining(pinned.into_iter(), number).await?;
             }
         }
         self.joined.mixed = self.draws;
@@ -352,19 +378,21 @@ pub async fn settle(writer: &mut Writer) -> Result<&State, SessionError> {
     Ok(&writer.base)
 }
 
-/// Whether the next commit would have the same files as the base.
+/// Returns whether the next commit would have the same files as the writer's base state.
 pub(crate) fn has_files_of_base(writer: &Writer) -> bool {
     let [base, next] = [&writer.base.root, &writer.joined.files].map(|root| root.as_ref().map(|root| root.id));
     base == next
 }
 
-/// Carries out a plan: repacks, commits, and has nodes free the dead stripes. Those stay in the trash for some days
-/// ([`Session::forgotten`]). Fails on any unreadable part that has not been dropped.
+/// Executes a plan: repacks, commits, and has the nodes free the dead stripes. Those stay in the trash for some days
+/// (see `Maintenance::forgotten`).
+///
+/// Fails if any unreadable part has not been dropped first.
 pub async fn prune(writer: Writer, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
     Ok(prune_naming_gifts(writer, plan, progress).await?.0)
 }
 
-/// Also returns what it has found about gifts.
+/// Like `prune`, but also returns the gifts whose stripes were kept.
 pub(crate) async fn prune_naming_gifts(
     mut writer: Writer,
     plan: &Plan,
@@ -373,19 +401,22 @@ pub(crate) async fn prune_naming_gifts(
     writer.session.may_remove()?;
     refuse_newer(&writer.joined.unheard, "a backup of another device")?;
     if writer.joined.unheard.iter().any(|unheard| unheard.cause == Cause::Blocked) {
-        // The part of the list that was in their way may have been dropped since.
-        (writer.heard, writer.takes_remains) = (None, true);
+        // The lost part of the snapshot list that blocked their merge may have been dropped since, so try again.
+        writer.heard = None;
+        writer.takes_remains = true;
         writer.checkpoint(progress).await?;
         writer.takes_remains = false;
     }
     if let Some(unheard) = writer.joined.unheard.first() {
         return Err(SessionError::Unheard(unheard.to_string()));
     }
+
     writer.upload.name_live_set(writer.joined.live_set.0 + 1);
     progress.total.store(plan.moves, Ordering::Relaxed);
     let moved =
         repack::vacate(&mut writer, Vacating { leaving: &plan.sparse, lost: &plan.lost, until_ms: u64::MAX }, progress)
             .await?;
+
     // Others may have pruned meanwhile. Everything written from now on, including the list, survives this live set.
     let number = writer.joined.live_set.0 + 1;
     writer.upload.name_live_set(number);
@@ -397,6 +428,7 @@ pub(crate) async fn prune_naming_gifts(
     let list = listing.encode();
     LiveSet::decode(&list).map_err(unwritable("the list of live blocks"))?;
     let list = writer.upload.put_plain(list).await?;
+
     writer.joined.live_set = (number, Digest(list.0));
     writer.dirty = true;
     writer.moved = true;
@@ -413,14 +445,14 @@ pub(crate) async fn prune_naming_gifts(
     Ok((Pruned { committed, moved, live_set }, gifts))
 }
 
-/// Restores a forgotten snapshot in the next commit, which fails if too little of it is left.
-/// [`Writer::check_left`] reports the missing data beforehand.
+/// Restores a forgotten snapshot in the next commit. That commit fails if too little of the data is left;
+/// `check_restorable` reports the missing data beforehand.
 pub async fn bring_back(writer: &mut Writer, forgotten: &ListedSnapshot) -> Result<ListedSnapshot, SessionError> {
     writer.joined.mixed = true;
     writer.enter(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
 }
 
-/// Fails if part of a forgotten snapshot is gone. Places a hold on the rest.
+/// Fails if part of a forgotten snapshot has been deleted. Otherwise places a hold on its stripes.
 pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(), SessionError> {
     let (number, _) = writer.joined.live_set;
     if number == 0 {
@@ -439,24 +471,27 @@ pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(
         Some(broken) => return Err(broken.why),
         None => {}
     }
+
     let live_set = writer.session.liveness().live_set_of(writer.joined.live_set).await?;
     let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)).collect();
-    // A hold takes shards out of the trash. If too few are left, every member would hear that data is lost.
-    let lost = match writer.session.cluster().auditor().missing_among(&unlisted).await {
-        none if none.stripes.is_empty() => {
-            writer.session.liveness().hold_what_is_left(unlisted.into_iter(), number).await?
-        }
-        some => Lost { stripes: some.stripes.into_keys().collect(), silent: some.silent },
+    // A hold takes shards out of the trash. If too few of them are left, every member would be notified of a data loss,
+    // so check first.
+    let missing = writer.session.cluster().auditor().missing_among(&unlisted).await;
+    let lost = if missing.stripes.is_empty() {
+        writer.session.liveness().hold_remaining(unlisted.into_iter(), number).await?
+    } else {
+        FailedHolds { stripes: missing.stripes.into_keys().collect(), silent: missing.silent }
     };
     if lost.stripes.is_empty() {
         return Ok(());
     }
-    let mut all = Traversal::over(reader.keys(), files);
+    // Find one affected file to name in the error.
+    let mut traversal = Traversal::over(reader.keys(), files);
     let mut example = None;
     while example.is_none()
-        && let Some(met) = all.next(&reader).await
+        && let Some(visited) = traversal.next(&reader).await
     {
-        if let (Some(at), Visit::Chunk(path, _)) = (met.place(), met) {
+        if let (Some(at), Visit::Chunk(path, _)) = (visited.place(), visited) {
             example = lost.stripes.contains(&at.stripe).then(|| String::from_utf8_lossy(&path).into_owned());
         }
     }
@@ -464,31 +499,33 @@ pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(
     Err(too_late(bytes, example, lost.silent.len()))
 }
 
-/// Places a hold on all that is left of the next commit's stripes. A state that follows a lost one cannot tell
-/// which of them the last live set has put into the trash.
+/// Places a hold on whatever is left of the next commit's stripes. A state that replaces a lost state cannot determine
+/// which of them the last live set has moved to the trash.
 pub async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
     let needed = needed(writer, &Progress::default()).await?;
-    writer.session.liveness().hold_what_is_left(needed.stripes(), writer.joined.live_set.0).await.map(drop)
+    writer.session.liveness().hold_remaining(needed.stripes(), writer.joined.live_set.0).await.map(drop)
 }
 
-/// Flushes, and returns what the next commit needs.
+/// Flushes, and returns the stripes that the next commit needs.
 async fn needed(writer: &mut Writer, progress: &Progress) -> Result<Footprint, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     let survey = reader.survey(trees).await;
-    pass_over(writer, survey.broken).await.map(|()| survey.footprint)
+    fail_unless_tolerated(writer, survey.broken).await.map(|()| survey.footprint)
 }
 
-/// The stripes for a live set's list. What the list lacks is deleted, so this takes no footprint from the catalog:
-/// it walks all trees, and verifies each node and list against the hash in its parent.
+/// Returns the stripes for a new live set.
+///
+/// Nodes delete whatever the live set omits, so this does not trust the footprints cached in the catalog. It walks all
+/// trees, and verifies each tree node and chunk list against the hash in its parent.
 pub(crate) async fn alive(writer: &mut Writer, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     // The survey fetches in batches what the catalog lacks.
     drop(reader.survey(trees.clone()).await);
-    let mut all = Traversal::over(reader.keys(), trees);
+    let mut traversal = Traversal::over(reader.keys(), trees);
     let mut alive = BTreeSet::new();
     let mut broken = Vec::new();
-    while let Some(met) = all.next(&reader).await {
-        match met {
+    while let Some(visited) = traversal.next(&reader).await {
+        match visited {
             Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => {
                 alive.insert(pointer.sealed().map_err(VaultError::from)?.stripe);
             }
@@ -496,11 +533,12 @@ pub(crate) async fn alive(writer: &mut Writer, progress: &Progress) -> Result<BT
             Visit::Wrong(part) => broken.push(part),
         }
     }
-    pass_over(writer, broken).await.map(|()| alive)
+    fail_unless_tolerated(writer, broken).await.map(|()| alive)
 }
 
-/// Fails on any unreadable part, as all below it is unknown. A writer that takes remains accepts final losses.
-async fn pass_over(writer: &Writer, broken: Vec<Broken>) -> Result<(), SessionError> {
+/// Fails on any unreadable part, because the stripes below it are unknown. A writer that accepts partial data
+/// (`takes_remains`) tolerates losses that appear permanent.
+async fn fail_unless_tolerated(writer: &Writer, broken: Vec<Broken>) -> Result<(), SessionError> {
     let mut lost = HashMap::new();
     let mut why = None;
     for part in broken {

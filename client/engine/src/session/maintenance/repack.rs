@@ -1,8 +1,9 @@
-//! Repacks the live contents of some stripes into new stripes with the current scheme.
+//! Moves the live contents of selected stripes into new stripes with the current scheme. Prune, recode and repair use
+//! it.
 //!
-//! One walk copies the chunks. Every few minutes the trees are pointed to the copies and committed, which reads only
-//! the parts that have such a chunk. After an interruption, the chunk index has the copies that were not committed.
-//! Files, snapshots, their times and all ids stay the same.
+//! One traversal *copies* the chunks. Every few minutes the trees are *linked* to the copies and committed, which reads
+//! only the subtrees that contain such a chunk. After an interruption, the copies that were not committed are found
+//! through the chunk index. Files, snapshots, their times and all ids stay the same.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -24,10 +25,10 @@ use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};
 use crate::vault::tree::{self, NodeCache, Relocated, Root, Subtree};
 use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 
-/// Bytes of chunks that are fetched and sealed at once: two stripes.
-const AHEAD: u64 = 32 << 20;
+/// The most bytes of chunks that are being fetched and sealed at once: two stripes.
+const MAX_BYTES_IN_FLIGHT: u64 = 32 << 20;
 
-/// Most copies between two checkpoints. They take 25 MB of memory.
+/// The most copies between two checkpoints. Their locations take 25 MB of memory.
 pub(super) const COPIES: usize = 200_000;
 
 /// The result of repacking.
@@ -41,35 +42,40 @@ pub struct Moved {
     pub why: Option<SessionError>,
 }
 
-/// What is to move.
+/// The stripes that a repack empties, and its deadline.
 pub(super) struct Vacating<'a> {
+    /// The stripes whose live data is moved.
     pub(super) leaving: &'a HashSet<StripeId>,
     /// Lost stripes. A tree node in one is readable only if an identical node is stored elsewhere.
     pub(super) lost: &'a HashSet<StripeId>,
-    /// The time of day at which the rest is left for a later run, in milliseconds since 1970.
+    /// The time at which the rest is left to a later run, in milliseconds since 1970.
     pub(super) until_ms: u64,
 }
 
-/// The new place of a chunk, if it has one.
-type NewPlace<'a> = &'a (dyn Fn(&ChunkRef) -> Option<PendingPointer> + Sync);
+/// Returns the new location of a chunk, if it has one.
+type NewLocation<'a> = &'a (dyn Fn(&ChunkRef) -> Option<PendingPointer> + Sync);
 
-/// Copies the chunks of the leaving stripes.
+/// Copies the live chunks out of the stripes that are being emptied.
 #[derive(Default)]
-struct Copier {
-    /// Sound stripes that an interrupted run has stored.
+struct ChunkCopier {
+    /// Healthy stripes that an interrupted run has stored. Copies in them are reused.
     adopted: HashSet<StripeId>,
-    under_way: VecDeque<(ChunkRef, Pointer, Moving)>,
-    bytes_under_way: u64,
-    /// The old places of all chunks that were copied, and the fingerprints of those that could not be.
+    /// The chunks being fetched and sealed, oldest first, each with its old location.
+    in_flight: VecDeque<(ChunkRef, Pointer, Moving)>,
+    bytes_in_flight: u64,
+    /// The old locations of all copied chunks.
     copied: Footprint,
+    /// The fingerprints of the chunks that could not be read.
     failed: HashSet<u128>,
-    /// Since the last checkpoint: the new places by the references' fingerprints, and the stripes that were left.
-    places: HashMap<u128, PendingPointer>,
+    /// The new locations since the last checkpoint, by the fingerprint of the chunk reference.
+    locations: HashMap<u128, PendingPointer>,
+    /// The stripes that chunks were copied out of since the last checkpoint.
     touched: HashSet<StripeId>,
     moved: Moved,
 }
 
-impl Copier {
+impl ChunkCopier {
+    /// Starts copying the chunk stored at `at`, unless it has been handled already.
     async fn begin(
         &mut self,
         upload: &mut Upload,
@@ -77,31 +83,33 @@ impl Copier {
         at: Pointer,
         progress: &Progress,
     ) -> Result<(), SessionError> {
-        let mark = mark_chunk(&chunk, 0);
-        if self.copied.covers(&at) || self.failed.contains(&mark) || self.under_way.iter().any(|it| it.0 == chunk) {
+        let fingerprint = mark_chunk(&chunk, 0);
+        let is_in_flight = |(pending, _, _): &(ChunkRef, Pointer, Moving)| *pending == chunk;
+        if self.copied.covers(&at) || self.failed.contains(&fingerprint) || self.in_flight.iter().any(is_in_flight) {
             return Ok(());
         }
         match upload.copy_of(&chunk, &self.adopted) {
-            Some(copy) => self.note(&chunk, &at, copy, progress),
+            Some(copy) => self.record_copy(&chunk, &at, copy, progress),
             None => {
-                self.bytes_under_way += window_cost(chunk.size);
-                self.under_way.push_back((chunk.clone(), at, upload.begin_moving(chunk)));
+                self.bytes_in_flight += window_cost(chunk.size);
+                self.in_flight.push_back((chunk.clone(), at, upload.begin_moving(chunk)));
             }
         }
-        self.finish_to(AHEAD, upload, progress).await
+        self.drain_to(MAX_BYTES_IN_FLIGHT, upload, progress).await
     }
 
-    /// Packs the oldest chunks until only so many bytes are under way.
-    async fn finish_to(&mut self, most: u64, upload: &mut Upload, progress: &Progress) -> Result<(), SessionError> {
-        while self.bytes_under_way > most
-            && let Some((chunk, at, moving)) = self.under_way.pop_front()
+    /// Packs the oldest chunks until at most `max_bytes` are in flight.
+    async fn drain_to(&mut self, max_bytes: u64, upload: &mut Upload, progress: &Progress) -> Result<(), SessionError> {
+        while self.bytes_in_flight > max_bytes
+            && let Some((chunk, at, moving)) = self.in_flight.pop_front()
         {
-            self.bytes_under_way -= window_cost(chunk.size);
+            self.bytes_in_flight -= window_cost(chunk.size);
             match moving.await.map_err(|error| SessionError::Internal(error.to_string()))? {
-                Ok(sealed) => self.note(&chunk, &at, upload.pack_moved(&sealed, progress).await?, progress),
+                Ok(sealed) => self.record_copy(&chunk, &at, upload.pack_moved(&sealed, progress).await?, progress),
                 Err(error) => {
                     self.failed.insert(mark_chunk(&chunk, 0));
-                    (self.moved.left, self.moved.why) = (self.moved.left + 1, Some(error));
+                    self.moved.left += 1;
+                    self.moved.why = Some(error);
                 }
             }
             upload.report(progress);
@@ -109,8 +117,8 @@ impl Copier {
         Ok(())
     }
 
-    fn note(&mut self, chunk: &ChunkRef, at: &Pointer, copy: PendingPointer, progress: &Progress) {
-        self.places.insert(mark_chunk(chunk, 0), copy);
+    fn record_copy(&mut self, chunk: &ChunkRef, at: &Pointer, copy: PendingPointer, progress: &Progress) {
+        self.locations.insert(mark_chunk(chunk, 0), copy);
         self.copied.add(at, false);
         self.touched.insert(at.stripe);
         self.moved.chunks += 1;
@@ -118,21 +126,26 @@ impl Copier {
     }
 }
 
-/// An upload that points trees to the copies, and moves their own nodes and lists.
-struct Linker<'a> {
+/// The tree nodes and chunk lists that could not be moved.
+#[derive(Default)]
+pub(super) struct UnreadableParts {
+    count: u64,
+    last_error: Option<SessionError>,
+}
+/// Wraps an upload to point trees to the copies, and to move the tree nodes and chunk lists themselves.
+struct TreeLinker<'a> {
     upload: &'a mut Upload,
     job: &'a Vacating<'a>,
-    new_place: NewPlace<'a>,
-    /// The parts that need no look.
+    new_location: NewLocation<'a>,
+    /// The fingerprints of the subtrees that are unaffected and can be skipped.
     others: HashSet<u128>,
-    /// The unreadable nodes and lists, and one of the errors.
-    left: (u64, Option<SessionError>),
-    /// When the next checkpoint is due, provided that `any` object has moved.
+    unreadable: UnreadableParts,
+    /// When the next checkpoint is due, provided that an object has been stored.
     until: Instant,
-    any: bool,
+    has_stored: bool,
 }
 
-impl NodeStore for Linker<'_> {
+impl NodeStore for TreeLinker<'_> {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         self.upload.load(pointer).await
     }
@@ -142,12 +155,12 @@ impl NodeStore for Linker<'_> {
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
-        self.any = true;
+        self.has_stored = true;
         self.upload.store(object).await
     }
 }
 
-impl Relocate for Linker<'_> {
+impl Relocate for TreeLinker<'_> {
     fn leaves(&self, pointer: &PendingPointer) -> bool {
         matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.leaving.contains(stripe))
     }
@@ -161,7 +174,7 @@ impl Relocate for Linker<'_> {
     }
 
     fn is_enough(&self) -> bool {
-        self.any && Instant::now() >= self.until
+        self.has_stored && Instant::now() >= self.until
     }
 
     fn leave(&mut self, why: VaultError) -> Result<(), VaultError> {
@@ -169,20 +182,21 @@ impl Relocate for Linker<'_> {
         if !is_loss(&why) {
             return Err(why.into());
         }
-        self.left = (self.left.0 + 1, Some(why));
+        self.unreadable.count += 1;
+        self.unreadable.last_error = Some(why);
         Ok(())
     }
 
     async fn relocate(&mut self, mut chunks: Vec<ChunkRef>) -> Result<Vec<ChunkRef>, VaultError> {
         for chunk in &mut chunks {
-            chunk.pointer = (self.new_place)(chunk).unwrap_or(chunk.pointer);
+            chunk.pointer = (self.new_location)(chunk).unwrap_or(chunk.pointer);
         }
         Ok(chunks)
     }
 }
 
-/// Moves all live data out of the leaving stripes, and any readable tree parts out of the lost ones. Unreadable
-/// data stays. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
+/// Moves all live data out of the job's stripes, and any readable tree parts out of the lost stripes. Unreadable data
+/// stays where it is. Long runs make checkpoints, and `Writer::commit` commits the rest.
 pub(super) fn vacate<'a>(
     writer: &'a mut Writer,
     job: Vacating<'a>,
@@ -196,62 +210,72 @@ pub(super) fn vacate<'a>(
             return Ok(Moved::default());
         }
         let scheme = writer.upload.scheme();
-        let mut copier = Copier::default();
+        let mut copier = ChunkCopier::default();
         for (stripe, proved) in dedup::open_index(writer).await? {
-            let is_sound = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
-            copier.adopted.extend(Some(stripe).filter(|stripe| is_sound && !job.leaving.contains(stripe)));
+            let is_healthy = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
+            if is_healthy && !job.leaving.contains(&stripe) {
+                copier.adopted.insert(stripe);
+            }
         }
-        let is_whole = copy_all(writer, &job, &mut copier, progress).await?;
-        let wanted = |it: &StripeId| match is_whole {
-            true => job.leaving.contains(it) || job.lost.contains(it),
-            false => copier.touched.contains(it),
+
+        let is_complete = copy_all(writer, &job, &mut copier, progress).await?;
+        let wanted = |stripe: &StripeId| {
+            if is_complete {
+                job.leaving.contains(stripe) || job.lost.contains(stripe)
+            } else {
+                copier.touched.contains(stripe)
+            }
         };
-        let new_place = |chunk: &ChunkRef| copier.places.get(&mark_chunk(chunk, 0)).copied();
-        let (left, why) = link(writer, &job, &new_place, &wanted, progress).await?;
-        Ok(Moved { left: copier.moved.left + left, why: why.or(copier.moved.why), ..copier.moved })
+        let new_location = |chunk: &ChunkRef| copier.locations.get(&mark_chunk(chunk, 0)).copied();
+        let unreadable = link(writer, &job, &new_location, &wanted, progress).await?;
+        Ok(Moved {
+            left: copier.moved.left + unreadable.count,
+            why: unreadable.last_error.or(copier.moved.why),
+            ..copier.moved
+        })
     })
 }
 
-/// Returns false if the time was up before the end.
+/// Copies all live chunks out of the job's stripes. Returns false if the deadline passed first.
 async fn copy_all(
     writer: &mut Writer,
     job: &Vacating<'_>,
-    copier: &mut Copier,
+    copier: &mut ChunkCopier,
     progress: &Progress,
 ) -> Result<bool, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     let others = reader.survey_for(trees.clone(), &|stripe| job.leaving.contains(stripe)).await.others;
-    let mut all = Traversal::over(reader.keys(), trees).without(others);
-    let mut is_whole = true;
-    while is_whole && let Some(met) = all.next(&reader).await {
-        // Linking counts the unreadable parts.
-        let (Some(at), Visit::Chunk(_, chunk)) = (met.place(), met) else { continue };
+    let mut traversal = Traversal::over(reader.keys(), trees).without(others);
+    let mut is_complete = true;
+    while is_complete && let Some(visit) = traversal.next(&reader).await {
+        // Unreadable parts are skipped here, and counted by `link`.
+        let (Some(at), Visit::Chunk(_, chunk)) = (visit.place(), visit) else { continue };
         if !job.leaving.contains(&at.stripe) {
             continue;
         }
         copier.begin(&mut writer.upload, chunk, at, progress).await?;
-        is_whole = writer.session.now_ms() < job.until_ms;
-        if is_whole && (writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.places.len() >= COPIES) {
-            copier.finish_to(0, &mut writer.upload, progress).await?;
-            let places = std::mem::take(&mut copier.places);
+        is_complete = writer.session.now_ms() < job.until_ms;
+        if is_complete && (writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.locations.len() >= COPIES) {
+            copier.drain_to(0, &mut writer.upload, progress).await?;
+            let locations = std::mem::take(&mut copier.locations);
             let touched = std::mem::take(&mut copier.touched);
-            let new_place = |chunk: &ChunkRef| places.get(&mark_chunk(chunk, 0)).copied();
-            link(writer, job, &new_place, &|stripe| touched.contains(stripe), progress).await?;
+            let new_location = |chunk: &ChunkRef| locations.get(&mark_chunk(chunk, 0)).copied();
+            link(writer, job, &new_location, &|stripe| touched.contains(stripe), progress).await?;
             writer.try_checkpoint(progress).await?;
         }
     }
-    copier.finish_to(0, &mut writer.upload, progress).await?;
-    Ok(is_whole)
+    copier.drain_to(0, &mut writer.upload, progress).await?;
+    Ok(is_complete)
 }
 
-/// Rewrites the parts that have a `wanted` stripe. Returns how many nodes and lists are unreadable, and why.
+/// Rewrites the subtrees that refer to a `wanted` stripe, so that they point to the new locations.
 pub(super) async fn link(
     writer: &mut Writer,
     job: &Vacating<'_>,
-    new_place: NewPlace<'_>,
+    new_location: NewLocation<'_>,
     wanted: &(dyn Fn(&StripeId) -> bool + Sync),
     progress: &Progress,
-) -> Result<(u64, Option<SessionError>), SessionError> {
+) -> Result<UnreadableParts, SessionError> {
     loop {
         let (mut reader, trees) = writer.stored_trees(progress).await?;
         reader.source = writer.upload.source.clone();
@@ -259,20 +283,29 @@ pub(super) async fn link(
         let snapshots = writer.joined.snapshots.clone();
         let others = reader.survey_for(trees, wanted).await.others;
         let until = Instant::now() + CHECKPOINT_INTERVAL / 4;
-        let mut linker =
-            Linker { upload: &mut writer.upload, job, new_place, others, left: (0, None), until, any: false };
+        let mut linker = TreeLinker {
+            upload: &mut writer.upload,
+            job,
+            new_location,
+            others,
+            unreadable: UnreadableParts::default(),
+            until,
+            has_stored: false,
+        };
         let mut nodes = Relocated::new();
         let new_files = tree::relocate(&mut linker, reader.keys(), &files, &mut nodes).await?;
         let new_snapshots = tree::relocate(&mut linker, reader.keys(), &snapshots, &mut nodes).await?;
         let is_enough = linker.is_enough();
-        let left = linker.left;
+        let unreadable = linker.unreadable;
         let place = |root: &Root| root.as_ref().map(|root| root.pointer);
         if place(&new_files) != place(&files) || place(&new_snapshots) != place(&snapshots) {
-            (writer.joined.files, writer.joined.snapshots) = (new_files, new_snapshots);
-            (writer.dirty, writer.moved) = (true, true);
+            writer.joined.files = new_files;
+            writer.joined.snapshots = new_snapshots;
+            writer.dirty = true;
+            writer.moved = true;
         }
         if !is_enough {
-            return Ok(left);
+            return Ok(unreadable);
         }
         writer.try_checkpoint(progress).await?;
     }

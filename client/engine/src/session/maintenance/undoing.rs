@@ -1,10 +1,11 @@
-//! Brings back what a vault had at an earlier time, beside what is new.
+//! Undo: restores the snapshots and files that a vault had at an earlier time, and keeps everything that is newer.
 //!
-//! A file that has changed stays as it is, unless the undo reverts: it then gets its old contents back, and the newer
-//! version stays next to it under another name. A file group is treated as one file.
+//! A file that has changed stays as it is, unless the undo *reverts*. The file then gets its old contents back, and the
+//! newer version is kept next to it under another name. A file group is treated as one file.
 //!
-//! Usually the old is added to the newest state. After a theft the new is added to the old state instead, since ids do
-//! not cover where data lies: a thief's tree may look unchanged and lead nowhere.
+//! Normally the old entries are added to the newest state. After a theft the undo is *rebased*: the new entries are
+//! added to the old state instead. The reason is that ids do not cover where data is stored, so a thief's tree may look
+//! unchanged while its pointers lead nowhere.
 
 mod groups;
 mod remains;
@@ -31,31 +32,32 @@ use crate::vault::merge::marked_name;
 use crate::vault::snapshot::{Identity, TAGS_LIMIT};
 use crate::vault::tree::Difference;
 
-/// Most names tried for a file that must stand aside.
+/// The most alternative names that are tried for an entry whose own name is taken.
 const NAMES: u32 = 1000;
 
-/// What to bring back. Times are milliseconds since 1970; one before the history means its beginning.
+/// Selects what an undo restores. Times are milliseconds since 1970. A time before the start of the history means its
+/// start.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Undo {
-    /// The files that existed then come back.
+    /// The files that existed at this time are restored.
     pub since_ms: u64,
-    /// All snapshots and files that were deleted after this time return too. Default: `since_ms`.
+    /// All snapshots and files that were deleted after this time are restored too. Defaults to `since_ms`.
     pub deleted_since_ms: Option<u64>,
-    /// Files that have changed since then get their old contents back.
+    /// Whether files that have changed since `since_ms` get their old contents back.
     pub reverts: bool,
-    /// Build on nothing that was written after `since_ms`. This implies `reverts`.
+    /// Whether to build on nothing that was written after `since_ms`. This implies `revert`.
     pub distrusts: bool,
 }
 
 impl Undo {
-    /// Brings back what was deleted after this time.
+    /// Returns the options that restore everything deleted after `since_ms`.
     #[must_use]
     pub fn since(since_ms: u64) -> Self {
         Self { since_ms, ..Self::default() }
     }
 }
 
-/// What was brought back.
+/// Counts of what an undo has restored.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Undone {
     /// The time of the state that the files come from, in milliseconds since 1970.
@@ -64,13 +66,13 @@ pub struct Undone {
     pub snapshots: u64,
     /// Files that were missing.
     pub files: u64,
-    /// Files that have their old contents again. The newer version of each stands beside it.
+    /// Files that have their old contents again. The newer version is kept next to each.
     pub reverted: u64,
     /// Files that have changed, and were left as they are.
     pub changed: u64,
-    /// Databases and repositories that have lost files, and whose old state now stands beside them.
+    /// Databases and repositories that have lost files, and whose old state was restored next to them.
     pub older_copies: u64,
-    /// Databases and repositories that cannot be read completely, and whose readable files now stand beside them.
+    /// Databases and repositories that cannot be read completely, and whose readable files were restored next to them.
     pub incomplete_copies: u64,
     /// Snapshots, files and parts of lists that were left out, because they cannot be read now.
     pub unreadable: u64,
@@ -82,32 +84,34 @@ impl ListedSnapshot {
     }
 }
 
+/// One run of an undo.
 struct Undoing<'a> {
     session: &'a Session,
     writer: Writer,
     remains: Remains<'a>,
-    /// The writer began with the old state.
+    /// The writer started from the old state instead of the newest one.
     is_rebased: bool,
     reverts: bool,
     done: Undone,
 }
 
 impl Maintenance<'_> {
-    /// Brings back snapshots and present files as they were, beside what is new, in one commit.
+    /// Restores earlier snapshots and live files in one commit, keeping everything that is newer.
     pub async fn undo(self, past: &Past, options: &Undo) -> Result<Undone, SessionError> {
-        Box::pin(undo(self.session, past, options)).await
+        Box::pin(run_undo(self.session, past, options)).await
     }
 }
 
-pub(crate) async fn undo(session: &Session, past: &Past, undo: &Undo) -> Result<Undone, SessionError> {
+async fn run_undo(session: &Session, past: &Past, options: &Undo) -> Result<Undone, SessionError> {
     session.may_remove()?;
     let first_ms = past.begins_ms().ok_or(SessionError::NoHistory(None))?;
-    let since_ms = undo.since_ms.max(first_ms);
+    let since_ms = options.since_ms.max(first_ms);
     let then = past.at(since_ms).await?;
     let mut done = Undone::default();
-    let is_rebased = undo.distrusts && past.moments().iter().any(|it| it.time_ms == then.committed_ms && !it.is_swept);
+    let is_rebased = options.distrusts
+        && past.moments().iter().any(|moment| moment.time_ms == then.committed_ms && !moment.is_swept);
     let (writer, now) = if is_rebased {
-        let (writer, now) = rebased(session, past, since_ms).await?;
+        let (writer, now) = rebased_writer(session, past, since_ms).await?;
         done.unreadable += u64::from(now.as_ref().is_none_or(State::lacks_commits));
         (writer, now.unwrap_or_else(|| State { root: None, snapshots: None, ..then.clone() }))
     } else {
@@ -121,24 +125,24 @@ pub(crate) async fn undo(session: &Session, past: &Past, undo: &Undo) -> Result<
         writer,
         remains: Remains::new(session),
         is_rebased,
-        reverts: undo.reverts || undo.distrusts,
+        reverts: options.reverts || options.distrusts,
         done,
     };
 
-    // The state that held at a time was committed before it.
-    let deleted_since_ms = undo.deleted_since_ms.unwrap_or(since_ms).clamp(first_ms, since_ms);
+    // The state that was current at a given time was committed before that time, so it is added separately.
+    let deleted_since_ms = options.deleted_since_ms.unwrap_or(since_ms).clamp(first_ms, since_ms);
     let later = past.moments().iter().filter(|moment| moment.time_ms > deleted_since_ms);
     let mut states = Vec::from_iter(past.at(deleted_since_ms).await);
     states.extend(past.states(later.collect()).await);
-    undoing.snapshots(past, &then, &states, &now).await?;
-    undoing.files(&then, &now).await?;
-    undoing.files_in_between(&states, &now).await?;
+    undoing.restore_snapshots(past, &then, &states, &now).await?;
+    undoing.restore_files(&then, &now).await?;
+    undoing.restore_intermediate_files(&states, &now).await?;
     undoing.commit().await
 }
 
-/// A writer that supersedes all heads with the state at that time, and the newest state if it can be read.
-/// A gift that has ended since then stays ended.
-async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
+/// Returns a writer that supersedes all heads with the state at `time_ms`, and the newest state if it is readable.
+/// Gifts that have ended since then stay ended.
+async fn rebased_writer(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
     let heads = writer::quorum(session, QUORUM_WAIT).await?;
     let coded = session.inner.profile().coded;
     let now = session.history().state_of(&heads).await.ok();
@@ -146,11 +150,12 @@ async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer
     if writer.base.heads > 0 {
         return Err(SessionError::Contended { attempts: 1 });
     }
-    // That writer has taken the vault for empty.
+    // Opening that writer treated the vault as empty, which reset the recorded scheme.
     session.change_profile(|profile| home::VaultSettings { coded, ..profile })?;
     let mut old = Joined::default();
     session.history().join(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
-    (writer.joined.files, writer.joined.snapshots) = (old.files, old.snapshots);
+    writer.joined.files = old.files;
+    writer.joined.snapshots = old.snapshots;
     let open = match &now {
         Some(now) => GiftRecord::open(session, now).await.unwrap_or_default(),
         None => Vec::new(),
@@ -168,8 +173,8 @@ impl Undoing<'_> {
         Ok(listed)
     }
 
-    /// Makes the owner's own those of these snapshots that a nightly device has made before it was stolen.
-    async fn vouch_for(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
+    /// Takes over, as the owner's own, the snapshots that a nightly device made before it was stolen.
+    async fn adopt_snapshots(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
         for listed in before_theft {
             if listed.by.is_some_and(|by| self.session.devices().is_nightly(by))
                 && !self.session.snapshot_list().owns(&listed)
@@ -180,7 +185,8 @@ impl Undoing<'_> {
         Ok(())
     }
 
-    async fn snapshots(
+    /// Restores the snapshots that one of `states` lists and `now` lacks, if their data is still available.
+    async fn restore_snapshots(
         &mut self,
         past: &Past,
         then: &State,
@@ -191,40 +197,44 @@ impl Undoing<'_> {
         let before = self.listed(then).await?;
         let old = BTreeSet::from_iter(before.iter().map(ListedSnapshot::identity));
         if self.is_rebased {
-            self.vouch_for(before).await?;
+            self.adopt_snapshots(before).await?;
         }
         let mut kept = if self.is_rebased { old.clone() } else { present.clone() };
         let table = self.session.cluster().members().table();
-        let mut gone = BTreeSet::new();
-        let mut returning = Vec::<ListedSnapshot>::new();
+        let mut unavailable = BTreeSet::new();
+        let mut restored = Vec::<ListedSnapshot>::new();
         let mut later_tags = BTreeMap::<Identity, BTreeSet<String>>::new();
         for state in states.iter().chain([now]) {
             let moment =
                 past.moments().iter().find(|it| it.time_ms == state.committed_ms && it.time_ms > then.committed_ms);
-            // What a thief has added must neither be the latest, nor lend its chunks to later backups.
+            // Snapshots that a thief has added stay attributed to the thief, so that they neither count as the latest
+            // nor supply chunks to later backups.
             let thief = moment
                 .map(|it| it.device())
                 .filter(|it| self.is_rebased && table.vault_states().distrusts(self.session.vault_id(), *it));
             for listed in self.listed(state).await? {
                 let identity = listed.identity();
-                if let Some(tags) = later_tags.get_mut(&identity).filter(|_| thief.is_none()) {
+                if thief.is_none()
+                    && let Some(tags) = later_tags.get_mut(&identity)
+                {
                     tags.extend(listed.snapshot.tags.iter().cloned());
                 }
                 // A backup replaces its own incomplete snapshots.
                 let is_wanted = listed.snapshot.complete || old.contains(&identity) || present.contains(&identity);
-                if !is_wanted || kept.contains(&identity) || gone.contains(&identity) {
+                if !is_wanted || kept.contains(&identity) || unavailable.contains(&identity) {
                     continue;
                 }
                 if self.remains.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
-                    returning.push(ListedSnapshot { by: listed.by.or(thief), ..listed });
+                    restored.push(ListedSnapshot { by: listed.by.or(thief), ..listed });
                     later_tags.insert(identity.clone(), BTreeSet::new());
                     kept.insert(identity);
                 } else {
-                    gone.insert(identity);
+                    unavailable.insert(identity);
                 }
             }
         }
-        for mut listed in returning {
+
+        for mut listed in restored {
             // A tag protects a snapshot from retention, so it must return with the snapshot.
             let later = later_tags.remove(&listed.identity()).unwrap_or_default();
             let tags = &mut listed.snapshot.tags;
@@ -236,7 +246,8 @@ impl Undoing<'_> {
             }
             pruning::bring_back(&mut self.writer, &listed).await?;
         }
-        // The nodes may have thinned out a short-lived state, to which the later commits still lead.
+
+        // The nodes may have dropped a short-lived state from their history, but later commits still lead to it.
         for listed in self.session.maintenance().forgotten(now).await.unwrap_or_default() {
             let is_wanted =
                 listed.snapshot.complete && states.first().is_some_and(|it| listed.snapshot.time_ms > it.committed_ms);
@@ -246,38 +257,36 @@ impl Undoing<'_> {
             {
                 let is_late = self.is_rebased && listed.snapshot.time_ms > then.committed_ms;
                 kept.insert(listed.identity());
-                pruning::bring_back(
-                    &mut self.writer,
-                    &ListedSnapshot { by: listed.by.or(listed.snapshot.device.filter(|_| is_late)), ..listed },
-                )
-                .await?;
+                let by = if is_late { listed.by.or(listed.snapshot.device) } else { listed.by };
+                pruning::bring_back(&mut self.writer, &ListedSnapshot { by, ..listed }).await?;
             }
         }
         self.done.snapshots = kept.difference(&present).count() as u64;
-        self.done.unreadable += gone.len() as u64;
+        self.done.unreadable += unavailable.len() as u64;
         Ok(())
     }
 
-    async fn files(&mut self, then: &State, now: &State) -> Result<(), SessionError> {
+    /// Restores the live files of `then` that `now` lacks or, when reverting, has changed.
+    async fn restore_files(&mut self, then: &State, now: &State) -> Result<(), SessionError> {
         let older = self.session.reader(then);
         let newer = self.session.reader(now);
-        // This asks for many stripes at once.
+        // Query all stripes of the tree in one batch. The answers are cached for the checks of single files below.
         self.remains.has_tree(&older, &then.root).await;
         let mut differences = older.differences(&newer);
         let mut groups = BTreeSet::new();
-        while let Some(difference) = self.next(&mut differences).await? {
+        while let Some(difference) = self.next_difference(&mut differences).await? {
             if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
                 groups.insert(group);
                 continue;
             }
             let Difference { key, left, right } = difference;
-            let is_file = u64::from(!key.ends_with(b"/"));
+            let is_file = !key.ends_with(b"/");
             match (left, right) {
                 (None, Some(new)) if self.is_rebased => _ = self.add(&newer, &key, new).await?,
                 (Some(old), None) if self.is_rebased || self.add(&older, &key, old.clone()).await? => {
-                    self.done.files += is_file
+                    self.done.files += u64::from(is_file);
                 }
-                (Some(old), Some(new)) if is_file == 1 && !self.session.snapshot_list().same_content(&old, &new) => {
+                (Some(old), Some(new)) if is_file && !self.session.snapshot_list().same_content(&old, &new) => {
                     if !self.reverts {
                         self.done.changed += 1;
                         continue;
@@ -285,7 +294,7 @@ impl Undoing<'_> {
                     if !self.is_rebased && !self.is_whole(&older, &old).await {
                         continue;
                     }
-                    // Of the newest state nothing is dropped, unless it is distrusted.
+                    // The newer version is always kept, unless it is distrusted and unreadable.
                     let keeps_new = !self.is_rebased || self.is_whole(&newer, &new).await;
                     self.writer.put_entry(key.clone(), old).await?;
                     self.done.reverted += 1;
@@ -307,13 +316,13 @@ impl Undoing<'_> {
         Ok(())
     }
 
-    /// Brings back the last version of each file that only these states have.
-    async fn files_in_between(&mut self, states: &[State], now: &State) -> Result<(), SessionError> {
+    /// Restores the last version of each file that exists only in the intermediate `states`.
+    async fn restore_intermediate_files(&mut self, states: &[State], now: &State) -> Result<(), SessionError> {
         let mut newer = self.session.reader(now);
         for older in states.iter().rev().filter(|state| state.root.is_some()).map(|it| self.session.reader(it)) {
             let mut differences = older.differences(&newer);
             let mut groups = BTreeSet::new();
-            while let Some(difference) = self.next(&mut differences).await? {
+            while let Some(difference) = self.next_difference(&mut differences).await? {
                 let Difference { key, left: Some(old), right: None } = &difference else { continue };
                 if self.writer.get(key).await?.is_some() {
                     continue;
@@ -333,7 +342,8 @@ impl Undoing<'_> {
         Ok(())
     }
 
-    async fn next(&mut self, differences: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
+    /// Returns the next difference. Unreadable parts are counted and skipped.
+    async fn next_difference(&mut self, differences: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
         loop {
             match differences.next().await {
                 Err(_) if differences.skip().is_some() => self.done.unreadable += 1,
@@ -342,19 +352,20 @@ impl Undoing<'_> {
         }
     }
 
+    /// Returns whether all data of an entry is available. If not, counts the entry as unreadable.
     async fn is_whole(&mut self, reader: &Reader, entry: &Entry) -> bool {
         let is_whole = entry.kind != Kind::Snapshot && self.remains.has_file(reader, entry).await;
         self.done.unreadable += u64::from(!is_whole);
         is_whole
     }
 
-    /// Returns whether the entry is new.
+    /// Adds an entry if its data is available. Returns whether it was added.
     async fn add(&mut self, reader: &Reader, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
         Ok(self.is_whole(reader, &entry).await && self.place(key, entry).await?)
     }
 
-    /// Puts an entry under its name, or beside the file that has it. Where a file and a folder would share a name, it
-    /// goes below `undeleted/`. Returns false if it is there already.
+    /// Puts an entry under its name, or next to the file that already has that name. If a file and a folder would share
+    /// a name, the entry goes below `undeleted/`. Returns false if the entry exists already or no name is free.
     async fn place(&mut self, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
         let mut name = key.clone();
         for number in 1..=NAMES {
@@ -381,7 +392,7 @@ impl Undoing<'_> {
         {
             self.writer.commit().await?;
         } else {
-            // The last live set may leave out even what was never deleted, or have no list at all.
+            // The last live set may omit even stripes that were never deleted, or have no list at all. Replace it.
             pruning::hold_all(&mut self.writer).await?;
             pruning::prune(self.writer, &Plan::default(), &Progress::default()).await?;
         }

@@ -1,7 +1,8 @@
-//! Completes the offline state: fetches the names of all live files into the catalog, and makes that state durable.
+//! Completes the offline state: fetches the *names* (tree nodes and chunk lists) of all live files into the catalog,
+//! and then makes that state durable.
 //!
-//! A mount does that for every state that it reads. Any other session does it after its own commits, in the background
-//! and when it closes. The work follows what has changed.
+//! A mount does this for every state that it reads. Any other session does it after its own commits, in the background
+//! and when it closes. The cost is proportional to what has changed.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,35 +20,37 @@ use crate::session::read::fetch::Source;
 use crate::session::read::traversal::{Traversal, Visit, Whose, mark_node};
 use crate::session::{SessionError, State, is_loss};
 
-/// Parts of a tree that are fetched at once. A few fill a slow connection, and leave programs their turn.
-const PARTS: usize = 4;
+/// The number of tree parts that are fetched concurrently. A few saturate a slow link without starving programs that
+/// read from the mount.
+const CONCURRENT_PARTS: usize = 4;
 
 /// A run of commits completes the offline state at most this often, because that syncs the disk.
-const INTERVAL: Duration = Duration::from_secs(1);
+const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a closing session still fetches names. The next commit or mount continues from there.
-const CLOSING_DEADLINE: Duration = Duration::from_secs(30);
+/// How long a closing session keeps fetching names. The next commit or mount continues from there.
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A session's work on the offline state.
+/// A session's progress in fetching names.
 #[derive(Default)]
 pub(crate) struct NameKeeper {
-    fetched: tokio::sync::Mutex<Fetched>,
-    pending: Mutex<Pending>,
-    /// A mount fetches the names, and decides itself how long that may delay its end.
+    fetched: tokio::sync::Mutex<FetchedNames>,
+    pending: Mutex<PendingNames>,
+    /// Set if a mount fetches the names instead. It decides itself how long that may delay unmounting.
     is_left_to_mount: AtomicBool,
 }
 
-/// What the catalog is known to have.
+/// What the catalog is known to contain.
 #[derive(Default)]
-struct Fetched {
-    /// The fingerprints of whole [parts](crate::session::read::survey).
+struct FetchedNames {
+    /// The fingerprints of the completely fetched [parts](crate::session::read::survey).
     parts: HashSet<u128>,
-    /// The heads of the last state that was fetched whole.
+    /// The heads of the last state that was fetched completely.
     heads: Vec<SignedHead>,
 }
 
+/// The work that remains after this session's commits.
 #[derive(Default)]
-struct Pending {
+struct PendingNames {
     /// The heads of this session's last commit.
     heads: Vec<SignedHead>,
     /// The task that fetches their names, unless it has ended.
@@ -59,7 +62,8 @@ fn are_same(left: &[SignedHead], right: &[SignedHead]) -> bool {
 }
 
 impl<'a> Offline<'a> {
-    /// Makes a state that was read from the cluster the offline one. After an error, the next call goes on from there.
+    /// Fetches the names of a state that was read from the cluster, and makes it the offline state. After an error, the
+    /// next call continues where this one stopped.
     pub(crate) async fn fetch_names(self, state: &State) -> Result<(), SessionError> {
         if !self.has_offline_state() {
             return Ok(());
@@ -67,17 +71,18 @@ impl<'a> Offline<'a> {
         self.fetch_names_of(&state.newest_heads).await
     }
 
-    /// From now on, the caller calls [`Session::fetch_names`] after this session's commits.
+    /// Turns the background fetching off. The caller must then call `fetch_names` after this session's commits.
     pub(crate) fn leave_names_to_mount(self) {
         self.session.inner.names.is_left_to_mount.store(true, Ordering::Relaxed);
     }
 
+    /// Schedules fetching the names of these heads in the background.
     pub(super) fn fetch_names_soon(self, heads: Vec<SignedHead>) {
-        let keeper = &self.session.inner.names;
-        if keeper.is_left_to_mount.load(Ordering::Relaxed) {
+        let fetcher = &self.session.inner.names;
+        if fetcher.is_left_to_mount.load(Ordering::Relaxed) {
             return;
         }
-        let mut pending = keeper.pending.lock();
+        let mut pending = fetcher.pending.lock();
         pending.heads = heads;
         if pending.task.is_none() {
             let session = self.session.clone();
@@ -87,7 +92,7 @@ impl<'a> Offline<'a> {
 
     async fn fetch_names_in_background(self) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(FETCH_INTERVAL).await;
             let heads = self.session.inner.names.pending.lock().heads.clone();
             self.try_fetch_names_of(&heads).await;
             let mut pending = self.session.inner.names.pending.lock();
@@ -98,13 +103,13 @@ impl<'a> Offline<'a> {
         }
     }
 
-    /// Completes the state of this session's last commit, within a deadline.
+    /// Fetches the names of this session's last commit, within a timeout. Called when the session closes.
     pub(crate) async fn finish_names(self) {
-        let Pending { heads, task } = std::mem::take(&mut *self.session.inner.names.pending.lock());
+        let PendingNames { heads, task } = std::mem::take(&mut *self.session.inner.names.pending.lock());
         if let Some(task) = task {
             task.abort();
         }
-        if !heads.is_empty() && tokio::time::timeout(CLOSING_DEADLINE, self.try_fetch_names_of(&heads)).await.is_err() {
+        if !heads.is_empty() && tokio::time::timeout(CLOSING_TIMEOUT, self.try_fetch_names_of(&heads)).await.is_err() {
             tracing::info!("no time is left to fetch all names for offline mounts");
         }
     }
@@ -129,39 +134,40 @@ impl<'a> Offline<'a> {
         })
     }
 
+    /// Fetches the parts of the state's file tree whose fingerprints are not in `fetched`, and updates that set.
     async fn fetch_tree(self, state: &State, fetched: &mut HashSet<u128>) -> Result<(), SessionError> {
         let reader = &self.session.reader(state);
         let mut upper = Traversal::over(reader.keys(), vec![(Whose::Files, state.root.clone())]).above_parts();
         while let Some(visit) = upper.next(reader).await {
             if let Visit::Wrong(part) = visit {
-                self.unless_lost_for_good(part.why)?;
+                self.ignore_permanent_loss(part.why)?;
             }
         }
         let mut parts = upper.into_parts();
-        let marks = HashSet::<u128>::from_iter(parts.iter().map(|(_, part)| mark_node(part)));
-        fetched.retain(|mark| marks.contains(mark));
+        let fingerprints = HashSet::<u128>::from_iter(parts.iter().map(|(_, part)| mark_node(part)));
+        fetched.retain(|fingerprint| fingerprints.contains(fingerprint));
         parts.retain(|(_, part)| !fetched.contains(&mark_node(part)));
 
         // The catalog gets a part's footprint only after its objects, so a later session need not walk that part again.
         let surveys = Vec::from_iter(parts.into_iter().map(|part| reader.survey_part(part)));
-        let mut surveys = stream::iter(surveys).buffer_unordered(PARTS);
+        let mut surveys = stream::iter(surveys).buffer_unordered(CONCURRENT_PARTS);
         let mut result = Ok(());
-        while let Some((mark, survey)) = surveys.next().await {
-            match survey.broken.into_iter().try_for_each(|part| self.unless_lost_for_good(part.why)) {
-                Ok(()) => _ = fetched.insert(mark),
+        while let Some((fingerprint, survey)) = surveys.next().await {
+            match survey.broken.into_iter().try_for_each(|part| self.ignore_permanent_loss(part.why)) {
+                Ok(()) => _ = fetched.insert(fingerprint),
                 Err(error) => result = Err(error),
             }
         }
         result
     }
 
-    /// What is lost for good must not hold the other names back.
-    fn unless_lost_for_good(self, why: SessionError) -> Result<(), SessionError> {
+    /// Ignores a loss while all nodes answer. Such a loss is permanent, and must not block the other names.
+    fn ignore_permanent_loss(self, why: SessionError) -> Result<(), SessionError> {
         if is_loss(&why) && self.session.cluster().silent().is_empty() { Ok(()) } else { Err(why) }
     }
 
-    /// The stripes whose objects a live set must leave in the catalog: those of the offline state and of the stagings'
-    /// bases, as far as the catalog has them.
+    /// Returns the stripes whose objects must stay in the catalog when it follows a live set: those of the offline
+    /// state and of the stagings' bases, as far as the catalog has them.
     pub(crate) fn stripes_needed_offline(self) -> BoxFuture<'a, BTreeSet<StripeId>> {
         Box::pin(async move {
             let mut stripes = BTreeSet::new();

@@ -1,7 +1,9 @@
-//! Keeps the states that staged changes were made on readable, after the offline state has advanced beyond them.
+//! Keeps the *base* of a mount's staged changes (the state on which they were made) readable after the offline state
+//! has advanced beyond it.
 //!
-//! Each staging folder has a file with the heads of its *pinned bases*, the oldest first. So a process that follows a
-//! live set need not open the staging. Layout: LOCAL-STATE.md, "Staging".
+//! Each staging folder has a file with the heads of its pinned bases, the oldest first. A process that cleans up the
+//! catalog after a prune reads that file, and need not open the staging itself. See LOCAL-STATE.md, "Staging", for the
+//! layout.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,7 +16,7 @@ use potluck_proto::head::SignedHead;
 use super::{NEWEST, Offline, replace_unsynced};
 use crate::local::home::STAGING;
 
-const PINS: &str = "bases";
+const PIN_FILE: &str = "bases";
 
 /// Replaces the pinned bases of a staging folder. Each is a [`State::encoded_heads`](crate::State::encoded_heads).
 pub(crate) fn pin_bases(staging: &Path, bases: &[Bytes]) {
@@ -23,13 +25,13 @@ pub(crate) fn pin_bases(staging: &Path, bases: &[Bytes]) {
         encoder.bytes(heads);
     }
     // Without the file, a prune can cause a needless conflict copy, but no loss.
-    if let Err(error) = replace_unsynced(&staging.join(PINS), encoder.as_slice()) {
+    if let Err(error) = replace_unsynced(&staging.join(PIN_FILE), encoder.as_slice()) {
         tracing::debug!(%error, "cannot pin the base of a staging");
     }
 }
 
 fn pinned_bases(staging: &Path) -> io::Result<Vec<Bytes>> {
-    let bytes = fs::read(staging.join(PINS))?;
+    let bytes = fs::read(staging.join(PIN_FILE))?;
     let mut decoder = Decoder::new(&bytes);
     let bases = std::iter::from_fn(|| decoder.bytes("heads", bytes.len()).ok().map(Bytes::copy_from_slice));
     Ok(bases.collect())
@@ -51,17 +53,20 @@ impl Offline<'_> {
         bases.filter_map(|heads| self.decode_heads(&heads)).collect()
     }
 
-    /// Version 0.6 recorded no base, and kept the offline state at what its mount showed. So this must come before
-    /// that state advances. A mount of that version which still runs moves on by itself.
+    /// Pins the current offline state for idle stagings that have no pin file. This must run before that state
+    /// advances.
+    ///
+    /// Version 0.6 recorded no base, and instead kept the offline state at what its mount showed. A mount of that
+    /// version that is still running advances by itself.
     pub(super) fn pin_unrecorded_bases(self) {
         for folder in self.staging_folders() {
-            if !folder.join(PINS).exists() && !is_in_use(&folder) {
+            if !folder.join(PIN_FILE).exists() && !is_in_use(&folder) {
                 pin_bases(&folder, self.unrecorded_base(&folder).as_slice());
             }
         }
     }
 
-    /// The base of a staging that has recorded none, as encoded heads.
+    /// Returns the base of a staging that has recorded none, as encoded heads.
     pub(crate) fn unrecorded_base(self, staging: &Path) -> Option<Bytes> {
         let heads = match pinned_bases(staging) {
             Ok(bases) => bases.into_iter().next(),

@@ -1,8 +1,9 @@
-//! A new device takes over the folder of one that was revoked, has run out or was copied. All else in it stays.
+//! Replaces the device in a vault's local folder, when the old one was revoked, has expired or was copied. Everything
+//! else in the folder stays.
 //!
-//! The new device is first set up in a folder of its own. So a token that turns out to be of no use changes nothing.
+//! The new device is first set up in a temporary folder, so a token that turns out to be unusable changes nothing.
 
-use super::{Wrap, admitted, members_for, owner_cert, prepare_owner};
+use super::{OwnedProtection, admitted, members_for, owner_cert, prepare_owner};
 use crate::local::home::{Home, HomeError, VaultFolder};
 use crate::session::access::phrase_check;
 use crate::session::{Environment, Recovered, Session, SessionError};
@@ -10,6 +11,7 @@ use crate::vault::keyfile::Protection;
 use crate::vault::keys::VaultSecret;
 use crate::vault::token::DeviceToken;
 
+/// Implements `Session::replace_device`.
 pub(in crate::session) async fn succeed(
     env: &Environment,
     folder: VaultFolder,
@@ -26,6 +28,7 @@ pub(in crate::session) async fn succeed(
     if !table.vault_states().revoked(&old) && !old.expired((env.clock)()) {
         return Err(taken.into());
     }
+
     let passphrase = match protection {
         Protection::Passphrase(passphrase, _) => Some(passphrase),
         Protection::Bare => None,
@@ -42,7 +45,7 @@ pub(in crate::session) async fn succeed(
     Ok((session, Recovered { state }))
 }
 
-/// Gives a folder that is set up a new device, by the vault's words. The former device stays valid.
+/// Gives a folder that is set up a new device, using the recovery phrase. The former device stays valid.
 pub async fn renew(
     env: &Environment,
     folder: &VaultFolder,
@@ -51,7 +54,7 @@ pub async fn renew(
 ) -> Result<(), SessionError> {
     phrase_check::check_words(folder, &words, (env.clock)())?;
     let new = Home::at(folder.path().into()).vault("successor")?;
-    let wrap = Wrap::new(&protection);
+    let wrap = OwnedProtection::new(&protection);
     let renewed = async {
         let (secrets, _) = prepare_owner(env, &new, wrap.borrow(), Some(&words)).await?;
         let certs = (owner_cert(env, &new, &secrets, &words), folder.certs()?.1);
@@ -63,13 +66,15 @@ pub async fn renew(
         folder.add_members(&table)?;
         Ok::<_, SessionError>(folder.take_device(&new)?)
     };
-    let tidy = || match new.path().exists() {
-        true => std::fs::remove_dir_all(new.path()).map_err(|source| HomeError::Io { path: new.path().into(), source }),
-        false => Ok(()),
+    let remove_temporary_folder = || {
+        if !new.path().exists() {
+            return Ok(());
+        }
+        std::fs::remove_dir_all(new.path()).map_err(|source| HomeError::Io { path: new.path().into(), source })
     };
-    // An attempt that has failed or was stopped may have left the words in the new key file.
-    tidy()?;
+    // A failed or interrupted attempt may have left the vault's secret in the new key file.
+    remove_temporary_folder()?;
     let renewed = renewed.await;
-    tidy()?;
+    remove_temporary_folder()?;
     renewed
 }

@@ -1,4 +1,4 @@
-//! A vault's spine survives more losses than its data, and losing part of it costs as little as possible.
+//! A vault's metadata tolerates more failures than its data, and losing part of it costs as little as possible.
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
@@ -41,7 +41,7 @@ pub(super) fn noise(seed: u8, len: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_leads_to_data_bears_more_losses_than_the_data() {
+async fn metadata_tolerates_more_failures_than_data() {
     let (world, device, _home) = eight().await;
     let mut known = BTreeSet::new();
     let mut put = async |name: &'static str, bytes: Vec<u8>| {
@@ -171,7 +171,7 @@ async fn a_lost_list_of_snapshots_keeps_no_new_device_from_the_vault() {
 }
 
 #[tokio::test]
-async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_prune() {
+async fn a_lost_subtree_blocks_only_prune_and_only_until_dropped() {
     let setup = Setup::new().await;
     let (device, _home) = broken(&setup, "").await;
     let state = device.state().await.unwrap();
@@ -271,7 +271,7 @@ async fn differences_go_on_behind_a_lost_part_and_call_nothing_in_it_new_or_gone
 }
 
 #[tokio::test]
-async fn who_is_away_may_have_what_is_lost() {
+async fn offline_nodes_may_hold_lost_data() {
     let setup = Setup::new().await;
     let (device, _home) = broken(&setup, "").await;
     setup.world.kill(setup.nodes[2]);

@@ -1,4 +1,4 @@
-//! Makes room on a copy's full disk, at a person's request.
+//! Frees space on a copy's full disk during an update. This runs only when the user asks for it.
 
 use std::collections::BTreeSet;
 
@@ -10,21 +10,21 @@ use crate::copy::CopyError;
 use crate::local::copies::Copies;
 use crate::session::SessionError;
 
-/// What a stripe's file takes besides its data: its header, and the rest of a cluster of exFAT.
-const OVERHEAD: u64 = 132 << 10;
+/// The space that a stripe's file needs besides its data: its header, and the slack of an exFAT allocation unit.
+const STRIPE_FILE_OVERHEAD: u64 = 132 << 10;
 
 impl Update<'_> {
-    /// Deletes the earlier states, and if the `wanted` stripes still do not fit, all `unneeded` ones of the last state.
-    /// Returns the deleted stripes. It deletes nothing if all that is not enough.
+    /// Deletes the earlier states and, if the `wanted` stripes still do not fit, also the `unneeded` stripes of the
+    /// last state. Returns the deleted stripes. Deletes nothing if even that would not free enough space.
     pub(super) async fn free(
         &self,
         wanted: BTreeSet<StripeId>,
         mut unneeded: BTreeSet<StripeId>,
     ) -> Result<Vec<StripeId>, UpdateError> {
-        let mut bytes = OVERHEAD;
+        let mut bytes = STRIPE_FILE_OVERHEAD;
         let mut headers = self.session.liveness().headers(wanted.into_iter().collect());
         while let Some((_, header)) = headers.next().await {
-            bytes += u64::from(header.map_err(SessionError::from)?.data_len) + OVERHEAD;
+            bytes += u64::from(header.map_err(SessionError::from)?.data_len) + STRIPE_FILE_OVERHEAD;
         }
         let vault = self.session.folder().clone();
         self.on_disk(PASS_DEADLINE, move |copy| {
@@ -34,8 +34,12 @@ impl Update<'_> {
             let mut deleted = copy.expire(u64::MAX, &unneeded)?;
             if copy.lacking_without(bytes, [].iter())? > 0 {
                 Copies::note_incomplete(&vault, copy.path()).map_err(|why| CopyError::Io(vault.path().into(), why))?;
-                deleted.iter().for_each(|stripe| _ = unneeded.remove(stripe));
-                unneeded.iter().try_for_each(|stripe| copy.discard(stripe))?;
+                for stripe in &deleted {
+                    unneeded.remove(stripe);
+                }
+                for stripe in &unneeded {
+                    copy.discard(stripe)?;
+                }
                 deleted.extend(unneeded);
             }
             Ok(deleted)

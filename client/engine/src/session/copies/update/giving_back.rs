@@ -1,4 +1,4 @@
-//! Gives the cluster back the stripes and the heads that only a copy has.
+//! Restores to the cluster the stripes and heads that it has lost and that a copy still has.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +12,23 @@ use super::{PASS_DEADLINE, STRIPE_DEADLINE, Update, UpdateError, Updated, newest
 use crate::copy::{CopyError, CopyFolder, Saved, Sources};
 use crate::session::{Progress, Session};
 
-/// The nodes are asked about all stripes if there are no more than this, or if they miss any.
-const FEW: usize = 1024;
+/// Up to this many stripes are always checked on the nodes. More are checked only if the nodes report missing data.
+const ALWAYS_CHECKED_STRIPES: usize = 1024;
 
-/// The maximal heads of the cluster and a copy, and those of them that only the copy has.
+/// Returns the maximal heads of the cluster and a copy together, and those of them that only the copy has.
 pub(super) fn join(session: &Session, of_cluster: &[SignedHead], of_copy: &[SignedHead]) -> (HeadSet, Vec<SignedHead>) {
     let mut all = HeadSet::default();
     let own = (session.vault_id(), session.cluster_id());
-    of_cluster.iter().for_each(|head| _ = all.offer(head.clone()));
+    for head in of_cluster {
+        all.offer(head.clone());
+    }
     let is_new = |head: &&SignedHead| (head.vault(), head.cluster) == own && all.offer((*head).clone()) == Offered::New;
     let mut lost = Vec::from_iter(of_copy.iter().filter(is_new).cloned());
     lost.retain(|head| all.contains(&head.id()));
     (all, lost)
 }
 
+/// Implements `VaultCopies::restore_cluster_from`.
 pub(crate) async fn take_back(session: &Session, copy: &CopyFolder) -> Result<bool, UpdateError> {
     let update = Update { session, copy, progress: &Progress::default() };
     let last = update.on_disk(STRIPE_DEADLINE, |copy| copy.last_state(u64::MAX)).await?.unwrap_or_default();
@@ -35,13 +38,16 @@ pub(crate) async fn take_back(session: &Session, copy: &CopyFolder) -> Result<bo
     if lost_heads.is_empty() && heads.iter().any(|head| !last.heads.contains(head)) {
         return Ok(false);
     }
-    // A copy may have got its last state without the blocks. Those heads would make the cluster unreadable too.
+
+    // A copy may have received its last state without the stripes. Such heads would make the cluster unreadable too, so
+    // check that the state can be read.
     if !lost_heads.is_empty() {
         let mut sources = Sources::new(session.vault_id());
         let open = move |copy: &CopyFolder| sources.add_copy(copy.clone()).map(|_| sources);
         session.cluster().read_from(update.on_disk(STRIPE_DEADLINE, open).await?);
         update.target(&last).await?;
     }
+
     let mut needed = update.on_disk(PASS_DEADLINE, CopyFolder::stripes).await?;
     needed.retain(|stripe| !last.is_leftover(stripe));
     let live_set = newest_live_set(&heads).max(newest_live_set(&lost_heads));
@@ -50,7 +56,8 @@ pub(crate) async fn take_back(session: &Session, copy: &CopyFolder) -> Result<bo
 }
 
 impl Update<'_> {
-    /// Like [`join`]. The nodes take no head of a revoked device, and a state without it would give its backups up.
+    /// Like `merge_heads`, but fails if a head that only the copy has belongs to a revoked device. The nodes would not
+    /// accept that head, and a state without it would drop its backups.
     pub(super) fn with_heads_of(
         &self,
         heads: &[SignedHead],
@@ -63,32 +70,45 @@ impl Update<'_> {
         Ok((all, lost))
     }
 
-    /// Puts those of the copy's stripes again that are lost whatever the absent nodes have, and then the lost heads.
+    /// Uploads the stripes among `kept` that the cluster has lost, even counting what offline nodes may hold. Then
+    /// writes the lost `heads`.
     pub(super) async fn give_back(
         &self,
         kept: BTreeSet<StripeId>,
         (heads, live_set): (&[SignedHead], u64),
-        done: &mut Updated,
+        report: &mut Updated,
     ) -> Result<(), UpdateError> {
         let cluster = self.session.cluster();
-        if heads.is_empty() && kept.len() > FEW && !cluster.auditor().misses_data(self.session.vault_id()).await {
+        if heads.is_empty()
+            && kept.len() > ALWAYS_CHECKED_STRIPES
+            && !cluster.auditor().misses_data(self.session.vault_id()).await
+        {
             return Ok(());
         }
+
         let missing = cluster.auditor().missing_among_present(&Vec::from_iter(kept)).await;
-        let away = missing.silent.len();
-        for (stripe, lacking) in missing.stripes.into_iter().filter(|(_, lacking)| lacking.is_none_or(|it| it > away)) {
+        let unavailable_nodes = missing.silent.len();
+        for (stripe, lacking) in
+            missing.stripes.into_iter().filter(|(_, lacking)| lacking.is_none_or(|it| it > unavailable_nodes))
+        {
             let code = move |copy: &CopyFolder| {
-                Ok(copy.load(&stripe).filter(|it| lacking.is_some() || it.0.scheme.k() > away).and_then(coded))
+                Ok(copy
+                    .load(&stripe)
+                    .filter(|it| lacking.is_some() || it.0.scheme.k() > unavailable_nodes)
+                    .and_then(encode_shards))
             };
             let Some((header, shards)) = self.on_disk(STRIPE_DEADLINE, code).await? else { continue };
             Progress::add(&self.progress.bytes_sent, shards.iter().map(|shard| shard.len() as u64).sum());
             match cluster.writer().put_stripe(&header, shards, live_set).await {
-                Ok(_) => done.given_back += 1,
-                Err(why) => (done.not_taken, done.refusal) = (done.not_taken + 1, Some(why.to_string())),
+                Ok(_) => report.given_back += 1,
+                Err(why) => {
+                    report.not_taken += 1;
+                    report.refusal = Some(why.to_string());
+                }
             }
         }
         for head in heads {
-            if let Some(why) = &done.refusal {
+            if let Some(why) = &report.refusal {
                 return Err(CopyError::Ahead(why.clone()).into());
             }
             cluster.heads().write_head(head).await.map_err(|why| CopyError::Ahead(why.to_string()))?;
@@ -97,8 +117,8 @@ impl Update<'_> {
     }
 }
 
-/// Adds the parity to a stripe's data shards.
-fn coded((header, data): (SignedHeader, Bytes)) -> Option<(SignedHeader, Vec<Bytes>)> {
+/// Splits a stripe's data into shards and adds the parity shards.
+fn encode_shards((header, data): (SignedHeader, Bytes)) -> Option<(SignedHeader, Vec<Bytes>)> {
     let scheme = header.scheme;
     let len = header.shard_len as usize;
     let mut parity = vec![0; scheme.m() * len];

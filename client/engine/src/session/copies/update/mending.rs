@@ -1,4 +1,5 @@
-//! Mends a vault with the chunks in a copy's stripes: those from before a prune or recode, and those that nodes refuse.
+//! Repairs a vault with the chunks in a copy's stripes. This covers stripes that cannot simply be uploaded again: those
+//! from before a prune or recode, and those that the nodes reject.
 
 use super::{PASS_DEADLINE, Update, UpdateError};
 use crate::session::Progress;
@@ -8,7 +9,7 @@ use crate::session::read::fetch::Source;
 use crate::session::read::traversal::all_trees;
 
 impl Update<'_> {
-    /// Returns the stored bytes that the vault has again.
+    /// Searches all states of the copy for the vault's lost chunks. Returns the stored bytes that were repaired.
     pub(super) async fn mend_vault(&self) -> Result<u64, UpdateError> {
         let session = self.session;
         let (mut states, stripes) = self.on_disk(PASS_DEADLINE, |copy| Ok((copy.states(), copy.stripes()?))).await?;
@@ -24,8 +25,8 @@ impl Update<'_> {
         if trees.is_empty() {
             return Ok(0);
         }
-        Ok(mending::mend_from(&mut session.writer().await?, CopiedData { trees, stripes }, &Progress::default())
-            .await?
-            .bytes)
+        let mut writer = session.writer().await?;
+        let report = mending::mend_from(&mut writer, CopiedData { trees, stripes }, &Progress::default()).await?;
+        Ok(report.bytes)
     }
 }

@@ -1,4 +1,5 @@
-//! Lets a session that has its cluster read from copies first.
+//! Lets a session that is connected to its cluster read from local copies first, which is faster than fetching from the
+//! nodes.
 
 use std::time::Duration;
 
@@ -8,20 +9,21 @@ use crate::copy::{CopyError, CopyFolder, Sources};
 use crate::local::copies::Copies;
 use crate::session::{Freshness, Session};
 
-/// How long a copy may take to show that it is there. That is enough for a disk to spin up.
-const LOOK_DEADLINE: Duration = Duration::from_secs(30);
+/// How long opening a copy may take. This is enough for a disk to spin up.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads from these folders too. Fails if they are better read without the cluster.
+/// Implements `VaultCopies::read_beside`.
 pub(crate) async fn read_beside(session: &Session, sources: Sources) -> Result<Freshness, UpdateError> {
-    let theirs = sources.heads(&session.cluster().members().table());
+    let copy_heads = sources.heads(&session.cluster().members().table());
     session.cluster().read_from(sources);
     let read = session.history().read_heads().await?;
-    if !join(session, &read.heads, &theirs).1.is_empty() {
+    if !join(session, &read.heads, &copy_heads).1.is_empty() {
         return Err(CopyError::Behind.into());
     }
     Ok(session.history().state_of(&read).await?.freshness)
 }
 
+/// Implements `VaultCopies::read_from_registered`.
 pub(crate) async fn read_from_chosen(session: &Session) -> Vec<CopyFolder> {
     let vault = session.vault_id();
     let mut copies = Vec::new();
@@ -31,7 +33,7 @@ pub(crate) async fn read_from_chosen(session: &Session) -> Vec<CopyFolder> {
             let mut sources = Sources::new(vault);
             sources.add_copy(copy.clone()).map(|_| (copy, sources))
         };
-        match tokio::time::timeout(LOOK_DEADLINE, session.inner.executor.apart(1).run(open)).await {
+        match tokio::time::timeout(OPEN_TIMEOUT, session.inner.executor.apart(1).run(open)).await {
             Ok(Ok(Ok((copy, sources)))) => {
                 session.cluster().read_from(sources);
                 copies.push(copy);

@@ -1,8 +1,9 @@
-//! Brings a [file group](crate::file_group) back as it was at one moment.
+//! The part of an undo that restores file groups: SQLite databases and Git repositories, whose files (*members*) are
+//! valid only together. See `crate::file_group`.
 //!
-//! A missing member is normal: SQLite deletes its journals, and Git packs its objects. So a group that still exists
-//! never gets single members back, unless that makes a repository exactly what it was. Of a state that cannot
-//! be read completely, the rest comes back under another name.
+//! A missing member is normal: SQLite deletes its journals, and Git packs its objects. So single members are never
+//! restored into a group that still exists, unless that makes a repository exactly what it was. If an old state cannot
+//! be read completely, its readable members are restored under another name.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +15,19 @@ use crate::session::{Reader, SessionError, file_groups};
 use crate::vault::merge::marked_name;
 use crate::vault::tree::{Difference, GroupState};
 
-/// What becomes of an earlier state of a group, if the group has changed since.
+/// What to do with the old state of a group that has changed since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum IfChanged {
-    /// It gets the name back, and the newer state is kept beside it.
+    /// Restore the old state under the group's name, and keep the newer state next to it.
     Revert,
-    /// It comes back beside the newer state, if that may have lost something.
+    /// Restore the old state next to the newer state, if the newer state may have lost data.
     CopyOldStateBeside,
-    /// It stays in the history.
+    /// Do not restore the old state.
     Ignore,
 }
 
 impl Undoing<'_> {
-    /// The group of a differing key; `None` for an ordinary file or folder.
+    /// Returns the group that a differing key belongs to, or `None` for an ordinary file or folder.
     pub(super) async fn group_of(&mut self, difference: &Difference, sides: [&Reader; 2]) -> Option<FileGroup> {
         let Difference { key, left, right } = difference;
         let group = FileGroup::of(key)?;
@@ -42,12 +43,12 @@ impl Undoing<'_> {
             (Ok(older), Ok(newer), Ok(current)) => {
                 GroupState::form_a_group(&[&older, &newer, &current]).then_some(group)
             }
-            // The caller meets the error again, and counts the group as unreadable.
+            // The caller will hit the same error, and count the group as unreadable.
             _ => Some(group),
         }
     }
 
-    /// Brings back the state that `older` has of a group.
+    /// Restores a group to its state in `older`.
     pub(super) async fn restore_group(
         &mut self,
         group: &FileGroup,
@@ -84,7 +85,7 @@ impl Undoing<'_> {
             self.done.changed += (differing.len() - missing) as u64;
             let may_have_lost_data = has_only_lost_members || (is_repository && missing > 0);
             if may_have_lost_data && self.is_readable_or_salvage(older, &old, &current).await? {
-                self.done.older_copies += u64::from(self.place_beside(&old, "older").await? == Placement::New);
+                self.done.older_copies += u64::from(self.put_copy_beside(&old, "older").await? == Placement::New);
             }
         }
         Ok(())
@@ -106,7 +107,7 @@ impl Undoing<'_> {
         Ok(())
     }
 
-    /// Adds the state that `newer` has of a group, to a writer that has begun with the old state.
+    /// Adds a group's state in `newer` during a rebased undo, whose writer started from the old state.
     pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
         let (Ok(new), Ok(old)) = (newer.group_state(group).await, file_groups::group_state(&self.writer, group).await)
         else {
@@ -127,7 +128,7 @@ impl Undoing<'_> {
             return self.replace_group(&old, &new).await;
         }
         self.done.reverted += if old.is_empty() { 0 } else { differing };
-        self.place_beside(&new, "newer").await.map(drop)
+        self.put_copy_beside(&new, "newer").await.map(drop)
     }
 
     async fn readable_part(&mut self, reader: &Reader, state: &GroupState) -> GroupState {
@@ -140,8 +141,9 @@ impl Undoing<'_> {
         GroupState { group: state.group.clone(), members }
     }
 
-    /// Whether all of the `old` state can be read. If not, its readable members are copied beside the group, unless the
-    /// `current` state has them all. They never get the group's name, under which a program would take them for whole.
+    /// Returns whether all of the `old` state is readable. If not, its readable members are copied next to the group,
+    /// unless the `current` state has them all. They never get the group's own name, because a program would then
+    /// assume that they are complete.
     async fn is_readable_or_salvage(
         &mut self,
         older: &Reader,
@@ -153,7 +155,7 @@ impl Undoing<'_> {
             return Ok(true);
         }
         if !self.is_subset(&readable, current) {
-            let placement = self.place_beside(&readable, "incomplete").await?;
+            let placement = self.put_copy_beside(&readable, "incomplete").await?;
             self.done.incomplete_copies += u64::from(placement == Placement::New);
         }
         Ok(false)
@@ -168,37 +170,37 @@ impl Undoing<'_> {
 
     /// Gives `wanted` the group's name. The `current` state is kept beside it, unless `wanted` includes it.
     async fn replace_group(&mut self, current: &GroupState, wanted: &GroupState) -> Result<(), SessionError> {
-        if !self.is_subset(current, wanted) && self.place_beside(current, "newer").await? == Placement::NoName {
+        if !self.is_subset(current, wanted) && self.put_copy_beside(current, "newer").await? == Placement::NoName {
             return Ok(());
         }
         for key in current.members.keys() {
             self.writer.remove_entry(key.clone()).await?;
         }
         if !self.put_group(wanted, wanted.group.root()).await? {
-            self.place_beside(wanted, "older").await?;
+            self.put_copy_beside(wanted, "older").await?;
         }
         Ok(())
     }
 
     /// Puts a copy of a group beside it, with `label` in its name. If a file has taken the place of a folder above it,
     /// the copy goes below `undeleted/`.
-    async fn place_beside(&mut self, state: &GroupState, label: &str) -> Result<Placement, SessionError> {
+    async fn put_copy_beside(&mut self, state: &GroupState, label: &str) -> Result<Placement, SessionError> {
         let root = state.group.root();
         for number in 1..=NAMES {
             let count = if number > 1 { format!(" {number}") } else { String::new() };
             let beside = marked_name(root, &format!(" ({label}{count})"));
             for name in [beside, [format!("undeleted{count}/").as_bytes(), root].concat().into()] {
                 let name = state.fitting_root(name);
-                let there = file_groups::group_state(&self.writer, &state.group.at(name.clone())).await?.members;
-                if there.is_empty() {
+                let existing = file_groups::group_state(&self.writer, &state.group.at(name.clone())).await?.members;
+                if existing.is_empty() {
                     if self.put_group(state, &name).await? {
                         return Ok(Placement::New);
                     }
                     continue;
                 }
                 let copy = state.copied_to(&name);
-                let mut pairs = copy.values().zip(there.values());
-                if copy.keys().eq(there.keys())
+                let mut pairs = copy.values().zip(existing.values());
+                if copy.keys().eq(existing.keys())
                     && pairs.all(|(left, right)| self.session.snapshot_list().same_content(left, right))
                 {
                     return Ok(Placement::Existing);
@@ -226,12 +228,14 @@ impl Undoing<'_> {
     }
 }
 
-/// What has become of a copy of a group.
+/// The outcome of placing a copy of a group.
 #[derive(Debug, PartialEq, Eq)]
 enum Placement {
+    /// The copy was created.
     New,
     /// An earlier undo has made the same copy.
     Existing,
+    /// No free name was found.
     NoName,
 }
 

@@ -1,4 +1,4 @@
-//! Tells whether the nodes still have all of an earlier snapshot or file. Each stripe is asked for once.
+//! Checks for an undo whether the nodes still have all data of an earlier snapshot or file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +10,15 @@ use crate::vault::content::References;
 use crate::vault::entry::Entry;
 use crate::vault::tree::Root;
 
+/// Caches the availability of stripes, so that the nodes are asked about each stripe only once.
 pub(super) struct Remains<'a> {
     session: &'a Session,
-    is_there: BTreeMap<StripeId, bool>,
+    is_available: BTreeMap<StripeId, bool>,
 }
 
 impl<'a> Remains<'a> {
     pub(super) fn new(session: &'a Session) -> Self {
-        Self { session, is_there: BTreeMap::new() }
+        Self { session, is_available: BTreeMap::new() }
     }
 
     pub(super) async fn has_tree(&mut self, reader: &Reader, files: &Root) -> bool {
@@ -38,11 +39,11 @@ impl<'a> Remains<'a> {
     }
 
     async fn has_all(&mut self, stripes: BTreeSet<StripeId>) -> bool {
-        let new = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.is_there.contains_key(stripe)));
+        let new = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.is_available.contains_key(stripe)));
         if !new.is_empty() {
             let missing = self.session.cluster().auditor().missing_among(&new).await.stripes;
-            self.is_there.extend(new.into_iter().map(|stripe| (stripe, !missing.contains_key(&stripe))));
+            self.is_available.extend(new.into_iter().map(|stripe| (stripe, !missing.contains_key(&stripe))));
         }
-        stripes.iter().all(|stripe| self.is_there[stripe])
+        stripes.iter().all(|stripe| self.is_available[stripe])
     }
 }

@@ -1,5 +1,5 @@
-//! A member of a cluster of two has lost its machine. The other machine alone is no quorum until the lost one is
-//! retired.
+//! Handles the loss of a node in a cluster of two. The surviving node is not a quorum by itself until the lost one is
+//! retired, so no vote can do that. The owner of the lost node retires it with the recovery phrase.
 
 use super::OwnNode;
 use crate::cluster::join;
@@ -7,12 +7,14 @@ use crate::session::setup::{CLOSE_DEADLINE, contacts, stranger};
 use crate::session::{Environment, SessionError};
 
 impl OwnNode<'_> {
-    /// Retires this member's machine by the words, if that is one of two and absent. Returns its label then.
+    /// Retires this member's node if the cluster has two nodes and this one does not answer. Returns its label in that
+    /// case.
     pub async fn retire_own_machine(self, env: &Environment) -> Result<Option<String>, SessionError> {
         let table = self.session.cluster().members().table();
-        let Some(owner) =
-            table.admin_records().owner(&self.session.vault_id()).filter(|_| table.members().count() == 2)
-        else {
+        if table.members().count() != 2 {
+            return Ok(None);
+        }
+        let Some(owner) = table.admin_records().owner(&self.session.vault_id()) else {
             return Ok(None);
         };
         let nodes = self.session.cluster().reports().status_for_verdict().await;
@@ -20,6 +22,7 @@ impl OwnNode<'_> {
         let Some(lost) = table.members().find(|it| it.cert.zone() == owner.zone && is_silent(it.node())) else {
             return Ok(None);
         };
+
         let mut survivor = self.session.access().contacts();
         survivor.retain(|contact| contact.node != lost.node());
         let endpoint = stranger(env, self.session.secret()?, table.cluster())?;
