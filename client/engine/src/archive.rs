@@ -54,6 +54,7 @@ pub use self::simple::{
     BackupReport, LeftOut, LeftOutPath, LeftOutReason, RestoreReport, RestoreSnapshotError, RestoreWarning, back_up,
     restore,
 };
+pub(crate) use self::snapshot_id::find_by_id;
 pub use self::snapshot_id::{MIN_ID_DIGITS, SnapshotIdError};
 pub use self::unlisted::Unlisted;
 pub use self::upload::{OpenStream, check_quota, report_stall};

@@ -1,7 +1,8 @@
-//! A vault in a folder, and the folders of stopped nodes. Each is one more source of stripes, and never a member.
+//! Reads and writes a *copy*: a vault's encrypted stripes and heads in an ordinary folder, usually on an external disk.
 //!
-//! Nothing here has a key or asks a node. [`Session::update_copy`](crate::Session::update_copy) fills a copy, and
-//! [`Session::read_from`](crate::Session::read_from) reads from one. Layout: FORMAT.md, "Copy".
+//! A session can also read from the data directories of stopped nodes. Both are extra sources of stripes, not cluster
+//! members. This module has no keys and uses no network: `session` fills a copy and decrypts what is read from it.
+//! FORMAT.md, "Copy", describes the layout.
 
 mod error;
 mod folder;

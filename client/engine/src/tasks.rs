@@ -1,8 +1,9 @@
-//! What people do with a vault, together with the rules that guard its data. A front end decides none of this.
+//! The operations that a user runs on a vault (forget, prune, find, undelete and so on), with their safety checks.
 //!
-//! Options go in, and an outcome comes out. An outcome that is `Serialize` is what `--json` prints. Meanwhile an
-//! [`Observer`] hears facts, for which it chooses the words. A task's own errors state facts too. The session's
-//! errors, which it passes on, keep their released messages, and some of those name a command.
+//! The command line, the web UI and the agent all call these tasks, so no front end has safety rules of its own. A
+//! task takes options and returns an outcome; an outcome that is `Serialize` is what `--json` prints. While it runs,
+//! it reports events to an [`Observer`], which chooses the wording. A task's errors state facts and leave the advice
+//! to the front end, except for some `SessionError`s, whose messages name a command.
 
 pub mod browse;
 pub mod check;

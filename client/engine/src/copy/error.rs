@@ -1,4 +1,4 @@
-//! Why a copy cannot be read or updated.
+//! The errors of reading or updating a copy, with their messages and exit codes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use crate::exit::ExitCode;
 use crate::human;
 
-const KEPT: &str = "The copy keeps all that it had";
+/// The reassurance in messages about a failed update.
+const NOTHING_LOST: &str = "The copy keeps all that it had";
 
 /// Why a copy cannot be read or updated.
 #[derive(Debug, thiserror::Error)]
@@ -25,25 +26,25 @@ pub enum CopyError {
     #[error("these folders hold no complete state of the vault with these keys")]
     NoState,
     #[error(
-        "{}. {KEPT}. Make room and run this again, or begin a new copy on a larger disk. If this copy was once \
+        "{}. {NOTHING_LOST}. Make room and run this again, or begin a new copy on a larger disk. If this copy was once \
          complete, 'potluck copy {} --free' deletes what your vault no longer has, unless the vault lacks data",
         self.cause(),
         human::shell_word(.0)
     )]
     Full(PathBuf),
-    #[error("{}. {KEPT}. Forget and prune old backups, or begin a new copy on a larger disk", self.cause())]
+    #[error("{}. {NOTHING_LOST}. Forget and prune old backups, or begin a new copy on a larger disk", self.cause())]
     TooSmall(PathBuf, u64),
     #[error("{0}. The copy was freed, and may be incomplete until an update ends: run this again")]
     Freed(String),
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
     #[error(
-        "{}. {KEPT}, and what has come: run this again when more machines are up. \
+        "{}. {NOTHING_LOST}, and what has come: run this again when more machines are up. \
          'potluck check' tells whether any data is lost",
         self.cause()
     )]
     Lacking(u64),
-    #[error("{}. {KEPT}", self.cause())]
+    #[error("{}. {NOTHING_LOST}", self.cause())]
     Uncertain(String),
     #[error(
         "the copy has backups that the cluster has lost, and does not take back ({0}). The copy was not changed: \
@@ -57,13 +58,14 @@ pub enum CopyError {
     GivenUp(String),
     #[error("the cluster lacks a state that they have")]
     Behind,
-    #[error("{}. {KEPT}", self.cause())]
+    #[error("{}. {NOTHING_LOST}", self.cause())]
     Hangs(PathBuf),
     #[error("a disk with one of these folders does not answer")]
     Silent,
 }
 
 impl CopyError {
+    /// Returns a function that converts an I/O error at `path`, for `map_err`.
     pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |error| match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Full(path.into()),
@@ -71,7 +73,7 @@ impl CopyError {
         }
     }
 
-    /// What has happened, without the promise that the copy is as it was.
+    /// Describes the failure alone, without the reassurance and the advice of the full message.
     pub(crate) fn cause(&self) -> String {
         match self {
             Self::Full(path) => format!("the disk with {} is full", human::path(path)),
@@ -89,7 +91,7 @@ impl CopyError {
         }
     }
 
-    /// How work ends that fails for this reason.
+    /// Returns the exit code for this error.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {

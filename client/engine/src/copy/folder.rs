@@ -1,6 +1,8 @@
-//! The files of a copy. All calls block.
+//! The on-disk layout of a copy, with blocking functions to read, write and expire its files.
 //!
-//! Only the folder's first making creates a parent, so a disk that is unplugged leaves nothing on its mount point.
+//! A copy has a *marker* file that names its vault, one file per stripe in `blocks/` (the header and the data shards,
+//! without parity), and one file per update in `states/`. Missing parent folders are never created, so nothing is
+//! written to the mount point of an unplugged disk.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -17,27 +19,28 @@ use super::error::CopyError;
 use super::state::Saved;
 use crate::os::FileAt;
 
-const MARK: &str = "potluck-copy";
-const TITLE: &str = "potluck copy";
+const MARKER_FILE: &str = "potluck-copy";
+const MARKER_TITLE: &str = "potluck copy";
 const VERSION: u16 = 1;
 pub(crate) const BLOCKS: &str = "blocks";
 const STATES: &str = "states";
 /// The extension of the empty file that marks a stripe's file as partial.
-const PARTIAL: &str = "partial";
-const LOCK: &str = "lock";
-const DISK_ID: &str = "potluck-copy.id";
+const PARTIAL_EXTENSION: &str = "partial";
+const LOCK_FILE: &str = "lock";
+const DISK_ID_FILE: &str = "potluck-copy.id";
 
-/// What a stranger needs to read the copy.
-const GUIDES: [(&str, &str); 2] = [("README.txt", include_str!("README.txt")), ("read.py", include_str!("read.py"))];
+/// The instructions and the standalone reader that make a copy usable without Potluck.
+const HELP_FILES: [(&str, &str); 2] =
+    [("README.txt", include_str!("README.txt")), ("read.py", include_str!("read.py"))];
 
-/// Most bytes of the mark, of a stripe's header, and of a state with a leftover for each of 4 million stripes.
-const MARK_LIMIT: u64 = 4096;
+/// Size limits in bytes: of the marker, of a stripe's header, and of a state with 4 million leftover stripes.
+const MARKER_LIMIT: u64 = 4096;
 const HEADER_LIMIT: u32 = 64 << 10;
 const STATE_LIMIT: u64 = 80 << 20;
 
-/// Whether a folder with these names is a copy.
+/// Returns whether a folder is a copy. `has` says whether the folder contains a name.
 pub(crate) fn is_copy(has: impl Fn(&str) -> bool) -> bool {
-    has(MARK) && has(BLOCKS) && has(STATES)
+    has(MARKER_FILE) && has(BLOCKS) && has(STATES)
 }
 
 /// A folder with a copy of one vault.
@@ -47,8 +50,8 @@ pub struct CopyFolder {
     vault: VaultId,
 }
 
-/// The names in a folder, which may be missing.
-fn names(folder: &Path) -> Result<Vec<String>, CopyError> {
+/// Lists the names in a folder. A missing folder counts as empty.
+fn list_names(folder: &Path) -> Result<Vec<String>, CopyError> {
     let entries: Vec<_> = match fs::read_dir(folder).and_then(Iterator::collect) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         entries => entries.map_err(CopyError::at(folder))?,
@@ -56,7 +59,7 @@ fn names(folder: &Path) -> Result<Vec<String>, CopyError> {
     Ok(entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
 }
 
-fn make(folder: &Path) -> Result<(), CopyError> {
+fn create_folder(folder: &Path) -> Result<(), CopyError> {
     match fs::create_dir(folder) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         made => made.map_err(CopyError::at(folder)),
@@ -71,110 +74,124 @@ fn sync(folder: &Path) -> Result<(), CopyError> {
     durable::sync_folder(folder).map_err(CopyError::at(folder))
 }
 
-fn mark_of(vault: VaultId) -> String {
-    format!("{TITLE} {VERSION}\n{vault}\n")
+fn marker_text(vault: VaultId) -> String {
+    format!("{MARKER_TITLE} {VERSION}\n{vault}\n")
 }
 
-/// The vault that a copy's mark names; `None` if the mark is damaged.
-fn read_mark(copy: &Path) -> Result<Option<VaultId>, CopyError> {
-    let mark = copy.join(MARK);
-    let file = File::open(&mark).map_err(|error| match error.kind() {
+/// Returns the vault that a copy's marker names, or `None` if the marker is damaged.
+fn read_marker(copy: &Path) -> Result<Option<VaultId>, CopyError> {
+    let marker = copy.join(MARKER_FILE);
+    let file = File::open(&marker).map_err(|error| match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotADirectory => CopyError::Absent(copy.into()),
-        _ => CopyError::Io(mark.clone(), error),
+        _ => CopyError::Io(marker.clone(), error),
     })?;
-    let text = Text::read(file, MARK_LIMIT).ok();
+    let text = Text::read(file, MARKER_LIMIT).ok();
     let lines = text.iter().flat_map(Text::as_str).flat_map(str::lines);
     let mut lines = lines.map(str::trim).filter(|line| !line.is_empty());
-    match lines.next().and_then(|line| line.strip_prefix(TITLE)?.trim().parse::<u16>().ok()) {
-        Some(version) if version > VERSION => Err(CopyError::Unknown(mark)),
+    match lines.next().and_then(|line| line.strip_prefix(MARKER_TITLE)?.trim().parse::<u16>().ok()) {
+        Some(version) if version > VERSION => Err(CopyError::Unknown(marker)),
         version => Ok(version.and_then(|_| lines.next()?.parse().ok())),
     }
 }
 
 impl CopyFolder {
-    /// The copy at this path. Its states have checksums, so they are believed before its mark.
+    /// Opens the copy at `path`. The vault id comes from its last state, which has a checksum, or else from the marker.
     pub fn open(path: &Path) -> Result<Self, CopyError> {
-        let marked = read_mark(path)?;
+        let marked = read_marker(path)?;
         let any = Self { path: path.into(), vault: VaultId([0; 32]) };
         let vault = any.last_state(u64::MAX)?.and_then(|state| state.vault()).or(marked);
-        Ok(Self { vault: vault.ok_or_else(|| CopyError::Unknown(path.join(MARK)))?, ..any })
+        Ok(Self { vault: vault.ok_or_else(|| CopyError::Unknown(path.join(MARKER_FILE)))?, ..any })
     }
 
-    /// The same by its mark alone, which is quicker, if that names this vault.
+    /// Opens a copy by reading only its marker, which is quicker than `open`. Fails unless the marker names `vault`.
     pub(crate) fn marked(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
-        let is_ours = read_mark(path)? == Some(vault);
-        is_ours.then(|| Self { path: path.into(), vault }).ok_or_else(|| CopyError::OtherVault(path.into()))
-    }
-
-    /// What tells the copy at this path from one on another disk. Copies of version 0.4 get it at their next update.
-    #[must_use]
-    pub fn disk_id(path: &Path) -> Option<u64> {
-        Text::read(File::open(path.join(DISK_ID)).ok()?, MARK_LIMIT).ok()?.as_str().ok()?.trim().parse().ok()
-    }
-
-    /// Returns that id. A copy without one gets the present time for it.
-    pub fn identify(&self, now_ms: u64) -> Result<u64, CopyError> {
-        let file = self.path.join(DISK_ID);
-        let give = || durable::replace(&file, format!("{now_ms}\n").as_bytes()).map_err(CopyError::at(&file));
-        Self::disk_id(&self.path).map_or_else(|| give().map(|()| now_ms), Ok)
-    }
-
-    /// The copy at this path, if it is of this vault.
-    pub fn of(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
-        Some(Self::open(path)?).filter(|copy| copy.vault == vault).ok_or(CopyError::OtherVault(path.into()))
-    }
-
-    /// Opens a vault's copy, or begins one in a new or empty folder. The folder above it must exist.
-    pub fn begin(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
-        match Self::of(path, vault) {
-            Err(CopyError::Absent(_)) => make(path)?,
-            copy => return copy,
+        if read_marker(path)? != Some(vault) {
+            return Err(CopyError::OtherVault(path.into()));
         }
-        if names(path)?.iter().any(|name| !name.starts_with(MARK) && !name.starts_with('.')) {
-            return Err(CopyError::NotEmpty(path.into()));
-        }
-        durable::sync_name(path).map_err(CopyError::at(path))?;
-        durable::publish(&path.join(MARK), mark_of(vault).as_bytes()).map_err(CopyError::at(path))?;
         Ok(Self { path: path.into(), vault })
     }
 
-    /// Where it is.
+    /// Returns the id that distinguishes disks mounted at the same path. A copy of version 0.4 gets one at its next
+    /// update.
+    #[must_use]
+    pub fn disk_id(path: &Path) -> Option<u64> {
+        Text::read(File::open(path.join(DISK_ID_FILE)).ok()?, MARKER_LIMIT).ok()?.as_str().ok()?.trim().parse().ok()
+    }
+
+    /// Returns the disk id. A copy without one is first given `now_ms` as its id.
+    pub fn identify(&self, now_ms: u64) -> Result<u64, CopyError> {
+        if let Some(id) = Self::disk_id(&self.path) {
+            return Ok(id);
+        }
+        let file = self.path.join(DISK_ID_FILE);
+        durable::replace(&file, format!("{now_ms}\n").as_bytes()).map_err(CopyError::at(&file))?;
+        Ok(now_ms)
+    }
+
+    /// Opens the copy at `path`, and fails unless it belongs to `vault`.
+    pub fn of(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+        let copy = Self::open(path)?;
+        if copy.vault != vault {
+            return Err(CopyError::OtherVault(path.into()));
+        }
+        Ok(copy)
+    }
+
+    /// Opens a vault's copy, or creates one in a new or empty folder. The parent folder must exist.
+    pub fn begin(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+        match Self::of(path, vault) {
+            Err(CopyError::Absent(_)) => create_folder(path)?,
+            copy => return copy,
+        }
+        if list_names(path)?.iter().any(|name| !name.starts_with(MARKER_FILE) && !name.starts_with('.')) {
+            return Err(CopyError::NotEmpty(path.into()));
+        }
+        durable::sync_name(path).map_err(CopyError::at(path))?;
+        durable::publish(&path.join(MARKER_FILE), marker_text(vault).as_bytes()).map_err(CopyError::at(path))?;
+        Ok(Self { path: path.into(), vault })
+    }
+
+    /// Returns the copy's folder.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Its vault.
+    /// Returns the id of the copied vault.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// Shuts other updates out until the result is dropped, and tidies up after an interrupted one.
+    /// Locks the copy against other updates until the result is dropped, and cleans up after an interrupted update.
     pub(crate) fn take(&self) -> Result<File, CopyError> {
-        let open = File::options().create(true).truncate(false).write(true).open(self.path.join(LOCK));
+        let open = File::options().create(true).truncate(false).write(true).open(self.path.join(LOCK_FILE));
         let lock = open.map_err(CopyError::at(&self.path))?;
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => return Err(CopyError::Busy(self.path.clone())),
-            // Two updates at once only add files, and delete what neither has needed for a week.
+            // Concurrent updates are safe: they only add files, and delete what neither has needed for a week.
             Err(TryLockError::Error(error)) => tracing::debug!(%error, "the copy's disk has no locks"),
             Ok(()) => {}
         }
-        [BLOCKS, STATES].iter().try_for_each(|name| make(&self.path.join(name)))?;
-        let folders = self.block_folders()?.into_iter().chain([self.path.join(STATES), self.path.clone()]);
-        folders.for_each(|folder| durable::remove_drafts(&folder));
+
+        create_folder(&self.path.join(BLOCKS))?;
+        create_folder(&self.path.join(STATES))?;
+        for folder in self.block_folders()?.into_iter().chain([self.path.join(STATES), self.path.clone()]) {
+            durable::remove_drafts(&folder);
+        }
         Ok(lock)
     }
 
-    /// Writes the mark, the text and the reader, unless they are right.
+    /// Writes the marker, README.txt and read.py, unless they are up to date.
     pub(crate) fn write_guides(&self) -> Result<(), CopyError> {
-        let mark = mark_of(self.vault);
-        for (name, text) in [(MARK, &mark[..])].into_iter().chain(GUIDES) {
+        let marker = marker_text(self.vault);
+        for (name, text) in [(MARKER_FILE, &marker[..])].into_iter().chain(HELP_FILES) {
             let path = self.path.join(name);
             let text = text.as_bytes();
-            if !fs::metadata(&path)
-                .is_ok_and(|it| it.len() == text.len() as u64 && fs::read(&path).is_ok_and(|it| it == text))
-            {
+            let is_current = fs::metadata(&path).is_ok_and(|metadata| {
+                metadata.len() == text.len() as u64 && fs::read(&path).is_ok_and(|bytes| bytes == text)
+            });
+            if !is_current {
                 durable::publish(&path, text).map_err(CopyError::at(&self.path))?;
             }
         }
@@ -184,7 +201,7 @@ impl CopyFolder {
     fn block_folders(&self) -> Result<Vec<PathBuf>, CopyError> {
         let blocks = self.path.join(BLOCKS);
         let is_ours = |name: &String| name.len() == 2 && u8::from_str_radix(name, 16).is_ok();
-        Ok(names(&blocks)?.into_iter().filter(is_ours).map(|name| blocks.join(name)).collect())
+        Ok(list_names(&blocks)?.into_iter().filter(is_ours).map(|name| blocks.join(name)).collect())
     }
 
     pub(super) fn file_of(&self, stripe: &StripeId) -> PathBuf {
@@ -192,15 +209,15 @@ impl CopyFolder {
     }
 
     pub(super) fn partial_mark(&self, stripe: &StripeId) -> PathBuf {
-        self.file_of(stripe).with_extension(PARTIAL)
+        self.file_of(stripe).with_extension(PARTIAL_EXTENSION)
     }
 
-    /// The stripes that it has a file for.
+    /// Returns the stripes for which the copy has a file.
     pub(crate) fn stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
         self.list(Self::file_of)
     }
 
-    /// The stripes whose files lack some blocks, because the cluster had lost those.
+    /// Returns the stripes whose files lack some blocks, because the cluster had lost them.
     pub(crate) fn partial_stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
         self.list(Self::partial_mark)
     }
@@ -208,7 +225,7 @@ impl CopyFolder {
     fn list(&self, path_of: fn(&Self, &StripeId) -> PathBuf) -> Result<BTreeSet<StripeId>, CopyError> {
         let mut all = BTreeSet::new();
         for folder in self.block_folders()? {
-            for name in names(&folder)? {
+            for name in list_names(&folder)? {
                 let stripe = name.split('.').next().and_then(|stem| stem.parse().ok());
                 all.extend(stripe.filter(|stripe| path_of(self, stripe) == folder.join(&name)));
             }
@@ -216,20 +233,20 @@ impl CopyFolder {
         Ok(all)
     }
 
-    /// Stores a stripe durably. Its data shards are these `parts`, one after the other.
+    /// Stores a stripe durably. The concatenation of `parts` is its data shards.
     pub(crate) fn store(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         self.write(header, parts)?;
-        self.unmark(&header.id())
+        self.remove_partial_marker(&header.id())
     }
 
-    /// Stores what is left of a lost stripe: verified `blocks`, each with its offset in the data. The rest stays as an
-    /// earlier file has it, or else is zeros. If both together are the whole stripe, it is stored as such.
+    /// Stores the remains of a lost stripe: verified `blocks`, each with its offset in the data. Other ranges keep the
+    /// contents of an earlier file, or are zeros. If the result is the whole stripe, it is stored as complete.
     pub(crate) fn store_partial(&self, header: &SignedHeader, blocks: &[(u64, Bytes)]) -> Result<(), CopyError> {
         let file = self.file_of(&header.id());
         let mut data = match fs::read(&file) {
             Ok(bytes) => bytes.get(size_of::<u32>() + header.bytes().len()..).unwrap_or_default().to_vec(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            // Its readable parts may be the only ones, so it is not replaced.
+            // The file may hold the only surviving copy of some blocks, so do not replace it.
             Err(_) => return Ok(()),
         };
         data.resize(header.scheme.k() * header.shard_len as usize, 0);
@@ -239,7 +256,7 @@ impl CopyFolder {
         if Self::is_sound(header, &data) {
             return self.store(header, &[data.into()]);
         }
-        make(&file.with_file_name(""))?;
+        create_folder(&file.with_file_name(""))?;
         durable::publish(&self.partial_mark(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
         self.write(header, &[data.into()])
     }
@@ -247,18 +264,18 @@ impl CopyFolder {
     fn write(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         let file = self.file_of(&header.id());
         let length = (header.bytes().len() as u32).to_le_bytes();
-        make(&file.with_file_name(""))?;
+        create_folder(&file.with_file_name(""))?;
         let bytes = Vec::from_iter([&length[..], header.bytes()].into_iter().chain(parts.iter().map(|it| &it[..])));
         durable::publish(&file, &bytes.concat()).map_err(CopyError::at(&self.path))
     }
 
-    /// Removes a stripe's mark as partial, if it has one.
-    fn unmark(&self, stripe: &StripeId) -> Result<(), CopyError> {
-        let mark = self.partial_mark(stripe);
-        if mark.exists() { remove(&mark) } else { Ok(()) }
+    /// Removes the marker that flags a stripe as partial, if there is one.
+    fn remove_partial_marker(&self, stripe: &StripeId) -> Result<(), CopyError> {
+        let marker = self.partial_mark(stripe);
+        if marker.exists() { remove(&marker) } else { Ok(()) }
     }
 
-    /// A stripe's file, its header, and where its first shard begins.
+    /// Opens a stripe's file. Returns it with the stripe's header and the offset of the first shard.
     pub(super) fn front(&self, stripe: &StripeId) -> io::Result<(File, SignedHeader, u64)> {
         let file = File::open(self.file_of(stripe))?;
         let mut length = [0; 4];
@@ -269,7 +286,7 @@ impl CopyFolder {
         Ok((file, SignedHeader::decode_known(header.into(), stripe).map_err(io::Error::other)?, start))
     }
 
-    /// A stripe with its data shards, if every byte is right.
+    /// Reads a stripe's header and data shards. Returns `None` if the file is missing or damaged.
     pub(crate) fn load(&self, stripe: &StripeId) -> Option<(SignedHeader, Bytes)> {
         let (file, header, start) = self.front(stripe).ok()?;
         let mut data = vec![0; header.scheme.k() * header.shard_len as usize];
@@ -277,24 +294,24 @@ impl CopyFolder {
         Self::is_sound(&header, &data).then(|| (header, data.into()))
     }
 
-    /// Whether these are a stripe's data shards.
+    /// Returns whether `data` matches the hashes of the data shards in `header`.
     pub(crate) fn is_sound(header: &SignedHeader, data: &[u8]) -> bool {
         data.chunks(header.shard_len as usize).map(Digest::of).eq(header.shards.iter().copied().take(header.scheme.k()))
     }
 
-    fn file_at(&self, time_ms: u64) -> PathBuf {
+    fn state_path(&self, time_ms: u64) -> PathBuf {
         self.path.join(STATES).join(format!("{time_ms:016x}"))
     }
 
-    /// The times of its states, oldest first.
+    /// Returns the times of the copy's states.
     pub(super) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
         let time = |name: String| u64::from_str_radix(&name, 16).ok().filter(|ms| format!("{ms:016x}") == name);
-        Ok(names(&self.path.join(STATES))?.into_iter().filter_map(time).collect())
+        Ok(list_names(&self.path.join(STATES))?.into_iter().filter_map(time).collect())
     }
 
-    /// The state of this time, unless it is damaged.
+    /// Reads the state with this time. Returns `None` if it is damaged or unreadable.
     fn state(&self, time_ms: u64) -> Result<Option<Saved>, CopyError> {
-        let path = self.file_at(time_ms);
+        let path = self.state_path(time_ms);
         let mut bytes = Vec::new();
         let read = File::open(&path).and_then(|file| file.take(STATE_LIMIT).read_to_end(&mut bytes));
         match read.map(|_| Saved::decode(&bytes)) {
@@ -304,17 +321,17 @@ impl CopyFolder {
         }
     }
 
-    /// Its last sound state up to this time.
+    /// Returns the last intact state that is no later than `until_ms`.
     pub(crate) fn last_state(&self, until_ms: u64) -> Result<Option<Saved>, CopyError> {
         self.times()?.range(..=until_ms).rev().find_map(|time_ms| self.state(*time_ms).transpose()).transpose()
     }
 
-    /// Whether a state after this one is damaged.
+    /// Returns whether a state file, intact or not, is later than `time_ms`.
     pub(super) fn has_later(&self, time_ms: u64) -> Result<bool, CopyError> {
         Ok(self.times()?.last() > Some(&time_ms))
     }
 
-    /// Its sound states, oldest first, without their leftovers.
+    /// Returns the intact states, oldest first, without their leftovers.
     pub(crate) fn states(&self) -> Vec<Saved> {
         let states = self.times().into_iter().flatten().filter_map(|time_ms| self.state(time_ms).ok()?);
         states.map(|saved| Saved { leftovers: Default::default(), ..saved }).collect()
@@ -324,12 +341,14 @@ impl CopyFolder {
     pub(crate) fn commit(&self, state: &Saved) -> Result<(), CopyError> {
         // A backup beside this update may have renamed a stripe without syncing yet.
         let folders = self.block_folders()?.into_iter().chain([self.path.join(BLOCKS), self.path.clone()]);
-        folders.into_iter().try_for_each(|folder| sync(&folder))?;
-        durable::publish(&self.file_at(state.time_ms), &state.encode()).map_err(CopyError::at(&self.path))
+        for folder in folders {
+            sync(&folder)?;
+        }
+        durable::publish(&self.state_path(state.time_ms), &state.encode()).map_err(CopyError::at(&self.path))
     }
 
-    /// Deletes the states that were outdated by this time, and then those of the `unneeded` stripes that only they
-    /// need. Returns these stripes. An incomplete state outdates none.
+    /// Deletes the states that had been superseded by `time_ms`, and then the `unneeded` stripes that only those states
+    /// refer to. Returns the deleted stripes. An incomplete state supersedes no other.
     pub(crate) fn expire(&self, time_ms: u64, unneeded: &BTreeSet<StripeId>) -> Result<Vec<StripeId>, CopyError> {
         let (Some(first), Some(last)) = (self.last_state(time_ms)?, self.last_state(u64::MAX)?) else {
             return Ok(Vec::new());
@@ -337,13 +356,21 @@ impl CopyFolder {
         if first.holds_leftovers_back() || last.holds_leftovers_back() {
             return Ok(Vec::new());
         }
-        self.times()?.range(..first.time_ms).try_for_each(|time_ms| remove(&self.file_at(*time_ms)))?;
+
+        for superseded_ms in self.times()?.range(..first.time_ms) {
+            remove(&self.state_path(*superseded_ms))?;
+        }
+        // The states must be gone for good before their stripes are.
         sync(&self.path.join(STATES))?;
+
         let expired = last.unneeded_by(first.time_ms, unneeded);
-        expired.iter().try_for_each(|stripe| self.discard(stripe)).map(|()| expired)
+        for stripe in &expired {
+            self.discard(stripe)?;
+        }
+        Ok(expired)
     }
 
-    /// How many of the `wanted` bytes would not fit even without these stripes.
+    /// Returns how many of the `wanted` bytes would not fit on the disk even if these stripes were deleted.
     pub(crate) fn lacking_without<'a>(
         &self,
         wanted: u64,
@@ -357,6 +384,6 @@ impl CopyFolder {
     /// Deletes a stripe, even if the last state needs it.
     pub(crate) fn discard(&self, stripe: &StripeId) -> Result<(), CopyError> {
         remove(&self.file_of(stripe))?;
-        self.unmark(stripe)
+        self.remove_partial_marker(stripe)
     }
 }

@@ -1,7 +1,7 @@
-//! Reads stripes from copies and from the segments of stopped nodes. All calls that touch a stripe block.
+//! Reads stripes from local folders instead of the cluster: from copies, and from the segment files of stopped nodes.
 //!
-//! Both are files with shards in them. A shard that is missing or damaged is rebuilt from any k others, row by
-//! row if need be.
+//! A missing or damaged shard is rebuilt from any k others. If no k shards are wholly intact, this is done for each
+//! *row*: the blocks at the same offset in all shards of a stripe. All calls that touch a stripe do blocking I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -27,42 +27,43 @@ use super::state::of_vault;
 use crate::lru::Lru;
 use crate::os::FileAt;
 
-/// Most stripes whose headers are remembered, and most bytes of idle buffers.
-const KNOWN: usize = 1024;
+/// The maximum number of cached stripe headers, and the maximum bytes of idle buffers.
+const MAX_CACHED_STRIPES: usize = 1024;
 const POOL_LIMIT: usize = 32 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// The blocks that a read may use.
+/// How strictly a read checks the blocks that it uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Those with the right hash. Their shard is read whole once.
+    /// Uses only blocks that match their hash. Verification reads the whole shard once.
     Verified,
-    /// All but those that are known to be damaged.
+    /// Uses all blocks except those that an earlier verification found damaged.
     Unrefuted,
-    /// Also those that cannot be verified, where nothing else gives the row.
+    /// Also uses blocks that fail verification, where a row cannot be obtained otherwise.
     Any,
 }
 
-/// A shard in a node's segment.
-struct Piece {
+/// The location of a shard, and of its stripe's header, in a stopped node's segment file.
+struct SegmentShard {
     file: Arc<Path>,
     header: Range<u64>,
     start: u64,
     index: u8,
 }
 
-struct Shard {
+/// One stored instance of a shard, in a copy or in a segment.
+struct StoredShard {
     index: usize,
     file: Arc<Path>,
     start: u64,
-    /// Where its chaining values begin. A copy has none.
+    /// The file offset of the shard's block hashes (BLAKE3 chaining values). A copy stores none.
     tree: Option<u64>,
-    /// The rows in which its block cannot be verified, once that was asked.
+    /// The rows in which the shard's block fails verification. Computed on first use.
     damaged_rows: OnceLock<BTreeSet<u64>>,
 }
 
-impl Shard {
+impl StoredShard {
     fn read(&self, range: &Range<u64>) -> Option<Bytes> {
         read(&self.file, self.start + range.start..self.start + range.end)
     }
@@ -83,22 +84,23 @@ impl Shard {
     }
 }
 
-struct Stripe {
+/// A stripe's header, with all instances of its shards in the local folders.
+struct LocalStripe {
     header: SignedHeader,
-    shards: Vec<Shard>,
+    shards: Vec<StoredShard>,
 }
 
-/// Folders on this machine that hold a vault.
+/// The local folders from which a vault can be read.
 pub struct Sources {
     vault: VaultId,
     copies: Vec<CopyFolder>,
-    pieces: HashMap<StripeId, Vec<Piece>>,
+    segment_shards: HashMap<StripeId, Vec<SegmentShard>>,
     /// The heads of each stopped node.
     node_heads: Vec<Vec<SignedHead>>,
     /// The heads of each copy, from the state that is read.
     copy_heads: Mutex<Vec<Vec<SignedHead>>>,
     table: wire::Table,
-    known: Mutex<Lru<StripeId, Arc<Stripe>>>,
+    known: Mutex<Lru<StripeId, Arc<LocalStripe>>>,
 }
 
 fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
@@ -107,8 +109,8 @@ fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
     Some(bytes.freeze())
 }
 
-impl Stripe {
-    /// A range of a shard, from the first place that has it.
+impl LocalStripe {
+    /// Reads a range of shard `index` from the first instance that is usable there.
     fn part(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
         let rows = range.start / BLOCK_LEN as u64..range.end.div_ceil(BLOCK_LEN as u64);
         self.shards.iter().filter(|shard| shard.index == index).find_map(|shard| {
@@ -118,28 +120,31 @@ impl Stripe {
                 Trust::Any => None,
             };
             let is_usable = damaged.is_none_or(|damaged| damaged.range(rows.clone()).next().is_none());
-            is_usable.then(|| shard.read(range))?
+            if is_usable { shard.read(range) } else { None }
         })
     }
 
-    /// A range of a data shard, as it is or rebuilt from k others.
-    fn decoded(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
-        self.part(index, range, trust).or_else(|| self.rebuilt(index, range, trust))
+    /// Reads a range of a data shard directly, or else rebuilds it from k other shards.
+    fn read_or_rebuild(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+        self.part(index, range, trust).or_else(|| self.rebuild_range(index, range, trust))
     }
 
-    /// The same for a range whose rows need different shards.
-    fn decoded_by_rows(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
+    /// Like `read_or_rebuild`, but row by row, for a range whose rows are intact in different shards.
+    fn read_by_rows(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
         let mut parts = Vec::new();
         let mut at = range.start;
         while at < range.end {
             let row = at..range.end.min((at + 1).next_multiple_of(BLOCK_LEN as u64));
-            parts.push(self.decoded(index, &row, Trust::Verified).or_else(|| self.decoded(index, &row, trust))?);
+            parts.push(
+                self.read_or_rebuild(index, &row, Trust::Verified)
+                    .or_else(|| self.read_or_rebuild(index, &row, trust))?,
+            );
             at = row.end;
         }
         Some(parts)
     }
 
-    fn rebuilt(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+    fn rebuild_range(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
         let scheme = self.header.scheme;
         let others = (0..self.header.scheme.n()).filter(|other| *other != index);
         let others = others.filter_map(|other| Some((other, self.part(other, range, trust)?)));
@@ -150,14 +155,21 @@ impl Stripe {
 }
 
 impl Sources {
-    /// None yet, for this vault.
+    /// Creates an empty set of sources for `vault`.
     #[must_use]
     pub fn new(vault: VaultId) -> Self {
-        let (copies, pieces, node_heads, copy_heads, table) = Default::default();
-        Self { vault, copies, pieces, node_heads, copy_heads, table, known: Mutex::new(Lru::new(KNOWN)) }
+        Self {
+            vault,
+            copies: Vec::new(),
+            segment_shards: HashMap::new(),
+            node_heads: Vec::new(),
+            copy_heads: Default::default(),
+            table: wire::Table::default(),
+            known: Mutex::new(Lru::new(MAX_CACHED_STRIPES)),
+        }
     }
 
-    /// Adds a copy. Returns false if its last state is damaged, so that an earlier one counts.
+    /// Adds a copy. Returns false if its last state is damaged, in which case an earlier state is used.
     pub fn add_copy(&mut self, copy: CopyFolder) -> Result<bool, CopyError> {
         if copy.vault() != self.vault {
             return Err(CopyError::OtherVault(copy.path().into()));
@@ -170,15 +182,16 @@ impl Sources {
         Ok(is_last)
     }
 
-    /// Adds what one folder says of the vault.
+    /// Adds the heads and the member table from a stopped node's data directory.
     pub fn add_heads(&mut self, heads: Vec<SignedHead>, table: &wire::Table) {
         self.node_heads.push(heads);
         self.add_table(table);
     }
 
-    /// Adds a stopped node's shard, with the places of the stripe's header and of the shard in a segment.
+    /// Adds a stopped node's shard. `header` and `start` locate the stripe's header and the shard in the segment
+    /// `file`.
     pub fn add_shard(&mut self, (stripe, index): (StripeId, u8), file: &Arc<Path>, header: Range<u64>, start: u64) {
-        self.pieces.entry(stripe).or_default().push(Piece { file: file.clone(), header, start, index });
+        self.segment_shards.entry(stripe).or_default().push(SegmentShard { file: file.clone(), header, start, index });
     }
 
     fn add_table(&mut self, table: &wire::Table) {
@@ -188,12 +201,13 @@ impl Sources {
         self.table.revocations.extend(more.revocations);
     }
 
-    /// The vault's certificate, and the entries of a member table that concern it.
+    /// Returns the vault's certificate, and the member table entries that concern the vault.
     pub(crate) fn table(&self) -> Option<(VaultCert, &wire::Table)> {
         Some((VaultCert::decode(self.table.vaults.first()?).ok()?, &self.table))
     }
 
-    /// The heads that count. As in a cluster, one of several folders cannot vouch alone for a revoked device.
+    /// Returns the valid heads. As in a cluster, a revoked device's head must be in two folders, if there are that
+    /// many.
     pub(crate) fn heads(&self, table: &MemberTable) -> Vec<SignedHead> {
         let folders = [&self.copy_heads.lock()[..], &self.node_heads].concat();
         let witnesses = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
@@ -204,27 +218,27 @@ impl Sources {
         own.filter(counts).filter(|head| table.vault_states().allows_live_set(head)).cloned().collect()
     }
 
-    /// The times of the copies' states.
+    /// Returns the times of all copies' states.
     pub(crate) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
         self.copies.iter().try_fold(BTreeSet::new(), |all, copy| Ok(&all | &copy.times()?))
     }
 
-    /// Takes each copy's heads from its last state up to this time. Later revocations still count.
+    /// Selects each copy's heads from its last state up to `time_ms`. Later revocations still apply.
     pub(crate) fn go_to(&self, time_ms: u64) -> Result<(), CopyError> {
         let heads = self.copies.iter().map(|copy| Ok(copy.last_state(time_ms)?.unwrap_or_default().heads));
         *self.copy_heads.lock() = heads.collect::<Result<_, CopyError>>()?;
         Ok(())
     }
 
-    /// Whether the folders seem to have a stripe of which so many bytes are needed. It goes by the length of a copy's
-    /// file, because opening each would take a spinning disk minutes.
+    /// Returns whether the folders appear to have a stripe with at least `bytes` bytes. For a copy it checks only the
+    /// file's length, because opening every file would take minutes on a spinning disk.
     pub(crate) fn has(&self, stripe: &StripeId, bytes: u64) -> bool {
         let is_long_enough = |copy: &CopyFolder| copy.file_of(stripe).metadata().is_ok_and(|file| file.len() > bytes);
         self.copies.iter().any(|copy| is_long_enough(copy) && !copy.partial_mark(stripe).exists())
             || self.shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
     }
 
-    /// The heads of the copies' states, each with the time of the first that has it, oldest first.
+    /// Returns the heads of the copies' states, oldest first, each with the time of the first state that has it.
     pub(crate) fn history(&self) -> Vec<(u64, SignedHead)> {
         let mut states = Vec::from_iter(self.copies.iter().flat_map(CopyFolder::states));
         states.sort_by_key(|state| state.time_ms);
@@ -237,28 +251,32 @@ impl Sources {
         all
     }
 
-    fn find(&self, id: &StripeId) -> Option<Arc<Stripe>> {
+    /// Locates a stripe's header and shards in all folders, and caches the result.
+    fn find(&self, id: &StripeId) -> Option<Arc<LocalStripe>> {
         if let Some(stripe) = self.known.lock().get(id) {
             return Some(stripe.clone());
         }
+
         let mut found = None;
         let mut shards = Vec::new();
         let mut add = |index, file: &Arc<Path>, start, tree| {
-            shards.push(Shard { index, file: file.clone(), start, tree, damaged_rows: OnceLock::new() });
+            shards.push(StoredShard { index, file: file.clone(), start, tree, damaged_rows: OnceLock::new() });
         };
         for copy in &self.copies {
             let Ok((_, header, start)) = copy.front(id) else { continue };
             let file = Arc::from(copy.file_of(id));
             let len = u64::from(header.shard_len);
-            (0..header.scheme.k()).for_each(|index| add(index, &file, start + index as u64 * len, None));
+            for index in 0..header.scheme.k() {
+                add(index, &file, start + index as u64 * len, None);
+            }
             found = Some(header);
         }
-        for Piece { file, header, start, index } in self.pieces.get(id).into_iter().flatten() {
+        for SegmentShard { file, header, start, index } in self.segment_shards.get(id).into_iter().flatten() {
             let decode = |bytes: Bytes| SignedHeader::decode_known(Bytes::copy_from_slice(&bytes), id).ok();
             found = found.or_else(|| decode(read(file, header.clone())?));
             add(usize::from(*index), file, *start, Some(header.end));
         }
-        let stripe = Arc::new(Stripe { header: found?, shards });
+        let stripe = Arc::new(LocalStripe { header: found?, shards });
         self.known.lock().insert(*id, stripe.clone(), 1);
         Some(stripe)
     }
@@ -267,7 +285,7 @@ impl Sources {
         self.find(stripe).map(|stripe| stripe.header.clone())
     }
 
-    /// A stripe's header, and the shards whose last byte can be read.
+    /// Returns a stripe's header, and the indexes of the shards whose last byte is readable.
     pub(crate) fn shards(&self, stripe: &StripeId) -> Option<(SignedHeader, Vec<usize>)> {
         let stripe = self.find(stripe)?;
         let end = u64::from(stripe.header.shard_len);
@@ -276,7 +294,7 @@ impl Sources {
         Some((stripe.header.clone(), shards.collect()))
     }
 
-    /// A range of a stripe's data, in parts.
+    /// Reads a range of a stripe's data, as a sequence of buffers.
     pub(crate) fn read(&self, stripe: &StripeId, range: Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
         let stripe = self.find(stripe).filter(|stripe| range.end <= u64::from(stripe.header.data_len))?;
         let mut parts = Vec::new();
@@ -285,10 +303,10 @@ impl Sources {
             let (index, offset) = stripe.header.locate(at);
             let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - at);
             // Unverified blocks are the last resort, so each row has to try without them first.
-            let whole = if trust == Trust::Any { None } else { stripe.decoded(index, &part, trust) };
+            let whole = if trust == Trust::Any { None } else { stripe.read_or_rebuild(index, &part, trust) };
             match whole {
                 Some(bytes) => parts.push(bytes),
-                None => parts.extend(stripe.decoded_by_rows(index, &part, trust)?),
+                None => parts.extend(stripe.read_by_rows(index, &part, trust)?),
             }
             at += part.end - part.start;
         }

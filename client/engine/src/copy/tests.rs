@@ -1,4 +1,4 @@
-//! The format of a state, and the rule that no state loses a stripe.
+//! Tests the format of a copy's states, and that expiry never deletes a stripe that a remaining state needs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,14 +13,14 @@ use super::*;
 const DELAY_MS: u64 = 10;
 
 proptest! {
-    /// Each update needs any stripes, comes after any time, also backwards, and may end before its state.
+    /// Each update needs random stripes, moves the clock either way, and may be interrupted before it writes its state.
     #[test]
     #[ignore = "slow"]
     fn every_state_keeps_its_stripes(updates in vec((btree_set(0..8u8, 0..5), -5..9i64, 0..4u8), 1..25)) {
         let top = tempfile::tempdir().unwrap();
         let copy = CopyFolder::begin(&top.path().join("copy"), VaultId([1; 32])).unwrap();
         let (_lock, mut now_ms, mut states) = (copy.take().unwrap(), 1000_u64, Vec::new());
-        for (needed, step_ms, fate) in updates {
+        for (needed, step_ms, outcome) in updates {
             now_ms = now_ms.saturating_add_signed(step_ms);
             let table = wire::Table { vault_policies: vec![[&[9], &Vec::from_iter(needed.clone())[..]].concat().into()], ..Default::default() };
             let needed = BTreeSet::from_iter(needed.into_iter().map(|byte| StripeId([byte; 32])));
@@ -29,7 +29,7 @@ proptest! {
                 fs::create_dir_all(file.with_file_name("")).and_then(|()| fs::write(file, b"")).unwrap();
             }
             let (present, last) = (copy.stripes().unwrap(), copy.last_state(u64::MAX).unwrap().unwrap_or_default());
-            if let Some(next) = last.next((Vec::new(), table), present.difference(&needed), fate != 1, now_ms).filter(|_| fate > 0) {
+            if let Some(next) = last.next((Vec::new(), table), present.difference(&needed), outcome != 1, now_ms).filter(|_| outcome > 0) {
                 copy.commit(&next).unwrap();
                 assert_eq!(copy.last_state(u64::MAX).unwrap().as_ref(), Some(&next));
                 states.push((next.time_ms, needed));

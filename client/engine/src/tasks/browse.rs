@@ -1,6 +1,8 @@
-//! Looks through all snapshots as a person does: by a part of a name, for deleted files, or along one file's versions.
+//! Searches all snapshots for the web UI: by part of a name, for deleted files, or for the versions of one file.
 //!
-//! The newest comes first, and each hit is handed on as it is found. Nothing here changes the vault.
+//! A *source* is a snapshot or the vault's live files. A *history* is the sequence of sources of one computer and of
+//! its predecessors, the computers that it has replaced. A predecessor's files may have had other paths, so a file has
+//! a *stored key* (its path in one snapshot) and a *current key* (its path on today's computer).
 
 mod put_back;
 
@@ -23,28 +25,28 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 use crate::vault::tree::Sieve;
 
-/// The id of the present files.
+/// The source id of the live files.
 pub const PRESENT: &str = "present";
 
-/// Snapshots that are asked for a file at once.
-const AT_ONCE: usize = 16;
+/// The number of snapshots in which a file is looked up concurrently.
+const CONCURRENT_LOOKUPS: usize = 16;
 
-/// A snapshot, or the present files.
+/// A tree of files that can be browsed: a snapshot, or the live files.
 #[derive(Clone)]
 pub struct Source {
     /// The snapshot's id, or [`PRESENT`].
     pub id: String,
     /// When it was made, in milliseconds since 1970.
     pub time_ms: u64,
-    /// `None` for the present files.
+    /// The snapshot, or `None` for the live files.
     pub snapshot: Option<ListedSnapshot>,
-    /// `None` for the live files and their snapshots.
+    /// The computer that made the snapshot. `None` for the live files and their snapshots.
     pub origin: Option<Arc<SnapshotOrigin>>,
-    /// Its files.
+    /// Reads the source's files.
     pub reader: Reader,
 }
 
-/// All that a vault lists.
+/// All browsable sources of a vault.
 pub struct Sources {
     /// The newest comes first, and the live files last. Snapshots that are dated in the future count as the oldest.
     pub listed: Vec<Source>,
@@ -52,11 +54,11 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// `recovered` is that of this computer's recovery, if it had one.
+    /// Lists the vault's sources. `recovered` is the path mapping of this computer's recovery, if it had one.
     pub async fn read(session: &Session, recovered: Option<&RecoveredPaths>) -> Result<Self, SessionError> {
         let state = session.state().await?;
         let mut snapshots = match readable_snapshots(session, &state, &Unobserved).await? {
-            // The strict listing fails if the snapshots are only out of reach.
+            // If the snapshots exist but are unreachable, the strict listing returns that error.
             none if none.is_empty() => session.snapshots(&state).await?,
             listed => listed,
         };
@@ -77,7 +79,7 @@ impl Sources {
         Ok(Self { listed, histories })
     }
 
-    /// The forgotten snapshots that the nodes keep until the vault's delay is over, the newest first.
+    /// Returns the forgotten snapshots that are still within the deletion grace period, newest first.
     pub async fn forgotten(&self, session: &Session) -> Result<Vec<Source>, SessionError> {
         let (state, past) = tokio::join!(session.state(), session.history().past());
         let state = state?;
@@ -86,7 +88,7 @@ impl Sources {
     }
 }
 
-/// The sources of each computer in their given order, and those of the live files. The newest history comes first.
+/// Groups the sources by history, keeping their order. The history with the newest source comes first.
 pub(super) fn histories(sources: &[Source]) -> Vec<Vec<&Source>> {
     let members = BTreeMap::from_iter(sources.iter().map(|source| (source.history(), source)));
     let mut all = Vec::from_iter(members.into_values().map(|member| member.history_in(sources)));
@@ -105,25 +107,28 @@ impl Source {
         }
     }
 
-    /// The machine whose files these are; `None` for the vault's own files.
+    /// Returns the host name of the backed-up computer, or `None` for the live files and their snapshots.
     #[must_use]
     pub fn host(&self) -> Option<&str> {
-        self.snapshot.as_ref().filter(|kept| !kept.snapshot.is_of_present_files()).map(|kept| &kept.snapshot.host[..])
+        self.snapshot
+            .as_ref()
+            .filter(|listed| !listed.snapshot.is_of_present_files())
+            .map(|listed| &listed.snapshot.host[..])
     }
 
-    /// The number of its computer's history; `None` for the live files and their snapshots.
+    /// Returns the index of the source's history, or `None` for the live files and their snapshots.
     #[must_use]
     pub fn history(&self) -> Option<usize> {
         self.origin.as_ref().map(|origin| origin.history)
     }
 
-    /// Whether this computer or a predecessor has made it.
+    /// Returns whether this computer or one of its predecessors made the snapshot.
     #[must_use]
     pub fn is_own(&self) -> bool {
         self.origin.as_ref().is_some_and(|origin| origin.is_this)
     }
 
-    /// The sources in its history. The live files are newer than their snapshots.
+    /// Returns the `sources` that are in the same history as this one. The live files precede their snapshots.
     pub(super) fn history_in<'a>(&self, sources: &'a [Source]) -> Vec<&'a Source> {
         let mut history = Vec::from_iter(sources.iter().filter(|other| other.history() == self.history()));
         history.sort_by_key(|source| source.snapshot.is_some());
@@ -149,9 +154,9 @@ impl Source {
         }
     }
 
-    /// The key of the deepest folder that holds all that was backed up.
+    /// Returns the key of the deepest folder that contains all backed-up paths.
     pub async fn top(&self) -> Result<Bytes, SessionError> {
-        let paths = self.snapshot.iter().flat_map(|kept| &kept.snapshot.paths);
+        let paths = self.snapshot.iter().flat_map(|listed| &listed.snapshot.paths);
         let folders = Vec::from_iter(paths.filter(|path| path.starts_with(b"/")).flat_map(path::dir));
         let mut top = folders.first().cloned().unwrap_or_default();
         while !top.is_empty()
@@ -163,18 +168,18 @@ impl Source {
     }
 }
 
-/// What to look for.
+/// The criteria of a [`search`].
 #[derive(Debug, Clone, Default)]
 pub struct Query {
-    /// A part of the name, in any case and either Unicode form.
+    /// A substring of the file name. Case and Unicode normalization are ignored.
     pub part: String,
     /// The key of the folder to look below. The current key also finds the folder in a predecessor's backups.
     pub below: Bytes,
-    /// Only what a later backup has covered and has not found.
+    /// Matches only deleted files: those that a later backup covered but did not contain.
     pub deleted: bool,
 }
 
-/// A path, with the newest source that has it.
+/// A path that matches a query, with the newest source that contains it.
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Hit<'a> {
     pub source: &'a Source,
@@ -183,70 +188,77 @@ pub struct Hit<'a> {
     pub is_deleted: bool,
 }
 
-fn folded(name: &[u8]) -> String {
+fn case_folded(name: &[u8]) -> String {
     text::composed(&String::from_utf8_lossy(name)).to_lowercase()
 }
 
-fn has_part(name: &[u8], part: &str) -> bool {
-    match name.is_ascii() && !part.is_empty() {
-        true => name.windows(part.len()).any(|piece| piece.eq_ignore_ascii_case(part.as_bytes())),
-        false => folded(name).contains(part),
+/// Returns whether `name` contains `part`, which must already be case-folded.
+fn name_contains(name: &[u8], part: &str) -> bool {
+    if name.is_ascii() && !part.is_empty() {
+        name.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
+    } else {
+        case_folded(name).contains(part)
     }
 }
 
-/// What the later backups of a computer say about a file.
+/// The status of a file according to the later backups of its computer.
 #[derive(PartialEq)]
-enum Fate {
-    Kept,
+enum FileStatus {
+    StillExists,
     Deleted,
-    /// None has covered it.
+    /// No later backup covers the file's path.
     Unknown,
 }
 
-/// The fate of a file that the backup `had_by` has. `later` has the newest backup first. One that cannot be read there
-/// says nothing.
-async fn fate_of(had_by: &Source, current_key: &Bytes, later: &mut [(&Source, Coverage)]) -> Fate {
-    let mut fate = Fate::Unknown;
+/// Determines whether a file of the backup `found_in` still exists in the `later` backups, which are sorted newest
+/// first. A backup that is unreadable at that path is ignored.
+async fn status_in_later_backups(
+    found_in: &Source,
+    current_key: &Bytes,
+    later: &mut [(&Source, Coverage)],
+) -> FileStatus {
+    let mut status = FileStatus::Unknown;
     for (source, coverage) in later {
-        let is_same_computer = source.origin.as_ref().map(Arc::as_ptr) == had_by.origin.as_ref().map(Arc::as_ptr);
-        if fate == Fate::Deleted && !is_same_computer {
+        let is_same_computer = source.origin.as_ref().map(Arc::as_ptr) == found_in.origin.as_ref().map(Arc::as_ptr);
+        if status == FileStatus::Deleted && !is_same_computer {
             continue;
         }
         let Some(key) = source.stored_key(current_key) else { continue };
         match coverage.covers(&key).await {
             Ok(true) => match source.reader.get(&key).await {
-                Ok(Some(_)) if fate == Fate::Unknown => return Fate::Kept,
-                Ok(None) if !is_same_computer => fate = Fate::Deleted,
-                Ok(_) => return Fate::Deleted,
+                Ok(Some(_)) if status == FileStatus::Unknown => return FileStatus::StillExists,
+                Ok(None) if !is_same_computer => status = FileStatus::Deleted,
+                Ok(_) => return FileStatus::Deleted,
                 Err(_) => {}
             },
             // A recovery does not bring what was excluded, so the successor cannot have deleted that.
-            Ok(false) if fate == Fate::Deleted && coverage.has_in_paths(&key) => return Fate::Unknown,
+            Ok(false) if status == FileStatus::Deleted && coverage.has_in_paths(&key) => return FileStatus::Unknown,
             Ok(false) | Err(_) => {}
         }
     }
-    fate
+    status
 }
 
-/// Hands each matching path to `found` once, until that breaks off. Returns the parts that could not be read.
+/// Calls `found` once for each matching path, newest source first, until it returns `Break`. Returns the parts of the
+/// trees that could not be read.
 pub async fn search(
     sources: &[Source],
     query: &Query,
     mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
 ) -> Result<Unlisted, SessionError> {
-    let part = folded(query.part.trim().as_bytes());
+    let part = case_folded(query.part.trim().as_bytes());
     let mut unlisted = Unlisted::default();
     for history in histories(sources) {
         let mut seen = HashSet::new();
         let mut later = Vec::new();
-        let mut sieves = BTreeMap::new();
+        let mut searches = BTreeMap::new();
         for source in history {
             let below = source.stored_key(&query.below).unwrap_or_else(|| query.below.clone());
-            let fits = |key: &[u8]| key != below && has_part(path::name(key), &part);
-            let sieve = sieves.entry(below.clone()).or_insert_with(|| Sieve::new(below.clone()));
+            let is_match = |key: &[u8]| key != below && name_contains(path::name(key), &part);
+            let sieve = searches.entry(below.clone()).or_insert_with(|| Sieve::new(below.clone()));
             let reader = &source.reader;
             sieve.begin(&reader.root, !later.is_empty() || !query.deleted);
-            while let Some(batch) = sieve.next(reader, reader.keys(), &fits).await {
+            while let Some(batch) = sieve.next(reader, reader.keys(), &is_match).await {
                 for sifted in batch {
                     let (key, entry) = match sifted {
                         Ok(candidate) => candidate,
@@ -256,14 +268,14 @@ pub async fn search(
                         }
                     };
                     let current = source.current_key(&key);
-                    // The folders above a predecessor's home have no place on its successor.
+                    // The folders above a predecessor's home folder do not exist on its successor.
                     let is_above = || current != key && Attributes::of(&entry).is_ok_and(|it| it.above);
                     if seen.contains(&current) || is_above() {
                         continue;
                     }
-                    let fate = fate_of(source, &current, &mut later).await;
-                    let is_deleted = fate == Fate::Deleted;
-                    if is_deleted || (fate == Fate::Unknown && !query.deleted) {
+                    let status = status_in_later_backups(source, &current, &mut later).await;
+                    let is_deleted = status == FileStatus::Deleted;
+                    if is_deleted || (status == FileStatus::Unknown && !query.deleted) {
                         seen.insert(Bytes::copy_from_slice(&current));
                         if found(Hit { source, key, entry, is_deleted }).is_break() {
                             return Ok(unlisted);
@@ -278,31 +290,32 @@ pub async fn search(
     Ok(unlisted)
 }
 
-/// One content that a file has had.
+/// One version of a file's content.
 pub struct FileVersion<'a> {
-    /// The last source that had it.
+    /// The newest source that contains this version.
     pub source: &'a Source,
     /// The file's key in that source.
     pub key: Bytes,
-    /// Its entry there.
+    /// The file's entry in that source.
     pub entry: Entry,
 }
 
-/// The versions of the file with this key in `one` source, in the whole history of its computer. The newest comes
-/// first. Also counts the sources that cannot be read.
+/// Returns the versions of the file at `key` in `selected` across that source's whole history, newest first, and the
+/// number of sources that could not be read.
 pub async fn versions<'a>(
     session: &Session,
     sources: &'a [Source],
-    one: &Source,
+    selected: &Source,
     key: &Bytes,
 ) -> (Vec<FileVersion<'a>>, usize) {
-    let current = one.current_key(key);
-    let places = one.history_in(sources).into_iter().filter_map(|source| Some((source, source.stored_key(&current)?)));
-    let lookups = Vec::from_iter(places.map(|(source, key)| async move {
+    let current = selected.current_key(key);
+    let stored_keys =
+        selected.history_in(sources).into_iter().filter_map(|source| Some((source, source.stored_key(&current)?)));
+    let lookups = Vec::from_iter(stored_keys.map(|(source, key)| async move {
         let entry = source.reader.get(&key).await?;
         Ok::<_, SessionError>(entry.map(|entry| FileVersion { source, key, entry }))
     }));
-    let found: Vec<_> = stream::iter(lookups).buffered(AT_ONCE).collect().await;
+    let found: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
     let unread = found.iter().filter(|version| version.is_err()).count();
     let mut all = Vec::from_iter(found.into_iter().flatten().flatten());
     all.retain(|version| version.entry.kind != Kind::Dir);

@@ -1,23 +1,24 @@
-//! Judges what a check has found.
+//! Maps the report of `potluck check`, or of the agent's weekly sample, to an exit code.
 
 use crate::exit::ExitCode;
 use crate::session::{Checked, Lacking};
 
-/// How a check ends. Absent nodes explain unreadable data, but data that is present and wrong is damage.
+/// Returns the exit code for a check. Missing data counts as unavailable while offline nodes may hold it, and as
+/// damaged otherwise. Corrupt data always counts as damaged.
 #[must_use]
-pub fn severity(checked: &Checked) -> ExitCode {
-    let spare = checked.lacking.iter().map(Lacking::spare).min();
-    let lost = spare == Some(None) && checked.away == 0;
-    match () {
-        () if lost
-            || checked.losses.are_final()
-            || checked.wrong.iter().any(|part| part.why.exit() == ExitCode::Damaged) =>
-        {
-            ExitCode::Damaged
-        }
-        () if matches!(spare, Some(None | Some(0))) || !checked.wrong.is_empty() => ExitCode::Unavailable,
-        () if !checked.losses.all.is_empty() => ExitCode::Unavailable,
-        () => ExitCode::Success,
+pub fn severity(report: &Checked) -> ExitCode {
+    // `Some(None)` means that some stripe has too few shards to be read.
+    let min_tolerance = report.lacking.iter().map(Lacking::spare).min();
+    let has_lost_stripe = min_tolerance == Some(None) && report.away == 0;
+    let has_corrupt_data = report.wrong.iter().any(|part| part.why.exit() == ExitCode::Damaged);
+    let lacks_redundancy = matches!(min_tolerance, Some(None | Some(0)));
+
+    if has_lost_stripe || has_corrupt_data || report.losses.are_final() {
+        ExitCode::Damaged
+    } else if lacks_redundancy || !report.wrong.is_empty() || !report.losses.all.is_empty() {
+        ExitCode::Unavailable
+    } else {
+        ExitCode::Success
     }
 }
 
@@ -28,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_can_bring_back_is_damage() {
+    fn an_unreadable_stripe_is_damage_only_if_all_nodes_are_online() {
         let scheme = "4+2".parse().ok();
         let stripe = |proved| Lacking { stripe: StripeId([0; 32]), proved, scheme };
         for (proved, away, code) in [
@@ -38,8 +39,8 @@ mod tests {
             (3, 1, ExitCode::Unavailable),
             (3, 0, ExitCode::Damaged),
         ] {
-            let checked = Checked { lacking: vec![stripe(5), stripe(proved)], away, ..Checked::default() };
-            assert_eq!(severity(&checked), code, "{proved} {away}");
+            let report = Checked { lacking: vec![stripe(5), stripe(proved)], away, ..Checked::default() };
+            assert_eq!(severity(&report), code, "{proved} {away}");
         }
     }
 }

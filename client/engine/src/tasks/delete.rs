@@ -1,7 +1,7 @@
-//! Removes all files and snapshots from a vault, and revokes its added devices. A prune then frees the space.
+//! Deletes a vault's contents: removes all files and snapshots, and revokes the added devices. The caller then runs a
+//! prune to free the space.
 //!
-//! The staged changes of a mount would fill the vault again. Where mounts are used, first lock those changes with
-//! `potluck::mount::Place::take_all`, and discard them afterwards.
+//! A mount's staged changes would refill the vault, so the caller must lock them first and discard them afterwards.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +14,22 @@ use super::{Notice, Observer, TaskError, waiting};
 use crate::session::gifts::GiftRecord;
 use crate::session::{Session, SessionError, State, ending};
 
-/// What a deletion takes away.
+/// The plan for deleting a vault: what it will remove.
 #[derive(Debug, Serialize)]
 pub struct Deletion {
     /// The vault's name on this machine.
     pub name: String,
-    /// The number of present files.
+    /// The number of live files.
     pub files: u64,
-    /// Their size.
+    /// The total size of the live files.
     #[serde(skip)]
     pub bytes: u64,
     /// The number of snapshots.
     pub snapshots: u64,
-    /// The devices that still have access. That includes readers: once the list is gone, they cannot be revoked.
+    /// The names of the devices that still have access. Read-only devices are included, because they can no longer be
+    /// revoked once the device list is deleted.
     pub devices: Vec<String>,
-    /// Those of them that make nightly backups.
+    /// The subset of `devices` that make nightly backups.
     #[serde(skip)]
     pub nightlies: BTreeMap<String, DeviceId>,
 }
@@ -39,7 +40,7 @@ impl Deletion {
         if session.is_owner() { Ok(()) } else { Err(SessionError::NotOwner.into()) }
     }
 
-    /// Counts what a state holds. It changes nothing.
+    /// Counts the files, snapshots and devices in `state`, without changing the vault.
     pub async fn plan(session: &Session, state: &State) -> Result<Self, TaskError> {
         Self::check_right(session)?;
         let snapshots = session.snapshots(state).await?.len() as u64;
@@ -60,17 +61,21 @@ impl Deletion {
     pub async fn run(&self, session: &Session, observer: &dyn Observer) -> Result<PruneOptions, TaskError> {
         for device in &self.devices {
             match self.nightlies.get(device) {
-                // After an undelete, its snapshots must count for "latest" again.
+                // Retiring keeps the device's snapshots trusted, so they count for "latest" after an undelete.
                 Some(nightly) if session.devices().retire(*nightly).await? => {}
                 _ => session.devices().revoke(device).await?,
             }
         }
+
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let gifts = GiftRecord::open(session, writer.base()).await?;
         ending::remove_all(&mut writer)?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
-        gifts.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
-        // Commits that may come back are unwanted too.
+        for gift in gifts.iter() {
+            observer.notice(Notice::GiftEnded(&gift.label()));
+        }
+
+        // Commits on lost nodes might reappear, but they are unwanted too.
         Ok(PruneOptions { accept_loss: vec![COMMITS.into()], now: true, ..PruneOptions::default() })
     }
 }

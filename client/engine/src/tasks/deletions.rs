@@ -1,4 +1,7 @@
-//! Finds a large deletion or rewrite in a vault's history. It goes by the nodes' times and by the trees themselves.
+//! Detects a large deletion or mass rewrite, as by a thief or ransomware, in a vault's commit history.
+//!
+//! Health checks use it to raise an alarm, and `undelete` and `theft` to decide what to undo. It compares the trees of
+//! sampled commits and uses the times that the nodes recorded, so it relies on nothing that the committing device says.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,26 +17,26 @@ use crate::vault::snapshot::Identity;
 use crate::vault::tree::Difference;
 use crate::{dates, human};
 
-/// Commits that are compared: the last of each day, and so many of the newest and of the longest lasting.
-const SAMPLES: usize = 8;
+/// The sample has the last commit of each day, plus this many of the newest and of the longest-lived commits.
+const EXTRA_SAMPLES: usize = 8;
 const DAY_MS: u64 = 86_400_000;
 
-/// Most lost files that are counted. So many are a large loss in any vault.
-const MANY: usize = 5000;
+/// Counting stops at this many lost files, which is a large loss in any vault.
+const MAX_COUNTED_FILES: usize = 5000;
 
-/// What a vault had at some time, and lacks now.
+/// The snapshots and files that a vault had at an earlier time and no longer has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(Default))]
 pub struct LargeDeletion {
-    /// That time, in milliseconds since 1970.
+    /// The time of the last state that had them, in milliseconds since 1970.
     pub since_ms: u64,
-    /// Snapshots that are gone.
+    /// The number of deleted snapshots.
     pub snapshots: u64,
-    /// Present files that are gone or have other contents. The count stops at some thousands.
+    /// The number of live files that were deleted or rewritten. The count stops at 5,000.
     pub files: u64,
     #[serde(skip)]
     is_large: bool,
-    /// Many files were rewritten, or no snapshot is left. An owner seldom does that.
+    /// Many files were rewritten, or no snapshot is left. An owner rarely does either.
     #[serde(skip)]
     pub(super) is_ruin: bool,
     /// Many files were rewritten, as by ransomware.
@@ -41,7 +44,7 @@ pub struct LargeDeletion {
     is_rewrite: bool,
 }
 
-/// A state, with its complete snapshots.
+/// A sampled vault state, with the identities of its complete snapshots.
 #[derive(Clone)]
 struct Sample {
     state: State,
@@ -55,11 +58,13 @@ impl Sample {
 }
 
 impl LargeDeletion {
-    /// Those within the vault's delay, or within 30 days, that have not been undone. The earliest comes first.
+    /// Returns the large deletions that have not been undone, earliest first. Searches the deletion grace period or the
+    /// last 30 days, whichever is longer.
     pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Vec<Self>, SessionError> {
         let delay = session.access().guard().delay;
         let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
-        // Under a delay, only the words live set anything so soon.
+        // Within a grace period, a state is garbage-collected only if the owner asked for that with the recovery
+        // phrase.
         let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_swept));
         all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
         let loads = Vec::from_iter(sampled_times(&all).into_iter().map(|time_ms| past.at(time_ms)));
@@ -71,6 +76,7 @@ impl LargeDeletion {
         for state in states {
             samples.push(Sample::of(session, state).await?);
         }
+
         let first = &samples[0];
         let now = &samples[samples.len() - 1];
         let mut found = BTreeMap::new();
@@ -81,7 +87,8 @@ impl LargeDeletion {
             for after in samples.get(at + 1).into_iter().chain(day) {
                 let step = Self::between(session, before, after).await?;
                 if step.is_large && Self::between(session, before, now).await?.is_large {
-                    let loss = Self::between(session, &last_whole(session, past, before.clone()).await?, now).await?;
+                    let loss =
+                        Self::between(session, &last_intact_state(session, past, before.clone()).await?, now).await?;
                     let new = Self { is_ruin: false, is_rewrite: false, ..loss };
                     let known = found.entry(loss.since_ms).or_insert(new);
                     known.is_ruin |= step.is_ruin;
@@ -89,22 +96,28 @@ impl LargeDeletion {
                 }
             }
         }
+
         // Files may also have been rewritten slowly.
         let slow = Self::between(session, first, now).await?;
-        if found.is_empty() && slow.files >= FEW && 2 * slow.files >= first.state.files.min(2 * MANY as u64) {
+        if found.is_empty()
+            && slow.files >= FEW
+            && 2 * slow.files >= first.state.files.min(2 * MAX_COUNTED_FILES as u64)
+        {
             return Ok(vec![Self { is_ruin: false, ..slow }]);
         }
-        // A later loss that is no larger is the rest of an earlier one, unless it is of another kind.
+
+        // Drop a later loss that is only the remainder of an earlier one: within a day, no larger, and no more
+        // suspicious.
         let mut found = Vec::from_iter(found.into_values());
         found.dedup_by(|later, earlier| {
-            let is_rest =
+            let is_remainder =
                 later.since_ms < earlier.since_ms.saturating_add(DAY_MS) && (earlier.is_ruin || !later.is_ruin);
-            is_rest && later.files <= earlier.files && later.snapshots <= earlier.snapshots
+            is_remainder && later.files <= earlier.files && later.snapshots <= earlier.snapshots
         });
         Ok(found)
     }
 
-    /// Whether a mass rewrite has been detected, and has changed the files that the vault had at this time.
+    /// Returns whether a detected mass rewrite has changed the files that the vault had at `since_ms`.
     pub async fn has_mass_rewrite_since(session: &Session, past: &Past, since_ms: u64) -> Result<bool, SessionError> {
         let Some(first_ms) = past.begins_ms() else { return Ok(false) };
         let then = Sample { state: past.at(since_ms.max(first_ms)).await?, complete: BTreeSet::new() };
@@ -114,20 +127,29 @@ impl LargeDeletion {
             && Self::find(session, past, &now.state).await?.iter().any(|found| found.is_rewrite))
     }
 
+    /// Measures what was lost between two states, and classifies the loss.
     async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
-        let (before, old) = (&before.state, &before.complete);
-        let (after, new) = (&after.state, &after.complete);
+        let old = &before.complete;
+        let new = &after.complete;
+        let before = &before.state;
+        let after = &after.state;
         let erasures = Erasures::of(session.folder());
         let snapshots = old.difference(new).filter(|gone| !erasures.has_replaced(gone)).count() as u64;
-        let mut lost = LostFiles::between(session, before, after, true).await?;
-        let had = before.files.saturating_sub(lost.ignored).min(2 * MANY as u64);
+
+        let mut lost = LostFiles::between(session, before, after, PictureRewrites::Count).await?;
+        let had = before.files.saturating_sub(lost.ignored).min(2 * MAX_COUNTED_FILES as u64);
         if lost.loss.is_large(had) {
             let [older, newer] = [before, after].map(|state| session.reader(state));
+            // A photo manager that only adds tags rewrites many pictures without destroying them.
             if Box::pin(lost.pictures.are_tagged(&older, &newer)).await? {
-                lost = LostFiles::between(session, before, after, false).await?;
+                lost = LostFiles::between(session, before, after, PictureRewrites::Ignore).await?;
             }
         }
-        let files = if after.files == 0 { (lost.loss.files + lost.ignored).min(MANY as u64) } else { lost.loss.files };
+        let files = if after.files == 0 {
+            (lost.loss.files + lost.ignored).min(MAX_COUNTED_FILES as u64)
+        } else {
+            lost.loss.files
+        };
         let is_rewrite = lost.rewritten.is_large(had);
         let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
         let is_large = are_all_gone || (snapshots > 1 && 2 * snapshots >= old.len() as u64) || lost.loss.is_large(had);
@@ -141,15 +163,15 @@ impl LargeDeletion {
         })
     }
 
-    /// What has happened, and the command that undoes it.
+    /// Describes the loss for the user, with the command that undoes it.
     #[must_use]
     pub fn text(&self) -> String {
         format!("{}. If that was not meant: potluck undelete --since {}", self.extent(), dates::exact(self.since_ms))
     }
 
-    /// What has gone since when, as a part of a sentence.
+    /// Describes what was lost and since when, as a sentence fragment.
     pub(crate) fn extent(&self) -> String {
-        let more = if self.files >= MANY as u64 { " or more" } else { "" };
+        let more = if self.files >= MAX_COUNTED_FILES as u64 { " or more" } else { "" };
         let snapshots = (self.snapshots > 0).then(|| format!("{} deleted", human::count(self.snapshots, "snapshot")));
         let files =
             (self.files > 0).then(|| format!("{}{more} deleted or rewritten", human::count(self.files, "file")));
@@ -161,49 +183,58 @@ impl LargeDeletion {
     }
 }
 
+/// Chooses the commit times whose states are compared. A step is the span from one commit to the next.
 fn sampled_times(all: &[&Moment]) -> BTreeSet<u64> {
-    let mut steps = Vec::from_iter(all.windows(2).map(|two| (two[0].time_ms, two[1].time_ms)));
-    let mut times = BTreeSet::from_iter(steps.iter().rev().take(SAMPLES).chain(steps.first()).map(|step| step.0));
-    times.extend(steps.iter().filter(|(came, went)| came / DAY_MS != went / DAY_MS).map(|step| step.0));
-    steps.sort_by_key(|(came, went)| went - came);
-    times.extend(steps.iter().rev().take(SAMPLES).map(|step| step.0));
+    let mut steps = Vec::from_iter(all.windows(2).map(|pair| (pair[0].time_ms, pair[1].time_ms)));
+    let mut times = BTreeSet::from_iter(steps.iter().rev().take(EXTRA_SAMPLES).chain(steps.first()).map(|step| step.0));
+    times.extend(steps.iter().filter(|(start_ms, end_ms)| start_ms / DAY_MS != end_ms / DAY_MS).map(|step| step.0));
+    steps.sort_by_key(|(start_ms, end_ms)| end_ms - start_ms);
+    times.extend(steps.iter().rev().take(EXTRA_SAMPLES).map(|step| step.0));
     times
 }
 
-/// Goes on from a sample to the last state that has lost nothing of it.
-async fn last_whole(session: &Session, past: &Past, mut whole: Sample) -> Result<Sample, SessionError> {
-    let mut later = &past.moments()[past.moments().partition_point(|it| it.time_ms <= whole.state.committed_ms)..];
+/// Finds, by binary search, the last state that still has everything in the sample `intact`.
+async fn last_intact_state(session: &Session, past: &Past, mut intact: Sample) -> Result<Sample, SessionError> {
+    let mut later = &past.moments()[past.moments().partition_point(|it| it.time_ms <= intact.state.committed_ms)..];
     while let (first, [middle, rest @ ..]) = later.split_at(later.len() / 2) {
         later = first;
         if let Ok(state) = past.at(middle.time_ms).await
             && let sample = Sample::of(session, state).await?
             && let LargeDeletion { snapshots: 0, files: 0, .. } =
-                LargeDeletion::between(session, &whole, &sample).await?
+                LargeDeletion::between(session, &intact, &sample).await?
         {
-            (whole, later) = (sample, rest);
+            (intact, later) = (sample, rest);
         }
     }
-    Ok(whole)
+    Ok(intact)
 }
 
+/// Whether rewritten pictures count as lost files.
+#[derive(Clone, Copy, PartialEq)]
+enum PictureRewrites {
+    Count,
+    Ignore,
+}
+
+/// The live files that one state has and a later one lacks.
 #[derive(Default)]
 struct LostFiles {
     loss: Loss,
-    /// The part of the loss whose files have other contents now. The same rule judges both.
+    /// The part of `loss` that was overwritten rather than deleted.
     rewritten: Loss,
-    /// The changed or deleted files that the rule does not count.
+    /// The number of changed or deleted files that the loss alarm ignores.
     ignored: u64,
     pictures: RewrittenPictures,
 }
 
 impl LostFiles {
-    /// A file that has only moved is not lost. An unreadable part is rewritten. Rotating folders do not count, and
-    /// rewritten pictures only if it `counts_pictures`.
+    /// Compares two states. Moved files and files in rotating folders are not lost. An unreadable part of the tree
+    /// counts as rewritten.
     async fn between(
         session: &Session,
         before: &State,
         after: &State,
-        counts_pictures: bool,
+        picture_rewrites: PictureRewrites,
     ) -> Result<Self, SessionError> {
         let mut found = Self::default();
         if before.files == 0 {
@@ -212,11 +243,11 @@ impl LostFiles {
         let [before, after] = [before, after].map(|state| session.reader(state));
         let choices = Choices::of(session.folder());
         let mut differences = before.differences(&after);
-        // By content: how many more files had it before, and whether one of them was precious.
+        // For each content id: how many more files had it before than after, and whether one of those was precious.
         let mut balance = BTreeMap::<_, (i64, bool)>::new();
         let mut unread = 0_u64;
         let mut lost = 0;
-        while lost < MANY as i64 {
+        while lost < MAX_COUNTED_FILES as i64 {
             let Difference { key, left, right } = match differences.next().await {
                 Ok(None) => break,
                 Ok(Some(it)) if it.key.ends_with(b"/") || choices.rotates(&it.key) => continue,
@@ -234,13 +265,13 @@ impl LostFiles {
             if let (Some(old), Some(new)) = (&left, &right)
                 && !session.snapshot_list().same_content(old, new)
             {
-                if found.pictures.add(&key, old, new) && !counts_pictures {
+                if found.pictures.add(&key, old, new) && picture_rewrites == PictureRewrites::Ignore {
                     continue;
                 }
                 found.rewritten.files += 1;
                 found.rewritten.precious += u64::from(is_precious(&key));
             }
-            for (entry, step) in [(left, 1), (right.filter(|_| balance.len() < 20 * MANY), -1)] {
+            for (entry, step) in [(left, 1), (right.filter(|_| balance.len() < 20 * MAX_COUNTED_FILES), -1)] {
                 let Some(entry) = entry else { continue };
                 let (count, was_precious) = balance.entry(session.snapshot_list().content_id(&entry)).or_default();
                 lost += (*count + step).max(0) - (*count).max(0);
@@ -248,7 +279,8 @@ impl LostFiles {
                 *was_precious |= step > 0 && is_precious(&key);
             }
         }
-        let with_unread = |files: u64| unread.saturating_add(files).min(MANY as u64);
+
+        let with_unread = |files: u64| unread.saturating_add(files).min(MAX_COUNTED_FILES as u64);
         let precious = balance.into_values().filter(|(_, was_precious)| *was_precious);
         found.loss.precious = precious.map(|(count, _)| count.max(0) as u64).sum();
         found.loss.files = with_unread(lost as u64);

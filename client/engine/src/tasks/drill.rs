@@ -1,6 +1,7 @@
-//! Restores some random files of the latest snapshot, compares them with their originals, and measures the speed.
+//! Implements `potluck drill`, a restore test: restores random files of the latest snapshot, compares them with their
+//! local originals, and estimates how long a full restore would take.
 //!
-//! It writes only into a scratch folder, one file at a time.
+//! It writes only into a temporary folder, one file at a time.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -20,12 +21,12 @@ use crate::os::{FileMetadata, names};
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 
-/// With fewer bytes, round trips take most of the time, and the speed says nothing about a whole restore.
-const TELLING: u64 = 16 << 20;
+/// Below this sample size, round trips dominate, so the measured speed does not predict a full restore.
+const MIN_BYTES_FOR_ESTIMATE: u64 = 16 << 20;
 
-/// The files that a drill has drawn.
+/// A planned restore test: a random sample of one snapshot's files.
 pub struct Drill {
-    /// The snapshot that has them.
+    /// The snapshot from which the sample was taken.
     pub snapshot: ListedSnapshot,
     reader: Reader,
     sample: Vec<(Bytes, Entry)>,
@@ -36,24 +37,24 @@ pub struct Drill {
 pub struct Drilled {
     /// The snapshot's id.
     pub snapshot: String,
-    /// The files that came back.
+    /// The number of restored files.
     pub files: u64,
-    /// Their size.
+    /// The total size of the restored files.
     pub bytes: u64,
-    /// Those of them that have an unchanged original on this machine.
+    /// The number of restored files that have an unchanged original on this computer.
     pub compared: u64,
-    /// Those that differ from it.
+    /// The number of compared files that differ from their original.
     pub different: u64,
-    /// The files that did not come back.
+    /// The number of files that could not be restored.
     pub unreadable: u64,
     /// How long the whole drill took.
     pub seconds: f64,
-    /// How long the whole snapshot would take, if the sample is large enough to tell.
+    /// The estimated time to restore the whole snapshot, if the sample is large enough for an estimate.
     pub seconds_for_all: Option<f64>,
 }
 
 impl Drilled {
-    /// How the drill has ended.
+    /// Returns the exit code for this outcome.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match (self.different, self.unreadable) {
@@ -65,7 +66,7 @@ impl Drilled {
 }
 
 impl Drill {
-    /// Draws up to `files` files of at most `largest` bytes each.
+    /// Picks up to `files` random files of at most `largest` bytes each.
     pub async fn draw(
         session: &Session,
         state: &State,
@@ -86,57 +87,60 @@ impl Drill {
         Ok(Self { snapshot, reader, sample })
     }
 
-    /// The size of the files.
+    /// Returns the total size of the sampled files.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.sample.iter().map(|(_, entry)| entry.size).sum()
     }
 
-    /// Restores each file into a new folder in `scratch`, and removes it again. The time counts from `begun`.
+    /// Restores each file into a temporary folder in `scratch`, compares it and deletes it. The reported duration is
+    /// measured from `started`.
     pub async fn run(
         &self,
         session: &Session,
         home: &Home,
         scratch: &Path,
-        begun: Instant,
+        started: Instant,
         observer: &dyn Observer,
     ) -> Result<Drilled, TaskError> {
         let folder = tempfile::tempdir_in(scratch)?;
-        let place = &folder.path().join("file");
-        let mut fetching = Duration::ZERO;
-        let mut tally = Drilled { snapshot: self.snapshot.id.clone(), ..Drilled::default() };
+        let restored_path = &folder.path().join("file");
+        let mut restore_time = Duration::ZERO;
+        let mut report = Drilled { snapshot: self.snapshot.id.clone(), ..Drilled::default() };
         for (key, entry) in &self.sample {
             // The journal of an earlier sample may still be in the folder.
             let options = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
-            let begun = Instant::now();
+            let started = Instant::now();
             let restore = Restore { session, reader: &self.reader, home, options, reporter: observer };
             // The copy must be readable, whatever the original's mode is.
-            match restore.get(key.clone(), Entry { mode: 0o600, ..entry.clone() }, place).await {
-                Ok(stats) if stats.files > 0 => fetching += begun.elapsed(),
+            match restore.get(key.clone(), Entry { mode: 0o600, ..entry.clone() }, restored_path).await {
+                Ok(stats) if stats.files > 0 => restore_time += started.elapsed(),
                 Err(error) if error.is_disk_full() => return Err(TaskError::NoScratchRoom(error.into())),
                 failed => {
                     observer.notice(Notice::NotRestored { key, why: failed.err() });
-                    tally.unreadable += 1;
+                    report.unreadable += 1;
                     continue;
                 }
             }
-            (tally.files, tally.bytes) = (tally.files + 1, tally.bytes + entry.size);
-            if let Some(original) = unchanged(key, entry).and_then(|path| hash(&path).ok()) {
-                tally.compared += 1;
-                if original != hash(place)? {
+            report.files += 1;
+            report.bytes += entry.size;
+            if let Some(original) = unchanged_original(key, entry).and_then(|path| hash(&path).ok()) {
+                report.compared += 1;
+                if original != hash(restored_path)? {
                     observer.notice(Notice::Differs(key));
-                    tally.different += 1;
+                    report.different += 1;
                 }
             }
-            fs::remove_file(place)?;
+            fs::remove_file(restored_path)?;
         }
-        let scale = self.snapshot.snapshot.size() as f64 / tally.bytes as f64;
-        let seconds_for_all = (tally.bytes >= TELLING).then_some(fetching.as_secs_f64() * scale);
-        Ok(Drilled { seconds: begun.elapsed().as_secs_f64(), seconds_for_all, ..tally })
+
+        let scale = self.snapshot.snapshot.size() as f64 / report.bytes as f64;
+        let seconds_for_all = (report.bytes >= MIN_BYTES_FOR_ESTIMATE).then_some(restore_time.as_secs_f64() * scale);
+        Ok(Drilled { seconds: started.elapsed().as_secs_f64(), seconds_for_all, ..report })
     }
 }
 
-/// Draws files that are not empty, each with the same chance (reservoir sampling).
+/// Picks up to `count` non-empty files uniformly at random (reservoir sampling).
 async fn sample(reader: &Reader, count: usize, largest: u64) -> Result<Vec<(Bytes, Entry)>, SessionError> {
     let mut scan = reader.scan(Bytes::new());
     let mut drawn = Vec::new();
@@ -146,16 +150,16 @@ async fn sample(reader: &Reader, count: usize, largest: u64) -> Result<Vec<(Byte
             seen += 1;
             if drawn.len() < count {
                 drawn.push((key, entry));
-            } else if let Some(place) = drawn.get_mut(rand::random_range(0..seen)) {
-                *place = (key, entry);
+            } else if let Some(slot) = drawn.get_mut(rand::random_range(0..seen)) {
+                *slot = (key, entry);
             }
         }
     }
     Ok(drawn)
 }
 
-/// The local file of which this is the backup, if its size and time are still the same.
-fn unchanged(key: &[u8], entry: &Entry) -> Option<PathBuf> {
+/// Returns the path of the entry's local original, if its size and modification time are unchanged.
+fn unchanged_original(key: &[u8], entry: &Entry) -> Option<PathBuf> {
     let path = names::local(key)?;
     let found = path.symlink_metadata().ok().filter(|found| !found.is_placeholder())?;
     (found.is_file() && found.len() == entry.size && found.mtime_ns() == entry.mtime_ns).then_some(path)

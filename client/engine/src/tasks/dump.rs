@@ -1,8 +1,9 @@
-//! Writes a file of a snapshot unchanged, or a folder as an archive, to any stream.
+//! Implements `potluck dump` and the web UI's downloads: streams one file as it is, or a folder as a tar or zip
+//! archive.
 //!
-//! A lost file is left out of an archive, so it must be known to be readable before its header is written. A small file
-//! is held in memory until then. A large one is read twice, but only if there is a sign of loss. If it fails without
-//! such a sign, zeros stand in for its lost bytes, and a note beside it in the archive says where.
+//! A lost file is omitted from an archive, so a file must be known to be readable before its header is written. A
+//! small file is buffered in memory for that. A large file is read twice, but only if there is a sign of data loss. If
+//! it fails without such a sign, its lost bytes are replaced by zeros, and a note next to it in the archive lists them.
 
 mod contents;
 mod formats;
@@ -15,8 +16,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use self::contents::Contents;
-use self::formats::{Archive, Out, Tar, Thing, Zip};
+use self::contents::ContentReader;
+use self::formats::{Archive, ArchiveMember, ArchiveOutput, Tar, Zip};
 use super::lookup::link_target;
 use super::{Notice, Observer, TaskError};
 use crate::archive::{Event, FileError, Unlisted};
@@ -26,14 +27,15 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
-/// Most bytes and files fetched in one batch.
-const TOGETHER: (u64, usize) = (1 << 30, 8192);
+/// Files are fetched in batches, which end at this many bytes or files.
+const MAX_BATCH_BYTES: u64 = 1 << 30;
+const MAX_BATCH_FILES: usize = 8192;
 
-/// A file of up to so many bytes is read whole before it is packed.
-const HELD_BYTES: u64 = 16 << 20;
+/// Files up to this size are read completely before they are added to the archive.
+const MAX_BUFFERED_BYTES: u64 = 16 << 20;
 
-/// Ends the name of the note on a file that was packed with zeros in place of lost bytes.
-const DAMAGE_NOTE: &str = ".DAMAGED.txt";
+/// The name suffix of the note that lists a file's zero-filled ranges.
+const DAMAGE_NOTE_SUFFIX: &str = ".DAMAGED.txt";
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,18 +46,18 @@ pub enum ArchiveFormat {
     Zip,
 }
 
-/// What a dump lacks.
+/// What is missing from a finished dump.
 #[derive(Debug, Default)]
 pub struct Dumped {
-    /// Entries that the format cannot hold.
+    /// The number of entries that the archive format cannot represent.
     pub left_out: u64,
-    /// Files that cannot be read. Each was reported as [`Event::LeftOut`] or [`Notice::PackedWithZeros`].
+    /// The number of unreadable files. Each was reported as [`Event::LeftOut`] or [`Notice::PackedWithZeros`].
     pub lost: u64,
     /// The parts of the folder that cannot be listed.
     pub unlisted: Unlisted,
 }
 
-/// Writes the entry at `key` to `to`, which may block. The observer hears [`Event::Advanced`] for the contents.
+/// Writes the entry at `key` to `to`, which may block. Reports progress as [`Event::Advanced`].
 pub async fn dump(
     reader: &Reader,
     (key, entry): (Bytes, Entry),
@@ -63,19 +65,19 @@ pub async fn dump(
     to: Box<dyn Write + Send>,
     observer: &dyn Observer,
 ) -> Result<Dumped, TaskError> {
-    let mut pack = Pack { reader, observer, dumped: Dumped::default(), lost_files: HashSet::new() };
+    let mut dumper = Dumper { reader, observer, dumped: Dumped::default(), lost_files: HashSet::new() };
     let out = BufWriter::with_capacity(1 << 20, to);
     let mut out = match (entry.kind, format) {
-        (Kind::Dir, ArchiveFormat::Tar) => pack.archive(key, Tar::new(out)).await?,
-        (Kind::Dir, ArchiveFormat::Zip) => pack.archive(key, Zip::new(out)).await?,
-        _ => pack.file(entry, out).await?,
+        (Kind::Dir, ArchiveFormat::Tar) => dumper.archive(key, Tar::new(out)).await?,
+        (Kind::Dir, ArchiveFormat::Zip) => dumper.archive(key, Zip::new(out)).await?,
+        _ => dumper.file(entry, out).await?,
     };
     simulated::block_in_place(|| out.flush())?;
-    Ok(pack.dumped)
+    Ok(dumper.dumped)
 }
 
-/// Packs files and folders, each of its own snapshot, into one zip. It leaves out the folders above them all, and
-/// a part that is inside another.
+/// Writes files and folders, each with its own reader, into one zip. Member names are relative to the common parent
+/// folder. An item inside another selected folder is skipped.
 pub async fn zip(
     mut parts: Vec<(Reader, Bytes)>,
     to: Box<dyn Write + Send>,
@@ -83,23 +85,23 @@ pub async fn zip(
 ) -> Result<Dumped, TaskError> {
     parts.sort_by(|left, right| left.1.cmp(&right.1));
     parts.dedup_by(|(_, key), (_, before)| key == before || (before.ends_with(b"/") && key.starts_with(before)));
-    let mut above = parts.first().map_or(&[][..], |(_, key)| path::parent(key));
-    while !parts.iter().all(|(_, key)| key.starts_with(above)) {
-        above = path::parent(above);
+    let mut common_parent = parts.first().map_or(&[][..], |(_, key)| path::parent(key));
+    while !parts.iter().all(|(_, key)| key.starts_with(common_parent)) {
+        common_parent = path::parent(common_parent);
     }
     let mut archive = Zip::new(BufWriter::with_capacity(1 << 20, to));
     let mut dumped = Dumped::default();
     for (reader, key) in &parts {
-        let mut pack = Pack { reader, observer, dumped, lost_files: HashSet::new() };
-        pack.add(key.clone(), above.len(), &mut archive).await?;
-        dumped = pack.dumped;
+        let mut dumper = Dumper { reader, observer, dumped, lost_files: HashSet::new() };
+        dumper.add(key.clone(), common_parent.len(), &mut archive).await?;
+        dumped = dumper.dumped;
     }
     simulated::block_in_place(|| archive.finish()?.flush())?;
     Ok(dumped)
 }
 
 /// The state of a running dump.
-struct Pack<'a> {
+struct Dumper<'a> {
     reader: &'a Reader,
     observer: &'a dyn Observer,
     dumped: Dumped,
@@ -107,8 +109,8 @@ struct Pack<'a> {
     lost_files: HashSet<Bytes>,
 }
 
-impl Pack<'_> {
-    async fn file(&mut self, entry: Entry, mut out: Out) -> Result<Out, TaskError> {
+impl Dumper<'_> {
+    async fn file(&mut self, entry: Entry, mut out: ArchiveOutput) -> Result<ArchiveOutput, TaskError> {
         let mut stream = self.reader.open(entry).stream(0..u64::MAX);
         while let Some(bytes) = stream.next().await {
             let bytes = bytes?;
@@ -118,14 +120,14 @@ impl Pack<'_> {
         Ok(out)
     }
 
-    async fn archive(&mut self, key: Bytes, mut archive: impl Archive) -> Result<Out, TaskError> {
+    async fn archive(&mut self, key: Bytes, mut archive: impl Archive) -> Result<ArchiveOutput, TaskError> {
         self.add(key, 0, &mut archive).await?;
         Ok(simulated::block_in_place(|| archive.finish())?)
     }
 
-    /// Packs a file, or a folder's contents in order, without the first `cut` bytes of each path. It fetches
+    /// Adds the file or folder at `top`, in key order, stripping `prefix_len` bytes from each path. Fetches
     /// neighbouring files together.
-    async fn add(&mut self, top: Bytes, cut: usize, archive: &mut impl Archive) -> Result<(), TaskError> {
+    async fn add(&mut self, top: Bytes, prefix_len: usize, archive: &mut impl Archive) -> Result<(), TaskError> {
         let is_folder = top.is_empty() || top.ends_with(b"/");
         let mut scan = self.reader.scan(top.clone());
         let mut batch = Vec::new();
@@ -139,16 +141,16 @@ impl Pack<'_> {
                 let target = match link_target(self.reader, &entry).await {
                     Ok(target) => target,
                     Err(why) => {
-                        self.leave_out(&key.slice(cut..), contents::loss(why)?);
+                        self.leave_out(&key.slice(prefix_len..), contents::loss(why)?);
                         continue;
                     }
                 };
-                let link = target.or_else(|| archive.first_name(&key, &entry, &attributes));
-                let thing = Thing { key: key.slice(cut..), entry, attributes, link };
-                bytes += thing.bytes();
-                batch.push(thing);
+                let link = target.or_else(|| archive.hard_link_target(&key, &entry, &attributes));
+                let member = ArchiveMember { key: key.slice(prefix_len..), entry, attributes, link };
+                bytes += member.bytes();
+                batch.push(member);
             }
-            if ended || bytes >= TOGETHER.0 || batch.len() >= TOGETHER.1 {
+            if ended || bytes >= MAX_BATCH_BYTES || batch.len() >= MAX_BATCH_FILES {
                 self.write(archive, std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
@@ -158,48 +160,50 @@ impl Pack<'_> {
         }
     }
 
-    async fn write(&mut self, archive: &mut impl Archive, batch: Vec<Thing>) -> Result<(), TaskError> {
-        let files = || batch.iter().filter(|thing| thing.bytes() > 0).map(|thing| thing.entry.clone());
-        let may_have_lost = self.reader.may_have_lost(files().filter(|file| file.size > HELD_BYTES).collect()).await;
-        let mut contents = Contents::new(self.reader.stream_all(files()));
-        for thing in batch {
-            let cut = |error| TaskError::ArchiveCut(thing.key.clone(), error);
-            contents.begin_file(thing.bytes()).await.map_err(cut)?;
-            let loss = if self.is_link_to_lost_file(&thing) {
-                self.first_loss(&thing).await.map_err(cut)?
-            } else if thing.bytes() <= HELD_BYTES {
-                contents.hold_file().await.map_err(cut)?
+    /// Writes a batch of members to the archive, omitting the files that are lost.
+    async fn write(&mut self, archive: &mut impl Archive, batch: Vec<ArchiveMember>) -> Result<(), TaskError> {
+        let files = || batch.iter().filter(|member| member.bytes() > 0).map(|member| member.entry.clone());
+        let may_have_lost =
+            self.reader.may_have_lost(files().filter(|file| file.size > MAX_BUFFERED_BYTES).collect()).await;
+        let mut contents = ContentReader::new(self.reader.stream_all(files()));
+        for member in batch {
+            let truncated = |error| TaskError::ArchiveCut(member.key.clone(), error);
+            contents.begin_file(member.bytes()).await.map_err(truncated)?;
+            let loss = if self.is_link_to_lost_file(&member) {
+                self.first_loss(&member).await.map_err(truncated)?
+            } else if member.bytes() <= MAX_BUFFERED_BYTES {
+                contents.buffer_file().await.map_err(truncated)?
             } else if may_have_lost || self.dumped.lost > 0 {
-                self.first_loss(&thing).await.map_err(cut)?
+                self.first_loss(&member).await.map_err(truncated)?
             } else {
                 None
             };
             match loss {
                 Some(why) => {
-                    self.leave_out(&thing.key, why);
-                    self.observer.report(Event::Advanced(thing.bytes()));
-                    self.note_lost(&thing);
+                    self.leave_out(&member.key, why);
+                    self.observer.report(Event::Advanced(member.bytes()));
+                    self.record_lost_link_target(&member);
                 }
-                None if self.is_link_to_lost_file(&thing) => {
-                    // The nodes that have it are back, but the first name is not in the archive.
-                    let thing = Thing { link: None, ..thing };
-                    let mut alone = Contents::new(self.reader.stream_all([thing.entry.clone()]));
-                    alone.begin_file(thing.bytes()).await?;
-                    self.pack(archive, thing, &mut alone)?;
+                None if self.is_link_to_lost_file(&member) => {
+                    // The data is readable again, but the hard link's target was omitted, so store the content here.
+                    let member = ArchiveMember { link: None, ..member };
+                    let mut own_contents = ContentReader::new(self.reader.stream_all([member.entry.clone()]));
+                    own_contents.begin_file(member.bytes()).await?;
+                    self.write_member(archive, member, &mut own_contents)?;
                 }
-                None => self.pack(archive, thing, &mut contents)?,
+                None => self.write_member(archive, member, &mut contents)?,
             }
         }
         Ok(())
     }
 
-    fn is_link_to_lost_file(&self, thing: &Thing) -> bool {
-        thing.entry.kind == Kind::File && thing.link.as_ref().is_some_and(|first| self.lost_files.contains(first))
+    fn is_link_to_lost_file(&self, member: &ArchiveMember) -> bool {
+        member.entry.kind == Kind::File && member.link.as_ref().is_some_and(|first| self.lost_files.contains(first))
     }
 
-    /// Reads a file without keeping it. Returns why it is lost, if it is.
-    async fn first_loss(&self, thing: &Thing) -> Result<Option<SessionError>, SessionError> {
-        let mut stream = self.reader.open(thing.entry.clone()).stream(0..u64::MAX);
+    /// Reads a file and discards the data. Returns the first error that means data loss, if any.
+    async fn first_loss(&self, member: &ArchiveMember) -> Result<Option<SessionError>, SessionError> {
+        let mut stream = self.reader.open(member.entry.clone()).stream(0..u64::MAX);
         while let Some(bytes) = stream.next().await {
             if let Err(why) = bytes {
                 return contents::loss(why).map(Some);
@@ -208,9 +212,9 @@ impl Pack<'_> {
         Ok(None)
     }
 
-    fn note_lost(&mut self, thing: &Thing) {
-        if thing.attributes.linked.is_some() {
-            self.lost_files.insert(thing.key.clone());
+    fn record_lost_link_target(&mut self, member: &ArchiveMember) {
+        if member.attributes.linked.is_some() {
+            self.lost_files.insert(member.key.clone());
         }
     }
 
@@ -221,24 +225,31 @@ impl Pack<'_> {
         self.observer.report(Event::LeftOut { path: Path::new(&name), reason, nth: self.dumped.lost });
     }
 
-    fn pack(&mut self, archive: &mut impl Archive, thing: Thing, contents: &mut Contents) -> Result<(), TaskError> {
-        let added = simulated::block_in_place(|| archive.add(&thing, &mut contents.by_ref().take(thing.bytes())));
+    /// Writes one member, followed by a damage note if some of its bytes were replaced by zeros.
+    fn write_member(
+        &mut self,
+        archive: &mut impl Archive,
+        member: ArchiveMember,
+        contents: &mut ContentReader,
+    ) -> Result<(), TaskError> {
+        let added = simulated::block_in_place(|| archive.add(&member, &mut contents.by_ref().take(member.bytes())));
         match (added, contents.take_error()) {
-            (Ok(true), _) => self.observer.report(Event::Advanced(thing.bytes())),
+            (Ok(true), _) => self.observer.report(Event::Advanced(member.bytes())),
             (Ok(false), _) => {
                 self.dumped.left_out += 1;
-                self.observer.notice(Notice::NotPackable(&thing.key));
+                self.observer.notice(Notice::NotPackable(&member.key));
             }
-            (Err(_), Some(error)) => return Err(TaskError::ArchiveCut(thing.key, error)),
+            (Err(_), Some(error)) => return Err(TaskError::ArchiveCut(member.key, error)),
             (Err(error), None) => return Err(TaskError::ArchiveUnwritten(error)),
         }
+
         let Some(note) = contents.damage_note() else { return Ok(()) };
         self.dumped.lost += 1;
-        self.note_lost(&thing);
-        self.observer.notice(Notice::PackedWithZeros { key: &thing.key, note_suffix: DAMAGE_NOTE });
-        let key = [&thing.key[..], DAMAGE_NOTE.as_bytes()].concat().into();
-        let entry = Entry { size: note.len() as u64, ..thing.entry };
-        let note_file = Thing { key, entry, attributes: Attributes::default(), link: None };
+        self.record_lost_link_target(&member);
+        self.observer.notice(Notice::PackedWithZeros { key: &member.key, note_suffix: DAMAGE_NOTE_SUFFIX });
+        let key = [&member.key[..], DAMAGE_NOTE_SUFFIX.as_bytes()].concat().into();
+        let entry = Entry { size: note.len() as u64, ..member.entry };
+        let note_file = ArchiveMember { key, entry, attributes: Attributes::default(), link: None };
         let added = simulated::block_in_place(|| archive.add(&note_file, &mut note.as_bytes()));
         added.map(drop).map_err(TaskError::ArchiveUnwritten)
     }

@@ -1,4 +1,4 @@
-//! Why a task has refused or failed.
+//! The error type of all tasks, and the exit code of each error.
 
 use std::io;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub enum TaskError {
     /// A local file cannot be used.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// There are snapshots, but none has these properties.
+    /// There are snapshots, but none matches these criteria.
     #[error("no snapshot has {0}")]
     NoMatch(String),
     /// "latest" was asked for among no snapshots.
@@ -56,15 +56,15 @@ pub enum TaskError {
         excerpt(host)
     )]
     KeepsNothing { paths: Vec<Bytes>, host: String },
-    /// A prune could free the data of commits that only lost nodes know.
+    /// A prune could free the data of commits that are stored only on lost nodes.
     #[error(
         "too many nodes were lost at once, and commits that this device does not know may come back: nothing was pruned"
     )]
     Behind,
-    /// The state that was committed at `committed_ms` is out of reach. The `absent` nodes may have it.
+    /// The state that was committed at `committed_ms` is unreadable. The `absent` nodes may hold it.
     #[error("nothing was pruned: the vault's newest state, of {}, cannot be read", human::date(*committed_ms))]
     LostState { committed_ms: u64, absent: Absent, is_partial: bool },
-    /// Some data was unreadable while the prune was planned, and is back.
+    /// Data that was unreadable while the prune was planned has become readable again.
     #[error("some of that can be read by now: nothing was pruned")]
     LossPassed,
     /// Parts of the vault are unreadable, and the `absent` nodes may have them. A prune must `accept` these losses.
@@ -73,7 +73,7 @@ pub enum TaskError {
     /// Too few nodes answer to tell whether the vault was rolled back.
     #[error("cannot tell now whether the newest state of the vault is lost ({0}). Nothing was changed")]
     RollbackUnknown(String),
-    /// There is no room to move the data that stays.
+    /// There is not enough free space to repack the live data.
     #[error("the machines' disks are too full to prune. Nothing is lost")]
     TooFullToPrune,
     /// The `snapshot` has no file for a drill, as all are empty or exceed `largest`.
@@ -85,19 +85,19 @@ pub enum TaskError {
     /// No other device has this name.
     #[error("the vault has no other device called {0:?}. Nothing was revoked")]
     UnknownDevice(String),
-    /// A vault was to move into itself.
+    /// The source and the destination of a move are the same vault.
     #[error("that is the same vault: a move needs one with other words")]
     SameVault,
     /// A move would leave snapshots behind.
     #[error("some of the vault's snapshots cannot be listed now, so nothing was moved")]
     PartlyListed,
-    /// This is missing in the new vault, or differs there.
+    /// This path or snapshot is missing from the new vault, or differs from the original.
     #[error("{} is not the same in the new vault, so the old one stays", human::name(.0))]
     NotCopied(Bytes),
     /// The vault was not read within this time.
     #[error("the vault was not read within {}", human::span(*.0))]
     Late(Duration),
-    /// Nobody can tell which clock is right.
+    /// Two clocks disagree, and it is unknown which one is right.
     #[error("this computer's clock and another machine's differ by more than a day")]
     ClockInDoubt,
     /// The attributes of this path are malformed.
@@ -106,13 +106,13 @@ pub enum TaskError {
     /// The contents of this path cannot be read, so the archive is incomplete.
     #[error("the archive ends before {}", human::name(.0))]
     ArchiveCut(Bytes, #[source] SessionError),
-    /// The archive's destination has refused bytes.
+    /// Writing to the archive's destination failed.
     #[error("cannot write the archive")]
     ArchiveUnwritten(#[source] io::Error),
 }
 
 impl TaskError {
-    /// How work ends that fails for this reason.
+    /// Returns the exit code for this error.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {

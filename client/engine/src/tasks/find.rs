@@ -1,7 +1,8 @@
-//! Searches the present files, their history and all snapshots for names.
+//! Implements `potluck find`: searches the live files, their earlier versions and all snapshots for path patterns.
 //!
-//! In a series of snapshots of the same paths, only the first is read whole. The others are read as differences.
-//! All goes through the catalog, so a search downloads only what this machine has never seen.
+//! A *series* is a sequence of states of the same files: the snapshots of one host and set of paths, or the commits of
+//! the live files. Only the first state of a series is read in full, and each later one as a diff. Reads go through
+//! the local catalog, so a search downloads only metadata that this computer has not cached.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -18,7 +19,7 @@ use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
 
-/// Most versions of files that are found: memory stays bounded whatever the pattern.
+/// The maximum number of matches, which bounds memory use for any pattern.
 pub const FOUND_LIMIT: usize = 100_000;
 
 /// One version of a matching path.
@@ -26,21 +27,23 @@ pub const FOUND_LIMIT: usize = 100_000;
 pub struct Match {
     /// The path.
     pub key: Bytes,
-    /// Without its content.
+    /// The entry's metadata, without its content.
     pub entry: Entry,
-    /// For an earlier version of a present file: a time at which the vault had it, in milliseconds since 1970.
+    /// For an earlier version of a live file, a time at which the vault had it, in milliseconds since 1970.
     pub at_ms: Option<u64>,
-    /// Its snapshots have been forgotten, and the nodes keep them only until the vault's delay is over.
+    /// The version is only in forgotten snapshots, which the nodes keep until the deletion grace period ends.
     pub forgotten: bool,
-    row: Arc<[String]>,
+    /// The snapshot ids of the series in which the version was found.
+    series: Arc<[String]>,
+    /// The indexes of the series' states that contain the version.
     states: Range<usize>,
 }
 
 impl Match {
-    /// The ids of the snapshots that have it, oldest first. There are none for a present file.
+    /// Returns the ids of the snapshots that contain this version, oldest first. A live file has none.
     #[must_use]
     pub fn snapshots(&self) -> &[String] {
-        self.row.get(self.states.clone()).unwrap_or_default()
+        self.series.get(self.states.clone()).unwrap_or_default()
     }
 }
 
@@ -59,34 +62,39 @@ impl Serialize for Match {
 }
 
 /// States of the same files, in order of time.
-struct Row {
+struct StateSeries {
     states: Vec<State>,
-    /// The snapshot of each state. Empty for the present files.
+    /// The snapshot id of each state. Empty for the live files.
     ids: Arc<[String]>,
-    /// Files that were searched already. The first state is read as a difference to them.
+    /// A state that has already been searched. The first state is read as a diff against it.
     searched: State,
 }
 
-fn series_of(one: &ListedSnapshot) -> (&String, &[Bytes]) {
+fn series_key(one: &ListedSnapshot) -> (&String, &[Bytes]) {
     (&one.snapshot.host, &one.snapshot.paths)
 }
 
-/// The rows of the `listed` snapshots. They need not find again what the `searched` ones have.
-fn rows_of(state: &State, listed: &[ListedSnapshot], searched: &[ListedSnapshot]) -> Vec<Row> {
-    let mut series: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
+/// Groups the `listed` snapshots into series. Each is diffed against the newest `searched` snapshot of its series.
+fn group_into_series(state: &State, listed: &[ListedSnapshot], searched: &[ListedSnapshot]) -> Vec<StateSeries> {
+    let mut by_key: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
     for one in listed {
-        let (states, ids) = series.entry(series_of(one)).or_default();
+        let (states, ids) = by_key.entry(series_key(one)).or_default();
         states.push(state.at(&one.snapshot));
         ids.push(one.id.clone());
     }
-    let rows = series.into_iter().map(|(series, (states, ids))| {
-        let like = searched.iter().rfind(|one| series_of(one) == series);
-        Row { states, ids: ids.into(), searched: state.at(like.map_or(&Snapshot::default(), |one| &one.snapshot)) }
+    let all_series = by_key.into_iter().map(|(key, (states, ids))| {
+        let base = searched.iter().rfind(|one| series_key(one) == key);
+        StateSeries {
+            states,
+            ids: ids.into(),
+            searched: state.at(base.map_or(&Snapshot::default(), |one| &one.snapshot)),
+        }
     });
-    rows.collect()
+    all_series.collect()
 }
 
-/// The matches by path and time, and the parts that could not be read. The present files count only without a filter.
+/// Returns the matches, sorted by path and time, and the parts of the vault that could not be read. The live files are
+/// searched only if `filter` is empty.
 pub async fn find(
     session: &Session,
     state: &State,
@@ -97,72 +105,75 @@ pub async fn find(
     let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
     let state = &state.with_catalog();
     let past = session.history().past().await.with_catalog();
-    let mut rows = rows_of(state, &listed, &[]);
+    let mut all_series = group_into_series(state, &listed, &[]);
     if filter.is_any() {
         let mut states = past.versions().await;
         states.push(state.clone());
-        rows.push(Row { states, ids: Arc::default(), searched: state.at(&Snapshot::default()) });
+        all_series.push(StateSeries { states, ids: Arc::default(), searched: state.at(&Snapshot::default()) });
     }
     if patterns.are_ambiguous() {
-        search_all(session, &rows, patterns).await?;
+        search_all(session, &all_series, patterns).await?;
         patterns.resolve();
     }
-    let (mut found, unlisted) = search_all(session, &rows, patterns).await?;
-    // Nobody has lost what cannot be read of a forgotten snapshot.
+    let (mut found, unlisted) = search_all(session, &all_series, patterns).await?;
+
+    // Unreadable parts of forgotten snapshots are not a loss, so they are not reported.
     let forgotten = filter.among(&past.forgotten(state).await?).unwrap_or_default();
-    let forgotten = rows_of(state, &forgotten, if unlisted.why.is_none() { &listed } else { &[] });
-    let (mut more, _) = search_all(session, &forgotten, patterns).await?;
+    let forgotten = group_into_series(state, &forgotten, if unlisted.why.is_none() { &listed } else { &[] });
+    let (mut in_forgotten, _) = search_all(session, &forgotten, patterns).await?;
     let version = |one: &Match| (one.key.clone(), one.entry.size, one.entry.mtime_ns);
-    let known = HashSet::<_>::from_iter(found.iter().filter(|_| !more.is_empty()).map(version));
-    more.retain(|one| !known.contains(&version(one)));
-    found.extend(more.into_iter().map(|one| Match { forgotten: true, ..one }).take(FOUND_LIMIT - found.len()));
+    let known: HashSet<_> = if in_forgotten.is_empty() { HashSet::new() } else { found.iter().map(version).collect() };
+    in_forgotten.retain(|one| !known.contains(&version(one)));
+    found.extend(in_forgotten.into_iter().map(|one| Match { forgotten: true, ..one }).take(FOUND_LIMIT - found.len()));
     found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
     Ok((found, unlisted))
 }
 
-/// The matches in all rows, and the parts that could not be read.
+/// Returns the matches in all series, and the parts that could not be read.
 async fn search_all(
     session: &Session,
-    rows: &[Row],
+    all_series: &[StateSeries],
     patterns: &Patterns,
 ) -> Result<(Vec<Match>, Unlisted), SessionError> {
     let mut found = Vec::new();
     let mut unlisted = Unlisted::default();
-    for row in rows {
+    for series in all_series {
         let before = found.len();
         let mut gaps = Unlisted::default();
-        search(session, (row, 0..row.states.len()), patterns, &mut found, &mut gaps).await?;
+        search(session, series, 0..series.states.len(), patterns, &mut found, &mut gaps).await?;
         if gaps.why.is_some() {
-            // A gap in one state hides its neighbours' entries there, so read each state separately.
+            // An unreadable part of one state also hides that part of its neighbours' diffs, so read each state alone.
             found.truncate(before);
-            // The history is left out then: its states overlap too much, and nobody has lost what only they had.
-            for number in if row.ids.is_empty() { row.states.len() - 1 } else { 0 }..row.states.len() {
-                search(session, (row, number..number + 1), patterns, &mut found, &mut unlisted).await?;
+            // Skip the earlier states of the live files: they overlap too much, and their unreadable parts are no loss.
+            let first = if series.ids.is_empty() { series.states.len() - 1 } else { 0 };
+            for index in first..series.states.len() {
+                search(session, series, index..index + 1, patterns, &mut found, &mut unlisted).await?;
             }
         }
     }
     Ok((found, unlisted))
 }
 
-/// Adds the matches in a part of one row of states.
+/// Appends to `found` the matches in the states of a series whose indexes are in `range`.
 async fn search(
     session: &Session,
-    (row, part): (&Row, Range<usize>),
+    series: &StateSeries,
+    range: Range<usize>,
     patterns: &Patterns,
     found: &mut Vec<Match>,
     unlisted: &mut Unlisted,
 ) -> Result<(), SessionError> {
-    // The matches in the previous state, each with the first state that had it.
-    let mut there: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
+    // The matches in the previous state, each with the index of the first state that had it.
+    let mut open_matches: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
     let mut add = |key: Bytes, entry: Entry, states: Range<usize>| {
         if found.len() < FOUND_LIMIT {
-            let at_ms =
-                (row.ids.is_empty() && states.end < row.states.len()).then(|| row.states[states.end - 1].committed_ms);
-            found.push(Match { key, entry, at_ms, forgotten: false, row: row.ids.clone(), states });
+            let at_ms = (series.ids.is_empty() && states.end < series.states.len())
+                .then(|| series.states[states.end - 1].committed_ms);
+            found.push(Match { key, entry, at_ms, forgotten: false, series: series.ids.clone(), states });
         }
     };
-    let mut before = session.reader(&row.searched);
-    for (number, state) in part.clone().zip(&row.states[part.clone()]) {
+    let mut before = session.reader(&series.searched);
+    for (index, state) in range.clone().zip(&series.states[range.clone()]) {
         let reader = session.reader(state);
         let mut differences = before.differences(&reader);
         while let Some(difference) = unlisted.difference(&mut differences).await? {
@@ -175,10 +186,10 @@ async fn search(
             {
                 continue;
             }
-            if let Some((entry, since)) = there.remove(&difference.key) {
-                add(difference.key.clone(), entry, since..number);
+            if let Some((entry, since)) = open_matches.remove(&difference.key) {
+                add(difference.key.clone(), entry, since..index);
             }
-            if let Some(entry) = difference.right.filter(|_| there.len() < FOUND_LIMIT) {
+            if let Some(entry) = difference.right.filter(|_| open_matches.len() < FOUND_LIMIT) {
                 // There may be thousands, so keep only the fields that are shown.
                 let shown = Entry {
                     size: entry.size,
@@ -186,14 +197,14 @@ async fn search(
                     mtime_ns: entry.mtime_ns,
                     ..Entry::inline(entry.kind, "")
                 };
-                there.insert(difference.key, (shown, number));
+                open_matches.insert(difference.key, (shown, index));
             }
         }
         drop(differences);
         before = reader;
     }
-    for (key, (entry, since)) in there {
-        add(key, entry, since..part.end);
+    for (key, (entry, since)) in open_matches {
+        add(key, entry, since..range.end);
     }
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! Forgets snapshots by id or by rule. A rule never removes the last snapshot of a group.
+//! Implements `potluck forget`: removes snapshots from the vault's list, by id or by a retention policy.
+//!
+//! A policy is applied to each group of snapshots separately, and never removes the last snapshot of a group.
+//! Forgetting frees no space until the next prune.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,26 +35,31 @@ pub enum GroupBy {
 /// Which snapshots to forget.
 #[derive(Debug, Clone)]
 pub struct ForgetOptions {
-    /// Snapshots by their names, as for [`pick`]. They are refused together with a rule or a filter.
+    /// Snapshot names, as for [`pick`]. They cannot be combined with a policy or a filter.
     pub ids: Vec<String>,
-    /// The rules. Those that keep nothing of a group are refused.
+    /// The retention rules. A policy that would keep no snapshot of some group is refused.
     pub policy: Policy,
     /// The snapshots that the rules apply to.
     pub filter: SnapshotFilter,
-    /// By default the host and the paths.
+    /// The properties that define a group. The default is the host and the paths.
     pub group_by: Vec<GroupBy>,
-    /// Changes nothing.
+    /// Reports the decisions without changing the vault.
     pub dry_run: bool,
 }
 
 impl Default for ForgetOptions {
     fn default() -> Self {
-        let (ids, policy, filter) = Default::default();
-        Self { ids, policy, filter, group_by: vec![GroupBy::Host, GroupBy::Paths], dry_run: false }
+        Self {
+            ids: Vec::new(),
+            policy: Policy::default(),
+            filter: SnapshotFilter::default(),
+            group_by: vec![GroupBy::Host, GroupBy::Paths],
+            dry_run: false,
+        }
     }
 }
 
-/// What became of one snapshot.
+/// Whether one snapshot was kept or forgotten, and why.
 #[derive(Debug, Clone, Serialize)]
 pub struct Decision {
     /// The snapshot.
@@ -59,7 +67,7 @@ pub struct Decision {
     pub snapshot: ListedSnapshot,
     /// The rules that keep it. Without any, it is forgotten or would be.
     pub kept_as: Vec<&'static str>,
-    /// Always false in a dry run.
+    /// Whether the snapshot was forgotten. Always false in a dry run.
     pub forgotten: bool,
 }
 
@@ -68,15 +76,15 @@ pub struct Decision {
 pub struct Forgotten {
     /// The snapshots that were named, or that the rules were applied to.
     pub decisions: Vec<Decision>,
-    /// How many of all snapshots are forgotten or would be.
+    /// The number of snapshots that were forgotten, or would be in a dry run.
     pub gone: usize,
-    /// How many stay.
+    /// The number of snapshots that remain in the vault.
     pub left: usize,
     /// How many groups the rules were applied to.
     pub groups: usize,
     /// A snapshot that was forgotten by its id, and was the last of its paths.
     pub last_of_paths: Option<ListedSnapshot>,
-    /// [`ExitCode::Missing`] if the filter fits no snapshot.
+    /// [`ExitCode::Missing`] if the filter matches no snapshot.
     pub exit: ExitCode,
 }
 
@@ -94,6 +102,7 @@ pub async fn forget(
     if !dry_run {
         session.may_remove()?;
     }
+
     let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
     if !dry_run {
         // An undelete finds only snapshots that one of the owner's commits has listed.
@@ -101,116 +110,134 @@ pub async fn forget(
     }
     observer.notice(Notice::BuildsOn(writer.base()));
     let all = readable_snapshots(session, writer.base(), observer).await?;
+
     let chosen;
     let mut exit = ExitCode::Success;
-    let (sorted, groups) = if ids.is_empty() {
+    let (keep_reasons, groups) = if ids.is_empty() {
         chosen = filter.among(&all).unwrap_or_else(|why| {
             exit = why.exit();
             observer.notice(Notice::NoMatch(why));
             Vec::new()
         });
-        let unknown = policy.tags().filter(|tag| !all.iter().any(|kept| has_tag(&kept.snapshot.tags, tag)));
-        unknown.for_each(|tag| observer.notice(Notice::UnknownTag(tag)));
+        for tag in policy.tags() {
+            if !all.iter().any(|listed| has_tag(&listed.snapshot.tags, tag)) {
+                observer.notice(Notice::UnknownTag(tag));
+            }
+        }
         // Spare incomplete snapshots, so that their backups can resume.
-        let complete: Vec<&ListedSnapshot> = chosen.iter().filter(|kept| kept.snapshot.complete).collect();
-        sorted_out(&complete, policy, group_by, session.now_ms())?
+        let complete: Vec<&ListedSnapshot> = chosen.iter().filter(|listed| listed.snapshot.complete).collect();
+        apply_policy(&complete, policy, group_by, session.now_ms())?
     } else {
         let mut named = BTreeSet::new();
         let picked = ids.iter().map(|id| pick(observer, session, &all, id)).collect::<Result<Vec<_>, _>>()?;
-        (picked.into_iter().filter(|kept| named.insert(&kept.key)).map(|kept| (kept, Vec::new())).collect(), 1)
+        (picked.into_iter().filter(|listed| named.insert(&listed.key)).map(|listed| (listed, Vec::new())).collect(), 1)
     };
-    let gone: Vec<&ListedSnapshot> = sorted.iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| *kept).collect();
+
+    let gone: Vec<&ListedSnapshot> =
+        keep_reasons.iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| *listed).collect();
     if !dry_run {
-        writer.forget(Vec::from_iter(gone.iter().map(|kept| kept.key.clone()))).await?;
+        writer.forget(Vec::from_iter(gone.iter().map(|listed| listed.key.clone()))).await?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     }
+
     let stays = |other: &&ListedSnapshot| !gone.iter().any(|gone| gone.key == other.key);
     let is_last = |one: &&ListedSnapshot| {
         !all.iter().filter(|other| other.snapshot.paths == one.snapshot.paths).any(|other| stays(&other))
     };
-    let last_of_paths = gone.iter().copied().rev().filter(|_| !ids.is_empty() && !dry_run).find(is_last).cloned();
-    let decided = |(snapshot, kept_as): (&ListedSnapshot, Vec<_>)| Decision {
+    let last_of_paths =
+        if ids.is_empty() || *dry_run { None } else { gone.iter().copied().rev().find(is_last).cloned() };
+    let to_decision = |(snapshot, kept_as): (&ListedSnapshot, Vec<_>)| Decision {
         snapshot: snapshot.clone(),
         forgotten: kept_as.is_empty() && !dry_run,
         kept_as,
     };
     let gone = gone.len();
-    let decisions = sorted.into_iter().map(decided).collect();
+    let decisions = keep_reasons.into_iter().map(to_decision).collect();
     Ok(Forgotten { decisions, gone, left: all.len() - gone, groups, last_of_paths, exit })
 }
 
-/// A group's key: always the guest that made the snapshots, and optionally machine, paths and tags.
-type Common<'k> = (Option<DeviceId>, Option<(&'k str, Option<DeviceId>)>, Option<&'k [Bytes]>, Option<&'k [String]>);
+/// The properties that the snapshots of one group share. A property that is not grouped by is `None`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'k> {
+    /// Snapshots of different guests are never in one group.
+    guest: Option<DeviceId>,
+    host: Option<(&'k str, Option<DeviceId>)>,
+    paths: Option<&'k [Bytes]>,
+    tags: Option<&'k [String]>,
+}
 
 /// Snapshots with the reasons to keep them. One without a reason is forgotten.
-type Sorted<'k> = Vec<(&'k ListedSnapshot, Vec<&'static str>)>;
+type KeepReasons<'k> = Vec<(&'k ListedSnapshot, Vec<&'static str>)>;
 
 /// Applies the policy to each group, and also returns the number of groups. A snapshot dated in the future would
 /// displace all others, so the rules ignore it and it can be forgotten only by id.
-fn sorted_out<'k>(
-    kept: &[&'k ListedSnapshot],
+fn apply_policy<'k>(
+    snapshots: &[&'k ListedSnapshot],
     policy: &Policy,
     group_by: &[GroupBy],
     now_ms: u64,
-) -> Result<(Sorted<'k>, usize), TaskError> {
-    let mut groups: BTreeMap<Common<'_>, Vec<&'k ListedSnapshot>> = BTreeMap::new();
-    let (ahead, kept): (Vec<&ListedSnapshot>, Vec<&ListedSnapshot>) =
-        kept.iter().partition(|kept| kept.snapshot.is_ahead(now_ms));
-    for kept in kept {
-        let Snapshot { host, device, paths, tags, .. } = &kept.snapshot;
+) -> Result<(KeepReasons<'k>, usize), TaskError> {
+    let mut groups: BTreeMap<GroupKey<'_>, Vec<&'k ListedSnapshot>> = BTreeMap::new();
+    let (ahead, current): (Vec<&ListedSnapshot>, Vec<&ListedSnapshot>) =
+        snapshots.iter().partition(|listed| listed.snapshot.is_ahead(now_ms));
+    for listed in current {
+        let Snapshot { host, device, paths, tags, .. } = &listed.snapshot;
         let by = |group| group_by.contains(&group);
-        let key = (
-            kept.by,
-            by(GroupBy::Host).then_some((&host[..], *device)),
-            by(GroupBy::Paths).then_some(&paths[..]),
-            by(GroupBy::Tags).then_some(&tags[..]),
-        );
-        groups.entry(key).or_default().push(kept);
+        let key = GroupKey {
+            guest: listed.by,
+            host: by(GroupBy::Host).then_some((&host[..], *device)),
+            paths: by(GroupBy::Paths).then_some(&paths[..]),
+            tags: by(GroupBy::Tags).then_some(&tags[..]),
+        };
+        groups.entry(key).or_default().push(listed);
     }
-    let mut sorted: Vec<_> = ahead.into_iter().map(|kept| (kept, vec!["dated in the future"])).collect();
+
+    let mut keep_reasons: Vec<_> = ahead.into_iter().map(|listed| (listed, vec!["dated in the future"])).collect();
     let count = groups.len();
     let zone = TimeZone::system();
     for mut group in groups.into_values() {
-        let made_ms = |kept: &ListedSnapshot| kept.snapshot.made_ms(now_ms);
-        group.sort_by_key(|kept| made_ms(kept));
+        let made_ms = |listed: &ListedSnapshot| listed.snapshot.made_ms(now_ms);
+        group.sort_by_key(|listed| made_ms(listed));
         // Trust the dates of the owner's devices. After a fast clock, `made_ms` lumps later snapshots together.
-        let time_ms = |kept: &ListedSnapshot| if kept.by.is_some() { made_ms(kept) } else { kept.snapshot.time_ms };
+        let time_ms =
+            |listed: &ListedSnapshot| if listed.by.is_some() { made_ms(listed) } else { listed.snapshot.time_ms };
         let dated: Vec<Dated<'_>> =
-            group.iter().map(|kept| Dated { time_ms: time_ms(kept), tags: &kept.snapshot.tags }).collect();
+            group.iter().map(|listed| Dated { time_ms: time_ms(listed), tags: &listed.snapshot.tags }).collect();
         let reasons = policy.reasons(&dated, &zone);
-        if let Some(ListedSnapshot { snapshot, .. }) = group.last().filter(|_| reasons.iter().all(Vec::is_empty)) {
+        let keeps_nothing = reasons.iter().all(Vec::is_empty);
+        if keeps_nothing && let Some(ListedSnapshot { snapshot, .. }) = group.last() {
             return Err(TaskError::KeepsNothing { paths: snapshot.paths.clone(), host: snapshot.host.clone() });
         }
-        sorted.extend(group.iter().copied().zip(reasons));
+        keep_reasons.extend(group.iter().copied().zip(reasons));
     }
-    Ok((sorted, count))
+    Ok((keep_reasons, count))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kept(id: &str, time_ms: u64, host: &str) -> ListedSnapshot {
+    fn listed(id: &str, time_ms: u64, host: &str) -> ListedSnapshot {
         let snapshot = Snapshot { time_ms, host: host.into(), complete: true, ..Snapshot::default() };
         ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, by: None }
     }
 
     #[test]
     fn a_rule_counts_for_each_group() {
-        let all = [kept("1", 1, "a"), kept("2", 2, "b"), kept("3", 3, "a")];
+        let all = [listed("1", 1, "a"), listed("2", 2, "b"), listed("3", 3, "a")];
         let policy = Policy { keep_last: Some(1), ..Policy::default() };
         let all: Vec<&ListedSnapshot> = all.iter().collect();
         let gone = |all: &[&ListedSnapshot], group_by: &[GroupBy]| -> Vec<String> {
-            let sorted = sorted_out(all, &policy, group_by, 3).unwrap().0;
-            sorted.into_iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| kept.id.clone()).collect()
+            let keep_reasons = apply_policy(all, &policy, group_by, 3).unwrap().0;
+            keep_reasons.into_iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| listed.id.clone()).collect()
         };
         assert_eq!(gone(&all, &[GroupBy::Host]), ["1"]);
         assert_eq!(gone(&all, &[]), ["1", "2"]);
-        let future = kept("4", u64::MAX, "a");
+        let future = listed("4", u64::MAX, "a");
         let all: Vec<&ListedSnapshot> = all.into_iter().chain([&future]).collect();
         assert_eq!(gone(&all, &[GroupBy::Host]), ["1"], "the newest is not given up for one of a wrong clock");
         // Two machines that happen to share a name do not displace each other's snapshots.
-        let [mut left, mut right] = [kept("left", 1, "pc"), kept("right", 2, "pc")];
+        let [mut left, mut right] = [listed("left", 1, "pc"), listed("right", 2, "pc")];
         (left.snapshot.device, right.snapshot.device) = (Some(DeviceId([1; 32])), Some(DeviceId([2; 32])));
         assert_eq!(gone(&[&left, &right], &[GroupBy::Host]), [""; 0]);
         assert_eq!(gone(&[&left, &right], &[]), ["left"]);
@@ -235,15 +262,15 @@ mod tests {
         const DAY: u64 = 86_400_000;
         let policy = Policy { keep_daily: Some(30), ..Policy::default() };
         let mut all: Vec<ListedSnapshot> =
-            (1..=5).map(|day| kept(&format!("true {day}"), day * DAY + DAY / 2, "a")).collect();
-        all.extend((1..=5).map(|day| kept(&format!("junk {day}"), day * DAY + DAY / 2 + 1, "a")));
-        all.iter_mut().for_each(|kept| kept.by = Some(DeviceId([1; 32])));
+            (1..=5).map(|day| listed(&format!("true {day}"), day * DAY + DAY / 2, "a")).collect();
+        all.extend((1..=5).map(|day| listed(&format!("junk {day}"), day * DAY + DAY / 2 + 1, "a")));
+        all.iter_mut().for_each(|listed| listed.by = Some(DeviceId([1; 32])));
         let gone = |all: &[ListedSnapshot]| -> Vec<String> {
-            let sorted = sorted_out(&all.iter().collect::<Vec<_>>(), &policy, &[], 10 * DAY).unwrap().0;
-            sorted.into_iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| kept.id.clone()).collect()
+            let keep_reasons = apply_policy(&all.iter().collect::<Vec<_>>(), &policy, &[], 10 * DAY).unwrap().0;
+            keep_reasons.into_iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| listed.id.clone()).collect()
         };
         assert!(gone(&all).contains(&"true 1".into()));
-        // An owner's device heard of these on the seventh day.
+        // An owner's device first saw these on the seventh day.
         all[5..].iter_mut().for_each(|junk| junk.snapshot.after_ms = 7 * DAY);
         assert_eq!(gone(&all), ["junk 1", "junk 2", "junk 3", "junk 4"]);
     }
@@ -254,13 +281,13 @@ mod tests {
         const DAY: u64 = 86_400_000;
         let mut all: Vec<ListedSnapshot> = Vec::new();
         for (id, day) in [("ahead", 9), ("1", 1), ("2", 2), ("3", 3), ("4", 4)] {
-            let mut next = kept(id, day * DAY, "a");
-            next.snapshot.after(all.iter().map(|kept| &kept.snapshot));
+            let mut next = listed(id, day * DAY, "a");
+            next.snapshot.after(all.iter().map(|listed| &listed.snapshot));
             all.push(next);
         }
         let gone = |policy: Policy, now: u64| -> Vec<String> {
-            let sorted = sorted_out(&all.iter().collect::<Vec<_>>(), &policy, &[], now * DAY).unwrap().0;
-            sorted.into_iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| kept.id.clone()).collect()
+            let keep_reasons = apply_policy(&all.iter().collect::<Vec<_>>(), &policy, &[], now * DAY).unwrap().0;
+            keep_reasons.into_iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| listed.id.clone()).collect()
         };
         for now in [4, 9, 20] {
             assert_eq!(gone(Policy { keep_daily: Some(9), ..Policy::default() }, now), [""; 0]);

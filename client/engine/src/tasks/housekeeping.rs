@@ -1,7 +1,9 @@
-//! What follows a backup when nobody looks: mending, a look for losses, a sample, thinning and a prune.
+//! The unattended maintenance that the agent runs after each scheduled backup.
 //!
-//! An agent that may prune does this for all of the member's computers. It forgets only snapshots like those that a
-//! schedule has made, and never gives up a loss.
+//! In order, a run repairs trees that refer to lost data, searches new backups for large losses, records its settings
+//! in the vault, verifies a sample of the data, snapshots the live files, applies retention, and prunes. Each step has
+//! a submodule. An agent whose key may delete does this for all of the member's computers. It forgets only scheduled
+//! backups, and never accepts a data loss on the user's behalf.
 
 mod chores;
 mod mending;
@@ -21,98 +23,112 @@ use crate::computers::DAY_MS;
 pub use crate::computers::Keep;
 use crate::session::{OwnClock, Session};
 
-/// A little less than a day and a week, so that a run which comes early does not skip its turn.
+/// Slightly less than a day and a week, so that a run that starts a little early does not skip a step.
 const DAILY_MS: u64 = DAY_MS * 5 / 6;
 const WEEKLY_MS: u64 = 6 * DAY_MS + DAILY_MS;
 
-/// The days between the warning that vanished files will go early, and the first that does.
+/// When space is short, the days between the warning and the early removal of the backups of deleted files.
 pub(crate) const WARNING_DAYS: u64 = 3;
 
-/// What [`Observer::working_on`] hears.
+/// The step names that are passed to [`Observer::working_on`].
 const CHECKING: &str = "checking";
 const PRUNING: &str = "pruning";
 
-/// One run's housekeeping.
+/// The inputs of one automatic maintenance run.
 pub struct Housekeeping<'a> {
     /// The vault, with a key that may delete if there is one.
     pub session: &'a Session,
-    /// The snapshots that this run's backups have made.
+    /// The ids of the snapshots that this run's backups have made.
     pub made: &'a [String],
-    /// When the run began.
+    /// The start of the run, in milliseconds since 1970.
     pub begun_ms: u64,
-    /// Without it, nothing is deleted.
+    /// The retention periods. With `None`, nothing is deleted.
     pub keep: Option<Keep>,
-    /// Hears of long waits.
+    /// Receives progress reports.
     pub observer: &'a dyn Observer,
 }
 
 impl Housekeeping<'_> {
-    /// Does the chores that are due after backups that have all gone well, and returns a sentence for each.
-    pub async fn run(&self, chores: &mut Chores) -> Vec<String> {
-        self.run_after(true, chores).await
+    /// Runs the steps that are due after a successful backup. Returns sentences for the log.
+    pub async fn run(&self, saved_state: &mut Chores) -> Vec<String> {
+        self.run_after(true, saved_state).await
     }
 
-    /// The same after any backup. Unless that `is_good`, the old snapshots may be the only copy, and all stay.
-    pub async fn run_after(&self, is_good: bool, chores: &mut Chores) -> Vec<String> {
+    /// Like `run`, but also for a failed backup. After a failure, old snapshots may hold the only copy of a file, so
+    /// none is forgotten.
+    pub async fn run_after(&self, backup_succeeded: bool, saved_state: &mut Chores) -> Vec<String> {
         let clock = self.session.connection().check_clock().await;
-        chores.true_ms = match clock {
+        saved_state.true_ms = match clock {
             OwnClock::Wrong(ahead_ms) => Some(self.begun_ms.saturating_add_signed(ahead_ms.saturating_neg())),
             OwnClock::Right | OwnClock::InDoubt => None,
         };
-        Self { begun_ms: chores.true_ms.unwrap_or(self.begun_ms), ..*self }.run_by(clock, is_good, chores).await
+        Self { begun_ms: saved_state.true_ms.unwrap_or(self.begun_ms), ..*self }
+            .run_steps(clock, backup_succeeded, saved_state)
+            .await
     }
 
-    async fn run_by(&self, clock: OwnClock, is_good: bool, chores: &mut Chores) -> Vec<String> {
-        chores.begin(self.begun_ms);
-        let mending = Box::pin(self.mend(chores)).await;
-        // Thinning must know which snapshots are damaged.
-        let may_thin = is_good && mending.is_ok();
-        let (told, mended) = match mending {
-            Ok(mended) => (Ok(mended.as_ref().and_then(|mended| self.tell_mended(mended))), mended),
+    async fn run_steps(&self, clock: OwnClock, backup_succeeded: bool, saved_state: &mut Chores) -> Vec<String> {
+        saved_state.begin(self.begun_ms);
+        let repair = Box::pin(self.mend(saved_state)).await;
+        // Retention needs the list of damaged snapshots, which the repair produces.
+        let may_apply_retention = backup_succeeded && repair.is_ok();
+        let (repair_summary, repaired) = match repair {
+            Ok(repaired) => (Ok(repaired.as_ref().and_then(|repaired| self.tell_mended(repaired))), repaired),
             Err(why) => (Err(why), None),
         };
-        let mut results = vec![("Lost data was not mended", told)];
-        let mended = mended.as_ref();
-        results.push(("The backup was not compared with the last", Box::pin(self.compare(chores)).await));
+        let mut results = vec![("Lost data was not mended", repair_summary)];
+        let repaired = repaired.as_ref();
+
+        results.push(("The backup was not compared with the last", Box::pin(self.compare(saved_state)).await));
         if self.session.may_remove().is_ok() {
-            results
-                .push(("This computer's record was not updated", Box::pin(self.record(clock, is_good, chores)).await));
-            // A time that may be wrong must not start the 90 days of a vanished file.
+            results.push((
+                "This computer's record was not updated",
+                Box::pin(self.record(clock, backup_succeeded, saved_state)).await,
+            ));
+            // A possibly wrong time must not start the 90 days for which a deleted file is kept.
             if clock != OwnClock::InDoubt {
-                results.push(("Another computer's backup was not compared", Box::pin(self.watch_others(chores)).await));
+                results.push((
+                    "Another computer's backup was not compared",
+                    Box::pin(self.watch_others(saved_state)).await,
+                ));
             }
         }
-        if self.is_due(chores.sampled_ms, WEEKLY_MS) && self.is_due(chores.tried_ms, DAILY_MS) {
-            chores.tried_ms = self.begun_ms;
-            results.push(("No sample was read back", Box::pin(self.sample(chores, mended)).await));
+        if self.is_due(saved_state.sampled_ms, WEEKLY_MS) && self.is_due(saved_state.tried_ms, DAILY_MS) {
+            saved_state.tried_ms = self.begun_ms;
+            results.push(("No sample was read back", Box::pin(self.sample(saved_state, repaired)).await));
         }
-        let keeps_house = self.keep.is_some() && self.session.may_remove().is_ok();
-        if keeps_house && self.is_due(chores.live_snapshot_ms, DAILY_MS) {
-            let taken = Box::pin(self.snapshot_live_files(chores)).await;
+
+        let may_delete = self.keep.is_some() && self.session.may_remove().is_ok();
+        if may_delete && self.is_due(saved_state.live_snapshot_ms, DAILY_MS) {
+            let taken = Box::pin(self.snapshot_live_files(saved_state)).await;
             results.push(("No snapshot of the live files was taken", taken));
         }
         // While new data may be damaged, old snapshots are worth more than their space.
         if let Some(keep) = self.keep
-            && keeps_house
-            && chores.damaged.is_none()
+            && may_delete
+            && saved_state.damaged.is_none()
         {
-            let is_crowded = Box::pin(self.is_crowded(chores)).await;
-            if may_thin && chores.true_ms.is_none() && self.is_due(chores.thinned_ms, DAILY_MS) {
+            let is_crowded = Box::pin(self.is_crowded(saved_state)).await;
+            if may_apply_retention && saved_state.true_ms.is_none() && self.is_due(saved_state.thinned_ms, DAILY_MS) {
                 let mut failure = None;
-                let thinned = match clock {
-                    OwnClock::Right => Box::pin(self.thin(keep, chores, is_crowded, mended, &mut failure)).await,
+                let retention = match clock {
+                    OwnClock::Right => Box::pin(self.thin(keep, saved_state, is_crowded, repaired, &mut failure)).await,
                     _ => Err(TaskError::ClockInDoubt),
                 };
-                results.push(("Nothing was thinned out", thinned));
+                results.push(("Nothing was thinned out", retention));
                 results.extend(failure.map(|why| ("Another computer's backups were not thinned out", Err(why))));
             }
-            results.push(("No space was freed", Box::pin(self.prune(chores, is_crowded, mended)).await));
+            results.push(("No space was freed", Box::pin(self.prune(saved_state, is_crowded, repaired)).await));
         }
-        let are_finished = results.iter().all(|(_, result)| result.is_ok());
-        chores.note(are_finished && !self.is_due(chores.sampled_ms, WEEKLY_MS), self.begun_ms);
-        chores.advanced_ms.take_if(|_| are_finished);
-        let sentences =
-            results.into_iter().map(|(what, result)| result.unwrap_or_else(|why| Some(format!("{what}: {why}."))));
+
+        let all_succeeded = results.iter().all(|(_, result)| result.is_ok());
+        saved_state.note(all_succeeded && !self.is_due(saved_state.sampled_ms, WEEKLY_MS), self.begun_ms);
+        if all_succeeded {
+            saved_state.advanced_ms = None;
+        }
+        let sentences = results
+            .into_iter()
+            .map(|(failure_prefix, result)| result.unwrap_or_else(|why| Some(format!("{failure_prefix}: {why}."))));
         sentences.flatten().collect()
     }
 

@@ -1,4 +1,6 @@
-//! Snapshots, entries, checks, plans and losses as JSON. Scripts rely on every field.
+//! The `--json` representations of snapshots, entries, check reports, prune plans and losses.
+//!
+//! Scripts depend on every field, so the names are spelled out here rather than derived from the Rust types.
 
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -85,7 +87,7 @@ impl Serialize for Plan {
     }
 }
 
-/// An entry as JSON.
+/// Returns the JSON object for the entry at `key`. `target` is the target of a symbolic link.
 pub fn entry_object(key: &[u8], entry: &Entry, target: Option<&[u8]>) -> Value {
     let mut value = json!({
         "kind": kind_name(entry.kind),
@@ -108,6 +110,7 @@ pub fn set_path(value: &mut Value, field: &str, path: &[u8]) {
     }
 }
 
+/// Returns the name of an entry kind, as it appears in JSON.
 pub fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::File => "file",
@@ -130,7 +133,7 @@ mod tests {
     use crate::session::Progress;
 
     #[tokio::test]
-    async fn a_name_that_is_no_text_is_given_in_digits_too() {
+    async fn a_path_that_is_not_utf8_also_appears_in_hex() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let state = session.state().await.unwrap();
         let mut part = session.maintenance().check(&state, None, &Progress::default()).await.unwrap().wrong.remove(0);

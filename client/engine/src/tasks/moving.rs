@@ -1,7 +1,9 @@
-//! Copies all snapshots and present files into another vault, and compares every byte. It never changes the source.
+//! Implements `potluck vault move`: copies all snapshots and live files into another vault, and then compares every
+//! byte. The source vault is never changed.
 //!
-//! A snapshot is copied as its differences from the one before it, and committed alone. A later run skips those that
-//! are there. Checkpoints commit the start of a snapshot as an incomplete one, and a journal has the place in it.
+//! Each snapshot is copied as a diff against the previous one of its series, and committed separately, so a later run
+//! skips the finished ones. A checkpoint commits the copied part of a snapshot as an incomplete snapshot, and a local
+//! journal records the position at which to resume.
 
 mod predecessors;
 
@@ -24,51 +26,52 @@ use crate::vault::entry::{Content, Entry};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Change;
 
-/// The tag of the start of a snapshot.
-const UNFINISHED: &str = "being-copied";
+/// The tag of a partly copied snapshot.
+const PARTIAL_COPY_TAG: &str = "being-copied";
 
-/// A larger file is fetched alone, so that a later run can begin in its middle. It is compared in steps of this size.
-const STEP: u64 = 64 << 20;
+/// A larger file is fetched on its own, so that copying can resume within it. It is compared in ranges of this size.
+const LARGE_FILE_BYTES: u64 = 64 << 20;
 
-/// Files that are fetched together.
-const BATCH: usize = 1024;
+/// The maximum number of files that are fetched together.
+const MAX_BATCH_FILES: usize = 1024;
 
-/// What the new vault is known to have.
+/// What the comparison has verified in the new vault.
 #[derive(Debug, Serialize)]
 pub struct Copied {
-    /// Snapshots.
+    /// The number of snapshots.
     pub snapshots: u64,
-    /// Present files and folders.
+    /// The number of live files and folders.
     pub files: u64,
 }
 
-/// A state of one vault on its way into another.
+/// A planned move of one vault's state into another vault.
 pub struct Move<'a> {
     from: &'a Session,
     state: &'a State,
     to: &'a Session,
-    /// Each snapshot, after the previous one of the same paths.
+    /// Pairs of a diff base (the previous snapshot of the same host and paths, or an empty one) and a snapshot to copy.
     snapshots: Vec<(Snapshot, ListedSnapshot)>,
 }
 
-/// The copy of a snapshot. Ids depend on the vault's keys.
-fn copy_of<'a>(original: &Snapshot, among: &'a [ListedSnapshot]) -> Option<&'a Snapshot> {
-    let about = |it: &Snapshot| {
-        // An incomplete snapshot's count includes its half-sent files, which are not copied.
+/// Finds the copy of a snapshot by its metadata. Ids cannot be compared, because they depend on the vault's keys.
+fn find_copy<'a>(original: &Snapshot, among: &'a [ListedSnapshot]) -> Option<&'a Snapshot> {
+    let metadata = |it: &Snapshot| {
+        // An incomplete snapshot's count includes its partly uploaded files, which are not copied.
         let count = it.files.as_ref().filter(|_| it.complete).map(|root| root.count);
         (Snapshot { files: None, ..it.clone().clipped() }, count, it.size())
     };
     among
         .iter()
-        .map(|kept| &kept.snapshot)
-        .find(|copy| copy.time_ms == original.time_ms && about(copy) == about(original))
+        .map(|record| &record.snapshot)
+        .find(|copy| copy.time_ms == original.time_ms && metadata(copy) == metadata(original))
 }
 
+/// Returns the next batch of changed entries, or `None` at the end.
 async fn next_batch(differences: &mut Differences<'_>) -> Result<Option<Vec<Change>>, SessionError> {
     let mut batch = Vec::new();
     let mut bytes = 0;
-    while batch.len() < BATCH
-        && bytes < 4 * STEP
+    while batch.len() < MAX_BATCH_FILES
+        && bytes < 4 * LARGE_FILE_BYTES
         && let Some(difference) = differences.next().await?
     {
         bytes += difference.right.as_ref().map_or(0, |entry| entry.size);
@@ -77,29 +80,32 @@ async fn next_batch(differences: &mut Differences<'_>) -> Result<Option<Vec<Chan
     Ok((!batch.is_empty()).then_some(batch))
 }
 
-/// Streams the files that are not fetched alone.
+/// Streams the contents of the batch's small files.
 fn stream_small(reader: &Reader, batch: &[Change]) -> FileStream {
-    reader.stream_all(batch.iter().filter_map(|(_, entry)| entry.clone()).filter(|entry| entry.size <= STEP))
+    reader
+        .stream_all(batch.iter().filter_map(|(_, entry)| entry.clone()).filter(|entry| entry.size <= LARGE_FILE_BYTES))
 }
 
-/// The copying of one tree.
+/// Copies one tree: a snapshot, or the live files.
 struct Copier<'a> {
     writer: &'a mut Writer,
     journal: &'a Journal,
     progress: &'a Progress,
     source: Reader,
-    /// `None` for the present files.
-    snapshot: Option<Unfinished>,
+    /// `None` when the live files are copied.
+    snapshot: Option<PartialSnapshot>,
 }
 
 /// A snapshot that is being copied.
-struct Unfinished {
+struct PartialSnapshot {
     draft: Draft,
-    /// The start as it is to be listed, and the key of the one that is listed.
+    /// The record under which checkpoints list the partial copy.
     start: Snapshot,
+    /// The key of the last checkpoint's snapshot, which the next one replaces.
     listed: Option<Bytes>,
-    /// The last key that the draft has, among the differences from the tree `before`.
-    through: Bytes,
+    /// The last key that has been copied into `draft`.
+    copied_through: Bytes,
+    /// The root id of the diff base. The position `copied_through` is valid only for that base.
     before: [u8; 32],
 }
 
@@ -122,7 +128,9 @@ impl Copier<'_> {
                 }
                 (None, None) => {}
             }
-            self.snapshot.iter_mut().for_each(|it| it.through = key.clone());
+            if let Some(partial) = &mut self.snapshot {
+                partial.copied_through = key.clone();
+            }
             if self.writer.is_checkpoint_due(CHECKPOINT_INTERVAL) {
                 self.checkpoint().await?;
             }
@@ -130,16 +138,17 @@ impl Copier<'_> {
         Ok(())
     }
 
+    /// Copies one file's content. A small file is read from `small`; a large one resumes where the journal says.
     async fn file(&mut self, file: &Entry, small: &mut FileStream) -> Result<Taken, SessionError> {
         let name = self.journal.name(&[&file.identity()]);
-        let mut alone = None;
+        let mut own_stream = None;
         let mut chunks = Chunks::default();
-        if file.size > STEP {
+        if file.size > LARGE_FILE_BYTES {
             chunks = unfinished::saved_chunks(&mut self.writer, self.journal, name, self.progress).await?;
-            alone = Some(self.source.open(file.clone()).stream(chunks.size()..u64::MAX));
+            own_stream = Some(self.source.open(file.clone()).stream(chunks.size()..u64::MAX));
         }
         let mut copying = Copying::after(chunks, file);
-        let stream = alone.as_mut().unwrap_or(small);
+        let stream = own_stream.as_mut().unwrap_or(small);
         loop {
             if let Some(taken) = copying::copy_in(&mut self.writer, (file, &mut copying), stream, self.progress).await?
             {
@@ -151,18 +160,18 @@ impl Copier<'_> {
     }
 
     async fn checkpoint(&mut self) -> Result<(), SessionError> {
-        if let Some(Unfinished { draft, start, listed, through, before }) = &mut self.snapshot {
-            let kept = self.writer.keep(draft, start.clone(), listed.take()).await?;
-            self.journal.set(self.journal.name(&[kept.id.as_bytes(), before]), through);
+        if let Some(PartialSnapshot { draft, start, listed, copied_through, before }) = &mut self.snapshot {
+            let record = self.writer.keep(draft, start.clone(), listed.take()).await?;
+            self.journal.set(self.journal.name(&[record.id.as_bytes(), before]), copied_through);
             self.journal.save();
-            *listed = Some(kept.key);
+            *listed = Some(record.key);
         }
         self.writer.try_checkpoint(self.progress).await
     }
 }
 
 impl<'a> Move<'a> {
-    /// Lists what there is to copy. It changes nothing.
+    /// Lists the snapshots to copy, without changing either vault.
     pub async fn plan(from: &'a Session, state: &'a State, to: &'a Session) -> Result<Self, TaskError> {
         to.may_change()?;
         if from.vault_id() == to.vault_id() {
@@ -173,9 +182,9 @@ impl<'a> Move<'a> {
             return Err(TaskError::PartlyListed);
         }
         let mut last = BTreeMap::new();
-        let pair = |kept: ListedSnapshot| {
-            let series = (kept.snapshot.host.clone(), kept.snapshot.paths.clone());
-            (last.insert(series, kept.snapshot.clone()).unwrap_or_default(), kept)
+        let pair = |record: ListedSnapshot| {
+            let series = (record.snapshot.host.clone(), record.snapshot.paths.clone());
+            (last.insert(series, record.snapshot.clone()).unwrap_or_default(), record)
         };
         Ok(Self { from, state, to, snapshots: listed.into_iter().map(pair).collect() })
     }
@@ -188,7 +197,7 @@ impl<'a> Move<'a> {
         self.to.journal(&[b"move", self.from.vault_id().as_bytes(), step])
     }
 
-    /// About how many bytes are to be read: the present files, and the largest snapshot of each series.
+    /// Estimates the bytes to read: the live files, plus the largest snapshot of each series.
     fn bytes(&self) -> u64 {
         let mut largest = BTreeMap::new();
         for (_, ListedSnapshot { snapshot, .. }) in &self.snapshots {
@@ -198,56 +207,60 @@ impl<'a> Move<'a> {
         largest.into_values().fold(self.state.bytes, u64::saturating_add)
     }
 
-    /// Copies what the new vault lacks. A present file that it has already stays as it is.
+    /// Copies what the new vault lacks. A live file that already exists there is left unchanged.
     pub async fn copy(&self, progress: &Progress) -> Result<(), TaskError> {
         let mut writer = self.to.writer().await?;
         let journal = self.journal(b"copy");
         writer.know_chunks(true).await?;
         progress.total.store(self.bytes(), Ordering::Relaxed);
-        let mut there = self.to.snapshots(writer.base()).await?;
-        for (before, kept @ ListedSnapshot { snapshot, .. }) in &self.snapshots {
-            if copy_of(snapshot, &there).is_some() {
+        let mut existing = self.to.snapshots(writer.base()).await?;
+        for (before, record @ ListedSnapshot { snapshot, .. }) in &self.snapshots {
+            if find_copy(snapshot, &existing).is_some() {
                 continue;
             }
-            let start = Snapshot { complete: false, tags: vec![UNFINISHED.into()], ..snapshot.clone().clipped() };
+
+            // Resume from an earlier run's checkpoint if there is one, or else start from the copy of the diff base.
+            let start = Snapshot { complete: false, tags: vec![PARTIAL_COPY_TAG.into()], ..snapshot.clone().clipped() };
             let is_start =
                 |it: &Snapshot| (it.time_ms, &it.tags, &it.paths) == (start.time_ms, &start.tags, &start.paths);
             let base = before.files.as_ref().map_or([0; 32], |root| root.id.0);
-            let listed = there.iter().find(|it| is_start(&it.snapshot));
-            let place =
+            let listed = existing.iter().find(|it| is_start(&it.snapshot));
+            let checkpoint =
                 listed.and_then(|it| Some((&it.snapshot, journal.note(journal.name(&[it.id.as_bytes(), &base]))?)));
-            let draft = Draft::after(place.as_ref().map(|(start, _)| *start).or(copy_of(before, &there)));
-            let through = Bytes::from(place.map(|(_, key)| key).unwrap_or_default());
-            let unfinished = Unfinished {
+            let draft = Draft::after(checkpoint.as_ref().map(|(start, _)| *start).or(find_copy(before, &existing)));
+            let copied_through = Bytes::from(checkpoint.map(|(_, key)| key).unwrap_or_default());
+            let unfinished = PartialSnapshot {
                 draft,
                 start,
                 listed: listed.map(|it| it.key.clone()),
-                through: through.clone(),
+                copied_through: copied_through.clone(),
                 before: base,
             };
+
             let older = self.source(before);
             let source = self.source(snapshot);
             let mut differences = older.differences(&source);
             let mut copier =
                 Copier { writer: &mut writer, journal: &journal, progress, source, snapshot: Some(unfinished) };
             while let Some(mut batch) = next_batch(&mut differences).await? {
-                let done = batch.drain(..batch.partition_point(|(key, _)| *key <= through));
+                let done = batch.drain(..batch.partition_point(|(key, _)| *key <= copied_through));
                 Progress::add(&progress.bytes_read, done.filter_map(|(_, entry)| Some(entry?.size)).sum());
                 copier.copy(batch).await?;
             }
-            if let Some(Unfinished { mut draft, listed, .. }) = copier.snapshot {
-                // What did not count as the latest must not begin to.
-                let by = kept.by.filter(|_| !self.from.snapshot_list().owns(kept));
+            if let Some(PartialSnapshot { mut draft, listed, .. }) = copier.snapshot {
+                // A snapshot of an untrusted guest must stay untrusted, or it could become "latest".
+                let by = record.by.filter(|_| !self.from.snapshot_list().owns(record));
                 writer.keep_as(by, &mut draft, snapshot.clone().clipped(), listed).await?;
             }
             writer.checkpoint(progress).await?;
-            there = self.to.snapshots(writer.base()).await?;
+            existing = self.to.snapshots(writer.base()).await?;
         }
-        self.copy_present(Copier {
+
+        self.copy_live_files(Copier {
             writer: &mut writer,
             journal: &journal,
             progress,
-            source: self.present(),
+            source: self.live_files(),
             snapshot: None,
         })
         .await?;
@@ -256,22 +269,22 @@ impl<'a> Move<'a> {
         Ok(())
     }
 
-    fn present(&self) -> Reader {
+    fn live_files(&self) -> Reader {
         self.from.reader(self.state).with_catalog()
     }
 
-    async fn copy_present(&self, mut copier: Copier<'_>) -> Result<(), SessionError> {
+    async fn copy_live_files(&self, mut copier: Copier<'_>) -> Result<(), SessionError> {
         let nothing = self.source(&Snapshot::default());
         let mut all = nothing.differences(&copier.source);
         while let Some(batch) = next_batch(&mut all).await? {
-            let mut lacking = Vec::new();
+            let mut missing = Vec::new();
             for (key, entry) in batch {
                 match copier.writer.get(&key).await? {
-                    Some(there) => Progress::add(&copier.progress.bytes_read, there.size),
-                    None => lacking.push((key, entry)),
+                    Some(existing) => Progress::add(&copier.progress.bytes_read, existing.size),
+                    None => missing.push((key, entry)),
                 }
             }
-            copier.copy(lacking).await?;
+            copier.copy(missing).await?;
         }
         Ok(())
     }
@@ -279,24 +292,24 @@ impl<'a> Move<'a> {
     /// Reads both vaults, and fails unless the new one has every name, attribute and byte.
     pub async fn compare(&self, progress: &Progress) -> Result<Copied, TaskError> {
         let state = self.to.history().state_onwards().await?;
-        let there = self.to.snapshots(&state).await?;
+        let existing = self.to.snapshots(&state).await?;
         let journal = self.journal(b"compare");
         progress.total.store(self.bytes(), Ordering::Relaxed);
-        // The copy's trees come from the cluster, not from the catalog.
+        // Read the copy's trees from the cluster rather than from the catalog, to verify what was stored.
         let comparer =
             |original, copy: &State| Comparer { original, copy: self.to.reader(copy), journal: &journal, progress };
         for (before, ListedSnapshot { id, snapshot, .. }) in &self.snapshots {
             let copy =
-                copy_of(snapshot, &there).ok_or_else(|| TaskError::NotCopied(format!("snapshot {id}").into()))?;
+                find_copy(snapshot, &existing).ok_or_else(|| TaskError::NotCopied(format!("snapshot {id}").into()))?;
             comparer(self.source(snapshot), &state.at(copy)).compare(&self.source(before)).await?;
         }
-        comparer(self.present(), &state).compare(&self.source(&Snapshot::default())).await?;
+        comparer(self.live_files(), &state).compare(&self.source(&Snapshot::default())).await?;
         journal.end();
         Ok(Copied { snapshots: self.snapshots.len() as u64, files: self.state.files })
     }
 }
 
-/// Compares one tree with its copy. The journal has the batches and steps that were found equal.
+/// Compares one tree with its copy. The journal records the batches and ranges that matched, so a later run skips them.
 struct Comparer<'a> {
     original: Reader,
     copy: Reader,
@@ -305,7 +318,7 @@ struct Comparer<'a> {
 }
 
 impl Comparer<'_> {
-    /// Compares them where the original differs from the state `before` it.
+    /// Compares the entries in which the original differs from the tree `before`, which has already been verified.
     async fn compare(&self, before: &Reader) -> Result<(), TaskError> {
         let mut differences = before.differences(&self.original);
         while let Some(batch) = next_batch(&mut differences).await? {
@@ -324,7 +337,7 @@ impl Comparer<'_> {
         Ok(())
     }
 
-    /// Names a place in these two trees.
+    /// Returns the journal key for a path and byte range in these two trees.
     fn name(&self, key: &[u8], range: Range<u64>) -> i64 {
         let [original, copy] =
             [&self.original, &self.copy].map(|it| it.root.as_ref().map_or([0; 32], |root| root.id.0));
@@ -336,13 +349,13 @@ impl Comparer<'_> {
         for (key, _) in batch {
             copied.push((key.clone(), self.copy.get(key).await?));
         }
-        let ours = digests(&self.original, batch, &Progress::default()).await?;
-        let theirs = digests(&self.copy, &copied, self.progress).await?;
-        if let Some(at) = ours.iter().zip(&theirs).position(|(ours, theirs)| ours != theirs) {
+        let originals = digests(&self.original, batch, &Progress::default()).await?;
+        let copies = digests(&self.copy, &copied, self.progress).await?;
+        if let Some(at) = originals.iter().zip(&copies).position(|(originals, copies)| originals != copies) {
             return Err(TaskError::NotCopied(batch[at].0.clone()));
         }
         for ((key, original), (_, copy)) in batch.iter().zip(copied) {
-            if let Some((original, copy)) = original.clone().zip(copy).filter(|(it, _)| it.size > STEP) {
+            if let Some((original, copy)) = original.clone().zip(copy).filter(|(it, _)| it.size > LARGE_FILE_BYTES) {
                 self.compare_large(key, original, copy).await?;
             }
         }
@@ -352,12 +365,13 @@ impl Comparer<'_> {
     async fn compare_large(&self, key: &Bytes, original: Entry, copy: Entry) -> Result<(), TaskError> {
         let size = original.size;
         let files = [self.original.open(original), self.copy.open(copy)];
-        for range in (0..size).step_by(STEP as usize).map(|start| start..size.min(start + STEP)) {
+        for range in (0..size).step_by(LARGE_FILE_BYTES as usize).map(|start| start..size.min(start + LARGE_FILE_BYTES))
+        {
             let name = self.name(key, range.clone());
             let len = range.end - range.start;
             if !self.journal.has(name) {
-                let [mut ours, mut theirs] = files.each_ref().map(|file| file.stream(range.clone()));
-                if digest(&mut ours, len).await? != digest(&mut theirs, len).await? {
+                let [mut originals, mut copies] = files.each_ref().map(|file| file.stream(range.clone()));
+                if digest(&mut originals, len).await? != digest(&mut copies, len).await? {
                     return Err(TaskError::NotCopied(key.clone()));
                 }
                 self.journal.set(name, &[]);
@@ -369,7 +383,7 @@ impl Comparer<'_> {
     }
 }
 
-/// The hash of a stream's next bytes.
+/// Hashes the next `left` bytes of a stream.
 async fn digest(stream: &mut FileStream, mut left: u64) -> Result<blake3::Hash, SessionError> {
     let mut hasher = blake3::Hasher::new();
     while left > 0 {
@@ -378,12 +392,12 @@ async fn digest(stream: &mut FileStream, mut left: u64) -> Result<blake3::Hash, 
     Ok(hasher.finalize())
 }
 
-/// The entries with a hash of their bytes in place of their contents. A large file's bytes are left out.
+/// Returns the batch's entries with each content replaced by its hash. Large files are hashed as if they were empty.
 async fn digests(reader: &Reader, batch: &[Change], progress: &Progress) -> Result<Vec<Option<Entry>>, SessionError> {
     let mut stream = stream_small(reader, batch);
     let mut digests = Vec::from_iter(batch.iter().map(|it| it.1.clone()));
     for entry in digests.iter_mut().flatten() {
-        let len = if entry.size <= STEP { entry.size } else { 0 };
+        let len = if entry.size <= LARGE_FILE_BYTES { entry.size } else { 0 };
         entry.content = Content::Inline(Bytes::copy_from_slice(digest(&mut stream, len).await?.as_bytes()));
         Progress::add(&progress.bytes_read, len);
     }

@@ -1,4 +1,4 @@
-//! How a task tells its front end what it meets on the way.
+//! The interface through which a running task reports progress and warnings to its front end.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,26 +9,26 @@ use crate::archive::{Event, Reporter, RestoreError};
 use crate::session::{ListedSnapshot, Progress, Session, State};
 use crate::vault::merge::Conflict;
 
-/// After waiting this long, say what for.
+/// After a wait of this length, the user is told what the task is waiting for.
 pub const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Hears the notices of a task, and the events of the jobs that it runs.
+/// Receives a task's notices, and the events of the backups and restores that it runs.
 pub trait Observer: Reporter {
     /// Handles one notice. The task waits until this returns.
     fn notice(&self, notice: Notice<'_>);
 
-    /// The task has waited some seconds for `what`. The result, such as a spinner, is dropped when the wait ends.
+    /// Called when a wait for `what` has lasted some seconds. The result, such as a spinner, is dropped when it ends.
     fn waiting_for(&self, _what: &str) -> Box<dyn Send> {
         Box::new(())
     }
 
-    /// The task begins a long step, such as "pruning". The result, such as a bar, is dropped when the step ends.
+    /// Called when a long step such as "pruning" begins. The result, such as a progress bar, is dropped when it ends.
     fn working_on(&self, _what: &str, _progress: &Arc<Progress>, _session: &Session) -> Box<dyn Send> {
         Box::new(())
     }
 }
 
-/// An observer that hears nothing.
+/// An observer that ignores everything.
 #[derive(Debug, Clone, Copy)]
 pub struct Unobserved;
 
@@ -40,11 +40,11 @@ impl Observer for Unobserved {
     fn notice(&self, _: Notice<'_>) {}
 }
 
-/// Something that may surprise the user. The task goes on after each of these.
+/// An event that the user should know about. The task continues after each of these.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Notice<'a> {
-    /// The task changes this state. See its freshness, and whether it is behind.
+    /// The task will change this state, which may be stale or lack commits.
     BuildsOn(&'a State),
     /// The commit has kept both versions of these files.
     Conflicts(&'a [Conflict]),
@@ -56,7 +56,7 @@ pub enum Notice<'a> {
     ByRevoked(&'a ListedSnapshot),
     /// "latest" was made by a device that is not the owner's.
     ByGuest(&'a ListedSnapshot),
-    /// The filter fits no snapshot.
+    /// The filter matches no snapshot.
     NoMatch(TaskError),
     /// A rule keeps this tag, and no snapshot has it.
     UnknownTag(&'a str),
@@ -64,13 +64,13 @@ pub enum Notice<'a> {
     NotTagged(&'a ListedSnapshot, &'a str),
     /// A recode has stored its data, and commits now.
     Committing,
-    /// A prune has met lost data. These sentences say what it has mended, and what stays damaged.
+    /// A prune found lost data. The text says what it has repaired, and what remains damaged.
     Mended(&'a str),
-    /// This gift has ended before its time.
+    /// This gift was ended before its expiry.
     GiftEnded(&'a str),
     /// A prune has kept the data of this gift, which ends at `until_ms`.
     GiftHolds { gift: &'a str, until_ms: u64 },
-    /// A prune has published its live set, and waits for the nodes to follow it.
+    /// A prune has published its live set, and waits for the nodes to apply it.
     Swept,
     /// The archive's format cannot hold this path.
     NotPackable(&'a [u8]),
@@ -83,18 +83,18 @@ pub enum Notice<'a> {
     Differs(&'a [u8]),
 }
 
-/// Waits for `work`. If that takes long, the observer hears that the wait is for `what`.
+/// Awaits `work`. If that takes long, reports to the observer that the task is waiting for `what`.
 pub async fn waiting<T>(observer: &dyn Observer, what: &str, work: impl Future<Output = T>) -> T {
-    with_patience(PATIENCE, work, || observer.waiting_for(what)).await
+    notify_if_slow(PATIENCE, work, || observer.waiting_for(what)).await
 }
 
-/// What a task waits for before it writes.
+/// The description of the wait for a writer, for [`waiting`].
 pub(crate) const NEWEST_STATE: &str = "the vault's newest state from enough nodes";
 
-/// Waits for `work`. After `patience`, calls `notice` and holds its result until the work is done.
-async fn with_patience<T, N>(patience: Duration, work: impl Future<Output = T>, notice: impl FnOnce() -> N) -> T {
+/// Awaits `work`. After `delay`, calls `notice` and holds its result until the work is done.
+async fn notify_if_slow<T, N>(delay: Duration, work: impl Future<Output = T>, notice: impl FnOnce() -> N) -> T {
     let mut work = pin!(work);
-    if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
+    if let Ok(done) = tokio::time::timeout(delay, &mut work).await {
         return done;
     }
     let _notice = notice();
@@ -108,11 +108,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_waits_for_long_is_told_for_what_and_nobody_else() {
-        let untold = || panic!("told of what was done at once");
-        assert_eq!(with_patience(Duration::MAX, async { 1 }, untold).await, 1);
+    async fn only_a_slow_wait_is_reported() {
+        let must_not_notify = || panic!("told of what was done at once");
+        assert_eq!(notify_if_slow(Duration::MAX, async { 1 }, must_not_notify).await, 1);
         // This work finishes only after the notice.
-        let (tell, told) = oneshot::channel();
-        assert_eq!(with_patience(Duration::ZERO, told, || tell.send(2).unwrap()).await, Ok(2));
+        let (sender, receiver) = oneshot::channel();
+        assert_eq!(notify_if_slow(Duration::ZERO, receiver, || sender.send(2).unwrap()).await, Ok(2));
     }
 }

@@ -1,31 +1,36 @@
-//! Says which machines hold a file's pieces, and how many of them may still fail.
+//! Finds the nodes that hold a file's shards, and how many more node failures the file tolerates, for `potluck stat`.
 
 use serde::Serialize;
 
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::entry::Entry;
 
-/// Where a file's pieces are, by the word of the machines that answer.
+/// The locations of a file's shards, as reported by the reachable nodes.
 #[derive(Debug, Serialize)]
 pub struct FilePieces {
-    /// By zone and name.
+    /// The nodes that hold shards of the file, sorted by zone and name.
     pub holders: Vec<PieceHolder>,
-    /// How many more machines the file can lose. `None` if it cannot be read now.
+    /// How many more node failures the file tolerates. `None` if it is unreadable now.
     pub may_fail: Option<usize>,
-    /// The machines that do not answer. They may hold further pieces.
+    /// The unreachable nodes, which may hold further shards.
     pub away: Vec<String>,
 }
 
+/// A node that holds shards of a file.
 #[derive(Debug, Serialize)]
 pub struct PieceHolder {
+    /// The node's label.
     pub machine: String,
+    /// The node's zone.
     pub zone: String,
     /// The first digits of the node's id.
     pub id: String,
+    /// The number of the file's shards on the node.
     pub pieces: u64,
 }
 
-/// `None` for a file that lies in the list of files itself, as a tiny one does. No contents are fetched.
+/// Locates a file's shards without fetching its content. Returns `None` for a tiny file, whose content is stored inline
+/// in the tree.
 pub async fn of_file(session: &Session, reader: &Reader, file: &Entry) -> Result<Option<FilePieces>, SessionError> {
     let stripes = Vec::from_iter(reader.open(file.clone()).stripes().await?);
     if stripes.is_empty() {

@@ -1,6 +1,8 @@
-//! Frees the space that no file or snapshot needs. It refuses while unreadable data might still lead to that space.
+//! Implements `potluck prune`: frees the space that no file or snapshot refers to.
 //!
-//! [`Prune::plan`], [`Prune::accept`] and [`AcceptedPrune::run`] follow each other, so no guard can be left out.
+//! An unreadable part of the vault may refer to data that looks unused, so a prune refuses to run until the user has
+//! accepted each such *loss* by name. The types enforce the order [`Prune::plan`], [`Prune::accept`],
+//! [`AcceptedPrune::run`], so that this check cannot be skipped.
 
 pub(super) mod mending;
 pub mod reclaimable;
@@ -21,24 +23,24 @@ use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError
 /// The default of [`PruneOptions::max_unused`].
 pub const MAX_UNUSED: u8 = 30;
 
-/// The name of a loss: commits that only lost nodes know, and that may come back.
+/// The name that accepts the loss of commits that are stored only on lost nodes, and might reappear.
 pub const COMMITS: &str = "commits";
 
-/// The name of a loss: a newest state that cannot be read at all, with all files and snapshots.
+/// The name that accepts the loss of an entirely unreadable newest state, with all its files and snapshots.
 pub const STATE: &str = "state";
 
 /// How long to wait for the nodes after a prune, and how often to poll them.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(500);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How to prune.
 #[derive(Debug, Clone)]
 pub struct PruneOptions {
     /// A stripe is repacked if more than this percentage of it is unused.
     pub max_unused: u8,
-    /// The losses that the user gives up: [`COMMITS`], [`STATE`], "files", "snapshots", or a snapshot's id.
+    /// The losses that the user accepts: [`COMMITS`], [`STATE`], "files", "snapshots", or a snapshot's id.
     pub accept_loss: Vec<String>,
-    /// Ends the delay of all that has been deleted. If the vault has one, the session needs its words.
+    /// Ends the grace period of all deleted data at once. If the vault has one, this needs the recovery phrase.
     pub now: bool,
 }
 
@@ -53,24 +55,24 @@ impl PruneOptions {
         self.accept_loss.iter().any(|name| name == loss)
     }
 
-    /// What a prune of this state would do. It changes nothing.
+    /// Computes what a prune of `state` would do, without changing the vault.
     pub async fn plan(&self, session: &Session, state: &State, observer: &dyn Observer) -> Result<Plan, SessionError> {
         let plan = session.maintenance().plan_prune(state, f64::from(self.max_unused) / 100.0);
         waiting(observer, "nodes to report the vault's size", plan).await
     }
 }
 
-/// A prune that is planned.
+/// A planned prune, whose losses have not been accepted yet.
 pub struct Prune {
     plan: Plan,
     writer: Writer,
-    /// Its state is not committed yet, and may need stripes that the last live set has put into the trash.
-    must_hold: bool,
+    /// The writer's state is uncommitted, and may refer to stripes that the last live set has moved to the trash.
+    must_hold_stripes: bool,
     now: bool,
     accept_loss: Vec<String>,
 }
 
-/// A prune whose losses, if it has any, the user has given up.
+/// A prune that may run, because the user has accepted all of its losses, if any.
 pub struct AcceptedPrune(Prune);
 
 /// The outcome of a prune.
@@ -88,9 +90,9 @@ pub struct PruneOutcome {
     pub trash_shards: u64,
     /// Their size.
     pub trash_bytes: u64,
-    /// Bytes of shards that stay until the vault's delay is over.
+    /// Bytes of shards that stay until the deletion grace period ends.
     pub waiting_bytes: u64,
-    /// Whether all nodes that answer have finished. If not, more will go to the trash.
+    /// Whether all reachable nodes have applied the live set. If not, more will go to the trash.
     pub done: bool,
     /// Why the new data survives fewer losses than its scheme promises, if it does.
     #[serde(skip)]
@@ -101,7 +103,7 @@ pub struct PruneOutcome {
 }
 
 impl PruneOutcome {
-    /// How the prune has ended.
+    /// Returns the exit code for this outcome.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         self.unmoved.as_ref().map_or(ExitCode::Success, |(_, why)| why.exit())
@@ -109,58 +111,67 @@ impl PruneOutcome {
 }
 
 impl Prune {
-    /// Takes a writer's seat, and plans on the newest state. After a loss, it first commits what can be mended.
+    /// Opens a writer and plans on the newest state. If data is lost, first repairs and commits what it can.
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
-        let (mut writer, is_anew) = begin(session, options, observer).await?;
-        // A merge across live sets reads all trees, so it can be committed only after their lost parts are given up.
-        let unsettled = match if is_anew { None } else { pruning::settle(&mut writer).await.err() } {
+        let (mut writer, abandons_state) = open_writer(session, options, observer).await?;
+
+        // A merge across live sets reads all trees, so it can be committed only after their losses are accepted.
+        let merge_error = if abandons_state { None } else { pruning::settle(&mut writer).await.err() };
+        let blocking_loss = match merge_error {
             Some(error) if !is_loss(&error) => return Err(error.into()),
             loss => loss,
         };
-        let is_merging = unsettled.is_some();
+        let is_merging = blocking_loss.is_some();
         if is_merging {
-            // That writer may have merged heads that its base lacks, and lost files are dropped by name.
+            // Start with a fresh writer: this one may have merged heads that its base lacks, and lost files are dropped
+            // by name.
             drop(writer);
             writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         }
+
         let mut plan = options.plan(session, writer.base(), observer).await?;
-        // A writer that gives up a state, or whose merge is blocked, may not commit before the losses are accepted.
-        if plan.lacks_data && !is_anew && !is_merging {
-            let mended = mending::mend(&mut writer, observer).await?;
-            if let Some(text) = mending::told(&mended) {
+        // A repair commits, which a writer that abandons a state or has a blocked merge may not do before the losses
+        // are accepted.
+        if plan.lacks_data && !abandons_state && !is_merging {
+            let repaired = mending::mend(&mut writer, observer).await?;
+            if let Some(text) = mending::told(&repaired) {
                 observer.notice(Notice::Mended(&text));
                 plan = options.plan(session, writer.base(), observer).await?;
             }
         }
+
         if writer.base().behind {
-            if !is_anew && !options.accepts(COMMITS) {
+            if !abandons_state && !options.accepts(COMMITS) {
                 return Err(TaskError::Behind);
             }
             writer.accept_loss();
         }
-        if let Some(error) = unsettled.filter(|_| plan.losses.all.is_empty() || !pruning::has_files_of_base(&writer)) {
+        // Accepting losses unblocks the merge only if the plan found some, and the writer has its base's files.
+        if let Some(error) = blocking_loss
+            && (plan.losses.all.is_empty() || !pruning::has_files_of_base(&writer))
+        {
             return Err(error.into());
         }
         Ok(Self {
             plan,
             writer,
-            must_hold: is_anew || is_merging,
+            must_hold_stripes: abandons_state || is_merging,
             now: options.now,
             accept_loss: options.accept_loss.clone(),
         })
     }
 
-    /// What it will do, and the losses that it has found.
+    /// Returns the plan, including the losses that were found.
     #[must_use]
     pub fn planned(&self) -> &Plan {
         &self.plan
     }
 
-    /// Gives up the losses that were found. Fails unless the options accept every one.
+    /// Removes the references to lost data. Fails unless the options accept every loss.
     pub async fn accept(mut self) -> Result<AcceptedPrune, TaskError> {
         let losses = &self.plan.losses;
         if !losses.all.is_empty() {
-            may_go_on(losses, &self.accept_loss, Absent::of(self.writer.session(), losses.away))?;
+            check_losses_accepted(losses, &self.accept_loss, Absent::of(self.writer.session(), losses.away))?;
             losses::let_go(&mut self.writer, losses).await?;
         }
         Ok(AcceptedPrune(self))
@@ -168,17 +179,17 @@ impl Prune {
 }
 
 impl AcceptedPrune {
-    /// What it will do.
+    /// Returns the plan.
     #[must_use]
     pub fn planned(&self) -> &Plan {
         &self.0.plan
     }
 
-    /// Carries out the plan, and waits up to half a minute for the nodes to follow the live set.
+    /// Carries out the plan, and waits up to half a minute for the nodes to apply the new live set.
     pub async fn run(self, progress: &Progress, observer: &dyn Observer) -> Result<PruneOutcome, TaskError> {
-        let Prune { plan, mut writer, must_hold, now, .. } = self.0;
+        let Prune { plan, mut writer, must_hold_stripes, now, .. } = self.0;
         let session = writer.session().clone();
-        if must_hold {
+        if must_hold_stripes {
             pruning::hold_all(&mut writer).await?;
         }
         let (pruned, gifts) = match pruning::prune_naming_gifts(writer, &plan, progress).await {
@@ -188,22 +199,26 @@ impl AcceptedPrune {
         for (gift, _) in &gifts.readable {
             observer.notice(Notice::GiftHolds { gift: &gift.label(), until_ms: gift.code.until_ms() });
         }
-        gifts.unreadable.iter().for_each(|(gift, _)| observer.notice(Notice::GiftEnded(&gift.label())));
+        for (gift, _) in &gifts.unreadable {
+            observer.notice(Notice::GiftEnded(&gift.label()));
+        }
         if now {
             session.access().free(pruned.live_set).await?;
         }
+
         observer.notice(Notice::Swept);
-        let begun = Instant::now();
+        let started = Instant::now();
         let (replies, done) = loop {
             let replies = session.liveness().follow_live_set(pruned.live_set).await;
             let done = replies.iter().all(|reply| {
                 reply.live_set >= pruned.live_set && reply.done && !(now && reply.delay_elapsed.is_some())
             });
-            if done || begun.elapsed() >= PATIENCE {
+            if done || started.elapsed() >= APPLY_TIMEOUT {
                 break (replies, done);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
+
         let sum = |of: fn(&FollowLiveSetReply) -> u64| replies.iter().map(of).fold(0, u64::saturating_add);
         Ok(PruneOutcome {
             stripes: plan.stripes,
@@ -220,8 +235,8 @@ impl AcceptedPrune {
     }
 }
 
-/// The writer of a prune, and whether it gives up a lost state.
-async fn begin(
+/// Opens the writer for a prune. The flag is true if the writer abandons a lost newest state, as the options allow.
+async fn open_writer(
     session: &Session,
     options: &PruneOptions,
     observer: &dyn Observer,
@@ -242,18 +257,18 @@ async fn begin(
 }
 
 /// Fails unless every loss was `accepted`.
-fn may_go_on(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(), TaskError> {
+fn check_losses_accepted(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(), TaskError> {
     if losses.passing {
         return Err(TaskError::LossPassed);
     }
-    // A script may always pass the bare flag, so it gives up no backup that an absent node may have.
-    let means = |name: &str, loss: &Loss| {
+    // A script may always pass the flag without a value, so that must not cover a backup that an offline node may hold.
+    let covers = |name: &str, loss: &Loss| {
         loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.away == 0)
     };
-    if losses.all.iter().all(|loss| accepted.iter().any(|name| means(name, loss))) {
+    if losses.all.iter().all(|loss| accepted.iter().any(|name| covers(name, loss))) {
         return Ok(());
     }
-    // The next run needs these again, or it would end with the advice to give them.
+    // Repeat the names that were already given, because the next run needs them as well.
     let given = accepted.iter().map(String::as_str).filter(|name| [STATE, COMMITS].contains(name));
     let mut names: Vec<&str> = given.chain(losses.all.iter().map(|loss| loss.whose.name())).collect();
     names.dedup();
@@ -266,17 +281,17 @@ mod tests {
 
     /// A node whose disk is unplugged still answers, and says that it holds nothing.
     #[tokio::test]
-    async fn nothing_is_let_go_of_unasked_though_all_nodes_answer() {
+    async fn losses_need_acceptance_even_if_all_nodes_are_online() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let losses = session.maintenance().plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
         assert!(losses.are_final());
         let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
-        let wanted = |given: &[String]| match may_go_on(&losses, given, Absent::Nobody) {
+        let wanted = |given: &[String]| match check_losses_accepted(&losses, given, Absent::Nobody) {
             Err(TaskError::Losses { accept, .. }) => accept,
             other => panic!("{other:?}"),
         };
         assert_eq!(wanted(&names[1..]), names);
-        may_go_on(&losses, &names, Absent::Nobody).unwrap();
+        check_losses_accepted(&losses, &names, Absent::Nobody).unwrap();
         assert_eq!(wanted(&[STATE.into()]), [&[STATE.into()], &names[..]].concat());
     }
 }

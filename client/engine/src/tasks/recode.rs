@@ -1,4 +1,5 @@
-//! Stores data again that has a weaker scheme than new data gets. A prune then frees the old copies.
+//! Implements `potluck vault recode` and its nightly form: re-encodes *weak* stripes, those whose erasure-coding scheme
+//! is weaker than the one that new data gets. The caller then runs a prune to free the old stripes.
 
 use potluck_proto::planner::is_worth_recoding;
 use serde::Serialize;
@@ -8,11 +9,11 @@ use crate::exit::ExitCode;
 use crate::session::maintenance::recoding;
 use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer};
 
-/// A nightly recode leaves the rest for the next night after so many milliseconds, so that no backup waits.
-/// They are counted by the time of day, so a laptop that sleeps meanwhile stops soon after it wakes.
-const NIGHT_MS: u64 = 16 * 3_600_000;
+/// A nightly recode stops after this long, so that it does not delay the next backup. The limit is in wall-clock time,
+/// so a laptop that sleeps meanwhile stops soon after it wakes.
+const NIGHTLY_TIME_LIMIT_MS: u64 = 16 * 3_600_000;
 
-/// The weak data of a vault, as it was last found.
+/// A planned recode: the weak stripes of a vault, as of the last scan.
 pub struct Recode<'a> {
     session: &'a Session,
     weak: Weak,
@@ -32,18 +33,18 @@ pub struct Recoded {
     pub stored_bytes: u64,
     /// The scheme of the new stripes, as "k+m".
     pub scheme: String,
-    /// How many machines the new stripes may lose.
+    /// How many node failures the new stripes tolerate.
     pub losses_survived: usize,
     /// Why that is less than the scheme promises, if it is.
     #[serde(skip)]
     pub degraded: Option<String>,
-    /// Why some parts were left.
+    /// Why some parts could not be read.
     #[serde(skip)]
     pub why_left: Option<SessionError>,
 }
 
 impl Recoded {
-    /// How the recode has ended.
+    /// Returns the exit code for this outcome.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         self.why_left.as_ref().map_or(ExitCode::Success, SessionError::exit)
@@ -51,13 +52,13 @@ impl Recoded {
 }
 
 impl<'a> Recode<'a> {
-    /// Finds the weak data of a state and its snapshots. It changes nothing.
+    /// Finds the weak stripes of a state and its snapshots, without changing the vault.
     pub async fn plan(session: &'a Session, state: &State, observer: &dyn Observer) -> Result<Self, TaskError> {
-        Self::within(session, state, None, observer).await
+        Self::plan_within(session, state, None, observer).await
     }
 
-    /// Finds what one night should store again unasked: the weakest data, as far as the room goes.
-    /// The next backups keep theirs. Returns `None` if that has to wait for machines or for room.
+    /// Plans one night's automatic recode: the weakest stripes, as far as the free space allows after a reserve for the
+    /// next backups. Returns `None` if the recode must wait for nodes or for space.
     pub async fn plan_night(
         session: &'a Session,
         state: &State,
@@ -67,14 +68,16 @@ impl<'a> Recode<'a> {
         if budget == 0 || session.scheme_choice().for_now() != session.scheme() {
             return Ok(None);
         }
-        let planned = Self::within(session, state, Some(budget), observer).await?;
+        let planned = Self::plan_within(session, state, Some(budget), observer).await?;
         let weak = &planned.weak;
         let nodes = session.cluster().members().ring().len();
-        let lags = weak.unread > 0 || weak.rest.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
-        Ok((!weak.is_empty() || !lags).then_some(planned))
+        let has_work_left =
+            weak.unread > 0 || weak.rest.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
+        Ok((!weak.is_empty() || !has_work_left).then_some(planned))
     }
 
-    async fn within(
+    /// Finds the weak stripes, limited to `budget` bytes for a nightly recode.
+    async fn plan_within(
         session: &'a Session,
         state: &State,
         budget: Option<u64>,
@@ -89,27 +92,28 @@ impl<'a> Recode<'a> {
         Ok(Self { session, weak, is_nightly: budget.is_some() })
     }
 
-    /// What is left to do.
+    /// Returns the stripes that remain to be recoded.
     #[must_use]
     pub fn weak(&self) -> &Weak {
         &self.weak
     }
 
-    /// Stores the weak data again, with checkpoints.
+    /// Re-encodes the weak stripes, committing at checkpoints.
     pub async fn run(
         &mut self,
         mut writer: Writer,
         progress: &Progress,
         observer: &dyn Observer,
     ) -> Result<Recoded, TaskError> {
-        let until_ms = if self.is_nightly { self.session.now_ms().saturating_add(NIGHT_MS) } else { u64::MAX };
+        let until_ms =
+            if self.is_nightly { self.session.now_ms().saturating_add(NIGHTLY_TIME_LIMIT_MS) } else { u64::MAX };
         let Moved { chunks, left, why } = recoding::recode_until(&mut writer, &self.weak, until_ms, progress).await?;
         observer.notice(Notice::Committing);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
         // Another device may have written with the old scheme meanwhile.
-        *self =
-            Self::within(self.session, &self.session.state().await?, self.is_nightly.then_some(0), observer).await?;
+        *self = Self::plan_within(self.session, &self.session.state().await?, self.is_nightly.then_some(0), observer)
+            .await?;
         Ok(Recoded {
             chunks,
             left,
@@ -122,7 +126,8 @@ impl<'a> Recode<'a> {
         })
     }
 
-    /// Records the weakest scheme, if that is known. Call it after the prune: until then, each night tries again.
+    /// Records the weakest remaining scheme, if it is known. Call this after the prune, because the recode is retried
+    /// each night until then.
     pub fn finish(self) -> Result<(), TaskError> {
         if self.weak.is_empty() && self.weak.unread == 0 {
             self.session.scheme_choice().set_recoded(&self.weak)?;

@@ -1,4 +1,6 @@
-//! Changes the tags of snapshots. A snapshot's id follows from its record, so each gets a new id.
+//! Implements `potluck tag`: adds tags to snapshots and removes them.
+//!
+//! A snapshot's id is derived from its record, which includes the tags, so a retagged snapshot gets a new id.
 
 use super::observer::NEWEST_STATE;
 use super::selection::pick;
@@ -22,13 +24,13 @@ pub struct RetagOptions {
 /// One snapshot before and after.
 #[derive(Debug, Clone)]
 pub struct Retagged {
-    /// As it was. It is no longer listed.
+    /// The snapshot before the change, which is no longer listed.
     pub old: ListedSnapshot,
-    /// As it is now.
+    /// The snapshot with its new tags and id.
     pub new: ListedSnapshot,
 }
 
-/// Changes all the snapshots in one commit.
+/// Changes the tags of all named snapshots in one commit.
 pub async fn retag(
     session: &Session,
     RetagOptions { ids, add, remove }: &RetagOptions,

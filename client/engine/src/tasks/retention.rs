@@ -1,4 +1,6 @@
-//! Retention rules: pure functions that decide which snapshots to keep.
+//! The calendar retention rules (`--keep-daily` and so on), as pure functions that decide which snapshots to keep.
+//!
+//! `forget` and automatic maintenance both use them.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +14,14 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// A gap this long between two snapshots suggests a wrong clock.
-const LEAP_MS: u64 = 5 * 365 * DAY_MS;
+const CLOCK_JUMP_MS: u64 = 5 * 365 * DAY_MS;
 
 /// The retention rules. A snapshot stays if any rule keeps it. Hours, days and so on are in local time.
 #[derive(Debug, Clone, Default)]
 pub struct Policy {
-    /// Keeps so many of the newest snapshots.
+    /// Keeps this many of the newest snapshots.
     pub keep_last: Option<u32>,
-    /// Keeps the newest snapshot of each of the last so many hours that have one.
+    /// Keeps the newest snapshot of each hour, for this many of the most recent hours that have one.
     pub keep_hourly: Option<u32>,
     /// The same for days.
     pub keep_daily: Option<u32>,
@@ -43,69 +45,75 @@ pub(super) struct Dated<'a> {
     pub(super) tags: &'a [String],
 }
 
-/// A rule's number of periods, its name, and a function from local time to the period.
-type Count = (Option<u32>, &'static str, fn(u64) -> u64);
+/// A rule that keeps the newest snapshot of each of the last `count` periods.
+struct PeriodRule {
+    count: Option<u32>,
+    name: &'static str,
+    /// Maps a local time in milliseconds to the number of its period.
+    period_of: fn(u64) -> u64,
+}
 
 impl Policy {
-    /// Whether the policy keeps nothing.
+    /// Returns whether the policy keeps nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let counts = self.counts().into_iter().all(|(count, ..)| count.unwrap_or(0) == 0);
-        counts && self.keep_within.is_none() && self.keep_tag.is_empty()
+        let keeps_no_period = self.period_rules().iter().all(|rule| rule.count.unwrap_or(0) == 0);
+        keeps_no_period && self.keep_within.is_none() && self.keep_tag.is_empty()
     }
 
-    /// The tags that keep a snapshot.
+    /// Returns the tags that keep a snapshot.
     pub(super) fn tags(&self) -> impl Iterator<Item = &str> {
         each_tag(&self.keep_tag)
     }
 
-    /// The rules that take a count.
-    fn counts(&self) -> [Count; 6] {
+    fn period_rules(&self) -> [PeriodRule; 6] {
         let year = |time: u64| u64::from(utc(time).year().unsigned_abs());
         let month = |time: u64| {
             let date = utc(time);
             12 * u64::from(date.year().unsigned_abs()) + u64::from(date.month().unsigned_abs())
         };
         [
-            (self.keep_last, "last", |_| u64::MAX),
-            (self.keep_hourly, "hourly", |time| time / HOUR_MS),
-            (self.keep_daily, "daily", |time| time / DAY_MS),
+            PeriodRule { count: self.keep_last, name: "last", period_of: |_| u64::MAX },
+            PeriodRule { count: self.keep_hourly, name: "hourly", period_of: |time| time / HOUR_MS },
+            PeriodRule { count: self.keep_daily, name: "daily", period_of: |time| time / DAY_MS },
             // The first day of 1970 was a Thursday.
-            (self.keep_weekly, "weekly", |time| (time / DAY_MS + 3) / 7),
-            (self.keep_monthly, "monthly", month),
-            (self.keep_yearly, "yearly", year),
+            PeriodRule { count: self.keep_weekly, name: "weekly", period_of: |time| (time / DAY_MS + 3) / 7 },
+            PeriodRule { count: self.keep_monthly, name: "monthly", period_of: month },
+            PeriodRule { count: self.keep_yearly, name: "yearly", period_of: year },
         ]
     }
 
-    /// The reasons to keep each snapshot; one without any is forgotten. The snapshots must be in order of creation.
+    /// Returns, for each snapshot, the names of the rules that keep it. A snapshot without any is to be forgotten. The
+    /// snapshots must be in order of creation.
     pub(super) fn reasons(&self, snapshots: &[Dated<'_>], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); snapshots.len()];
-        for (count, name, lot) in self.counts() {
+        for PeriodRule { count, name, period_of } in self.period_rules() {
             let mut left = count.unwrap_or(0);
             let mut before = BTreeSet::new();
-            for (number, snapshot) in snapshots.iter().enumerate().rev() {
-                let new = name == "last" || before.insert(lot(on_the_wall(snapshot.time_ms, zone)));
-                if left > 0 && new {
+            for (index, snapshot) in snapshots.iter().enumerate().rev() {
+                let is_new_period = name == "last" || before.insert(period_of(local_time_ms(snapshot.time_ms, zone)));
+                if left > 0 && is_new_period {
                     left -= 1;
-                    reasons[number].push(name);
+                    reasons[index].push(name);
                 }
             }
         }
+
         let mut newer = None;
         let mut since = u64::MAX;
-        for (number, snapshot) in snapshots.iter().enumerate().rev() {
+        for (index, snapshot) in snapshots.iter().enumerate().rev() {
             if let Some(within) = self.keep_within {
-                // Restart the window after a leap, so that a wrong clock cannot push out the recent snapshots.
-                if newer.is_none_or(|newer| snapshot.time_ms + LEAP_MS < newer) {
+                // Restart the window after a clock jump, so that a wrong clock cannot push out the recent snapshots.
+                if newer.is_none_or(|newer| snapshot.time_ms + CLOCK_JUMP_MS < newer) {
                     since = within.before(snapshot.time_ms);
                 }
                 newer = Some(snapshot.time_ms);
                 if snapshot.time_ms >= since {
-                    reasons[number].push("within");
+                    reasons[index].push("within");
                 }
             }
             if self.tags().any(|tag| has_tag(snapshot.tags, tag)) {
-                reasons[number].push("tag");
+                reasons[index].push("tag");
             }
         }
         reasons
@@ -113,7 +121,7 @@ impl Policy {
 }
 
 /// Converts milliseconds since 1970 from UTC to local time.
-fn on_the_wall(time_ms: u64, zone: &TimeZone) -> u64 {
+fn local_time_ms(time_ms: u64, zone: &TimeZone) -> u64 {
     let time = i64::try_from(time_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time_ms.saturating_add_signed(time.map_or(0, |time| i64::from(zone.to_offset(time).seconds()) * 1000))
 }
@@ -132,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_each_lot_stays() {
+    fn the_last_snapshot_of_each_period_is_kept() {
         let times = [(1, 5), (1, 9), (4, 1), (5, 1), (5, 2), (40, 7), (41, 1), (41, 2)];
         let some = Some(2);
         let with = |policy: Policy| kept(&policy, &times);
@@ -152,14 +160,14 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_wrong_lets_go_of_nothing_that_is_young() {
+    fn a_clock_jump_does_not_expire_recent_snapshots() {
         let within = Some("30d".parse().unwrap());
         let times = [(1, 0), (100, 0), (110, 0), (18_000, 0), (18_001, 0)];
         assert_eq!(kept(&Policy { keep_within: within, ..Policy::default() }, &times), times[1..]);
     }
 
     #[test]
-    fn days_and_months_are_those_on_the_wall() {
+    fn days_and_months_are_in_local_time() {
         let stay = |policy: Policy, zone: &str, times: [&str; 3]| {
             let dated = times.map(|time| Dated { time_ms: crate::dates::parse(time).unwrap(), tags: &[] });
             policy.reasons(&dated, &TimeZone::posix(zone).unwrap()).iter().map(Vec::len).collect::<Vec<_>>()

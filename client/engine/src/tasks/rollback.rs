@@ -1,10 +1,13 @@
-//! Lets a machine go on after the nodes have lost the newest state that one of its devices has seen.
+//! Detects a *rollback*, and lets the user accept it.
+//!
+//! A rollback means that the cluster serves an older state than one of this computer's devices has seen, because the
+//! nodes have lost the newer one. Accepting it makes the devices continue from the older state.
 
 use super::observer::NEWEST_STATE;
 use super::{Observer, TaskError, waiting};
 use crate::session::{Freshness, Rollback, Session, State};
 
-/// What the cluster shows, compared with what this device and its nightly device have seen.
+/// The state that the cluster serves, compared with what this device and its nightly device have seen.
 pub struct Comparison<'a> {
     session: &'a Session,
     shown: State,
@@ -23,19 +26,19 @@ impl<'a> Comparison<'a> {
         Ok(Self { session, shown, nightly })
     }
 
-    /// The state that the cluster shows.
+    /// Returns the state that the cluster serves.
     #[must_use]
     pub fn shown(&self) -> &State {
         &self.shown
     }
 
-    /// The newest state that was seen and is not shown; `None` if there is nothing to accept.
+    /// Returns the rollback with the newest lost state, or `None` if there is nothing to accept.
     #[must_use]
     pub fn rollback(&self) -> Option<&Rollback> {
         self.shown.rollback.iter().chain(&self.nightly).max_by_key(|rollback| rollback.seen_ms)
     }
 
-    /// Makes both devices go on from the state that is shown. Ask the user first.
+    /// Makes both devices continue from the state that the cluster serves. Ask the user first.
     pub fn accept(&self) -> Result<(), TaskError> {
         self.session.history().accept_rollback(&self.shown)?;
         if self.nightly.is_some() {

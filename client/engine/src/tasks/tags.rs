@@ -1,4 +1,4 @@
-//! The tags of snapshots, in whatever way people spell them.
+//! Splits, normalizes and compares snapshot tags, so that differences in case, spacing or Unicode form do not matter.
 
 use potluck_proto::text;
 
@@ -21,7 +21,7 @@ pub fn normalized<'a>(typed: impl Iterator<Item = &'a str>) -> Result<Vec<String
     Ok(tags)
 }
 
-/// Whether `tag` is among `tags` in any spelling. When in doubt, a snapshot is kept.
+/// Returns whether `tag` is among `tags` in any spelling. The match is lenient, so that `--keep-tag` errs on keeping.
 pub fn has_tag(tags: &[String], tag: &str) -> bool {
     each_tag(tags).any(|other| text::same_name(other, tag))
 }

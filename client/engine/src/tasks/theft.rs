@@ -1,6 +1,6 @@
-//! After a theft: revokes the stolen devices, changes the keys, and brings back what was deleted.
+//! The response to a stolen computer: revokes its devices, rotates the vault's keys, and undoes the thief's deletions.
 //!
-//! It needs the vault's words. Each step can be repeated, so an interrupted run is finished by another.
+//! It needs the recovery phrase. Each step is idempotent, so an interrupted run is finished by running it again.
 
 mod exposure;
 
@@ -15,7 +15,7 @@ use super::deletions::LargeDeletion;
 use super::{Observer, TaskError, waiting};
 use crate::session::{Device, Past, Session, SessionError, Undo, Undone};
 
-/// What may have been stolen.
+/// The vault's other devices, from which the user selects the stolen ones.
 pub struct Theft<'a> {
     session: &'a Session,
     devices: Vec<Device>,
@@ -30,13 +30,13 @@ pub struct LockedOut {
     pub remaining: Vec<String>,
     /// The epoch of the new keys.
     pub epoch: u16,
-    /// What came back; `None` if no node keeps a history.
+    /// What was restored, or `None` if no node keeps a history.
     pub undone: Option<Undone>,
-    /// The snapshots that the history has and the vault still lacks; `None` if that cannot be told now.
+    /// The number of snapshots that are in the history but still not in the vault. `None` if that is unknown.
     pub still_missing: Option<u64>,
-    /// The large losses that are not undone, as they came before the time that was given.
+    /// The large deletions that were not undone, because they precede the given time of the theft.
     pub still_lost: Vec<LargeDeletion>,
-    /// There are signs that the stolen machine has the vault's secret. Nothing locks that out but a new vault.
+    /// The stolen computer may have the vault's master secret. Only a move to a new vault locks it out then.
     pub secret_exposed: bool,
     /// The label and the short id of the member's node, if it has one that is not evicted.
     pub node: Option<(String, String)>,
@@ -45,26 +45,26 @@ pub struct LockedOut {
 }
 
 impl<'a> Theft<'a> {
-    /// Reads the list of devices. It changes nothing. The session's machine must be locked.
+    /// Reads the list of devices, without changing the vault. The session's computer must be locked.
     pub async fn survey(session: &'a Session) -> Result<Self, TaskError> {
         let mut devices = session.devices().list(&session.offline().blank_state().await?).await?;
         devices.retain(|device| device.cert.device() != session.device());
         Ok(Self { session, devices })
     }
 
-    /// The other devices that are not revoked.
+    /// Returns the other devices that are not revoked.
     pub fn devices(&self) -> impl Iterator<Item = &Device> {
         self.devices.iter().filter(|device| !device.revoked)
     }
 
-    /// Whether a device is likely to be on one of the owner's own machines.
+    /// Returns whether a device is likely to be on one of the owner's own computers.
     #[must_use]
     pub fn suspects(device: &Device) -> bool {
         device.is_nightly() || device.cert.rights() == Rights::ALL
     }
 
-    /// Revokes the devices with these names. Without the time of the theft, all that the history has lost comes back,
-    /// and files get their old contents only if many were rewritten.
+    /// Revokes the named devices, rotates the keys, and undoes the changes after `since_ms`. Without that time, it
+    /// restores everything deleted within the grace period, and reverts changed files only after a mass rewrite.
     pub async fn lock_out(
         self,
         revoked: Vec<String>,
@@ -83,6 +83,8 @@ impl<'a> Theft<'a> {
             undone => Some(undone?),
         };
 
+        // A commit by an unlisted device, or a stolen computer that was never locked, suggests that the thief has the
+        // secret.
         let listed =
             BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([session.device()]));
         let has_unlisted = past.moments().iter().any(|it| !it.is_guests() && !listed.contains(&it.device()));
@@ -90,7 +92,8 @@ impl<'a> Theft<'a> {
         // A second run finds the stolen devices revoked.
         let was_stolen = |it: &&Device| is_stolen(it) || (revoked.is_empty() && it.revoked && Self::suspects(it));
         let was_locked = self.devices.iter().filter(was_stolen).any(|device| !device.is_nightly());
-        let left = waiting(observer, "the vault's history", left_undone(session)).await.ok();
+
+        let left = waiting(observer, "the vault's history", remaining_losses(session)).await.ok();
         let (still_missing, still_lost) = left.unzip();
         let table = session.cluster().members().table();
         let node = table.admin_records().owner(&session.vault_id()).and_then(|owner| owner.node);
@@ -117,12 +120,14 @@ impl<'a> Theft<'a> {
     }
 }
 
-async fn left_undone(session: &Session) -> Result<(u64, Vec<LargeDeletion>), SessionError> {
+/// Returns the number of snapshots that are still forgotten, and the large deletions that are still in effect.
+async fn remaining_losses(session: &Session) -> Result<(u64, Vec<LargeDeletion>), SessionError> {
     let past = session.history().past().await;
     let now = session.state().await?;
     Ok((past.forgotten(&now).await?.len() as u64, LargeDeletion::find(session, &past, &now).await?))
 }
 
+/// Undoes the thief's changes. Without `since_ms`, reverts to just before the first suspicious deletion, if any.
 async fn undo(session: &Session, past: &Past, since_ms: Option<u64>) -> Result<Undone, SessionError> {
     let mut undo = Undo { distrusts: true, ..Undo::since(since_ms.unwrap_or(0)) };
     if since_ms.is_none() {

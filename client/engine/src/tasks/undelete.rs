@@ -1,4 +1,5 @@
-//! Brings forgotten snapshots and deleted files back, while the nodes still have their data.
+//! Implements `potluck undelete`: restores forgotten snapshots and deleted live files from the vault's history, as long
+//! as the nodes still hold their data.
 
 use super::deletions::LargeDeletion;
 use super::observer::NEWEST_STATE;
@@ -7,7 +8,7 @@ use super::{Notice, Observer, TaskError, waiting};
 use crate::session::maintenance::pruning;
 use crate::session::{ListedSnapshot, Session, SessionError, Undo, Undone};
 
-/// Lists snapshots of [`Session::forgotten`] again, in one commit. If one of them is no longer whole, none returns.
+/// Lists the `forgotten` snapshots named by `ids` again, in one commit. If one has lost data, none is restored.
 pub async fn undelete(
     session: &Session,
     forgotten: &[ListedSnapshot],
@@ -15,17 +16,17 @@ pub async fn undelete(
     observer: &dyn Observer,
 ) -> Result<Vec<ListedSnapshot>, TaskError> {
     let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
-    let mut back = Vec::new();
+    let mut restored = Vec::new();
     for id in ids {
-        let one = pick_forgotten(forgotten, id, session.now_ms())?;
-        waiting(observer, "nodes to tell what is left of it", pruning::check_left(&writer, one)).await?;
-        back.push(pruning::bring_back(&mut writer, one).await?);
+        let snapshot = pick_forgotten(forgotten, id, session.now_ms())?;
+        waiting(observer, "nodes to tell what is left of it", pruning::check_left(&writer, snapshot)).await?;
+        restored.push(pruning::bring_back(&mut writer, snapshot).await?);
     }
     observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
-    Ok(back)
+    Ok(restored)
 }
 
-/// When [`undelete_since`] gives changed files their old contents back.
+/// When [`undelete_since`] also reverts changed files to their old contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Revert {
     /// Only if the vault's history shows a mass rewrite since that time.
@@ -34,7 +35,7 @@ pub enum Revert {
     Always,
 }
 
-/// Brings back the snapshots and files that were deleted after a time, in milliseconds since 1970.
+/// Restores the snapshots and files that were deleted after `since_ms`, in milliseconds since 1970.
 pub async fn undelete_since(session: &Session, since_ms: u64, revert: Revert) -> Result<Undone, SessionError> {
     let past = session.history().past().await;
     // If the history cannot be compared, the changed files stay, and the result counts them.

@@ -1,4 +1,7 @@
-//! Decides where a file or a folder goes when it is put back. Only [`Placing::Replace`] ever replaces anything.
+//! Restores a file or folder that the user has picked in the web UI, and chooses the local path for it.
+//!
+//! If a different file is already at that path, the restored one gets a dated name such as "cat (2026-12-22).jpg".
+//! Only [`Placing::Replace`] replaces existing files.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -17,24 +20,26 @@ use crate::session::Session;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
-/// Most bytes of a copy's name. Disks allow 255, and a database's log adds some.
+/// The maximum length of a dated name, in bytes. File systems allow 255, and a database journal adds a suffix.
 const NAME_LIMIT: usize = 240;
 
-/// Most bytes behind the last dot that count as the type of a file.
+/// The maximum length, in bytes, of a suffix that is treated as a file extension.
 const EXTENSION_LIMIT: usize = 32;
 
-/// Where things go.
+const NO_ORIGINAL_PATH: &str = "this has no place here: choose a folder";
+
+/// Where restored files are written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Placing {
-    /// To their own place, or beside it with the backup's date if something else is there.
+    /// To the original path, or next to it under a dated name if something else is there.
     KeepBoth,
-    /// To their own place. Files that the backup lacks stay, and versions that the vault lacks are moved aside.
+    /// To the original path. Files that are not in the backup stay; versions that are not in the vault are moved aside.
     Replace,
-    /// Into this folder, beside what is there.
+    /// Into this folder, without replacing anything in it.
     Into(PathBuf),
 }
 
-/// Puts things back from one source.
+/// Restores selected entries from one source.
 #[expect(missing_docs, reason = "as in `Restore`")]
 pub struct PutBack<'a> {
     pub session: &'a Session,
@@ -44,54 +49,61 @@ pub struct PutBack<'a> {
 }
 
 impl Source {
-    /// Whether its paths have places on this computer. A guest could name any path, such as a login script.
+    /// Returns whether the files may be restored to their original paths on this computer. An untrusted guest's may
+    /// not, because it could name any path, such as that of a login script.
     #[must_use]
     pub fn has_places(&self, session: &Session) -> bool {
-        let has_place = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
+        let has_local_path = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
         self.origin.as_ref().is_some_and(|origin| !origin.has_foreign_home)
             && self
                 .snapshot
                 .as_ref()
-                .is_some_and(|it| session.snapshot_list().owns(it) && it.snapshot.paths.iter().all(has_place))
+                .is_some_and(|it| session.snapshot_list().owns(it) && it.snapshot.paths.iter().all(has_local_path))
     }
 }
 
 impl PutBack<'_> {
-    /// The path that an entry would get, or why it can have none.
+    /// Returns the local path to which an entry would be restored, or a message that says why there is none.
     pub async fn target(&self, key: &[u8], entry: &Entry) -> Result<PathBuf, &'static str> {
-        let place = match self.placing {
+        let local_path = match self.placing {
             _ if path::check_key(key).is_err() => return Err("this is no name of a file"),
             Placing::Into(folder) => folder.join(names::holdable(path::name(key))),
-            _ => names::local(&self.source.current_key(&Bytes::copy_from_slice(key)))
-                .filter(|_| self.source.has_places(self.session))
-                .ok_or("this has no place here: choose a folder")?,
+            _ if !self.source.has_places(self.session) => return Err(NO_ORIGINAL_PATH),
+            _ => names::local(&self.source.current_key(&Bytes::copy_from_slice(key))).ok_or(NO_ORIGINAL_PATH)?,
         };
-        let real = place.ancestors().find_map(|above| above.canonicalize().ok());
-        if real.zip(self.home.path().canonicalize().ok()).is_some_and(|(real, home)| real.starts_with(home)) {
+        let canonical = local_path.ancestors().find_map(|above| above.canonicalize().ok());
+        if canonical
+            .zip(self.home.path().canonicalize().ok())
+            .is_some_and(|(canonical, home)| canonical.starts_with(home))
+        {
             return Err("nothing is put into Potluck's own folder");
         }
-        let there = place.symlink_metadata();
-        // The log of a deleted database takes its place too.
-        if *self.placing == Placing::Replace || (there.is_err() && !databases::has_log(&place)) {
-            return Ok(place);
+
+        let existing = local_path.symlink_metadata();
+        // A journal left by a deleted database also makes the path count as occupied.
+        if *self.placing == Placing::Replace || (existing.is_err() && !databases::has_log(&local_path)) {
+            return Ok(local_path);
         }
-        if let Ok(there) = there
-            && there.is_file()
-            && !there.is_placeholder()
-            && there.len() == entry.size
+
+        // An identical file needs no second copy.
+        if let Ok(existing) = existing
+            && existing.is_file()
+            && !existing.is_placeholder()
+            && existing.len() == entry.size
             && entry.kind == Kind::File
-            && !databases::has_log(&place)
-            && let Ok(file) = File::open(&place)
-            && self.source.reader.matches(entry, Bounded::new(file, &there)).await.is_ok_and(|is_same| is_same)
+            && !databases::has_log(&local_path)
+            && let Ok(file) = File::open(&local_path)
+            && self.source.reader.matches(entry, Bounded::new(file, &existing)).await.is_ok_and(|is_same| is_same)
         {
-            return Ok(place);
+            return Ok(local_path);
         }
+
         let day: String = dates::shown(self.source.time_ms as i64).chars().take(10).collect();
-        let names = (1..1000).map(|number| beside(&place, entry.kind, &day, number));
+        let names = (1..1000).map(|number| dated_name(&local_path, entry.kind, &day, number));
         names.into_iter().find(|name| name.symlink_metadata().is_err()).ok_or("too many copies are there already")
     }
 
-    /// Restores an entry as its [`PutBack::target`]. Entries that are put back together share the `displacer`.
+    /// Restores an entry to its [`PutBack::target`]. Entries that are restored together share one `displacer`.
     pub async fn run(
         &self,
         key: Bytes,
@@ -109,17 +121,17 @@ impl PutBack<'_> {
     }
 }
 
-/// For example "cat (2026-12-22).jpg". A name that would be too long loses the end of its stem.
-fn beside(place: &Path, kind: Kind, day: &str, number: u32) -> PathBuf {
-    let extension = place.extension().filter(|extension| kind != Kind::Dir && extension.len() <= EXTENSION_LIMIT);
-    let mut name = extension.and(place.file_stem()).or(place.file_name()).unwrap_or_default().to_owned();
+/// Returns a dated variant of a path, such as "cat (2026-12-22).jpg". Truncates the stem if the name is too long.
+fn dated_name(local_path: &Path, kind: Kind, day: &str, number: u32) -> PathBuf {
+    let extension = local_path.extension().filter(|extension| kind != Kind::Dir && extension.len() <= EXTENSION_LIMIT);
+    let mut name = extension.and(local_path.file_stem()).or(local_path.file_name()).unwrap_or_default().to_owned();
     let mut ending = OsString::from(if number == 1 { format!(" ({day})") } else { format!(" ({day}, {number})") });
     ending.extend(extension.into_iter().flat_map(|extension| [OsStr::new("."), extension]));
     if name.len() + ending.len() > NAME_LIMIT {
         name = clip(&name.to_string_lossy(), NAME_LIMIT - ending.len()).into();
     }
     name.push(ending);
-    place.with_file_name(name)
+    local_path.with_file_name(name)
 }
 
 #[cfg(test)]
@@ -127,10 +139,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_names_get_a_copy_beside_them() {
+    fn dated_names_of_long_files_fit_the_file_system() {
         let folder = tempfile::tempdir().unwrap();
         for name in [format!("{}.jpg", "ü".repeat(125)), format!("a.{}", "b".repeat(253))] {
-            let copy = beside(&folder.path().join(&name), Kind::File, "2026-12-22", 12);
+            let copy = dated_name(&folder.path().join(&name), Kind::File, "2026-12-22", 12);
             std::fs::write(&copy, "").unwrap();
             let copy = copy.to_str().unwrap();
             assert!(copy.contains(" (2026-12-22, 12)") && copy.ends_with(".jpg") == name.ends_with(".jpg"), "{copy}");

@@ -1,4 +1,6 @@
-//! The contents of an archive's files, one after the other, as the blocking reader that the formats need.
+//! Adapts an asynchronous stream of file contents to the blocking `Read` that the tar and zip writers need.
+//!
+//! The stream holds many files back to back. Lost ranges are read as zeros, and recorded for the damage note.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -9,46 +11,55 @@ use tokio::runtime::Handle;
 
 use crate::session::{FileStream, SessionError};
 
-/// Returns an error that affects only one file, and fails with any other.
+/// Returns `Ok(why)` if the error affects only one file, and `Err(why)` if the whole dump must stop.
 pub(super) fn loss(why: SessionError) -> Result<SessionError, SessionError> {
     if matches!(why, SessionError::Read(_) | SessionError::Vault(_)) { Ok(why) } else { Err(why) }
 }
 
-pub(super) struct Contents {
+/// Reads the files of a stream one after another.
+pub(super) struct ContentReader {
     stream: FileStream,
-    /// The size of the current file, and how much of it has come from the stream.
+    /// The size of the current file, and how many of its bytes have been taken from the stream.
     size: u64,
     position: u64,
-    /// Its bytes that have come but were not read yet.
-    held: VecDeque<Bytes>,
-    /// Its lost ranges, and how many zeros are still to be read in place of the last.
+    /// Bytes of the current file that were fetched but not yet read.
+    buffered: VecDeque<Bytes>,
+    /// The current file's lost ranges, and the number of zeros still to be returned for the last range.
     lost: Vec<Range<u64>>,
-    zeros: u64,
-    /// Why the last read has failed.
+    pending_zeros: u64,
+    /// The cause of the last failed `read`.
     error: Option<SessionError>,
 }
 
-impl Contents {
+impl ContentReader {
     pub(super) fn new(stream: FileStream) -> Self {
-        Self { stream, size: 0, position: 0, held: VecDeque::new(), lost: Vec::new(), zeros: 0, error: None }
+        Self {
+            stream,
+            size: 0,
+            position: 0,
+            buffered: VecDeque::new(),
+            lost: Vec::new(),
+            pending_zeros: 0,
+            error: None,
+        }
     }
 
     /// Skips the rest of the current file, and begins one of `size` bytes.
     pub(super) async fn begin_file(&mut self, size: u64) -> Result<(), SessionError> {
         while self.position < self.size {
             self.advance().await?;
-            self.held.clear();
+            self.buffered.clear();
         }
         self.size = size;
         self.position = 0;
-        self.held.clear();
+        self.buffered.clear();
         self.lost.clear();
-        self.zeros = 0;
+        self.pending_zeros = 0;
         Ok(())
     }
 
-    /// Fetches the current file into memory. Returns why it is lost, if it is.
-    pub(super) async fn hold_file(&mut self) -> Result<Option<SessionError>, SessionError> {
+    /// Fetches the current file into memory. Stops at the first lost range, and returns its error.
+    pub(super) async fn buffer_file(&mut self) -> Result<Option<SessionError>, SessionError> {
         while self.position < self.size {
             if let Some(why) = self.advance().await? {
                 return Ok(Some(why));
@@ -57,13 +68,13 @@ impl Contents {
         Ok(None)
     }
 
-    /// Takes the next part from the stream. Returns why it is lost, if it is.
+    /// Takes the next part from the stream. Returns the part's error if it is lost.
     async fn advance(&mut self) -> Result<Option<SessionError>, SessionError> {
         let ended = || SessionError::Internal("a file's bytes do not add up to its size".into());
         match self.stream.next_part().await?.ok_or_else(ended)? {
             Ok(bytes) => {
                 self.position += bytes.len() as u64;
-                self.held.push_back(bytes);
+                self.buffered.push_back(bytes);
                 Ok(None)
             }
             Err(unreadable) => {
@@ -73,7 +84,7 @@ impl Contents {
                     _ => self.lost.push(self.position..end),
                 }
                 self.position = end;
-                self.zeros = unreadable.len;
+                self.pending_zeros = unreadable.len;
                 loss(unreadable.why).map(Some)
             }
         }
@@ -83,7 +94,7 @@ impl Contents {
         self.error.take()
     }
 
-    /// A text on the bytes of the current file that were read as zeros, if there are any.
+    /// Returns a note that lists the current file's zero-filled ranges, if there are any.
     pub(super) fn damage_note(&self) -> Option<String> {
         let ranges = Vec::from_iter(self.lost.iter().map(|range| format!("{} to {}\n", range.start, range.end - 1)));
         let text = "These bytes of the file could not be read from the vault, and were replaced by zeros:\n";
@@ -91,24 +102,24 @@ impl Contents {
     }
 }
 
-impl Read for Contents {
+impl Read for ContentReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.held.is_empty() && self.zeros == 0 {
+        while self.buffered.is_empty() && self.pending_zeros == 0 {
             if let Err(error) = Handle::current().block_on(self.advance()) {
                 self.error = Some(error);
                 return Err(io::ErrorKind::Other.into());
             }
         }
-        let Some(bytes) = self.held.front_mut() else {
-            let len = self.zeros.min(buffer.len() as u64) as usize;
+        let Some(bytes) = self.buffered.front_mut() else {
+            let len = self.pending_zeros.min(buffer.len() as u64) as usize;
             buffer[..len].fill(0);
-            self.zeros -= len as u64;
+            self.pending_zeros -= len as u64;
             return Ok(len);
         };
         let len = bytes.len().min(buffer.len());
         bytes.copy_to_slice(&mut buffer[..len]);
         if bytes.is_empty() {
-            self.held.pop_front();
+            self.buffered.pop_front();
         }
         Ok(len)
     }

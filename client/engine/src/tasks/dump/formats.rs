@@ -1,4 +1,4 @@
-//! A vault's entries as members of a tar or a zip archive.
+//! The tar and zip writers of `dump`, behind the common trait `Archive`. They convert vault entries to archive members.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -15,63 +15,64 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
 /// Files from this size on need ZIP64. The margin allows for data that does not compress.
-const ZIP64: u64 = 0xF000_0000;
+const ZIP64_THRESHOLD: u64 = 0xF000_0000;
 
-/// Nanoseconds of a second.
-const NS: i64 = 1_000_000_000;
+/// Nanoseconds per second.
+const NS_PER_SECOND: i64 = 1_000_000_000;
 
-pub(super) type Out = BufWriter<Box<dyn Write + Send>>;
+pub(super) type ArchiveOutput = BufWriter<Box<dyn Write + Send>>;
 
 /// A member of the archive.
-pub(super) struct Thing {
+pub(super) struct ArchiveMember {
     pub(super) key: Bytes,
     pub(super) entry: Entry,
     pub(super) attributes: Attributes,
-    /// A symbolic link's target, or another name of this file that is already in the archive.
+    /// The target of a symbolic link, or for a hard link the name under which the file is already in the archive.
     pub(super) link: Option<Bytes>,
 }
 
-impl Thing {
-    /// Bytes of content that follow in the archive.
+impl ArchiveMember {
+    /// Returns the number of content bytes that follow the member's header.
     pub(super) fn bytes(&self) -> u64 {
         if self.entry.kind == Kind::File && self.link.is_none() { self.entry.size } else { 0 }
     }
 }
 
+/// A streaming writer for one archive format.
 pub(super) trait Archive {
-    /// An earlier name of this file in the archive, if the format supports hard links.
-    fn first_name(&mut self, _key: &Bytes, _entry: &Entry, _attributes: &Attributes) -> Option<Bytes> {
+    /// Returns the name under which this file is already in the archive, if the format supports hard links.
+    fn hard_link_target(&mut self, _key: &Bytes, _entry: &Entry, _attributes: &Attributes) -> Option<Bytes> {
         None
     }
 
     /// Adds a member with the content `body`. Returns `false` if the format cannot hold it.
-    fn add(&mut self, thing: &Thing, body: &mut impl Read) -> io::Result<bool>;
+    fn add(&mut self, member: &ArchiveMember, body: &mut impl Read) -> io::Result<bool>;
 
-    fn finish(self) -> io::Result<Out>;
+    fn finish(self) -> io::Result<ArchiveOutput>;
 }
 
 pub(super) struct Tar {
-    builder: tar::Builder<Out>,
-    /// The first name in each group of hard links.
+    builder: tar::Builder<ArchiveOutput>,
+    /// The first key and the content identity of each group of hard links, by file system and inode.
     linked: HashMap<(u64, u64), (Bytes, Vec<u8>)>,
 }
 
 impl Tar {
-    pub(super) fn new(out: Out) -> Self {
+    pub(super) fn new(out: ArchiveOutput) -> Self {
         Self { builder: tar::Builder::new(out), linked: HashMap::new() }
     }
 }
 
 impl Archive for Tar {
-    fn first_name(&mut self, key: &Bytes, entry: &Entry, attributes: &Attributes) -> Option<Bytes> {
+    fn hard_link_target(&mut self, key: &Bytes, entry: &Entry, attributes: &Attributes) -> Option<Bytes> {
         let file_system = attributes.linked.filter(|_| entry.kind == Kind::File)?;
         let first = self.linked.entry((file_system, attributes.inode));
         let (first, identity) = first.or_insert_with(|| (key.clone(), entry.identity()));
         (*first != key && *identity == entry.identity()).then(|| first.clone())
     }
 
-    fn add(&mut self, thing: &Thing, body: &mut impl Read) -> io::Result<bool> {
-        let Thing { key, entry, attributes, link } = thing;
+    fn add(&mut self, member: &ArchiveMember, body: &mut impl Read) -> io::Result<bool> {
+        let ArchiveMember { key, entry, attributes, link } = member;
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(match entry.kind {
             Kind::File if link.is_some() => tar::EntryType::Link,
@@ -84,9 +85,9 @@ impl Archive for Tar {
             Kind::Socket | Kind::Snapshot | Kind::Other(_) => return Ok(false),
         });
         header.set_mode(entry.mode);
-        header.set_size(thing.bytes());
-        let seconds = entry.mtime_ns.div_euclid(NS);
-        let nanoseconds = entry.mtime_ns.rem_euclid(NS);
+        header.set_size(member.bytes());
+        let seconds = entry.mtime_ns.div_euclid(NS_PER_SECOND);
+        let nanoseconds = entry.mtime_ns.rem_euclid(NS_PER_SECOND);
         header.set_mtime(u64::try_from(seconds).unwrap_or(0));
         let (user, group) = attributes.owner.unwrap_or_default();
         header.set_uid(user.into());
@@ -96,16 +97,18 @@ impl Archive for Tar {
             header.set_device_major(major)?;
             header.set_device_minor(minor)?;
         }
+
         // PAX extensions carry the fields that the old header lacks.
         let sign = if seconds < 0 { "-" } else { "" };
-        let time = format!("{sign}{}.{:09}", (entry.mtime_ns / NS).abs(), (entry.mtime_ns % NS).abs());
-        let mut more: Vec<(String, &[u8])> = Vec::new();
+        let time =
+            format!("{sign}{}.{:09}", (entry.mtime_ns / NS_PER_SECOND).abs(), (entry.mtime_ns % NS_PER_SECOND).abs());
+        let mut pax_extensions: Vec<(String, &[u8])> = Vec::new();
         if seconds < 0 || nanoseconds > 0 {
-            more.push(("mtime".into(), time.as_bytes()));
+            pax_extensions.push(("mtime".into(), time.as_bytes()));
         }
         let named = |(name, value)| Some((format!("SCHILY.xattr.{}", std::str::from_utf8(name).ok()?), value));
-        more.extend(attributes.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).filter_map(named));
-        self.builder.append_pax_extensions(more.iter().map(|(name, value)| (&name[..], *value)))?;
+        pax_extensions.extend(attributes.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).filter_map(named));
+        self.builder.append_pax_extensions(pax_extensions.iter().map(|(name, value)| (&name[..], *value)))?;
         let path = names::holdable(key);
         match link {
             Some(target) => self.builder.append_link(&mut header, path, OsStr::from_bytes(target))?,
@@ -114,23 +117,26 @@ impl Archive for Tar {
         Ok(true)
     }
 
-    fn finish(self) -> io::Result<Out> {
+    fn finish(self) -> io::Result<ArchiveOutput> {
         self.builder.into_inner()
     }
 }
 
-pub(super) struct Zip(ZipWriter<StreamWriter<Out>>, ZipNames);
+pub(super) struct Zip {
+    writer: ZipWriter<StreamWriter<ArchiveOutput>>,
+    names: ZipNames,
+}
 
 impl Zip {
-    pub(super) fn new(out: Out) -> Self {
-        Self(ZipWriter::new_stream(out), ZipNames::default())
+    pub(super) fn new(out: ArchiveOutput) -> Self {
+        Self { writer: ZipWriter::new_stream(out), names: ZipNames::default() }
     }
 }
 
 impl Archive for Zip {
-    fn add(&mut self, thing: &Thing, body: &mut impl Read) -> io::Result<bool> {
-        let Thing { key, entry, link, .. } = thing;
-        let mut options = SimpleFileOptions::default().large_file(entry.size >= ZIP64);
+    fn add(&mut self, member: &ArchiveMember, body: &mut impl Read) -> io::Result<bool> {
+        let ArchiveMember { key, entry, link, .. } = member;
+        let mut options = SimpleFileOptions::default().large_file(entry.size >= ZIP64_THRESHOLD);
         if entry.mode != 0 {
             options = options.unix_permissions(entry.mode);
         }
@@ -139,23 +145,23 @@ impl Archive for Zip {
         if let Ok(time) = TimeZone::system().to_datetime(time).try_into() {
             options = options.last_modified_time(time);
         }
-        let name = self.1.of(key);
+        let name = self.names.member_name(key);
         match entry.kind {
             Kind::File => {
-                self.0.start_file(name, options)?;
-                io::copy(body, &mut self.0)?;
+                self.writer.start_file(name, options)?;
+                io::copy(body, &mut self.writer)?;
             }
-            Kind::Dir => self.0.add_directory(name, options)?,
+            Kind::Dir => self.writer.add_directory(name, options)?,
             Kind::Symlink => {
                 let target = link_target(link.as_deref().unwrap_or_default());
-                self.0.add_symlink(name, target, options)?;
+                self.writer.add_symlink(name, target, options)?;
             }
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    fn finish(self) -> io::Result<Out> {
-        Ok(self.0.finish()?.into_inner())
+    fn finish(self) -> io::Result<ArchiveOutput> {
+        Ok(self.writer.finish()?.into_inner())
     }
 }

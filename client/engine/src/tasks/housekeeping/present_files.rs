@@ -1,6 +1,7 @@
-//! Takes the daily snapshot of the live files, so that their old versions outlive a prune.
+//! The maintenance step that takes a daily snapshot of the live files (those written through a mount or a gateway), so
+//! that their old versions survive a prune.
 //!
-//! The live files are in the vault already, so this does not depend on the outcome of the run's backups.
+//! The live files are already in the vault, so this step runs even if the run's backups have failed.
 
 use super::{Chores, Housekeeping};
 use crate::local::choices::Choices;
@@ -10,25 +11,26 @@ use crate::tasks::TaskError;
 use crate::vault::snapshot::{PRESENT_FILES, Snapshot};
 
 impl Housekeeping<'_> {
-    /// Returns a sentence for the log if it has taken a snapshot.
-    pub(super) async fn snapshot_live_files(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
+    /// Takes the snapshot if the live files have changed, and then returns a sentence for the log.
+    pub(super) async fn snapshot_live_files(&self, saved_state: &mut Chores) -> Result<Option<String>, TaskError> {
         let mut has_changed = false;
         // Most vaults hold only backups, and those need no writer here.
         if self.session.state().await?.files > 0 {
             let mut writer = self.session.writer().await?;
             let state = pruning::settle(&mut writer).await?.with_catalog();
             let all = self.session.snapshots(&state).await?;
-            has_changed = self.keep_present_files(&mut writer, &state, &all).await?;
+            has_changed = self.add_snapshot_if_changed(&mut writer, &state, &all).await?;
             if has_changed {
                 writer.commit().await?;
             }
         }
-        chores.live_snapshot_ms = self.begun_ms;
+        saved_state.live_snapshot_ms = self.begun_ms;
         Ok(has_changed.then(|| "Took a snapshot of the present files.".into()))
     }
 
-    /// Returns false if nothing has changed since the last such snapshot. Rotating folders are left out.
-    async fn keep_present_files(
+    /// Adds the snapshot to `writer`, without the rotating folders. Returns false, and adds nothing, if no other live
+    /// file has changed since the last such snapshot.
+    async fn add_snapshot_if_changed(
         &self,
         writer: &mut Writer,
         state: &State,
@@ -36,11 +38,11 @@ impl Housekeeping<'_> {
     ) -> Result<bool, TaskError> {
         let session = self.session;
         let choices = Choices::of(self.session.folder());
-        let last = all.iter().rfind(|kept| kept.snapshot.is_of_present_files() && kept.by.is_none());
-        let before = session.reader(&state.at(last.map_or(&Snapshot::default(), |kept| &kept.snapshot)));
-        let present = session.reader(state);
+        let last = all.iter().rfind(|listed| listed.snapshot.is_of_present_files() && listed.by.is_none());
+        let before = session.reader(&state.at(last.map_or(&Snapshot::default(), |listed| &listed.snapshot)));
+        let live = session.reader(state);
         let mut has_changed = false;
-        let mut differences = before.differences(&present);
+        let mut differences = before.differences(&live);
         while state.files > 0
             && !has_changed
             && let Some(difference) = differences.next().await?
@@ -50,8 +52,9 @@ impl Housekeeping<'_> {
         if !has_changed {
             return Ok(false);
         }
-        // It is dated before the backup, because a released program takes the newest snapshot for "latest".
-        let about = Snapshot {
+
+        // Date it before the backup, because older releases resolve "latest" to the newest snapshot of any kind.
+        let snapshot_record = Snapshot {
             files: state.root.clone(),
             time_ms: self.begun_ms.saturating_sub(1),
             host: session.host().into(),
@@ -60,14 +63,14 @@ impl Housekeeping<'_> {
             complete: true,
             ..Snapshot::default()
         };
-        let mut draft = Draft::after(Some(&about));
+        let mut draft = Draft::after(Some(&snapshot_record));
         for folder in choices.rotating.iter().filter(|folder| !folder.is_empty()) {
-            let mut scan = present.scan(folder.clone().into());
+            let mut scan = live.scan(folder.clone().into());
             while let Some((key, _)) = scan.next().await? {
                 writer.draw(&mut draft, key, None).await?;
             }
         }
-        writer.keep(&mut draft, about, None).await?;
+        writer.keep(&mut draft, snapshot_record, None).await?;
         Ok(true)
     }
 }

@@ -1,6 +1,7 @@
-//! Writes into the vault what another computer must know to keep house in this one's place.
+//! The maintenance step that records this computer's retention settings, scheduled series and large losses as notes in
+//! the vault, so that another computer can take over its maintenance.
 //!
-//! It commits only if something has changed, which on most nights nothing has.
+//! It commits only if a note has changed, which is rare.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +14,12 @@ use crate::session::{ListedSnapshot, OwnClock};
 use crate::tasks::TaskError;
 
 impl Housekeeping<'_> {
-    /// This also takes over what an older version has noted only in its `chores`.
+    /// Updates this computer's notes. Also migrates what older versions stored only in the local state.
     pub(super) async fn record(
         &self,
         clock: OwnClock,
-        is_good: bool,
-        chores: &mut Chores,
+        backup_succeeded: bool,
+        saved_state: &mut Chores,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let state = session.state().await?.with_catalog();
@@ -27,29 +28,32 @@ impl Housekeeping<'_> {
             return Ok(None);
         }
         let mut notes = Notes::read(session, &state).await?;
-        self.note_settings(&mut notes, is_good);
-        self.note_series(&mut notes, &all, is_good, &chores.series);
-        self.exchange_losses(&mut notes, chores);
+        self.record_settings(&mut notes, backup_succeeded);
+        self.record_series(&mut notes, &all, backup_succeeded, &saved_state.series);
+        self.sync_losses(&mut notes, saved_state);
         if clock == OwnClock::Right {
             notes.remove(|_, note| matches!(note, Note::Loss(loss) if !loss.is_promised(self.begun_ms)));
-            for device in chores.adoptions.iter().filter(|it| it.told_ms.is_some()).flat_map(|it| it.device.parse()) {
+            for device in
+                saved_state.adoptions.iter().filter(|it| it.told_ms.is_some()).flat_map(|it| it.device.parse())
+            {
                 if notes.announced_ms(&[device].into()).is_none() {
                     notes.add(device, Note::Announced(self.begun_ms));
                 }
             }
         }
         notes.commit(session).await?;
-        chores.series = self.made.to_vec();
+        saved_state.series = self.made.to_vec();
         Ok(None)
     }
 
-    fn note_settings(&self, notes: &mut Notes, is_good: bool) {
+    /// Records this computer's retention preference, its name and its nightly devices.
+    fn record_settings(&self, notes: &mut Notes, backup_succeeded: bool) {
         let session = self.session;
         let own = session.device();
         let thinning = Consent::of(self.keep.is_some(), &Choices::of(session.folder()));
         let wish = Wish { thinning, keep: self.keep.unwrap_or_default() };
-        // Only a run without folders goes well and makes no snapshot.
-        let backs_up = !is_good || !self.made.is_empty();
+        // A run succeeds without making a snapshot only if no folders are configured.
+        let backs_up = !backup_succeeded || !self.made.is_empty();
         notes.set(own, Note::Rule(AgentRule { wish, backs_up }));
         notes.set(own, Note::Name(plain_name(session.host())));
         notes.remove(|device, note| device == own && matches!(note, Note::Nightly(_)));
@@ -61,11 +65,12 @@ impl Housekeeping<'_> {
         }
     }
 
-    /// A series ends when a good run no longer adds to it. Its vanished files must still go after their 90 days.
-    fn note_series(&self, notes: &mut Notes, all: &[ListedSnapshot], is_good: bool, inherited: &[String]) {
+    /// Records the series that this agent has made. A series ends when a successful run no longer adds to it, but stays
+    /// recorded so that its deleted files still expire after 90 days.
+    fn record_series(&self, notes: &mut Notes, all: &[ListedSnapshot], backup_succeeded: bool, inherited: &[String]) {
         let own = self.session.device();
         let devices = own_devices(self.session);
-        // A guest can copy a snapshot, and its id with it.
+        // A guest can copy a snapshot including its id, so prefer the one that this computer signed.
         let is_foreign = |listed: &&ListedSnapshot| listed.by.is_some_and(|by| !devices.contains(&by));
         let with_id = |id: &String| all.iter().filter(|listed| listed.id == *id).min_by_key(is_foreign);
         let mut newest_ms = BTreeMap::<String, u64>::new();
@@ -73,27 +78,31 @@ impl Housekeeping<'_> {
             let time_ms = newest_ms.entry(series_of(listed)).or_default();
             *time_ms = listed.snapshot.time_ms.max(*time_ms);
         }
+
         let mut series = notes.series(&BTreeSet::from([own]));
-        for (id, until_ms) in series.iter_mut().filter(|_| is_good) {
-            *until_ms = until_ms.or(newest_ms.get(id).copied());
+        if backup_succeeded {
+            for (id, until_ms) in &mut series {
+                *until_ms = until_ms.or(newest_ms.get(id).copied());
+            }
         }
-        // Backups that follow the agent's last one of a series are a person's own.
+        // Backups that follow the agent's last one of a series were started by hand.
         series.extend(inherited.iter().filter_map(with_id).map(|last| (series_of(last), Some(last.snapshot.time_ms))));
         series.extend(self.made.iter().filter_map(with_id).map(|made| (series_of(made), None)));
+
         notes.remove(|device, note| device == own && matches!(note, Note::Series { .. }));
         for (id, until_ms) in series.into_iter().filter(|(id, _)| newest_ms.contains_key(id)) {
             notes.add(own, Note::Series { id, until_ms });
         }
     }
 
-    /// Gives both the vault and the chores all of this computer's large losses.
-    fn exchange_losses(&self, notes: &mut Notes, chores: &mut Chores) {
+    /// Merges this computer's large losses both ways between the vault's notes and the local state.
+    fn sync_losses(&self, notes: &mut Notes, saved_state: &mut Chores) {
         let mut noted = notes.losses(&own_devices(self.session));
-        for loss in chores.shrunk.iter().filter(|loss| !loss.is_among(&noted)) {
+        for loss in saved_state.shrunk.iter().filter(|loss| !loss.is_among(&noted)) {
             notes.add(self.session.device(), Note::Loss(loss.clone()));
         }
-        noted.retain(|loss| loss.is_promised(self.begun_ms) && !loss.is_among(&chores.shrunk));
-        chores.shrunk.append(&mut noted);
-        chores.shrunk.sort_by_key(|loss| loss.found_ms);
+        noted.retain(|loss| loss.is_promised(self.begun_ms) && !loss.is_among(&saved_state.shrunk));
+        saved_state.shrunk.append(&mut noted);
+        saved_state.shrunk.sort_by_key(|loss| loss.found_ms);
     }
 }

@@ -1,7 +1,7 @@
-//! Looks into the backups that the policy proposes to forget.
+//! The last safety check of retention: diffs each backup that `policy` proposes to forget against its neighbours.
 //!
-//! One stays all the same while it has the last version of a file that is protected, or the last sound version of a
-//! file that is in doubt. A file is in doubt if it never held still, or if its change may be damage.
+//! A backup is kept after all if it holds the last version of a protected file, or the last good version of a *suspect*
+//! file. A file is suspect if it changed while it was read, or if its change looks like corruption.
 
 use bytes::Bytes;
 
@@ -15,69 +15,75 @@ use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::GapKind;
 
+/// Checks the proposed backups of one vault state for last versions of files.
 pub(super) struct LastVersions<'a> {
     pub(super) session: &'a Session,
     pub(super) state: &'a State,
 }
 
-/// The result of [`LastVersions::spare`].
+/// The backups of one computer that retention forgets.
 #[derive(Default)]
 pub(super) struct Thinned {
+    /// The keys of the snapshots to forget.
     pub(super) gone: Vec<Bytes>,
-    /// Some snapshot has nothing but vanished files to keep it.
+    /// Some candidate is needed only for the deleted or replaced files that it contains.
     pub(super) has_vanished_files: bool,
 }
 
 impl LastVersions<'_> {
-    /// The candidates that really go.
+    /// Selects the candidates that are safe to forget, up to the proposal's daily limit.
     pub(super) async fn spare(&self, proposal: &ThinningProposal<'_>) -> Result<Thinned, SessionError> {
         let choices = Choices::of(self.session.folder());
-        let mut thinned = Thinned::default();
+        let mut outcome = Thinned::default();
         for candidate in &proposal.candidates {
             let series = &proposal.series[candidate.series];
-            let kept = series[candidate.place];
+            let backup = series[candidate.place];
             let versions =
                 series[candidate.place + 1..].chunk_by(|one, other| one.snapshot.time_ms == other.snapshot.time_ms);
             let later = &Vec::from_iter(versions.filter_map(|versions| versions.last().copied()));
             let next = later[0];
-            if thinned.gone.len() >= proposal.most || self.has_last_sound_version(kept, next, later).await? {
+            if outcome.gone.len() >= proposal.most || self.has_last_good_version(backup, next, later).await? {
                 continue;
             }
-            // The warning that deleted files go early is not about excluded ones.
+            // The warning that deleted files are removed early does not cover excluded files.
             let keeps_excluded = candidate.is_doubted || candidate.protected == Protected::GivenUpForRoom;
-            if keeps_excluded && self.has_excluded_files(kept, next).await? {
+            if keeps_excluded && self.has_excluded_files(backup, next).await? {
                 continue;
             }
+
             let is_needed = match candidate.protected {
                 Protected::Nothing => false,
-                Protected::OwnFiles if self.has_own_files(kept, next).await? => continue,
+                Protected::OwnFiles if self.has_unique_files(backup, next).await? => continue,
                 Protected::OwnFiles => false,
                 Protected::VanishedFiles | Protected::GivenUpForRoom => {
                     let previous = series[..candidate.place].last();
                     let pair = BackupPair {
                         previous: previous.map(|previous| self.reader(previous)),
-                        older: self.reader(kept),
+                        older: self.reader(backup),
                         newer: self.reader(next),
                         newer_ms: next.snapshot.made_ms(self.session.now_ms()),
                     };
-                    self.has_last_version(kept, &pair, &choices).await?
+                    self.has_last_version(backup, &pair, &choices).await?
                 }
                 Protected::EveryVersion => match series[..candidate.place].last() {
-                    Some(earlier) => self.has_own_bytes(kept, next).await? || self.has_own_bytes(kept, earlier).await?,
+                    Some(earlier) => {
+                        self.has_unique_content(backup, next).await? || self.has_unique_content(backup, earlier).await?
+                    }
                     None => true,
                 },
             };
-            thinned.has_vanished_files |= is_needed;
+            outcome.has_vanished_files |= is_needed;
             if !is_needed || candidate.protected == Protected::GivenUpForRoom {
-                thinned.gone.push(kept.key.clone());
+                outcome.gone.push(backup.key.clone());
             }
         }
-        Ok(thinned)
+        Ok(outcome)
     }
 
-    /// Whether the other backup lacks a file's very bytes. Equal ids prove nothing: a thief can point them at rubbish.
-    async fn has_own_bytes(&self, kept: &ListedSnapshot, other: &ListedSnapshot) -> Result<bool, SessionError> {
-        let reader = self.reader(kept);
+    /// Returns whether `other` lacks the stored content of some file of `backup`. Equal chunk ids are not enough,
+    /// because a thief can point them at garbage.
+    async fn has_unique_content(&self, backup: &ListedSnapshot, other: &ListedSnapshot) -> Result<bool, SessionError> {
+        let reader = self.reader(backup);
         let mut differences = reader.differences(&self.reader(other));
         while let Some(difference) = differences.next().await? {
             if let Some(old) = difference.left.filter(|old| old.kind != Kind::Dir)
@@ -89,8 +95,9 @@ impl LastVersions<'_> {
         Ok(differences.has_moved())
     }
 
-    async fn has_own_files(&self, kept: &ListedSnapshot, fuller: &ListedSnapshot) -> Result<bool, SessionError> {
-        let reader = self.reader(kept);
+    /// Returns whether `backup` has a file that is missing from, or different in, its `fuller` version.
+    async fn has_unique_files(&self, backup: &ListedSnapshot, fuller: &ListedSnapshot) -> Result<bool, SessionError> {
+        let reader = self.reader(backup);
         let mut differences = reader.differences(&self.reader(fuller));
         while let Some(difference) = differences.next().await? {
             if difference.left.is_some_and(|own| {
@@ -102,26 +109,26 @@ impl LastVersions<'_> {
         Ok(false)
     }
 
-    fn reader(&self, kept: &ListedSnapshot) -> Reader {
-        self.session.reader(&self.state.at(&kept.snapshot))
+    fn reader(&self, backup: &ListedSnapshot) -> Reader {
+        self.session.reader(&self.state.at(&backup.snapshot))
     }
 
-    /// Whether the files that this snapshot is the first to lack must still be kept.
-    fn is_recent(&self, kept: &ListedSnapshot) -> bool {
+    /// Returns whether the files whose deletion this snapshot first shows must still be kept.
+    fn is_recent(&self, backup: &ListedSnapshot) -> bool {
         let now_ms = self.session.now_ms();
-        now_ms.saturating_sub(kept.snapshot.made_ms(now_ms)) < VANISHED_MS
+        now_ms.saturating_sub(backup.snapshot.made_ms(now_ms)) < VANISHED_MS
     }
 
-    /// A file that the next backup has excluded counts too, although it is not deleted.
+    /// Returns whether the older backup of `pair` has a file that the newer one has deleted, replaced or excluded.
     async fn has_last_version(
         &self,
-        kept: &ListedSnapshot,
+        backup: &ListedSnapshot,
         pair: &BackupPair,
         choices: &Choices,
     ) -> Result<bool, SessionError> {
         let mut differences = pair.older.differences(&pair.newer);
         while let Some(difference) = differences.next().await? {
-            let rotates = kept.snapshot.is_of_present_files() && choices.rotates(&difference.key);
+            let rotates = backup.snapshot.is_of_present_files() && choices.rotates(&difference.key);
             if !rotates && pair.has_vanished(self.session, &difference).await? {
                 return Ok(true);
             }
@@ -129,9 +136,9 @@ impl LastVersions<'_> {
         Ok(false)
     }
 
-    /// Whether the next backup has excluded files of this one.
-    async fn has_excluded_files(&self, kept: &ListedSnapshot, next: &ListedSnapshot) -> Result<bool, SessionError> {
-        let older = self.reader(kept);
+    /// Returns whether the `next` backup has excluded files that `backup` contains.
+    async fn has_excluded_files(&self, backup: &ListedSnapshot, next: &ListedSnapshot) -> Result<bool, SessionError> {
+        let older = self.reader(backup);
         let mut coverage = Coverage::of(&next.snapshot, self.reader(next));
         let mut differences = older.differences(&self.reader(next));
         while let Some(difference) = differences.next().await? {
@@ -142,30 +149,32 @@ impl LastVersions<'_> {
         Ok(false)
     }
 
-    async fn has_last_sound_version(
+    /// Returns whether `backup` has the good version of a file that became suspect in `next`, and still is.
+    async fn has_last_good_version(
         &self,
-        kept: &ListedSnapshot,
+        backup: &ListedSnapshot,
         next: &ListedSnapshot,
         later: &[&ListedSnapshot],
     ) -> Result<bool, SessionError> {
         let gaps = self.session.snapshot_list().recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
-        // A version in doubt may also stand in for a file that was not read.
+        // A suspect version may also have been carried over for a file that could not be read.
         if gaps.all().iter().all(|gap| !matches!(gap.kind, GapKind::Changed | GapKind::Altered) && gap.stand_ins == 0) {
             return Ok(false);
         }
-        let older = self.reader(kept);
+        let older = self.reader(backup);
         let newer = self.reader(next);
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
             let Some(new) = &difference.right else { continue };
-            // An altered file that has also moved has its sound version under another key.
+            // An altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
             let altered_ns = |entry: &Entry| Provenance::of(entry).altered_ns;
-            let is_restless = old.map(Attributes::doubt) == Some(None) && Attributes::doubt(new) == Some(true);
+            let changed_while_read = old.map(Attributes::doubt) == Some(None) && Attributes::doubt(new) == Some(true);
             let is_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
-            if (is_restless || is_altered)
+            if (changed_while_read || is_altered)
                 && let Some(last) = self.last_version(&difference.key, later).await?
-                && ((is_restless && Attributes::doubt(&last).is_some()) || (is_altered && altered_ns(&last).is_some()))
+                && ((changed_while_read && Attributes::doubt(&last).is_some())
+                    || (is_altered && altered_ns(&last).is_some()))
             {
                 return Ok(true);
             }
@@ -173,11 +182,11 @@ impl LastVersions<'_> {
         Ok(false)
     }
 
-    /// A file's last version in a series, if it is still there or has vanished recently.
+    /// Returns a file's last version in a series, if the file still exists or was deleted recently.
     async fn last_version(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<Option<Entry>, SessionError> {
-        for kept in series.iter().rev() {
-            match self.reader(kept).get(key).await? {
-                None if self.is_recent(kept) => {}
+        for backup in series.iter().rev() {
+            match self.reader(backup).get(key).await? {
+                None if self.is_recent(backup) => {}
                 last => return Ok(last),
             }
         }

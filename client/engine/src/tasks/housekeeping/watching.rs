@@ -1,4 +1,7 @@
-//! Searches the new backups of all computers for large losses. It takes no guest's word that there was none.
+//! The maintenance steps that search new backups for *large losses*: many files deleted or rewritten since the backup
+//! before. A loss raises an alarm, and protects the earlier backup from retention for 90 days.
+//!
+//! Other computers' backups are compared here too, because a stolen guest key cannot be trusted to report a loss.
 
 use super::policy::thins_itself;
 use super::{Chores, Housekeeping};
@@ -9,65 +12,68 @@ use crate::computers::{self, Note, VANISHED_MS, own_devices};
 use crate::session::ListedSnapshot;
 use crate::tasks::TaskError;
 
-/// Most large losses of one computer that are remembered.
-const LOSSES: usize = 90;
+/// The maximum number of large losses that are remembered for one computer.
+const MAX_LOSSES: usize = 90;
 
-/// Most backups that one run compares: of this computer, and of each other. Another may back up every hour.
-const COMPARED: usize = 8;
-const COMPARED_OF_OTHER: usize = 100;
+/// The maximum number of backups that one run compares, of this computer and of each other (which may back up hourly).
+const MAX_OWN_COMPARISONS: usize = 8;
+const MAX_OTHER_COMPARISONS: usize = 100;
 
-/// Most backups of other computers that are watched, in equal shares. Each takes 33 bytes of the agent's journal.
-/// Later backups wait, and stay, until earlier ones have been thinned out.
-const WATCHED: usize = 16_000;
+/// The maximum number of other computers' backups that are tracked, shared equally. Each takes 33 bytes of the agent's
+/// journal. Later backups are kept, and are compared once retention has removed earlier ones.
+const MAX_TRACKED_BACKUPS: usize = 16_000;
 
 impl Housekeeping<'_> {
-    /// Compares this computer's new backups.
-    pub(super) async fn compare(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
+    /// Searches this computer's new backups for large losses. Returns a sentence for the log if it finds any.
+    pub(super) async fn compare(&self, saved_state: &mut Chores) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let state = self.session.state().await?;
         let now_ms = self.begun_ms;
-        chores.shrunk.retain(|it| it.is_promised(now_ms));
+        saved_state.shrunk.retain(|it| it.is_promised(now_ms));
         let all = session.snapshots(&state).await?;
-        let Some(last) = all.iter().rfind(|kept| self.made.contains(&kept.id) && kept.snapshot.complete) else {
+        let Some(last) = all.iter().rfind(|listed| self.made.contains(&listed.id) && listed.snapshot.complete) else {
             return Ok(None);
         };
         session.maintenance().exchange_last_backups(Some(now_ms)).await;
         let devices = own_devices(session);
-        let is_like = |kept: &&ListedSnapshot| {
-            let is_signed = signer_of(kept).is_some_and(|signer| devices.contains(&signer));
-            let is_named_alike = kept.by == last.by && kept.snapshot.is_of_same_machine(&last.snapshot);
-            kept.snapshot.complete && !kept.snapshot.is_of_present_files() && (is_signed || is_named_alike)
+        let is_own_backup = |listed: &&ListedSnapshot| {
+            let is_signed = signer_of(listed).is_some_and(|signer| devices.contains(&signer));
+            let is_named_alike = listed.by == last.by && listed.snapshot.is_of_same_machine(&last.snapshot);
+            listed.snapshot.complete && !listed.snapshot.is_of_present_files() && (is_signed || is_named_alike)
         };
-        // One that a fast clock has dated is not the newest.
-        let is_in_order = |kept: &&ListedSnapshot| self.made.contains(&kept.id) || !kept.snapshot.is_ahead(now_ms);
-        let mut own = Vec::from_iter(all.iter().filter(is_like).filter(is_in_order));
-        own.sort_by_key(|kept| (self.made.contains(&kept.id), kept.snapshot.made_ms(now_ms)));
+        // A backup that a fast clock has dated in the future must not count as the newest.
+        let is_in_order =
+            |listed: &&ListedSnapshot| self.made.contains(&listed.id) || !listed.snapshot.is_ahead(now_ms);
+        let mut own = Vec::from_iter(all.iter().filter(is_own_backup).filter(is_in_order));
+        own.sort_by_key(|listed| (self.made.contains(&listed.id), listed.snapshot.made_ms(now_ms)));
         let mut own = fullest_versions(&own);
+
         // A backup that a person has started, or whose run was killed, has not been compared yet.
-        let is_new = |kept: &ListedSnapshot| {
-            self.made.contains(&kept.id) || (1..kept.snapshot.made_ms(now_ms)).contains(&chores.compared_ms)
+        let is_new = |listed: &ListedSnapshot| {
+            self.made.contains(&listed.id) || (1..listed.snapshot.made_ms(now_ms)).contains(&saved_state.compared_ms)
         };
-        // The backups that are not compared must not hide a loss from those that are.
-        let surplus = own.iter().filter(|kept| is_new(kept)).count().saturating_sub(COMPARED);
-        own.extract_if(.., |kept| is_new(kept)).take(surplus).for_each(drop);
-        let new = Vec::from_iter((0..own.len()).filter(|at| is_new(own[*at])));
-        let known = chores.shrunk.len();
-        for at in new {
-            let mut found = losses_of(session, &state, &own[..at], own[at], now_ms).await?;
-            found.retain(|loss| !loss.is_among(&chores.shrunk));
-            chores.shrunk.append(&mut found);
+        // Drop the backups beyond the limit, so that a loss in one of them shows in the next comparison.
+        let surplus = own.iter().filter(|listed| is_new(listed)).count().saturating_sub(MAX_OWN_COMPARISONS);
+        own.extract_if(.., |listed| is_new(listed)).take(surplus).for_each(drop);
+        let new = Vec::from_iter((0..own.len()).filter(|index| is_new(own[*index])));
+        let known = saved_state.shrunk.len();
+        for index in new {
+            let mut found = losses_of(session, &state, &own[..index], own[index], now_ms).await?;
+            found.retain(|loss| !loss.is_among(&saved_state.shrunk));
+            saved_state.shrunk.append(&mut found);
         }
-        let found = &chores.shrunk[known..];
-        let said =
+
+        let found = &saved_state.shrunk[known..];
+        let summary =
             (!found.is_empty()).then(|| format!("Since the backup before, {} deleted or rewritten.", were(found)));
-        chores.shrunk.drain(..chores.shrunk.len().saturating_sub(LOSSES));
-        chores.compared_ms = last.snapshot.made_ms(now_ms).min(session.now_ms());
-        Ok(said)
+        saved_state.shrunk.drain(..saved_state.shrunk.len().saturating_sub(MAX_LOSSES));
+        saved_state.compared_ms = last.snapshot.made_ms(now_ms).min(session.now_ms());
+        Ok(summary)
     }
 
-    /// Compares the new backups of the computers that do not thin out their own, and notes their losses in the vault.
-    /// A backup that cannot be compared stays unseen, so thinning passes over it.
-    pub(super) async fn watch_others(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
+    /// Searches the new backups of computers that do not apply their own retention, and records their losses in the
+    /// vault. A backup that cannot be compared stays unseen, so retention skips it.
+    pub(super) async fn watch_others(&self, saved_state: &mut Chores) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let now_ms = self.begun_ms;
         let state = session.state().await?.with_catalog();
@@ -75,45 +81,55 @@ impl Housekeeping<'_> {
         let mut notes = Notes::read(session, &state).await?;
         let mut others = computers::list_by(session, &state, &all, &notes).await?;
         others.retain(|it| !it.is_this && (it.is_scheduled || it.rule.is_some()) && !thins_itself(it, now_ms));
-        let mut sightings = chores.sightings.clone();
+
+        let mut sightings = saved_state.sightings.clone();
         let since_ms = *sightings.since_ms.get_or_insert(now_ms);
         let mut watched = Vec::new();
-        let mut said = Vec::new();
+        let mut summary = Vec::new();
         let mut failure = None;
         for computer in &others {
             let Some(device) = computer.devices.first().copied() else { continue };
             let mut backups = complete_backups(&all, &computer.devices, now_ms);
-            backups.truncate(WATCHED / others.len());
-            let unseen = Vec::from_iter((0..backups.len()).filter(|at| sightings.seen_ms(backups[*at]).is_none()));
+            backups.truncate(MAX_TRACKED_BACKUPS / others.len());
+            let unseen =
+                Vec::from_iter((0..backups.len()).filter(|index| sightings.seen_ms(backups[*index]).is_none()));
             let mut losses = computer.losses.clone();
-            for at in unseen.into_iter().take(COMPARED_OF_OTHER) {
-                let backup = backups[at];
+            for index in unseen.into_iter().take(MAX_OTHER_COMPARISONS) {
+                let backup = backups[index];
                 let made_ms = backup.snapshot.made_ms(now_ms);
-                // A guest must not pass a new loss off as old news.
+                // A guest must not be able to backdate a new loss.
                 let found_ms = if backup.by.is_some() && made_ms >= since_ms { now_ms } else { made_ms };
                 if now_ms.saturating_sub(found_ms) < VANISHED_MS {
-                    let found = losses_of(session, &state, &backups[..at], backup, found_ms).await;
-                    let Ok(mut found) = found.map_err(|why| failure = Some(why)) else { continue };
+                    let mut found = match losses_of(session, &state, &backups[..index], backup, found_ms).await {
+                        Ok(found) => found,
+                        Err(why) => {
+                            failure = Some(why);
+                            continue;
+                        }
+                    };
                     found.retain(|loss| !loss.is_among(&losses));
-                    // A flood of losses must not push out the first, which leads to the true files.
-                    found.truncate(LOSSES.saturating_sub(losses.len()));
+                    // A flood of losses must not evict the first one, which points to the undamaged files.
+                    found.truncate(MAX_LOSSES.saturating_sub(losses.len()));
                     losses.append(&mut found);
                 }
                 sightings.add(backup, now_ms);
             }
             let found = losses.split_off(computer.losses.len());
             if !found.is_empty() {
-                said.push(format!("On {:?}, {} deleted or rewritten.", computer.name, were(&found)));
+                summary.push(format!("On {:?}, {} deleted or rewritten.", computer.name, were(&found)));
             }
-            found.into_iter().for_each(|loss| notes.add(device, Note::Loss(loss)));
+            for loss in found {
+                notes.add(device, Note::Loss(loss));
+            }
             watched.append(&mut backups);
         }
+
         notes.commit(session).await?;
         sightings.keep_only(watched);
-        chores.sightings = sightings;
+        saved_state.sightings = sightings;
         match failure {
             Some(why) => Err(why.into()),
-            None => Ok((!said.is_empty()).then(|| said.join(" "))),
+            None => Ok((!summary.is_empty()).then(|| summary.join(" "))),
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Records in a new vault which vaults were moved into it, so that other computers bring their staged changes along.
+//! Records in a vault which older vaults were moved into it.
+//!
+//! The member's other computers read this list to carry their mounts' staged changes over to the new vault.
 
 use bytes::Bytes;
 use potluck_proto::id::VaultId;
@@ -8,25 +10,26 @@ use crate::session::{Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::tree::Scan;
 
-const FOLDER: &str = "moved-from/";
+/// The key prefix of the records in the snapshot tree. The rest of each key is a vault id.
+const KEY_PREFIX: &str = "moved-from/";
 
-/// The vaults that were moved into this one and then deleted, also by way of another.
+/// Returns the vaults that were moved into this one, directly or indirectly, and then deleted.
 pub async fn predecessors(session: &Session, state: &State) -> Result<Vec<VaultId>, SessionError> {
     let reader = session.reader(state);
-    let mut scan = Scan::new(reader.keys(), &state.snapshots, FOLDER.into());
+    let mut scan = Scan::new(reader.keys(), &state.snapshots, KEY_PREFIX.into());
     let mut vaults = Vec::new();
     while let Some((key, _)) = scan.next(&reader).await? {
-        vaults.extend(String::from_utf8_lossy(&key[FOLDER.len()..]).parse::<VaultId>().ok());
+        vaults.extend(String::from_utf8_lossy(&key[KEY_PREFIX.len()..]).parse::<VaultId>().ok());
     }
     Ok(vaults)
 }
 
 impl Move<'_> {
-    /// Records that the new vault replaces the old one. Call it before deleting that.
+    /// Records that the new vault replaces the old one. Call this before deleting the old vault.
     pub async fn record_predecessor(&self) -> Result<(), SessionError> {
         let mut vaults = predecessors(self.from, self.state).await?;
         vaults.push(self.from.vault_id());
-        let record = |vault| (Bytes::from(format!("{FOLDER}{vault}")), Some(Entry::inline(Kind::File, "")));
+        let record = |vault| (Bytes::from(format!("{KEY_PREFIX}{vault}")), Some(Entry::inline(Kind::File, "")));
         let mut writer = self.to.writer().await?;
         writer.change_snapshots(vaults.into_iter().map(record).collect()).await?;
         writer.commit().await.map(drop)

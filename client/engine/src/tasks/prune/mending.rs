@@ -1,4 +1,6 @@
-//! The step before a prune or a sample that mends what a loss has damaged, and the words for its result.
+//! Runs the tree repair with a progress display, and summarizes its result. Used by prune and automatic maintenance.
+//!
+//! After a data loss, the repair points trees to other stored copies of the lost chunks.
 
 use std::sync::Arc;
 
@@ -7,27 +9,30 @@ use crate::session::maintenance::mending;
 use crate::session::{Mended, SessionError, Writer};
 use crate::tasks::Observer;
 
-/// What [`Observer::working_on`] hears.
+/// The step name that is passed to [`Observer::working_on`].
 pub(in crate::tasks) const MENDING: &str = "mending";
 
-/// Most damaged snapshots that a sentence names.
-const NAMED: usize = 10;
+/// The maximum number of damaged snapshots that the summary names.
+const MAX_NAMED_SNAPSHOTS: usize = 10;
 
+/// Repairs the writer's trees, and shows the progress through `observer`.
 pub(in crate::tasks) async fn mend(writer: &mut Writer, observer: &dyn Observer) -> Result<Mended, SessionError> {
     let progress = Arc::default();
-    let _shown = observer.working_on(MENDING, &progress, writer.session());
+    let _progress_bar = observer.working_on(MENDING, &progress, writer.session());
     mending::mend(writer, &progress).await
 }
 
-/// What was mended and what was not, in sentences. `None` if nothing was lost.
-pub(in crate::tasks) fn told(mended: &Mended) -> Option<String> {
+/// Describes what was repaired and what is still lost. Returns `None` if nothing was lost.
+pub(in crate::tasks) fn told(report: &Mended) -> Option<String> {
     let mut sentences = Vec::new();
-    if mended.bytes > 0 {
-        sentences.push(format!("Mended {} of lost data from other copies of it.", human::size(mended.bytes)));
+    if report.bytes > 0 {
+        sentences.push(format!("Mended {} of lost data from other copies of it.", human::size(report.bytes)));
     }
-    if !mended.damaged.is_empty() {
-        let mut names = Vec::from_iter(mended.damaged.iter().take(NAMED).map(ToString::to_string));
-        names.extend((mended.damaged.len() > NAMED).then(|| format!("and {} more", mended.damaged.len() - NAMED)));
+    if !report.damaged.is_empty() {
+        let mut names = Vec::from_iter(report.damaged.iter().take(MAX_NAMED_SNAPSHOTS).map(ToString::to_string));
+        if report.damaged.len() > MAX_NAMED_SNAPSHOTS {
+            names.push(format!("and {} more", report.damaged.len() - MAX_NAMED_SNAPSHOTS));
+        }
         sentences.push(format!(
             "Data is still lost in {}. 'potluck check' names the files: store them again, or remove what is damaged.",
             names.join(", ")

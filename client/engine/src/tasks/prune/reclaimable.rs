@@ -1,4 +1,4 @@
-//! Finds out how much space deleted data holds, and says how to free it.
+//! Estimates how much space deleted data still occupies, and words the advice on how to free it.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::session::{Session, State};
 use crate::tasks::prune::MAX_UNUSED;
 
 /// How long the estimate may take. The catalog keeps its progress, so a later attempt gets further.
-const DEADLINE: Duration = Duration::from_secs(3);
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Deleted data is worth naming if it is at least one part in so many of what the nodes store.
-const SIGNIFICANT: u64 = 100;
+/// Deleted data is reported only if it exceeds one in this many stored bytes.
+const SIGNIFICANCE_DIVISOR: u64 = 100;
 
 /// The space that a prune without the grace period would free, whether or not an earlier prune has marked it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -24,14 +24,14 @@ pub struct ReclaimableSpace {
 }
 
 impl ReclaimableSpace {
-    /// `None` if it is insignificant, or not known in time. Up to `uploading` bytes of files may be on the nodes for a
-    /// commit that is still to come.
+    /// Returns `None` if the amount is insignificant, or cannot be computed in time. `uploading` is the number of file
+    /// bytes that may be on the nodes for a future commit, and must not count as deleted.
     pub(crate) async fn estimate(session: &Session, state: &State, uploading: u64) -> Option<Self> {
         let plan = Box::pin(session.maintenance().plan_prune(state, f64::from(MAX_UNUSED) / 100.0));
         let both = async { tokio::join!(plan, session.capacity().on_nodes()) };
-        let (plan, on_nodes) = tokio::time::timeout(DEADLINE, both).await.ok()?;
+        let (plan, on_nodes) = tokio::time::timeout(ESTIMATE_TIMEOUT, both).await.ok()?;
         let plan = plan.ok()?;
-        // What an unreadable part needs is unknown, and would count as deleted.
+        // The data that an unreadable part refers to is unknown, and would count as deleted.
         if !plan.losses.all.is_empty() {
             return None;
         }
@@ -40,29 +40,29 @@ impl ReclaimableSpace {
         let stored = without_parity(on_nodes?);
         let unneeded = stored.saturating_sub(without_parity(plan.on_nodes));
         let bytes = unneeded.saturating_sub(uploading).saturating_add(plan.freed);
-        (bytes > stored / SIGNIFICANT)
+        (bytes > stored / SIGNIFICANCE_DIVISOR)
             .then(|| Self { bytes, has_grace_period: !session.access().guard().delay.is_zero() })
     }
 
-    /// The amount and the command that frees it, as a part of a sentence.
+    /// Returns the amount and the command that frees it, as a sentence fragment.
     #[must_use]
     pub fn text(&self) -> String {
         let size = human::size(self.bytes);
         if self.has_grace_period {
-            format!("deleted data holds about {size} until its grace period ends: {FREE_NOW}")
+            format!("deleted data holds about {size} until its grace period ends: {FREE_NOW_ADVICE}")
         } else {
             format!("deleted data holds about {size}: 'potluck prune' frees it")
         }
     }
 }
 
-const FREE_NOW: &str = "'potluck prune --now' frees it at once, with your 24 words";
+const FREE_NOW_ADVICE: &str = "'potluck prune --now' frees it at once, with your 24 words";
 
-/// How to free space by removing files, as a part of a sentence.
+/// Returns advice on freeing space by removing files, as a sentence fragment.
 pub(crate) fn removal_advice(session: &Session) -> String {
     if session.access().guard().delay.is_zero() {
         "remove files and run 'potluck prune'".into()
     } else {
-        format!("remove files. Deleted data holds its space until its grace period ends, but {FREE_NOW}")
+        format!("remove files. Deleted data holds its space until its grace period ends, but {FREE_NOW_ADVICE}")
     }
 }

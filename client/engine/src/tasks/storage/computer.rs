@@ -1,4 +1,7 @@
-//! A computer's files as its history last saw them: each backed-up path comes from its newest backup.
+//! Computes the folder sizes of one computer, for the web UI's space breakdown.
+//!
+//! A computer may back up different paths at different times, so each path is taken from its newest backup. All keys
+//! are *current keys*: paths on today's computer, even if a predecessor made the backup (see `browse`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,30 +12,30 @@ use crate::session::{Reader, SessionError};
 use crate::tasks::browse::Source;
 use crate::vault::path;
 
-/// Most children of a folder that are looked at, and that are named.
-const EXAMINED: usize = 5000;
-const NAMED: usize = 40;
+/// The maximum numbers of a folder's children that are examined, and that are listed by name.
+const MAX_EXAMINED_CHILDREN: usize = 5000;
+const MAX_LISTED_CHILDREN: usize = 40;
 
-/// A file or folder, with a backup that has it.
+/// A file or folder with its size.
 pub struct SizedPath<'a> {
-    /// That backup.
+    /// The backup that contains it.
     pub source: &'a Source,
     /// Its current key.
     pub key: Bytes,
-    /// Its size.
+    /// Its size, including all files below it.
     pub bytes: u64,
 }
 
 /// A folder's largest files and folders.
 pub struct LargestChildren<'a> {
-    /// The largest comes first.
+    /// The largest children, in descending order of size.
     pub named: Vec<SizedPath<'a>>,
-    /// The bytes of all others.
+    /// The total size of all other children.
     pub rest: u64,
 }
 
-/// A backed-up path that no newer backup has.
-struct Part<'a> {
+/// A backed-up path, with the newest backup that covers it.
+struct BackupRoot<'a> {
     source: &'a Source,
     /// Its current key.
     root: Bytes,
@@ -41,14 +44,14 @@ struct Part<'a> {
 /// The last backups of one computer, or the live files.
 pub struct LastBackups<'a> {
     /// The newest comes first. There is at least one.
-    parts: Vec<Part<'a>>,
+    roots: Vec<BackupRoot<'a>>,
 }
 
 fn reader_of(source: &Source) -> Reader {
     source.reader.clone().with_catalog()
 }
 
-/// The bytes at or below a current key in one backup.
+/// Returns the bytes at or below a current key in one backup.
 async fn size_in(source: &Source, key: &Bytes) -> Result<u64, SessionError> {
     match source.stored_key(key) {
         Some(key) if key.is_empty() || key.ends_with(b"/") => source.size_of(&key).await,
@@ -58,9 +61,10 @@ async fn size_in(source: &Source, key: &Bytes) -> Result<u64, SessionError> {
 }
 
 impl<'a> LastBackups<'a> {
-    /// `history` has the sources of one computer, the newest first. `None` if they have no files.
+    /// Selects the latest backups from one computer's `history`, sorted newest first. Returns `None` if it has no
+    /// files.
     pub(super) async fn of(history: &[&'a Source]) -> Result<Option<Self>, SessionError> {
-        let mut parts = Vec::<Part<'a>>::new();
+        let mut roots = Vec::<BackupRoot<'a>>::new();
         let mut seen = Vec::<Bytes>::new();
         for source in history {
             let paths = match &source.snapshot {
@@ -75,25 +79,25 @@ impl<'a> LastBackups<'a> {
                 }
                 seen.push(folder);
                 if let Some((key, _)) = reader_of(source).lookup(stored).await? {
-                    parts.push(Part { source, root: source.current_key(&key) });
+                    roots.push(BackupRoot { source, root: source.current_key(&key) });
                 }
             }
         }
-        Ok((!parts.is_empty()).then_some(Self { parts }))
+        Ok((!roots.is_empty()).then_some(Self { roots }))
     }
 
-    /// The backups that its files come from, the newest first.
+    /// Returns the backups from which the files are taken, newest first.
     pub(super) fn sources(&self) -> Vec<&'a Source> {
-        let mut sources = Vec::from_iter(self.parts.iter().map(|part| part.source));
+        let mut sources = Vec::from_iter(self.roots.iter().map(|backup| backup.source));
         sources.dedup_by_key(|source| &source.id);
         sources
     }
 
-    /// The deepest folder that holds all its files.
+    /// Returns the deepest folder that contains all files.
     pub async fn top(&self) -> Result<SizedPath<'a>, SessionError> {
-        let newest = &self.parts[0];
+        let newest = &self.roots[0];
         let is_top = |key: &Bytes| {
-            (key.is_empty() || key.ends_with(b"/")) && self.parts.iter().all(|part| part.root.starts_with(key))
+            (key.is_empty() || key.ends_with(b"/")) && self.roots.iter().all(|backup| backup.root.starts_with(key))
         };
         let mut top = newest.root.clone();
         while !is_top(&top) {
@@ -102,29 +106,29 @@ impl<'a> LastBackups<'a> {
         Ok(SizedPath { source: newest.source, bytes: self.size(&top).await?, key: top })
     }
 
-    /// The bytes at or below a current key.
+    /// Returns the bytes at or below a current key. Where backups overlap, only the newest counts.
     async fn size(&self, key: &Bytes) -> Result<u64, SessionError> {
         let mut total = 0_u64;
         let mut counted = Vec::<&Bytes>::new();
-        for Part { source, root } in &self.parts {
-            let shared = if path::is_within(root, key) { root } else { key };
-            if !path::is_within(shared, root) || counted.iter().any(|newer| path::is_within(shared, newer)) {
+        for BackupRoot { source, root } in &self.roots {
+            let overlap = if path::is_within(root, key) { root } else { key };
+            if !path::is_within(overlap, root) || counted.iter().any(|newer| path::is_within(overlap, newer)) {
                 continue;
             }
-            let mut bytes = size_in(source, shared).await?;
-            for newer in Vec::from_iter(counted.extract_if(.., |newer| path::is_within(newer, shared))) {
+            let mut bytes = size_in(source, overlap).await?;
+            for newer in Vec::from_iter(counted.extract_if(.., |newer| path::is_within(newer, overlap))) {
                 bytes = bytes.saturating_sub(size_in(source, newer).await?);
             }
-            counted.push(shared);
+            counted.push(overlap);
             total = total.saturating_add(bytes);
         }
         Ok(total)
     }
 
-    /// The largest children of the folder with this current key.
+    /// Returns the largest children of the folder with this current key.
     pub async fn largest_in(&self, folder: &Bytes) -> Result<LargestChildren<'a>, SessionError> {
         let mut children = BTreeMap::<Bytes, SizedPath<'a>>::new();
-        for Part { source, root } in &self.parts {
+        for BackupRoot { source, root } in &self.roots {
             if path::is_within(folder, root) {
                 self.add_children(source, folder, &mut children).await?;
                 break;
@@ -139,7 +143,7 @@ impl<'a> LastBackups<'a> {
         }
         let mut named = Vec::from_iter(children.into_values());
         named.sort_by_key(|child| Reverse(child.bytes));
-        named.truncate(NAMED);
+        named.truncate(MAX_LISTED_CHILDREN);
         let rest = named.iter().map(|child| child.bytes).fold(self.size(folder).await?, u64::saturating_sub);
         Ok(LargestChildren { named, rest })
     }
@@ -154,7 +158,7 @@ impl<'a> LastBackups<'a> {
         let Some(stored) = source.stored_key(folder) else { return Ok(()) };
         let reader = reader_of(source);
         let mut listing = reader.list(stored)?;
-        while children.len() < EXAMINED
+        while children.len() < MAX_EXAMINED_CHILDREN
             && let Some(child) = listing.next().await?
         {
             let current = source.current_key(&child.key);

@@ -1,5 +1,7 @@
-//! Searches a vault for its own words. Versions before 0.3 backed a recovery sheet up like any file, and a mount or a
-//! gateway still stores one. A locked machine could read it there.
+//! Searches a vault for files that contain its own recovery phrase.
+//!
+//! Versions before 0.3 backed up a recovery sheet like any other file, and a mount or a gateway still stores one. The
+//! thief of a locked computer could read the phrase there, and so gain full control of the vault.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,47 +17,52 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 use crate::{human, vault};
 
-/// How long the files are listed, and then read.
-const DEADLINE: Duration = Duration::from_secs(120);
+/// The time limit for listing the files, and again for reading them.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Most files that wait to be read, and how many are read at once.
-const CANDIDATES: usize = 100_000;
-const AT_ONCE: usize = 16;
+/// The maximum numbers of files that are queued, and that are read concurrently.
+const MAX_CANDIDATES: usize = 100_000;
+const CONCURRENT_READS: usize = 16;
 
-/// Files whose names have one of these are read first.
-const HINTS: [&str; 8] = ["potluck", "sheet", "recover", "words", "phrase", "key", "secret", "vault"];
+/// Files whose names contain one of these words are read first.
+const NAME_HINTS: [&str; 8] = ["potluck", "sheet", "recover", "words", "phrase", "key", "secret", "vault"];
 
-/// A file with the vault's words.
+/// A file that contains the recovery phrase.
 #[derive(Debug, Serialize)]
 pub struct Exposed {
-    /// As it is shown.
+    /// The path, formatted for display.
     pub path: String,
     /// The ids of the snapshots that have it.
     pub snapshots: Vec<String>,
-    /// It is among the present files.
+    /// Whether the file is among the live files.
     pub present: bool,
 }
 
-/// What a search has found.
+/// The result of a search for the recovery phrase.
 #[derive(Debug, Default, Serialize)]
 pub struct Exposure {
-    /// The files.
+    /// The files that contain the phrase.
     pub files: Vec<Exposed>,
-    /// Every file that might have them was read.
+    /// Whether every file that might contain the phrase was read.
     pub complete: bool,
 }
 
-/// Each version of a small file, the likeliest first. The last number tells versions apart.
+/// The file versions to read, keyed by search rank, path, and a serial number that distinguishes versions.
 type Candidates = BTreeMap<(u8, Bytes, u64), Entry>;
 
-fn unlikeliness(key: &[u8]) -> u8 {
+/// Ranks a file by its name, from 0 (most likely to be a recovery sheet) to 3.
+fn search_rank(key: &[u8]) -> u8 {
     let name = String::from_utf8_lossy(vault::path::name(key)).to_lowercase();
     let is_text = name.ends_with(".txt") || !name.contains('.');
-    2 * u8::from(!HINTS.iter().any(|hint| name.contains(hint))) + u8::from(!is_text)
+    2 * u8::from(!NAME_HINTS.iter().any(|hint| name.contains(hint))) + u8::from(!is_text)
 }
 
-/// Returns false if it has left some out.
-async fn list(session: &Session, states: &[State], into: &mut Candidates) -> Result<bool, SessionError> {
+/// Collects the small files that each state adds to the previous one. Returns false if the limit has dropped some.
+async fn collect_candidates(
+    session: &Session,
+    states: &[State],
+    candidates: &mut Candidates,
+) -> Result<bool, SessionError> {
     let mut number = 0;
     let mut has_all = true;
     for pair in states.windows(2) {
@@ -68,56 +75,66 @@ async fn list(session: &Session, states: &[State], into: &mut Candidates) -> Res
             let new = difference.right.clone().filter(|new| new.kind == Kind::File && SEARCHED.contains(&new.size));
             if let Some(new) = new.filter(is_new) {
                 number += 1;
-                into.insert((unlikeliness(&difference.key), difference.key, number), new);
-                has_all &= into.len() <= CANDIDATES || into.pop_last().is_none();
+                candidates.insert((search_rank(&difference.key), difference.key, number), new);
+                if candidates.len() > MAX_CANDIDATES {
+                    candidates.pop_last();
+                    has_all = false;
+                }
             }
         }
     }
     Ok(has_all)
 }
 
+/// Finds the snapshots that contain this version of a file, and whether it is a live file.
 async fn locate(
     session: &Session,
-    (state, kept): (&State, &[ListedSnapshot]),
-    (key, entry): (&Bytes, &Entry),
+    state: &State,
+    all_snapshots: &[ListedSnapshot],
+    key: &Bytes,
+    entry: &Entry,
 ) -> Exposed {
     // A snapshot that cannot be read now may have it.
     let has = async |state: &State| match session.reader(state).with_catalog().get(key).await {
-        Ok(there) => there.is_some_and(|there| session.snapshot_list().same_content(&there, entry)),
+        Ok(stored) => stored.is_some_and(|stored| session.snapshot_list().same_content(&stored, entry)),
         Err(_) => true,
     };
     let mut snapshots = Vec::new();
-    for one in kept {
-        snapshots.extend(has(&state.at(&one.snapshot)).await.then(|| one.id.clone()));
+    for one in all_snapshots {
+        if has(&state.at(&one.snapshot)).await {
+            snapshots.push(one.id.clone());
+        }
     }
     Exposed { path: human::name(key).to_string(), snapshots, present: has(state).await }
 }
 
 impl Exposure {
-    /// Reads the small files of all snapshots and the present ones, for some minutes at most.
+    /// Searches the small files of all snapshots and the live files. Gives up after about four minutes.
     pub async fn search(session: &Session) -> Result<Self, SessionError> {
         let state = session.state().await?;
-        let (mut kept, unlisted) = session.snapshot_list().readable(&state).await?;
-        // Neighbours then differ little.
-        kept.sort_by_key(|one| (one.snapshot.device, one.snapshot.paths.clone()));
+        let (mut all_snapshots, unlisted) = session.snapshot_list().readable(&state).await?;
+        // With this order, the diffs between neighbours are small.
+        all_snapshots.sort_by_key(|one| (one.snapshot.device, one.snapshot.paths.clone()));
         let mut states = vec![state.at(&Snapshot::default()), state.clone()];
-        states.extend(kept.iter().map(|one| state.at(&one.snapshot)));
+        states.extend(all_snapshots.iter().map(|one| state.at(&one.snapshot)));
         let mut candidates = Candidates::new();
-        let listed = timeout_at(Instant::now() + DEADLINE, list(session, &states, &mut candidates)).await;
+        let listed =
+            timeout_at(Instant::now() + PHASE_TIMEOUT, collect_candidates(session, &states, &mut candidates)).await;
         let mut complete = unlisted.lost == 0 && matches!(listed, Ok(Ok(true)));
 
         let reader = session.reader(&state);
         let secrets = Secrets::of(session);
-        let over = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + PHASE_TIMEOUT;
         let read = |((_, key, _), entry): ((u8, Bytes, u64), Entry)| {
             let file = reader.open(entry.clone());
             async move { (file.read_at(0, entry.size as usize).await, key, entry) }
         };
         let mut left = candidates.len();
         let mut found = Vec::new();
-        let mut reads = stream::iter(candidates).map(read).buffer_unordered(AT_ONCE);
-        while let Ok(Some((bytes, key, entry))) = timeout_at(over, reads.next()).await {
-            (left, complete) = (left - 1, complete && bytes.is_ok());
+        let mut reads = stream::iter(candidates).map(read).buffer_unordered(CONCURRENT_READS);
+        while let Ok(Some((bytes, key, entry))) = timeout_at(deadline, reads.next()).await {
+            left -= 1;
+            complete &= bytes.is_ok();
             let is_known =
                 found.iter().any(|(other, known)| *other == key && session.snapshot_list().same_content(known, &entry));
             if !is_known && bytes.is_ok_and(|bytes| secrets.find(&bytes) == Some(Secret::Words)) {
@@ -125,9 +142,10 @@ impl Exposure {
             }
         }
         drop(reads);
+
         let mut files = Vec::new();
         for (key, entry) in &found {
-            files.push(locate(session, (&state, &kept), (key, entry)).await);
+            files.push(locate(session, &state, &all_snapshots, key, entry).await);
         }
         Ok(Self { files, complete: complete && left == 0 })
     }

@@ -1,4 +1,4 @@
-//! The policy over made-up months, in which a thief gets hold of a guest.
+//! Runs the retention policy over simulated months, in some of which a guest key is stolen.
 
 use potluck_proto::id::DeviceId;
 use rand::rngs::StdRng;
@@ -22,7 +22,7 @@ struct MadeBackup {
     version: u32,
 }
 
-/// Another computer's backups, and the agent that thins them.
+/// A model of another computer's backups, and of the agent that applies retention to them.
 #[derive(Clone, Default)]
 struct ModelVault {
     computer: ComputerRecord,
@@ -55,8 +55,8 @@ impl ModelVault {
         &mut self.backups.last_mut().unwrap().listed
     }
 
-    /// Room is always short. Returns whether a notice is awaited.
-    fn thin(&mut self) -> bool {
+    /// Applies retention as if space were short. Returns whether the policy waits for a notification.
+    fn apply_retention(&mut self) -> bool {
         let now_ms = self.now_ms;
         self.committed_ms = now_ms;
         self.backups.sort_by_key(|it| it.listed.snapshot.made_ms(now_ms));
@@ -95,11 +95,11 @@ impl ModelVault {
         for _ in 0..count {
             self.now_ms += DAY_MS;
             self.add(Some(Wish { thinning, keep }), 0);
-            self.thin();
+            self.apply_retention();
         }
     }
 
-    /// Adds backups with false dates, host names, tags and wishes.
+    /// Adds backups with forged dates, host names, tags and preferences.
     fn flood(&mut self, rng: &mut StdRng, most: u32) {
         let now_ms = self.now_ms;
         for _ in 0..rng.random_range(1..=most) {
@@ -133,7 +133,7 @@ fn the_last_true_files_outlive_a_theft_by_90_days() {
         vault.now_ms += rng.random_range(0..200) * DAY_MS;
         for day in (0..=90).step_by(10) {
             vault.flood(rng, 30);
-            vault.thin();
+            vault.apply_retention();
             assert!(vault.backups.iter().any(|it| it.version == 0), "seed {seed}, day {day}");
             vault.now_ms += 10 * DAY_MS;
         }
@@ -159,14 +159,14 @@ fn a_flood_displaces_no_more_than_a_true_backup_on_each_day_would() {
         for _ in 0..days {
             robbed.now_ms += DAY_MS;
             robbed.flood(rng, 30);
-            robbed.thin();
+            robbed.apply_retention();
         }
         // A date may be a day ahead. A flood also speeds up the gentle pace, so backups of other folders do that here.
         honest.nights(days + 1, thinning, wished);
         for folder in 0..50 {
             honest.add(Some(Wish { thinning, keep: wished }), 0).snapshot.paths.push(folder.to_string().into());
         }
-        honest.thin();
+        honest.apply_retention();
         let lost = &(&before & &honest.ids()) - &robbed.ids();
         assert!(lost.is_empty(), "seed {seed}: {lost:?}");
         thinned += (&before - &robbed.ids()).len();
@@ -178,27 +178,27 @@ fn a_flood_displaces_no_more_than_a_true_backup_on_each_day_would() {
 fn backups_for_which_nobody_has_asked_wait_for_the_notice_and_30_days() {
     let mut vault = ModelVault { keep: WEEK, ..ModelVault::default() };
     vault.nights(7, Consent::Unsaid, WEEK);
-    assert!(!vault.thin(), "nothing would go yet");
+    assert!(!vault.apply_retention(), "nothing would go yet");
     vault.nights(40, Consent::Unsaid, WEEK);
-    assert!(vault.thin());
+    assert!(vault.apply_retention());
     vault.announced_ms = Some(vault.now_ms);
     vault.nights(29, Consent::Unsaid, WEEK);
     assert_eq!(vault.backups.len(), 76);
 
     let mut refused = vault.clone();
     refused.nights(20, Consent::Refused, WEEK);
-    assert!(!refused.thin() && refused.backups.len() == 96);
+    assert!(!refused.apply_retention() && refused.backups.len() == 96);
     let mut revoked = ModelVault { is_revoked: true, ..vault.clone() };
     revoked.nights(20, Consent::Given, WEEK);
-    assert!(!revoked.thin() && revoked.backups.len() == 96);
+    assert!(!revoked.apply_retention() && revoked.backups.len() == 96);
 
     vault.nights(1, Consent::Unsaid, WEEK);
-    assert_eq!(vault.backups.len(), 77 - 77 / GENTLY);
-    assert!(!vault.thin());
+    assert_eq!(vault.backups.len(), 77 - 77 / DAILY_REMOVAL_DIVISOR);
+    assert!(!vault.apply_retention());
 }
 
 #[test]
-fn a_longer_wish_outlives_the_backup_that_has_carried_it() {
+fn a_longer_preference_is_not_lost_with_its_backup() {
     let mut vault = ModelVault { keep: WEEK, ..ModelVault::default() };
     vault.nights(40, Consent::Given, Keep { months: 1, ..WEEK });
     vault.nights(1, Consent::Given, Keep { months: 12, ..WEEK });
@@ -236,7 +236,7 @@ fn a_renamed_computer_has_one_calendar_and_twins_have_two() {
         for day in 0..40 {
             vault.now_ms += DAY_MS;
             vault.add(Some(Wish { thinning: Consent::Given, keep: WEEK }), 0).snapshot.host = host(day).into();
-            vault.thin();
+            vault.apply_retention();
         }
         vault.backups.len()
     };
