@@ -8,7 +8,6 @@ pub mod about;
 pub mod disks;
 pub mod doctor;
 pub mod error;
-mod flags;
 pub mod invite;
 pub mod keep;
 pub mod key;
@@ -70,10 +69,8 @@ pub fn find_machine(table: &MemberTable, typed: &str) -> Result<NodeId, String> 
 
 /// Executes a request on the node whose data folder is `data`.
 #[must_use]
-pub fn answer(data: &Path, request: Request) -> LocalBoxFuture<'_, Result<Reply, ControlError>> {
-    Box::pin(
-        async move { execute(data, request, flags::parse_settings).await.map_err(|error| ControlError::from(&error)) },
-    )
+pub fn answer(data: &Path, request: Request, parse: SettingsParser) -> LocalBoxFuture<'_, Result<Reply, ControlError>> {
+    Box::pin(async move { execute(data, request, parse).await.map_err(|error| ControlError::from(&error)) })
 }
 
 /// Runs `work` with a connection to the running node, and closes the connection even if `work` fails.

@@ -96,8 +96,13 @@ fn is_allowed(args: &[String], input: &str, disks: &[PathBuf]) -> bool {
 }
 
 /// Runs `potluck service call`: reads one request to the node in `data`, executes it, and writes the result.
-pub(crate) async fn answer(data: &Path, request: impl Read, mut reply: impl Write) -> io::Result<()> {
-    let outcome = admin::answer(data, serde_json::from_reader(request.take(REQUEST_LIMIT))?).await;
+pub(crate) async fn answer(
+    data: &Path,
+    request: impl Read,
+    mut reply: impl Write,
+    parse_settings: admin::setup::SettingsParser,
+) -> io::Result<()> {
+    let outcome = admin::answer(data, serde_json::from_reader(request.take(REQUEST_LIMIT))?, parse_settings).await;
     serde_json::to_writer(&mut reply, &outcome)?;
     reply.flush()
 }

@@ -332,7 +332,7 @@ async fn rebuild(
     header: &Arc<SignedHeader>,
     siblings: &Arc<Vec<Sibling>>,
     wanted: &[usize],
-) -> anyhow::Result<Option<Vec<(usize, Bytes, BlockTree)>>> {
+) -> Result<Option<Vec<(usize, Bytes, BlockTree)>>, Box<dyn std::error::Error + Send + Sync>> {
     let header = header.clone();
     let siblings = siblings.clone();
     let wanted = wanted.to_vec();

@@ -50,7 +50,9 @@ impl Service {
             Self::Prepare { disk } => service::prepare(&disk, print_notice)?,
             Self::Start { user, anew } => service::start(user, anew, print_notice)?,
             Self::Remove { erase } => service::remove(erase)?,
-            Self::Call { data } => elevation::answer(&data, std::io::stdin(), std::io::stdout()).await?,
+            Self::Call { data } => {
+                elevation::answer(&data, std::io::stdin(), std::io::stdout(), crate::cli::node::parse_settings).await?
+            }
             Self::Helper => elevation::help(std::io::stdin(), std::io::stdout().lock())?,
             Self::System { words } => service::for_system(&words)?,
         }
