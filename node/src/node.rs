@@ -315,42 +315,6 @@ impl Node {
     pub(crate) fn rpc(&self) -> &Arc<crate::rpc::Rpc> {
         &self.subsystems.rpc
     }
-
-    /// Returns the parts of the node that the command line and the demo use.
-    #[must_use]
-    pub fn core(&self) -> CoreParts<'_> {
-        CoreParts {
-            node: self,
-            identity: self.identity(),
-            endpoint: self.endpoint(),
-            membership: self.membership(),
-            store: self.store(),
-            invites: self.invites(),
-            http: self.http_address(),
-            missing_folder: &self.subsystems.ctx.missing_folder,
-        }
-    }
-}
-
-/// The result of `Node::core`.
-#[allow(missing_docs)]
-pub struct CoreParts<'a> {
-    node: &'a Node,
-    pub identity: &'a Identity,
-    pub endpoint: &'a Endpoint,
-    pub membership: &'a Arc<Membership>,
-    pub store: &'a Arc<SegmentStore>,
-    pub invites: &'a Invites,
-    pub http: Option<SocketAddr>,
-    pub missing_folder: &'a std::sync::OnceLock<std::path::PathBuf>,
-}
-
-impl CoreParts<'_> {
-    /// Returns the node's current status.
-    #[must_use]
-    pub fn status(&self) -> wire::StatusReply {
-        self.node.status()
-    }
 }
 
 /// Saves the address at which the node listens, and publishes a new record.

@@ -11,8 +11,8 @@ mod windows;
 #[cfg(any(test, feature = "testing"))]
 pub use self::system::disk_error;
 pub use self::system::{
-    denied_text, device_entry, examine, inherit, is_out_of_files, is_stderr_the_journal, may_write, network_table,
-    open_files_limit, other_owner, out_of_files, owner, raise_open_files_limit, release, router, unbuffered,
+    device_entry, examine, inherit, is_out_of_files, is_stderr_the_journal, may_write, network_table, open_files_limit,
+    other_owner, out_of_files, owner, permission_denied_text, raise_open_files_limit, release, router, unbuffered,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -106,7 +106,7 @@ pub trait StoredObject: Sync {
     fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError>;
 
     /// Whether so much depends on the object that it needs more parity than file data (`pack::metadata_scheme`).
-    fn is_spine(&self) -> bool {
+    fn needs_extra_parity(&self) -> bool {
         true
     }
 }
@@ -142,7 +142,7 @@ pub trait Relocate: NodeStore {
     fn leaves(&self, pointer: &PendingPointer) -> bool;
 
     /// Whether the tree node or chunk list that was read from `pointer` must move.
-    fn leaves_object(&self, pointer: &PendingPointer) -> bool {
+    fn must_move_object(&self, pointer: &PendingPointer) -> bool {
         self.leaves(pointer)
     }
 

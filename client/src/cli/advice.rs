@@ -2,11 +2,11 @@
 //!
 //! The engine's errors only state what went wrong, because the web UI shows them too. `failure::text` joins the two.
 
+use potluck_engine::archive::MIN_ID_DIGITS;
 use potluck_engine::nightly::ProfileError;
 use potluck_engine::session::Absent;
 use potluck_engine::tasks::TaskError;
 use potluck_engine::tasks::prune::STATE;
-use potluck_engine::tasks::selection::FEWEST_DIGITS;
 
 use crate::system::{MachineError, Obstacle};
 
@@ -23,7 +23,7 @@ fn task_advice(error: &TaskError) -> String {
             ": 'potluck backup FOLDER' makes one, and 'potluck undelete' lists forgotten ones".into()
         }
         TaskError::NotAnId(_) => {
-            format!(": give at least {FEWEST_DIGITS} digits of its id, or 'latest'. Paths come after that")
+            format!(": give at least {MIN_ID_DIGITS} digits of its id, or 'latest'. Paths come after that")
         }
         TaskError::UnknownId(_) => ": 'potluck snapshots' lists them, 'potluck undelete' the forgotten ones".into(),
         TaskError::AmbiguousId(_) => ": give more digits".into(),

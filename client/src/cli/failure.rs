@@ -50,19 +50,6 @@ pub(super) struct NotCertain(pub(super) String);
 #[error("interrupted")]
 pub(super) struct Interrupted;
 
-/// How the program ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Failure {
-    /// The exit code.
-    pub(super) code: ExitCode,
-}
-
-impl Failure {
-    pub(super) fn of(error: &anyhow::Error) -> Self {
-        Self { code: exit_code(error) }
-    }
-}
-
 /// Returns the exit code of the outermost cause that has one, or else `ExitCode::Fault`.
 pub(super) fn exit_code(error: &anyhow::Error) -> ExitCode {
     error.chain().find_map(code_of).unwrap_or(ExitCode::Fault)

@@ -138,7 +138,7 @@ impl NewSheet {
         match made {
             Ok(file) => {
                 let sheet = Self { path: path.into(), file, written: false };
-                potluck_sys::os::shut_out_others(path)
+                potluck_sys::os::restrict_to_owner(path)
                     .with_context(|| format!("other users could read {}: name another place", path.display()))?;
                 Ok(sheet)
             }
@@ -185,7 +185,7 @@ mod tests {
     use potluck_engine::ExitCode;
 
     use super::*;
-    use crate::cli::failure::Failure;
+    use crate::cli::failure::exit_code;
 
     #[test]
     fn a_sheet_is_never_written_over_and_only_its_owner_reads_it() {
@@ -200,9 +200,9 @@ mod tests {
         drop(NewSheet::at(&path).unwrap());
         assert!(!path.exists(), "nothing is left where no vault was made");
         NewSheet::at(&path).unwrap().write(&sheet).unwrap();
-        assert_eq!(Failure::of(&NewSheet::at(&path).unwrap_err()).code, ExitCode::Usage);
-        assert_eq!(Failure::of(&NewSheet::at(&path.join("below")).unwrap_err()).code, ExitCode::Fault);
-        assert_eq!(Failure::of(&NewSheet::at(&folder.path().join("none/sheet")).unwrap_err()).code, ExitCode::Missing);
+        assert_eq!(exit_code(&NewSheet::at(&path).unwrap_err()), ExitCode::Usage);
+        assert_eq!(exit_code(&NewSheet::at(&path.join("below")).unwrap_err()), ExitCode::Fault);
+        assert_eq!(exit_code(&NewSheet::at(&folder.path().join("none/sheet")).unwrap_err()), ExitCode::Missing);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_to_string(&path).unwrap().parse(), Ok(sheet));
     }

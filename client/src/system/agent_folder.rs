@@ -88,7 +88,7 @@ impl AgentFolder {
         draft.write_all(&serde_json::to_vec(value)?)?;
         // Unlike `persist`, a rename also works on Windows while another process reads the file.
         let draft = draft.into_temp_path();
-        os::when_free(|| fs::rename(&draft, self.path(name)))
+        os::retry_while_locked(|| fs::rename(&draft, self.path(name)))
     }
 
     /// Takes the lock that only one agent can hold. Returns `None` if another agent has it.

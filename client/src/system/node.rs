@@ -278,7 +278,8 @@ impl<'a> OwnNode<'a> {
         let mut missing = [&self.home, &self.data].into_iter().filter(|folder| !folder.exists());
         let made = missing.try_for_each(|folder| durable::make_folder(folder));
         let apart = Some(&self.data).filter(|data| !data.starts_with(&self.home));
-        for folder in [&self.home].into_iter().chain(apart).chain(disks).filter(|folder| os::lacks_modes(folder)) {
+        for folder in [&self.home].into_iter().chain(apart).chain(disks).filter(|folder| os::lacks_permissions(folder))
+        {
             self.listener.report(SetupEvent::NoModes { folder, has_keys: !disks.contains(folder) });
         }
         let linked = || if own.exists() { Ok(()) } else { create_folder_link(&own, &self.data) };

@@ -31,7 +31,7 @@ pub fn add(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<
         let Some(data_dir) = shelves::prepare(folder, &data_dirs).map_err(unusable)? else { continue };
         if !options.dry_run {
             shelves::add(&store, &data_dir).map_err(unusable)?;
-            owner::hand_over_to(data, &data_dir);
+            owner::give_to_owner_of(data, &data_dir);
             owner::hand_over(&store);
         }
         data_dirs.push(data_dir);
@@ -42,7 +42,7 @@ pub fn add(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<
     {
         shelves::begin_emptying(&sources, &targets).map_err(AdminError::MoveNotSaved)?;
         for folder in &sources {
-            owner::hand_over_to(data, folder);
+            owner::give_to_owner_of(data, folder);
         }
     }
     Ok(data_dirs)

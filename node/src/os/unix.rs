@@ -19,7 +19,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const WANTED_OPEN_FILES: u64 = 10_240;
 
 /// Returns the system's error message for a missing permission.
-pub fn denied_text() -> String {
+pub fn permission_denied_text() -> String {
     Errno::ACCESS.to_string()
 }
 

@@ -24,7 +24,7 @@ pub mod owner {
 
     /// Grants the node's service access to a data directory on another disk. If that fails, the service's next start
     /// reports the directory.
-    pub fn hand_over_to(_: &Path, data_directory: &Path) {
+    pub fn give_to_owner_of(_: &Path, data_directory: &Path) {
         let _ = access::user().and_then(|user| access::reserve_folder(data_directory, &[access::ACCOUNT, &user]));
     }
 
@@ -39,7 +39,7 @@ pub fn other_owner(_: &Metadata) -> Option<u32> {
 
 pub fn inherit(_: &Path, _: &Metadata) {}
 
-pub fn denied_text() -> String {
+pub fn permission_denied_text() -> String {
     io::Error::from_raw_os_error(codes::ERROR_ACCESS_DENIED.cast_signed()).to_string()
 }
 

@@ -4,8 +4,6 @@
 
 use std::time::Duration;
 
-use super::census::Census;
-
 /// For this long after serving a client, a node expects more requests.
 const CLIENT_ACTIVE_WINDOW: Duration = Duration::from_secs(1);
 
@@ -48,11 +46,6 @@ const MIN_SHARD_COST: usize = 64 << 10;
 #[must_use]
 pub fn shard_cost(bytes: usize) -> usize {
     bytes.max(MIN_SHARD_COST)
-}
-
-/// Returns the budget cost of repairing a stripe: k shards are fetched, and one is placed for each of the `steps`.
-pub(crate) fn repair_cost(census: &Census, steps: usize) -> u64 {
-    (shard_cost(census.len as usize) * (census.scheme.k() + steps)) as u64
 }
 
 /// Returns how many of `bytes` to move in one transfer.

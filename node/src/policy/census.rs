@@ -10,6 +10,7 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
 use tokio::time::Instant;
 
+use super::budget::shard_cost;
 use super::plan::StripeFacts;
 use crate::store::{Held, ShardState, VaultTag};
 
@@ -165,4 +166,9 @@ pub(crate) fn shards(held: &Indices) -> impl Iterator<Item = (NodeId, usize)> {
 /// Iterates over the indices of the shards that are not in the trash.
 pub(crate) fn live_indices(held: &[Held]) -> impl Iterator<Item = usize> {
     held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
+}
+
+/// Returns the budget cost of repairing a stripe: k shards are fetched, and one is placed for each of the `steps`.
+pub(crate) fn repair_cost(census: &Census, steps: usize) -> u64 {
+    (shard_cost(census.len as usize) * (census.scheme.k() + steps)) as u64
 }

@@ -40,7 +40,7 @@ fn replace_with(path: &Path, write: impl FnOnce(&mut File, &Path) -> io::Result<
     let mut file = create(Path::new(&draft))?;
     let written = write(&mut file, Path::new(&draft)).and_then(|()| sync_all(&file));
     drop(file);
-    let written = written.and_then(|()| os::when_free(|| fs::rename(&draft, path)));
+    let written = written.and_then(|()| os::retry_while_locked(|| fs::rename(&draft, path)));
     if written.is_err() {
         let _ = fs::remove_file(&draft);
     }
@@ -63,7 +63,7 @@ pub fn remove_drafts(folder: &Path) {
 
 /// Reads a whole file; `None` if it does not exist.
 pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    match os::when_free(|| fs::read(path)) {
+    match os::retry_while_locked(|| fs::read(path)) {
         Ok(contents) => Ok(Some(contents)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -74,7 +74,7 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 pub fn open(path: &Path) -> io::Result<File> {
     match create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            os::when_free(|| os::private_file().create(true).truncate(false).read(true).write(true).open(path))
+            os::retry_while_locked(|| os::private_file().create(true).truncate(false).read(true).write(true).open(path))
         }
         made => made,
     }
@@ -88,7 +88,7 @@ pub fn open_empty(path: &Path) -> io::Result<File> {
 fn create(path: &Path) -> io::Result<File> {
     let made = os::private_file().read(true).write(true).create_new(true).open(path)?;
     os::hand_over(&made, path);
-    os::shut_out_others(path).map(|()| made)
+    os::restrict_to_owner(path).map(|()| made)
 }
 
 /// Creates a private folder in an existing parent, unless it exists. If root creates it, it is given to the parent's
@@ -140,12 +140,12 @@ pub fn sync_name(path: &Path) -> io::Result<()> {
 
 /// Makes a file's contents durable. Falls back to a plain `fsync` on a file system without macOS's full sync.
 pub fn sync_data(file: &File) -> io::Result<()> {
-    file.sync_data().or_else(|refusal| os::sync_weakly(file, refusal))
+    file.sync_data().or_else(|refusal| os::sync_fallback(file, refusal))
 }
 
 /// Like `sync_data`, but also syncs the file's metadata.
 pub fn sync_all(file: &File) -> io::Result<()> {
-    file.sync_all().or_else(|refusal| os::sync_weakly(file, refusal))
+    file.sync_all().or_else(|refusal| os::sync_fallback(file, refusal))
 }
 
 /// Makes a folder's entries (creations, renames, removals) durable.

@@ -11,12 +11,12 @@ pub mod windows;
 pub use self::command::command_output;
 pub use self::sleep::sleep_warning;
 pub use self::system::{
-    BUFFER_FACTOR, concerns_one_packet, hand_over, make_public, open_folder, prefer_huge_pages, prepare_plain_socket,
-    sync_folder, sync_weakly,
+    BUFFER_FACTOR, hand_over, is_transient_receive_error, make_public, open_folder, prefer_huge_pages,
+    prepare_plain_socket, sync_fallback, sync_folder,
 };
 pub use self::system::{
-    DIRECT, Termination, canonical, disk_space, host_name, is_foreground, is_in_use, is_same_disk, lacks_modes,
-    make_private_folder, private_file, running_time, shut_out_others, when_free,
+    DIRECT, Termination, canonical, disk_space, host_name, is_foreground, is_in_use, is_same_disk, lacks_permissions,
+    make_private_folder, private_file, restrict_to_owner, retry_while_locked, running_time,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -245,7 +245,7 @@ impl Selection {
                 keys.push(&root[..]);
             }
         }
-        keys.iter().map(|key| target.join(names::holdable(key.strip_prefix(above).unwrap_or_default()))).collect()
+        keys.iter().map(|key| target.join(names::to_safe_name(key.strip_prefix(above).unwrap_or_default()))).collect()
     }
 
     fn wants(&self, key: &[u8], entry: &Entry) -> Wanted {

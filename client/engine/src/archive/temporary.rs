@@ -42,7 +42,7 @@ pub(super) struct TempName {
 impl TempFile {
     /// Creates a private temporary file next to `final_path`, its final path.
     pub fn new(final_path: &Path) -> io::Result<Self> {
-        let (path, folder) = files::short_way(own_path(final_path))?;
+        let (path, folder) = files::shorten_path(own_path(final_path))?;
         let open = || private_file().read(true).write(true).create_new(true).open(&path);
         let file = open().or_else(|error| {
             // An earlier process with the same id left this file.
@@ -62,7 +62,7 @@ impl TempFile {
 
     /// Takes over the temporary file that an earlier run has `left` behind. It is kept on drop.
     pub(super) fn adopt(left: &Path, final_path: &Path) -> io::Result<Self> {
-        let (path, folder) = files::short_way(own_path(final_path))?;
+        let (path, folder) = files::shorten_path(own_path(final_path))?;
         fs::rename(left, &path)?;
         let file = fs::File::options().read(true).write(true).open(&path)?;
         Ok(Self { file, name: TempName { path, is_kept: true, folder } })

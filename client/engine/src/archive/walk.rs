@@ -344,7 +344,7 @@ impl<'a> Walk<'a> {
     fn exclude_by_name(&mut self, folder: &PendingPath, names: &mut Vec<(OsString, bool)>) -> bool {
         match self.mode {
             WalkMode::Backup(filter) => {
-                names.retain(|(name, _)| !files::is_systems_own(&folder.path, name));
+                names.retain(|(name, _)| !files::is_system_file(&folder.path, name));
                 if folder.origin.is_some() && has_store(&folder.path, names) {
                     self.stores.push(folder.path.clone());
                     // The store's folder may be a whole disk that holds the user's files too.

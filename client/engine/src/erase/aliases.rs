@@ -53,7 +53,7 @@ pub(super) async fn through_stored_links(backup: &Reader, real: &Path) -> Result
     {
         let (Kind::Symlink, Content::Inline(target)) = (entry.kind, &entry.content) else { continue };
         let Some(link) = names::local(&key) else { continue };
-        let target = without_dots(&link.with_file_name("").join(names::holdable(target)));
+        let target = without_dots(&link.with_file_name("").join(names::to_safe_name(target)));
         if let Ok(rest) = real.strip_prefix(target)
             && of(&link.join(rest)).last().is_some_and(|last| last == real)
         {

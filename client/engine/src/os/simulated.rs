@@ -58,7 +58,7 @@ pub(crate) fn is_mount_point(folder: &Path) -> Option<bool> {
 
 /// Whether every write at this path updates the file's change time. That holds on a mounted disk, but not on the
 /// simulated computer's own file system, which behaves like Windows.
-pub(crate) fn traces_writes(place: &Path) -> Option<bool> {
+pub(crate) fn has_reliable_ctime(place: &Path) -> Option<bool> {
     is_on().then(|| MOUNTS.with_borrow(|mounts| mounts.keys().any(|point| place.starts_with(point))))
 }
 

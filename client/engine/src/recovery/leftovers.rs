@@ -267,7 +267,7 @@ impl Leftovers<'_> {
 
     fn put_aside(&self, key: &Bytes, local_path: &Path) -> io::Result<()> {
         let name = key.strip_suffix(b"/").unwrap_or(key);
-        let aside = self.source.places.aside.join(DELETED).join(names::holdable(name));
+        let aside = self.source.places.aside.join(DELETED).join(names::to_safe_name(name));
         if aside.symlink_metadata().is_ok() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }

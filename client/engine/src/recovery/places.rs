@@ -150,9 +150,9 @@ impl Places {
     pub fn of(&self, path: &[u8]) -> PathBuf {
         let rest = path.strip_prefix(b"/").unwrap_or(path);
         let place = match (self.in_home(path), names::local(rest)) {
-            (Some(rest), _) => self.home.join(names::holdable(rest)),
+            (Some(rest), _) => self.home.join(names::to_safe_name(rest)),
             (None, Some(place)) if self.stays(path) => place,
-            _ => self.aside.join(names::holdable(rest)),
+            _ => self.aside.join(names::to_safe_name(rest)),
         };
         place.components().collect()
     }

@@ -126,7 +126,7 @@ impl Destination {
         let mut ends = (1..=key.len()).rev().filter(|end| *end == key.len() || key[end - 1] == b'/');
         let nearest = ends.find_map(|end| Some((end, renamed.get(&key[..end])?)));
         let (end, above) = nearest.unwrap_or((self.top.len(), &self.folder));
-        above.join(names::holdable(&key[end..])).components().collect()
+        above.join(names::to_safe_name(&key[end..])).components().collect()
     }
 
     /// Returns whether only real folders lead from the destination to this path. Anything behind a link is the user's
@@ -202,7 +202,7 @@ impl<'a> PartSource<'a> {
     /// Returns whether this part must not restore a key.
     pub(super) fn skips(&self, key: &[u8]) -> bool {
         let holds = |other: &Bytes| key == other || (other.ends_with(b"/") && key.starts_with(other));
-        let real = self.target.real.join(names::holdable(&key[self.target.top.len()..]));
+        let real = self.target.real.join(names::to_safe_name(&key[self.target.top.len()..]));
         // Never restore into Potluck's own folder: the agent would take a new folder there for a vault, and run its
         // profile.
         self.without.iter().any(holds) || lowercase_path(&real).starts_with(&self.own_folder) || starts_potluck(key)

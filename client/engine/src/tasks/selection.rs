@@ -22,9 +22,6 @@ use crate::session::{ListedSnapshot, Session, State, latest};
 use crate::vault::attributes::Attributes;
 use crate::vault::snapshot::Snapshot;
 
-/// Fewest digits that name a snapshot.
-pub const FEWEST_DIGITS: usize = 4;
-
 /// Criteria for selecting snapshots. The default matches all.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotFilter {

@@ -384,7 +384,7 @@ pub(super) fn relocate_list<'a, S: Relocate + Send>(
             Ok(inner) => inner,
             Err(why) => return store.leave(why).map(|()| false),
         };
-        let mut moved = store.leaves_object(&list.pointer);
+        let mut moved = store.must_move_object(&list.pointer);
         if depth == 1 {
             moved |= relocate_chunks(store, &mut inner.refs.iter_mut().collect::<Vec<_>>()).await?;
         } else {

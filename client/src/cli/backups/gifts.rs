@@ -266,7 +266,7 @@ pub(crate) async fn fetch(
         let when = Gift::obstacle(session).await.map(|needed| format!(" when {needed}")).unwrap_or_default();
         context.screen.warn(format!("try again{when}. If that does not help, ask {} to give it again", gift.from));
     }
-    Ok((stats, target.join(names::holdable(&gift.name))))
+    Ok((stats, target.join(names::to_safe_name(&gift.name))))
 }
 
 pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Result<ExitCode> {

@@ -42,9 +42,9 @@ pub(super) struct Census {
 /// Sends a request to `node` from another running node.
 async fn call(nodes: &Nodes, node: &Node, request: request::Kind) -> anyhow::Result<(reply::Kind, Bytes)> {
     let caller = nodes.running().find(|other| other.id() != node.id()).context("no second node is up")?;
-    let address = node.core().endpoint.local_address();
+    let address = node.endpoint().local_address();
     let peer = Peer { key: node.id().into(), addresses: vec![address] };
-    Ok(caller.core().endpoint.call(&peer, request, Vec::new(), CALL_TIMEOUT).await?)
+    Ok(caller.endpoint().call(&peer, request, Vec::new(), CALL_TIMEOUT).await?)
 }
 
 fn id_bytes(stripe: &StripeId) -> Bytes {
@@ -56,9 +56,9 @@ impl Census {
     pub(super) async fn take(nodes: &Nodes) -> anyhow::Result<Self> {
         let mut schemes = BTreeMap::new();
         for node in nodes.running() {
-            for stripe in node.core().store.stripes(None, STRIPES_LIMIT) {
+            for stripe in node.store().stripes(None, STRIPES_LIMIT) {
                 if let Entry::Vacant(place) = schemes.entry(stripe) {
-                    let header = node.core().store.header(&stripe)?;
+                    let header = node.store().header(&stripe)?;
                     place.insert((header.scheme, u64::from(header.shard_len)));
                 }
             }

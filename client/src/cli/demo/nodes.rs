@@ -100,7 +100,7 @@ impl DemoNode {
     /// Kills the node, and returns once it has stopped writing.
     async fn kill(&mut self) {
         if let Some(node) = self.node.take() {
-            let store = node.core().store.clone();
+            let store = node.store().clone();
             node.kill().await;
             store.close();
         }
@@ -194,7 +194,7 @@ impl Nodes {
         config.name = Some(NodeName::new(name)?);
         let node = Node::start(config.clone(), Parts::real(&config)).await?;
         // The clients remember this port.
-        config.listen = node.core().endpoint.local_address();
+        config.listen = node.endpoint().local_address();
         self.members.push(DemoNode { id: cert.node(), config, node: Some(node) });
         Ok(())
     }
@@ -205,14 +205,14 @@ impl Nodes {
         let all = self.members.len() as u64;
         let all_are_up = || {
             self.running().all(|node| {
-                let status = node.core().status();
+                let status = node.status();
                 status.members == all && status.members_up == all
             })
         };
         while !all_are_up() {
             if Instant::now() >= deadline {
                 let seen = self.running().map(|node| {
-                    let status = node.core().status();
+                    let status = node.status();
                     format!("{} knows {} and reaches {}", node.id().short(), status.members, status.members_up)
                 });
                 let seen = seen.collect::<Vec<_>>().join(", ");
@@ -228,16 +228,18 @@ impl Nodes {
         let mut secret = [0; SECRET_LEN];
         self.rng.fill_bytes(&mut secret);
         let founder = self.members.first().and_then(|member| member.node.as_ref());
-        let core = founder.context("the founder is down")?.core();
+        let founder = founder.context("the founder is down")?;
         let now_s = system_clock()() / 1000;
-        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + INVITE_LIFETIME_S)], now_s)?;
+        founder
+            .invites()
+            .add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + INVITE_LIFETIME_S)], now_s)?;
         Ok(InviteToken {
             kind,
-            cluster: core.identity.cert.cluster(),
-            inviter: core.identity.node(),
+            cluster: founder.identity().cert.cluster(),
+            inviter: founder.identity().node(),
             secret,
             expires_s: now_s + INVITE_LIFETIME_S,
-            addresses: vec![core.endpoint.local_address()],
+            addresses: vec![founder.endpoint().local_address()],
         })
     }
 
@@ -259,9 +261,9 @@ impl Nodes {
         let start_time = Instant::now();
         let any = self.running().next().context("no node runs")?;
         loop {
-            let replies: Vec<_> = self.running().map(|node| (node.id(), node.core().status())).collect();
+            let replies: Vec<_> = self.running().map(|node| (node.id(), node.status())).collect();
             let statuses = replies.iter().map(|(node, status)| (*node, status));
-            let verdict = Overview::of(&any.core().membership.view().table, statuses, None).verdict;
+            let verdict = Overview::of(&any.membership().view().table, statuses, None).verdict;
             let is_new =
                 replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < start_time.elapsed());
             if (is_new && verdict.may_fail >= Some(spare as u64)) || start_time.elapsed() >= SURVEY_TIMEOUT {
@@ -286,12 +288,12 @@ impl Nodes {
 
     /// Bytes of live shards on the running nodes.
     pub(super) fn used(&self) -> u64 {
-        self.running().map(|node| node.core().store.usage().live).sum()
+        self.running().map(|node| node.store().usage().live).sum()
     }
 
     /// Bytes that the running nodes have rebuilt.
     pub(super) fn repaired_bytes(&self) -> u64 {
-        self.running().map(|node| node.core().status().repaired_bytes).sum()
+        self.running().map(|node| node.status().repaired_bytes).sum()
     }
 
     /// Kills nodes as a power cut would, and wipes their stores.
@@ -305,13 +307,13 @@ impl Nodes {
 
     /// Restarts the dead nodes, with empty disks.
     pub(super) async fn revive(&mut self) -> anyhow::Result<()> {
-        let table = self.running().next().context("no node runs")?.core().membership.view().table.to_wire();
+        let table = self.running().next().context("no node runs")?.membership().view().table.to_wire();
         for member in self.members.iter_mut().filter(|member| member.node.is_none()) {
             let parts = Parts { bind: bind_again(member.config.listen), ..Parts::real(&member.config) };
             let node = Node::start(member.config.clone(), parts).await?;
             // The node has lost its member table, and the others would not find it at a new port.
-            node.core().membership.merge(&table);
-            member.config.listen = node.core().endpoint.local_address();
+            node.membership().merge(&table);
+            member.config.listen = node.endpoint().local_address();
             member.node = Some(node);
         }
         self.await_discovery().await
@@ -324,7 +326,7 @@ impl Nodes {
             member.config.background_budget = WATCHED_BUDGET;
             member.config.repair_lazy_after = WATCHED_LAZY_AFTER;
             if let Some(node) = member.node.take() {
-                let store = node.core().store.clone();
+                let store = node.store().clone();
                 node.stop().await;
                 store.close();
             }

@@ -161,7 +161,7 @@ pub(super) fn how_to_go_on(screen: &Screen, nodes: &mut Nodes, home: &Home) -> a
     let node_token = nodes.invite(InviteKind::Node)?;
     let vault_token = nodes.invite(InviteKind::Vault)?;
     let pages: Vec<String> =
-        nodes.running().filter_map(|node| node.core().http).map(|page| format!("http://{page}/")).collect();
+        nodes.running().filter_map(|node| node.http_address()).map(|page| format!("http://{page}/")).collect();
     if screen.json {
         screen.object(&serde_json::json!({
             "program": program.to_string_lossy(),

@@ -105,10 +105,13 @@ pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<
 }
 
 async fn serve_dashboard(nodes: &Nodes, buttons: mpsc::Sender<DemoButton>) -> anyhow::Result<(Dashboard, Group)> {
-    let founder = nodes.running().next().context("no node runs")?.core();
-    let cluster = ClusterLabel::of(founder.identity.cert.cluster().short());
-    let scrape =
-        Scrape { page: founder.http.context("the founder has no page")?, token: None, interval: SCRAPE_INTERVAL };
+    let founder = nodes.running().next().context("no node runs")?;
+    let cluster = ClusterLabel::of(founder.identity().cert.cluster().short());
+    let scrape = Scrape {
+        page: founder.http_address().context("the founder has no page")?,
+        token: None,
+        interval: SCRAPE_INTERVAL,
+    };
     let (prometheus, child) = Prometheus::start(&scrape.write(&nodes.folder().join("dashboard"))?).await?;
     Ok((Dashboard::serve(prometheus, cluster, Some(buttons)).await?, child))
 }

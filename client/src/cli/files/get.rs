@@ -103,7 +103,7 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
         let path = human::name(get.source.as_bytes());
         return Err(Usage(format!("{path} is a folder: add -r to get it with its contents")).into());
     }
-    let name = names::holdable(path::name(&key));
+    let name = names::to_safe_name(path::name(&key));
     let name = name.as_bytes();
     let source = if is_dir { Source::Folder(name) } else { Source::File(name) };
     let destination = target::of(source, &names::slashed(&get.target), false, get.target.is_dir());

@@ -18,7 +18,7 @@ use super::reporter::Teller;
 use super::{moved, staged, start};
 use crate::cli::context::Context;
 use crate::cli::failure;
-use crate::cli::failure::{Failure, Missing};
+use crate::cli::failure::{Missing, exit_code};
 use crate::cli::options::Options;
 use crate::mount;
 use crate::mount::{Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
@@ -130,7 +130,7 @@ async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], req
             match upload(context, (vault, &mut session), place, request).await {
                 Ok(open_files) => all.open_files.extend(open_files),
                 Err(error) => {
-                    let code = Failure::of(&error).code.max(ExitCode::Fault);
+                    let code = exit_code(&error).max(ExitCode::Fault);
                     context.screen.error(&failure::text(&error), code);
                     all.code = all.code.max(code);
                 }

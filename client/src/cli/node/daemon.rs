@@ -31,7 +31,7 @@ pub(super) async fn run(sources: ConfigArgs) -> anyhow::Result<u8> {
 fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
     let text = error_line(&*error);
     // The index reports the system's error only as text.
-    if text.contains(&os::denied_text())
+    if text.contains(&os::permission_denied_text())
         && let Some(advice) = data.and_then(owner::advice)
     {
         return anyhow::anyhow!("{text}. {advice}");

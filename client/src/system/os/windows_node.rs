@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use potluck_node::store::segments::disk::shelves::SHELF;
 use potluck_sys::durable;
-use potluck_sys::os::when_free;
+use potluck_sys::os::retry_while_locked;
 use potluck_sys::os::windows::{SERVICE, access};
 use windows_service::service::{
     Service, ServiceAccess, ServiceAction, ServiceActionType, ServiceErrorControl, ServiceFailureActions,
@@ -148,7 +148,7 @@ fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
         replace_program(&program, bytes).map_err(write_error(&program))?;
     }
     register(&program).map_err(step("cannot register the service"))?;
-    access::lend_service(user).map_err(step("cannot let you start the service"))?;
+    access::grant_service_control(user).map_err(step("cannot let you start the service"))?;
     // This fails at the first installation, when there is no rule.
     let _ = firewall("delete", "");
     // TCP is for the gateway. Without that rule Windows would ask, and a "Cancel" there blocks the node's UDP too.
@@ -165,9 +165,11 @@ fn replace_program(program: &Path, bytes: &[u8]) -> io::Result<()> {
     durable::make_plain_folder(&folder)?;
     File::create(&draft).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
     if program.exists() {
-        when_free(|| fs::rename(program, program.with_extension(format!("{:08x}.old", rand::random::<u32>()))))?;
+        retry_while_locked(|| {
+            fs::rename(program, program.with_extension(format!("{:08x}.old", rand::random::<u32>())))
+        })?;
     }
-    when_free(|| fs::rename(&draft, program))?;
+    retry_while_locked(|| fs::rename(&draft, program))?;
     durable::sync_name(program)?;
     let old = folder
         .read_dir()?

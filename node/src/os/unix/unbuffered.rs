@@ -131,14 +131,14 @@ impl Disk {
 /// Returns whether truncating a file there frees no space. That is so on btrfs, which keeps a preallocated extent whole
 /// for as long as one byte of it is in use.
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
-pub(crate) fn keeps_cut_space(file: &File) -> bool {
+pub(crate) fn truncation_frees_nothing(file: &File) -> bool {
     const BTRFS: u32 = 0x9123_683e;
     rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u32 == BTRFS)
 }
 
 /// Preallocates `capacity` bytes, if the file system supports that and can free them again.
 fn preallocate(file: &File, capacity: u64) -> io::Result<()> {
-    if capacity == 0 || keeps_cut_space(file) {
+    if capacity == 0 || truncation_frees_nothing(file) {
         return Ok(());
     }
     match fallocate(file, FallocateFlags::empty(), 0, capacity) {

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use potluck_sys::buffers::Pool;
-use potluck_sys::os::when_free;
+use potluck_sys::os::retry_while_locked;
 
 /// Bytes of buffers kept for reuse.
 const POOL_LIMIT: usize = 24 << 20;
@@ -32,7 +32,7 @@ impl Disk {
 
     /// Opens a file. If it cannot be opened for writing, it is opened read-only, so that its shards are still served.
     pub fn open(&self, path: &Path) -> io::Result<File> {
-        when_free(|| File::options().read(true).write(self.syncs).open(path)).or_else(|_| File::open(path))
+        retry_while_locked(|| File::options().read(true).write(self.syncs).open(path)).or_else(|_| File::open(path))
     }
 
     /// Reads a range. The result is shorter at the end of the file.
@@ -59,7 +59,7 @@ impl Disk {
 
     /// Creates a file of `capacity` bytes, which NTFS reserves without writing them.
     pub fn create(&self, path: &Path, capacity: u64) -> io::Result<File> {
-        let file = when_free(|| File::create_new(path))?;
+        let file = retry_while_locked(|| File::create_new(path))?;
         // A file that is left would make the next attempt fail.
         file.set_len(capacity).map(|()| file).inspect_err(|_| _ = std::fs::remove_file(path))
     }
@@ -77,6 +77,6 @@ impl Disk {
     }
 }
 
-pub fn keeps_cut_space(_: &File) -> bool {
+pub fn truncation_frees_nothing(_: &File) -> bool {
     false
 }

@@ -13,17 +13,15 @@ use tokio::time::Instant;
 
 use super::Ledger;
 use crate::policy::agenda::Cause;
-use crate::policy::budget::repair_cost;
-use crate::policy::census::{Answers, Census, Claim, has, shards};
+use crate::policy::census::{Answers, Census, Claim, has, repair_cost, shards};
 use crate::policy::grace::{self, Seen, Urgency};
 use crate::policy::locations::Judgement;
 use crate::policy::moves::Assessed;
 use crate::policy::plan::{Condition, Hindrance, Plan, StripeFacts, holders, plan};
 use crate::policy::reason::{Known, Lack, reason};
-use crate::policy::refusals;
 use crate::policy::scores::Trust;
-use crate::policy::sharing;
 use crate::policy::situation::Situation;
+use crate::policy::{refusals, sharing};
 
 /// What is remembered of a stripe that lacks shards.
 #[derive(Debug, Clone, Copy)]

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::Survey;
 use crate::policy::agenda::Cause;
-use crate::policy::budget::repair_cost;
+use crate::policy::census::repair_cost;
 use crate::policy::ledger::Outcome;
 use crate::policy::plan::Step;
 use crate::policy::queue::TOGETHER;

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use potluck_sys::buffers::Pool;
 use potluck_sys::durable;
-use potluck_sys::os::when_free;
+use potluck_sys::os::retry_while_locked;
 
 use crate::os::unbuffered;
 
@@ -64,7 +64,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the free and the total space.
     fn space(&self) -> io::Result<Space>;
     /// Returns whether a preallocated file keeps occupying its whole allocation after it is truncated.
-    fn keeps_cut_space(&self) -> bool {
+    fn truncation_frees_nothing(&self) -> bool {
         false
     }
     /// Returns the segments that must move to another disk. Retires each disk that has none left.
@@ -259,15 +259,15 @@ impl Disk for FolderDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (from, _) = self.find(from)?;
-        when_free(|| fs::rename(&from, from.with_file_name(to)))
+        retry_while_locked(|| fs::rename(&from, from.with_file_name(to)))
     }
 
     fn cut(&self, name: &str, len: u64) -> io::Result<()> {
-        when_free(|| OpenOptions::new().write(true).open(self.find(name)?.0))?.set_len(len)
+        retry_while_locked(|| OpenOptions::new().write(true).open(self.find(name)?.0))?.set_len(len)
     }
 
     fn unlink(&self, name: &str) -> io::Result<()> {
-        when_free(|| fs::remove_file(self.find(name)?.0))
+        retry_while_locked(|| fs::remove_file(self.find(name)?.0))
     }
 
     fn sync_folder(&self) -> io::Result<()> {
@@ -297,8 +297,8 @@ impl Disk for FolderDisk {
         Ok(names)
     }
 
-    fn keeps_cut_space(&self) -> bool {
-        File::open(&self.folder).is_ok_and(|folder| unbuffered::keeps_cut_space(&folder))
+    fn truncation_frees_nothing(&self) -> bool {
+        File::open(&self.folder).is_ok_and(|folder| unbuffered::truncation_frees_nothing(&folder))
     }
 
     fn pool(&self) -> &Pool {

@@ -140,7 +140,7 @@ impl SegmentStore {
     /// 0.2.0 preallocated even on file systems where truncation frees nothing, so only removing such a file frees its
     /// space.
     pub(super) fn hiding_space(&self, room: u64) -> Option<u64> {
-        if !self.disk.keeps_cut_space() {
+        if !self.disk.truncation_frees_nothing() {
             return None;
         }
         let table = lock(&self.table);

@@ -52,7 +52,7 @@ impl AsyncUdpSocket for PlainSocket {
         loop {
             let mut packet = ReadBuf::new(buffer);
             match ready!(self.socket.poll_recv_from(context, &mut packet)) {
-                Err(error) if potluck_sys::os::concerns_one_packet(&error) => {}
+                Err(error) if potluck_sys::os::is_transient_receive_error(&error) => {}
                 Ok(_) if packet.filled().is_empty() => {}
                 from => {
                     *meta = RecvMeta::default();

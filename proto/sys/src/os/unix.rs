@@ -44,7 +44,7 @@ pub fn is_same_disk(one: &Path, other: &Path) -> bool {
 /// Returns whether this folder's file system ignores permissions, as FAT and exFAT do. It finds out by creating a
 /// temporary file.
 #[must_use]
-pub fn lacks_modes(folder: &Path) -> bool {
+pub fn lacks_permissions(folder: &Path) -> bool {
     let probe = folder.join(format!(".potluck-probe-{}", std::process::id()));
     let Ok(made) = private_file().write(true).create_new(true).open(&probe) else { return false };
     let is_open = made.metadata().is_ok_and(|made| made.mode() & 0o077 != 0);
@@ -109,19 +109,19 @@ pub fn prefer_huge_pages(memory: &MmapMut) {
 }
 
 /// Denies other users access to a file that [`private_file`] has just created. On Unix, its mode does that already.
-pub fn shut_out_others(_: &Path) -> io::Result<()> {
+pub fn restrict_to_owner(_: &Path) -> io::Result<()> {
     Ok(())
 }
 
 /// Makes a folder's entries durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     let folder = File::open(folder)?;
-    folder.sync_all().or_else(|refusal| sync_weakly(&folder, refusal))
+    folder.sync_all().or_else(|refusal| sync_fallback(&folder, refusal))
 }
 
 /// Falls back to a plain `fsync` if `refusal` says that the file system lacks macOS's full sync, as network shares do.
 /// Otherwise returns `refusal`.
-pub fn sync_weakly(file: &File, refusal: io::Error) -> io::Result<()> {
+pub fn sync_fallback(file: &File, refusal: io::Error) -> io::Result<()> {
     use rustix::io::Errno;
     match Errno::from_io_error(&refusal) {
         Some(Errno::NOTSUP | Errno::INVAL | Errno::NOTTY) if cfg!(target_os = "macos") => Ok(rustix::fs::fsync(file)?),
@@ -142,7 +142,7 @@ pub fn is_in_use(_: &io::Error) -> bool {
 
 /// Runs an operation that opens, renames or removes a file. On Windows it is retried while another program has the file
 /// locked.
-pub fn when_free<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry_while_locked<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     change()
 }
 
@@ -160,7 +160,7 @@ pub fn prepare_plain_socket(_: &UdpSocket) -> Option<io::Result<()>> {
 
 /// Returns whether an error from receiving on a UDP socket concerns only one packet, so that the socket is still
 /// usable.
-pub fn concerns_one_packet(error: &io::Error) -> bool {
+pub fn is_transient_receive_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionReset
 }
 

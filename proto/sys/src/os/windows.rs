@@ -27,7 +27,7 @@ use windows_sys::Win32::Networking::WinSock::{
 };
 use windows_sys::Win32::Storage::FileSystem::{FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT};
 
-pub use self::access::{lacks_modes, make_private_folder, make_public, shut_out_others};
+pub use self::access::{lacks_permissions, make_private_folder, make_public, restrict_to_owner};
 use super::DiskSpace;
 
 /// The name of the node's service, and of its rule in the firewall.
@@ -121,7 +121,7 @@ pub fn is_foreground() -> bool {
     io::stdin().is_terminal()
 }
 
-/// Options for a new file, which is as private as its folder until [`shut_out_others`].
+/// Options for a new file, which is as private as its folder until [`restrict_to_owner`].
 #[must_use]
 pub fn private_file() -> OpenOptions {
     File::options()
@@ -133,13 +133,14 @@ pub fn open_folder(path: &Path) -> io::Result<File> {
 }
 
 /// Returns `refusal`: Windows has no weaker sync to fall back to.
-pub fn sync_weakly(_: &File, refusal: io::Error) -> io::Result<()> {
+pub fn sync_fallback(_: &File, refusal: io::Error) -> io::Result<()> {
     Err(refusal)
 }
 
 /// Makes a folder's entries durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    let folder = when_free(|| File::options().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(folder))?;
+    let folder =
+        retry_while_locked(|| File::options().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(folder))?;
     match folder.sync_all() {
         // Network shares do not support this.
         Err(error) if is_among(&error, &[ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED]) => Ok(()),
@@ -161,7 +162,7 @@ pub fn is_in_use(error: &io::Error) -> bool {
 
 /// Runs an operation that opens, renames or removes a file, and retries it for two seconds while the file is locked.
 /// "Access denied" is retried too, since a virus scanner can cause it.
-pub fn when_free<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry_while_locked<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for pause in (1..=LONGEST_PAUSE).map(Duration::from_millis) {
         match change() {
             Err(error) if is_in_use(&error) || is_among(&error, &[ERROR_ACCESS_DENIED]) => std::thread::sleep(pause),
@@ -215,7 +216,7 @@ pub fn prepare_plain_socket(socket: &UdpSocket) -> Option<io::Result<()>> {
 
 /// Returns whether an error from receiving on a UDP socket concerns only one packet: an earlier one met a closed port
 /// or ran out of hops, or this one is too long.
-pub fn concerns_one_packet(error: &io::Error) -> bool {
+pub fn is_transient_receive_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(WSAECONNRESET | WSAENETRESET | WSAEMSGSIZE))
 }
 
@@ -281,8 +282,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         let mut scanner = Some(File::options().write(true).create_new(true).share_mode(0).open(&path).unwrap());
-        when_free(|| File::open(&path).inspect_err(|error| assert!(is_in_use(error) && scanner.take().is_some())))
-            .unwrap();
+        retry_while_locked(|| {
+            File::open(&path).inspect_err(|error| assert!(is_in_use(error) && scanner.take().is_some()))
+        })
+        .unwrap();
         assert!(scanner.is_none() && is_same_disk(&path, folder.path()) && disk_space(&path).unwrap().total > 0);
     }
 

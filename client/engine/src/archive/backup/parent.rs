@@ -97,7 +97,7 @@ pub(super) fn is_removed(local_path: &Path) -> bool {
 
 /// Returns the local path for a key of a snapshot.
 pub(super) fn place_of(key: &[u8]) -> PathBuf {
-    names::local(key).unwrap_or_else(|| Path::new("/").join(names::holdable(key.strip_suffix(b"/").unwrap_or(key))))
+    names::local(key).unwrap_or_else(|| Path::new("/").join(names::to_safe_name(key.strip_suffix(b"/").unwrap_or(key))))
 }
 
 /// Scans the parent's entries in step with the walk.

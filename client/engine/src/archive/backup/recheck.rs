@@ -30,7 +30,7 @@ use crate::archive::walk::Found;
 use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
 use crate::local::state_file::StateFile;
-use crate::os::metadata::{lstat, renumbers, traces_writes};
+use crate::os::metadata::{has_reliable_ctime, lstat, renumbers};
 use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, simulated};
 use crate::session::{Reader, SessionError, is_loss};
 use crate::vault::attributes::{Attributes, Provenance};
@@ -333,7 +333,7 @@ impl<'a> Rechecks<'a> {
             WriteTrace::Unknown
         } else if !is_untouched || !self.had_rested(old) {
             WriteTrace::Likely
-        } else if simulated::traces_writes(found.place()).unwrap_or_else(|| traces_writes(found.place()))
+        } else if simulated::has_reliable_ctime(found.place()).unwrap_or_else(|| has_reliable_ctime(found.place()))
             && !self.is_costly(found)
         {
             WriteTrace::RuledOut

@@ -178,7 +178,7 @@ impl Places {
     /// target does not end in the same names as the top key, so that no local folder corresponds.
     pub(super) fn above_target(&self, key: &[u8]) -> Option<PathBuf> {
         let rest = self.root.key.strip_prefix(key).filter(|rest| !rest.is_empty())?;
-        let rest = PathBuf::from(&names::holdable(rest));
+        let rest = PathBuf::from(&names::to_safe_name(rest));
         let target = std::path::absolute(&self.root.local_path).unwrap_or_default();
         let folder = if target.ends_with(&rest) { target.ancestors().nth(rest.components().count()) } else { None };
         Some(folder.map(PathBuf::from).unwrap_or_default())
@@ -190,7 +190,7 @@ impl Places {
         if let Some((_, local_path)) = level.last.as_ref().filter(|(last, _)| last == key) {
             return Ok(local_path.clone());
         }
-        let mut name = names::holdable(path::name(key)).into_owned();
+        let mut name = names::to_safe_name(path::name(key)).into_owned();
         let is_node_file = |&own: &&str| name == own || (names::IGNORES_CASE && name.eq_ignore_ascii_case(own));
         if level.has_node && NAMES.iter().chain([&CLUSTER_KEY]).any(is_node_file) {
             return Err(FileError::InUse(level.local_path.clone()));

@@ -105,7 +105,7 @@ pub(crate) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> io::Resu
 
 /// Shortens a path that exceeds the system's limit, by going through its folder's descriptor. Keep the returned folder
 /// open while the path is used.
-pub(crate) fn short_way(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
+pub(crate) fn shorten_path(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
     let (Some(folder), Some(name), PATH_LIMIT..) = (path.parent(), path.file_name(), path.as_os_str().len()) else {
         return Ok((path, None));
     };
@@ -127,7 +127,7 @@ pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
     if path.symlink_metadata().is_err() {
         return std::os::unix::fs::symlink(target, path);
     }
-    let (temporary, _folder) = short_way(path.with_file_name(format!(".potluck-{}", std::process::id())))?;
+    let (temporary, _folder) = shorten_path(path.with_file_name(format!(".potluck-{}", std::process::id())))?;
     // An earlier process with the same id may have left one.
     let _ = std::fs::remove_file(&temporary);
     std::os::unix::fs::symlink(target, &temporary)?;
@@ -200,7 +200,7 @@ pub(crate) fn list(folder: &Path) -> io::Result<std::fs::ReadDir> {
 }
 
 /// Whether a name in a folder is a system file that every disk has and that nobody can read. Only Windows has those.
-pub(crate) fn is_systems_own(_: &Path, _: &OsStr) -> bool {
+pub(crate) fn is_system_file(_: &Path, _: &OsStr) -> bool {
     false
 }
 

@@ -117,7 +117,7 @@ pub(crate) fn renumbers(path: &Path) -> bool {
 
 /// Whether no program can write to a file at `path` without giving it a new change time.
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
-pub(crate) fn traces_writes(path: &Path) -> bool {
+pub(crate) fn has_reliable_ctime(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
 }
 

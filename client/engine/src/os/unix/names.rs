@@ -14,7 +14,7 @@ pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
 
 /// Returns a name that this system can hold for a stored name, or for several with slashes between them.
 #[must_use]
-pub fn holdable(names: &[u8]) -> Cow<'_, OsStr> {
+pub fn to_safe_name(names: &[u8]) -> Cow<'_, OsStr> {
     decoded(names)
 }
 

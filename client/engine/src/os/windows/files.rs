@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf, Prefix};
 use std::time::SystemTime;
 
 use potluck_sys::os::windows::verbatim;
-use potluck_sys::os::{canonical, shut_out_others, when_free};
+use potluck_sys::os::{canonical, restrict_to_owner, retry_while_locked};
 
 use super::metadata::{fstat, lstat, set_mode};
 use crate::os::{FileAt, FileIdentity, FileMetadata};
@@ -86,7 +86,7 @@ pub(crate) fn read_cached(_: &File, _: &mut [u8], _: u64) -> io::Result<()> {
 }
 
 /// Returns the path unchanged. Windows allows paths eight times as long as a key.
-pub(crate) fn short_way(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
+pub(crate) fn shorten_path(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
     Ok((path, None))
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     fs::create_dir(path)?;
     // A share's server knows this user under another id, so restricting access would lock the user out.
     let is_local = || canonical(path).is_ok_and(|real| !real.as_os_str().as_encoded_bytes().starts_with(br"\\"));
-    if mode & 0o077 == 0 && is_local() { shut_out_others(path) } else { Ok(()) }
+    if mode & 0o077 == 0 && is_local() { restrict_to_owner(path) } else { Ok(()) }
 }
 
 /// Most users may not create links, so an existing file is removed only once the new link exists.
@@ -132,7 +132,7 @@ pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
     if is_read_only {
         set_mode(to, 0o600)?;
     }
-    when_free(|| fs::rename(from, to)).inspect_err(|_| _ = is_read_only.then(|| set_mode(to, 0o400)))
+    retry_while_locked(|| fs::rename(from, to)).inspect_err(|_| _ = is_read_only.then(|| set_mode(to, 0o400)))
 }
 
 /// A handle that has written sets the modification time when it is closed, unless a time was set through it.
@@ -176,7 +176,7 @@ pub(crate) fn list(folder: &Path) -> io::Result<fs::ReadDir> {
     verbatim(folder)?.read_dir()
 }
 
-pub(crate) fn is_systems_own(folder: &Path, name: &OsStr) -> bool {
+pub(crate) fn is_system_file(folder: &Path, name: &OsStr) -> bool {
     folder.parent().is_none() && SYSTEM_FILES.iter().any(|own| name.eq_ignore_ascii_case(own))
 }
 

@@ -139,11 +139,11 @@ pub(crate) fn kind(metadata: &Metadata) -> Kind {
 
 /// FAT and exFAT number a file by its position on the disk.
 pub(crate) fn renumbers(path: &Path) -> bool {
-    potluck_sys::os::lacks_modes(path)
+    potluck_sys::os::lacks_permissions(path)
 }
 
 /// Returns false, because a program can set the change time too.
-pub(crate) fn traces_writes(_: &Path) -> bool {
+pub(crate) fn has_reliable_ctime(_: &Path) -> bool {
     false
 }
 

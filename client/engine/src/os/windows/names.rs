@@ -18,7 +18,7 @@ pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
 
 /// Escapes what Windows cannot hold in a stored name, or in several with slashes between them.
 #[must_use]
-pub fn holdable(names: &[u8]) -> Cow<'_, OsStr> {
+pub fn to_safe_name(names: &[u8]) -> Cow<'_, OsStr> {
     OsString::from_wide(&Vec::from_iter(names.split(|byte| *byte == b'/').map(safe)).join(&u16::from(b'/'))).into()
 }
 
@@ -53,15 +53,15 @@ pub fn local(key: &[u8]) -> Option<PathBuf> {
         [letter @ b'A'..=b'Z'] => PathBuf::from(format!(r"{}:\", char::from(*letter))),
         b"UNC" => OsString::from_iter([
             r"\\".as_ref(),
-            &*holdable(names.next()?),
+            &*to_safe_name(names.next()?),
             r"\".as_ref(),
-            &*holdable(names.next()?),
+            &*to_safe_name(names.next()?),
             r"\".as_ref(),
         ])
         .into(),
         _ => return None,
     };
-    path.extend(names.map(holdable));
+    path.extend(names.map(to_safe_name));
     Some(path)
 }
 
@@ -85,6 +85,6 @@ mod tests {
         assert_eq!(local(b"UNC/./pipe/a").unwrap(), Path::new(r"\\%2E\pipe\a"));
         // The standard library does not promise this encoding.
         let lone = OsString::from_wide(&[97, 0xd800]);
-        assert!(*stored(lone.as_ref()) == *b"a\xed\xa0\x80" && holdable(b"a\xed\xa0\x80") == lone);
+        assert!(*stored(lone.as_ref()) == *b"a\xed\xa0\x80" && to_safe_name(b"a\xed\xa0\x80") == lone);
     }
 }

@@ -153,7 +153,8 @@ impl<'a> History<'a> {
 
     /// Moves a guest's state to the owner's newest live set, which may not list the guest's stripes.
     pub(in crate::session) async fn follow_owners(self, joined: &mut Joined, heads: &[SignedHead]) {
-        let owners: Vec<LiveSetPosition<'_>> = heads.iter().filter(|head| !head.is_guests()).map(LiveSetPosition::of).collect();
+        let owners: Vec<LiveSetPosition<'_>> =
+            heads.iter().filter(|head| !head.is_guests()).map(LiveSetPosition::of).collect();
         let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.live_set);
         if newest != joined.live_set && newest.0 >= joined.live_set.0 {
             joined.live_set = newest;

@@ -165,7 +165,7 @@ impl Relocate for TreeLinker<'_> {
         matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.leaving.contains(stripe))
     }
 
-    fn leaves_object(&self, pointer: &PendingPointer) -> bool {
+    fn must_move_object(&self, pointer: &PendingPointer) -> bool {
         self.leaves(pointer) || matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.lost.contains(stripe))
     }
 

@@ -782,7 +782,7 @@ impl NodeStore for Upload {
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
         let id = object.id(self.sealer.keys());
-        let kept = if object.is_spine() { LaneKind::Metadata } else { LaneKind::Data };
+        let kept = if object.needs_extra_parity() { LaneKind::Metadata } else { LaneKind::Data };
         // Move a small amount of data into the new metadata stripe.
         if kept == LaneKind::Metadata
             && self.metadata.packer.open_len() == 0

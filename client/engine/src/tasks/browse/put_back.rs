@@ -67,7 +67,7 @@ impl PutBack<'_> {
     pub async fn target(&self, key: &[u8], entry: &Entry) -> Result<PathBuf, &'static str> {
         let local_path = match self.placing {
             _ if path::check_key(key).is_err() => return Err("this is no name of a file"),
-            Placing::Into(folder) => folder.join(names::holdable(path::name(key))),
+            Placing::Into(folder) => folder.join(names::to_safe_name(path::name(key))),
             _ if !self.source.has_places(self.session) => return Err(NO_ORIGINAL_PATH),
             _ => names::local(&self.source.current_key(&Bytes::copy_from_slice(key))).ok_or(NO_ORIGINAL_PATH)?,
         };

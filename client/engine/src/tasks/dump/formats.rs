@@ -109,7 +109,7 @@ impl Archive for Tar {
         let named = |(name, value)| Some((format!("SCHILY.xattr.{}", std::str::from_utf8(name).ok()?), value));
         pax_extensions.extend(attributes.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).filter_map(named));
         self.builder.append_pax_extensions(pax_extensions.iter().map(|(name, value)| (&name[..], *value)))?;
-        let path = names::holdable(key);
+        let path = names::to_safe_name(key);
         match link {
             Some(target) => self.builder.append_link(&mut header, path, OsStr::from_bytes(target))?,
             None => self.builder.append_data(&mut header, path, body)?,

@@ -62,7 +62,7 @@ fn relocate_subtree<'a, S: Relocate + Send>(
             }
         };
 
-        let mut moved = !is_enough && store.leaves_object(&old.pointer);
+        let mut moved = !is_enough && store.must_move_object(&old.pointer);
         match &mut loaded.items {
             Items::Children(children) => {
                 for (_, child) in children {

@@ -39,14 +39,14 @@ pub fn is_open_to_others(path: &Path) -> io::Result<bool> {
 
 /// Whether a folder's file system has no access lists, as FAT and exFAT.
 #[must_use]
-pub fn lacks_modes(folder: &Path) -> bool {
+pub fn lacks_permissions(folder: &Path) -> bool {
     open_folder(folder).and_then(|folder| calls::volume(&folder)).is_ok_and(|volume| !volume.has_access_lists)
 }
 
 /// Denies other users access to a new file. In a private folder the file keeps its inherited list, which may admit the
 /// service.
-pub fn shut_out_others(path: &Path) -> io::Result<()> {
-    if lacks_modes(path) || !is_open_to_others(path)? {
+pub fn restrict_to_owner(path: &Path) -> io::Result<()> {
+    if lacks_permissions(path) || !is_open_to_others(path)? {
         return Ok(());
     }
     calls::set_access(verbatim(path)?.as_os_str(), SE_FILE_OBJECT, &only_for(&[&user()?, OWNER]))
@@ -54,7 +54,7 @@ pub fn shut_out_others(path: &Path) -> io::Result<()> {
 
 /// Creates a folder and its missing parents, closed to other users. One that exists stays as it is.
 pub fn make_private_folder(folder: &Path) -> io::Result<()> {
-    if folder.is_dir() { Ok(()) } else { fs::create_dir_all(folder).and_then(|()| shut_out_others(folder)) }
+    if folder.is_dir() { Ok(()) } else { fs::create_dir_all(folder).and_then(|()| restrict_to_owner(folder)) }
 }
 
 /// Lets every user read a file, if its file system has access lists.
@@ -68,7 +68,7 @@ pub fn reserve_folder(folder: &Path, users: &[&str]) -> io::Result<()> {
     let folder = verbatim(folder)?;
     let maker = user()?;
     fs::create_dir_all(&folder)?;
-    if lacks_modes(&folder) {
+    if lacks_permissions(&folder) {
         return Ok(());
     }
     let found = calls::security(&folder)?;
@@ -85,7 +85,7 @@ pub(super) fn lend_event(name: &str) -> io::Result<()> {
 }
 
 /// Lets a user start and stop the node's service. Everyone may query it, and only administrators may change it.
-pub fn lend_service(user: &str) -> io::Result<()> {
+pub fn grant_service_control(user: &str) -> io::Result<()> {
     let query = "CCLCSWLORC";
     let manage = "DCRPWPDTCRSDWDWO";
     let list = format!("D:P(A;;{query}{manage};;;SY)(A;;{query}{manage};;;BA)(A;;{query};;;AU)(A;;RPWP;;;{user})");
