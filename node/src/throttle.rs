@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use potluck_net::Rate;
+use potluck_proto::time_units::DAY_MS;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::context::NodeContext;
@@ -19,7 +20,7 @@ use crate::policy::budget::{background_cost, seek_pause};
 pub const PAUSE: &str = "pause";
 
 /// The longest pause that a node honours, in milliseconds. Its peers rely on its repairs.
-pub const LONGEST_PAUSE_MS: u64 = 86_400_000;
+pub const LONGEST_PAUSE_MS: u64 = DAY_MS;
 
 /// How often paused work checks whether the pause is over.
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_secs(2);

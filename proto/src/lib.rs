@@ -42,6 +42,7 @@ mod signed;
 pub mod stripe;
 pub mod sync;
 pub mod text;
+pub mod time_units;
 pub mod vault_policy;
 pub mod verdict;
 pub mod vote;

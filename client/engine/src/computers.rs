@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use potluck_proto::cert::Rights;
 use potluck_proto::id::DeviceId;
+use potluck_proto::time_units::DAY_MS;
 
 use self::facts::{BackupFacts, series_of, signer_of};
 pub use self::losses::recent_losses;
@@ -28,8 +29,6 @@ use self::notes::Notes;
 pub use self::notes::{AgentRule, LargeLoss, Note};
 pub use self::wish::{Consent, Keep, Wish};
 use crate::session::{Device, ListedSnapshot, Session, SessionError, State, is_loss};
-
-pub(crate) const DAY_MS: u64 = 86_400_000;
 
 /// How long a deleted file stays in the backups: 90 days, and one more for a clock that is slightly wrong.
 pub(crate) const VANISHED_MS: u64 = 91 * DAY_MS;

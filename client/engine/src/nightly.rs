@@ -19,6 +19,8 @@ mod settings;
 mod spreading;
 mod step;
 
+use potluck_proto::time_units::{HOUR_MS, MINUTE_MS};
+
 pub use self::cause::Cause;
 pub use self::files::{AgentError, AgentFile};
 pub use self::journal::{Journal, Outcome, Run, StuckStep};
@@ -34,10 +36,6 @@ pub use self::spreading::{awaits_friends, nightly_vault, to_spread, waits_for_fi
 pub use self::step::{Done, Ending, StepId, StepKind};
 use crate::local::home::VaultFolder;
 use crate::session::SessionError;
-
-pub(crate) const MINUTE_MS: u64 = 60_000;
-pub(crate) const HOUR_MS: u64 = 60 * MINUTE_MS;
-pub(crate) const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Returns the folder of the strongest key that needs no passphrase: the vault's own, or else its nightly device's.
 pub fn unattended(vault: &VaultFolder) -> Result<VaultFolder, SessionError> {

@@ -13,6 +13,7 @@ use potluck_proto::head::SignedHead;
 use potluck_proto::human::Span;
 use potluck_proto::id::VaultId;
 use potluck_proto::notice::{Channel, Notice, Targets};
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_sys::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,9 +30,9 @@ const STATE_FILE: &str = "watches.seen";
 /// How often the operator's file is read.
 const READ_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest time between two checks of a vault.
-const CHECK_INTERVAL_MS: u64 = 3_600_000;
+const CHECK_INTERVAL_MS: u64 = HOUR_MS;
 /// The time after which a notification is repeated.
-const REMINDER_MS: u64 = 7 * 86_400_000;
+const REMINDER_MS: u64 = 7 * DAY_MS;
 
 /// The settings of one watched vault.
 #[derive(Clone, Serialize, Deserialize)]

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use potluck_proto::time_units::HOUR_MS;
+
 /// The length of the cycle in hours. The first is a disk hour. A day is no multiple of it, so every time of day gets
 /// its turn.
 pub(crate) const ONE_IN: u32 = 5;
@@ -13,7 +15,6 @@ pub(crate) const ONE_IN: u32 = 5;
 /// The time between two saves of routine state during a disk hour.
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(1200);
 
-const HOUR_MS: u64 = 3_600_000;
 const PERIOD_MS: u64 = ONE_IN as u64 * HOUR_MS;
 
 /// Returns whether this wall-clock time lies in a disk hour.

@@ -8,6 +8,7 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::id::{Digest, VaultId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
+use potluck_proto::time_units::DAY_MS;
 use potluck_sys::executor::Executor;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -307,7 +308,6 @@ async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
 /// An older record holds the end of its trash time. With a shorter `trash_time`, the start is days in the future.
 #[tokio::test]
 async fn the_trash_sets_the_running_time_only_where_that_is_lost() {
-    const DAY_MS: u64 = 86_400_000;
     for (written, days) in [(Some(DAY_MS), 1), (None, 6)] {
         let folder = tempfile::tempdir().unwrap();
         let fill = |store: &SegmentStore| {

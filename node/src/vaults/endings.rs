@@ -144,9 +144,9 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, Count>, DecodeError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use potluck_proto::time_units::DAY_MS;
 
-    const DAY_MS: u64 = 86_400_000;
+    use super::*;
 
     fn vault(number: u8) -> VaultId {
         VaultId([number; 32])

@@ -18,6 +18,7 @@ use mainline::Id;
 use mainline::async_dht::AsyncDht;
 use potluck_proto::advertisement::is_global;
 use potluck_proto::human::Address;
+use potluck_proto::time_units::DAY_MS;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
@@ -38,8 +39,6 @@ const MAX_ANSWERS: usize = 256;
 
 /// Most addresses that a search returns.
 const MAX_HINTS: usize = 8;
-
-const DAY_MS: u64 = 86_400_000;
 
 /// Why the DHT cannot be used now.
 #[derive(Debug, thiserror::Error)]

@@ -11,6 +11,7 @@ use crate::id::{DeviceId, NodeId, VaultId};
 use crate::key::SecretKey;
 use crate::name::NodeName;
 use crate::text::same_name;
+use crate::time_units::DAY_MS;
 
 /// The first bytes of the made-up device id. Finding a real key that begins with them takes 2^56 steps.
 const TAG: &[u8; 7] = b"machine";
@@ -20,7 +21,7 @@ const NODE_PREFIX: usize = 16;
 
 /// A recovery phrase admits at most one node in this time. A node that was reported lost can come back, so any member
 /// could otherwise bring in a majority.
-const MIN_SUCCESSION_INTERVAL_MS: u64 = 365 * 86_400_000;
+const MIN_SUCCESSION_INTERVAL_MS: u64 = 365 * DAY_MS;
 
 /// What has happened to a reported node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

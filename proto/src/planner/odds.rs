@@ -11,6 +11,7 @@ use super::{Planner, fits, for_shards, losses_survived};
 use crate::member::MemberTable;
 use crate::scheme::stripes_of_file;
 use crate::stripe::Scheme;
+use crate::time_units::DAY_MS;
 use crate::wire::StatusReply;
 
 /// The bytes per second that a residential uplink is assumed to send, until a rate is measured: 20 Mbit/s.
@@ -22,7 +23,6 @@ pub(super) const TOLD_APART: usize = 200;
 /// The assumed annual failure rate of a node, which is 2 % a month.
 const ANNUAL_FAILURE_RATE: f64 = 0.2424;
 
-const DAY_MS: u64 = 86_400_000;
 const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 
 /// How long repair is assumed to wait for an absent node. The rebuild is then assumed to take at least a day.

@@ -125,8 +125,9 @@ async fn has_reopened_child(
 
 #[cfg(test)]
 mod tests {
+    use potluck_proto::time_units::DAY_MS;
+
     use super::*;
-    use crate::computers::DAY_MS;
     use crate::vault::snapshot::Snapshot;
 
     /// Each earlier backup has its day and its paths.

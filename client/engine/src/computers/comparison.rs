@@ -8,8 +8,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 use potluck_proto::id::ChunkId;
+use potluck_proto::time_units::DAY_MS;
 
-use super::DAY_MS;
 use super::coverage::{Coverage, any_covers};
 use crate::known_paths::{comes_and_goes, is_precious};
 use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};

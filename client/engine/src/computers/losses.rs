@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
+use potluck_proto::time_units::DAY_MS;
 
+use super::VANISHED_MS;
 use super::baselines::{before_exclusions, by_paths, has_folder, reopened_folders};
 use super::comparison::{BackupPair, LossScope, StandIns, large_loss, large_loss_in_move};
 use super::coverage::Coverage;
 use super::facts::{lineage_of, setup_in, signer_of};
 use super::notes::{LargeLoss, Notes};
-use super::{DAY_MS, VANISHED_MS};
 use crate::human;
 use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
 use crate::vault::path;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::io;
 
 use potluck_proto::id::Digest;
+use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::policy::Effect;
 use super::problem::Problem;
 use crate::local::home::VaultFolder;
 use crate::local::state_file::StateFile;
-use crate::nightly::DAY_MS;
 
 /// An ongoing problem reappears after this time, or after its reminder interval if that is longer.
 const ONGOING_DISMISSAL_MS: u64 = 31 * DAY_MS;

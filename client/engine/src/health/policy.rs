@@ -2,9 +2,10 @@
 //! the agent sends a notification. A test checks that manual/reference/problems.md matches this table.
 
 use potluck_proto::notice::Urgency;
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
 
-use crate::nightly::{Cause, DAY_MS, HOUR_MS};
+use crate::nightly::Cause;
 
 /// A scheduled backup is overdue after this time, which allows a computer to sleep through one night. The alert
 /// `PotluckBackupOverdue` uses the same time.

@@ -11,13 +11,14 @@ mod upkeep;
 
 use std::time::Duration;
 
+use potluck_proto::time_units::DAY_MS;
+
 use super::facts::Status;
 use super::policy::{OVERDUE_MS, ProblemKind};
 use super::problem::{Problem, Witness};
 use crate::human;
 use crate::local::home::{DEFAULT_VAULT, VaultFolder};
 use crate::message::Remedy;
-use crate::nightly::DAY_MS;
 
 type Rule = fn(&Status, &mut ProblemList<'_>);
 

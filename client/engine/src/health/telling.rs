@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::notice::{Channel, Notice, Targets, Urgency};
 use potluck_proto::text::gauges::{Gauges, label};
+use potluck_proto::time_units::{HOUR_MS, MINUTE_MS};
 use potluck_proto::verdict::Answer;
 use serde::{Deserialize, Serialize};
 
 use super::facts::Status;
 use super::policy::{Effect, ProblemKind};
 use super::problem::{Problem, Witness};
-use crate::nightly::{AgentFile, Cause, HOUR_MS, Journal, MINUTE_MS, Outcome};
+use crate::nightly::{AgentFile, Cause, Journal, Outcome};
 
 /// The interval between two surveys.
 const SURVEY_INTERVAL_MS: u64 = 6 * HOUR_MS;

@@ -11,6 +11,7 @@ use potluck_proto::notice::Channel;
 use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::gauges::{Gauges, label};
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
 use potluck_proto::wire::{Short, StatusReply};
 use serde_json::{Value, json};
@@ -23,7 +24,7 @@ use crate::cluster::NodeStatus;
 use crate::computers::ComputerRecord;
 use crate::local::catalog::fault::CatalogFault;
 use crate::local::recovery::RecoveryStanding;
-use crate::nightly::{DAY_MS, HOUR_MS, Journal, Record, StepKind, StuckStep};
+use crate::nightly::{Journal, Record, StepKind, StuckStep};
 use crate::session::Quota;
 use crate::tasks::deletions::LargeDeletion;
 

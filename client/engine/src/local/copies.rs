@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
@@ -17,9 +18,6 @@ use crate::disks::{DiskKind, MountedDisks};
 
 /// Most other disks that are remembered for one path.
 const MAX_OTHER_DISKS: usize = 16;
-
-const HOUR_MS: u64 = 3_600_000;
-const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The status of one copy. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

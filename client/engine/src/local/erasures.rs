@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use potluck_proto::id::Digest;
+use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
@@ -12,7 +13,7 @@ use super::state_file::StateFile;
 use crate::vault::snapshot::Identity;
 
 /// How long a replaced snapshot is remembered. No alarm looks further back.
-const REMEMBERED_MS: u64 = 400 * 86_400_000;
+const REMEMBERED_MS: u64 = 400 * DAY_MS;
 
 /// The contents of `erasures.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

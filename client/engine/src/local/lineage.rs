@@ -6,6 +6,7 @@
 
 use std::io;
 
+use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
@@ -13,7 +14,7 @@ use super::state_file::StateFile;
 use crate::vault::setup::Trail;
 
 /// A twin that has not backed up for this many milliseconds counts as out of use.
-const TWIN_LIFE_MS: u64 = 30 * 86_400_000;
+const TWIN_LIFE_MS: u64 = 30 * DAY_MS;
 
 /// Another computer that backs up with this one's key. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::{AgentFile, Cause, Done, StepKind};
@@ -166,9 +167,8 @@ impl Journal {
             self.failures = self.failures.saturating_sub(1);
         }
         if outcome.is_good() && outcome != Outcome::Nothing {
-            self.good_ms.retain(|ms| {
-                now_ms.abs_diff(*ms) < 31 * super::DAY_MS && ms / super::HOUR_MS != now_ms / super::HOUR_MS
-            });
+            self.good_ms
+                .retain(|ms| now_ms.abs_diff(*ms) < 31 * DAY_MS && ms / super::HOUR_MS != now_ms / super::HOUR_MS);
             self.good_ms.push(now_ms);
         }
         self.runs.pop_if(|last| last.outcome == outcome && !outcome.is_good());

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use potluck_proto::time_units::{DAY_MS, HOUR_MS, MINUTE_MS};
 use serde::{Deserialize, Serialize};
 
-use super::{DAY_MS, HOUR_MS, Journal, MINUTE_MS, Outcome, Settings};
+use super::{Journal, Outcome, Settings};
 use crate::exit::ExitCode;
 use crate::os::simulated;
 

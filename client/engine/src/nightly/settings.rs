@@ -10,11 +10,11 @@ use potluck_proto::human::Span;
 use potluck_proto::notice::Targets;
 use potluck_proto::text::complaint;
 use potluck_proto::text::toml::set;
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, AgentError, at};
-use super::{DAY_MS, HOUR_MS};
 use crate::dates::time_of_day;
 use crate::local::home::VaultFolder;
 use crate::tasks::housekeeping::Keep;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_proto::sync::Mutex;
+use potluck_proto::time_units::DAY_MS;
 use tokio::time::Instant;
 
 use super::Recovery;
@@ -32,7 +33,6 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Offline nodes and absent disks block the backups until the recovery has tried on this many days without progress.
 const MAX_WAITING_DAYS: usize = 7;
-const DAY_MS: u64 = 86_400_000;
 
 /// The temporary reasons why files are missing.
 #[derive(Default)]

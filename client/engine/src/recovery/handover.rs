@@ -5,6 +5,7 @@
 //! meanwhile.
 
 use potluck_proto::cert::Revocation;
+use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::computers::LostComputer;
@@ -12,7 +13,7 @@ use crate::computers::note_successor;
 use crate::session::{Session, SessionError};
 
 /// The old computer is retired after this many milliseconds, even without its last backup.
-const HANDOVER_TIMEOUT_MS: u64 = 30 * 86_400_000;
+const HANDOVER_TIMEOUT_MS: u64 = 30 * DAY_MS;
 
 /// The saved state of that wait.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::absent_disks::AbsentFolder;
@@ -24,7 +25,7 @@ use crate::vault::path;
 use crate::vault::setup::Trail;
 
 /// A large loss is reported if it was found at most this many milliseconds before the last backup.
-const RECENT_MS: u64 = 30 * 86_400_000;
+const RECENT_MS: u64 = 30 * DAY_MS;
 
 /// One backed-up path, and the snapshot that it is restored from.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 
 use potluck_proto::clocks::judge;
 use potluck_proto::sync::Mutex;
+use potluck_proto::time_units::DAY_MS;
 use tokio::time::Instant;
 
 use crate::cluster::WallClock;
@@ -17,7 +18,7 @@ const CONFIRMING_NODES: usize = 3;
 const DECIDING_NODES: usize = 15;
 
 /// The largest offset from a node's clock that is tolerated: one day.
-const MAX_OFFSET_MS: u64 = 86_400_000;
+const MAX_OFFSET_MS: u64 = DAY_MS;
 
 fn is_excessive(ahead_ms: &i64) -> bool {
     ahead_ms.unsigned_abs() > MAX_OFFSET_MS

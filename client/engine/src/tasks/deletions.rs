@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use potluck_proto::time_units::DAY_MS;
 use potluck_proto::vault_policy::DEFAULT_DELAY;
 use serde::Serialize;
 
@@ -19,7 +20,6 @@ use crate::{dates, human};
 
 /// The sample has the last commit of each day, plus this many of the newest and of the longest-lived commits.
 const EXTRA_SAMPLES: usize = 8;
-const DAY_MS: u64 = 86_400_000;
 
 /// Counting stops at this many lost files, which is a large loss in any vault.
 const MAX_COUNTED_FILES: usize = 5000;

@@ -16,9 +16,10 @@ mod thinning;
 mod versions;
 mod watching;
 
+use potluck_proto::time_units::DAY_MS;
+
 pub use self::chores::{Adoption, Chores};
 use super::{Observer, TaskError};
-use crate::computers::DAY_MS;
 #[doc(inline)]
 pub use crate::computers::Keep;
 use crate::session::{OwnClock, Session};

@@ -2,6 +2,7 @@
 //! is weaker than the one that new data gets. The caller then runs a prune to free the old stripes.
 
 use potluck_proto::planner::is_worth_recoding;
+use potluck_proto::time_units::HOUR_MS;
 use serde::Serialize;
 
 use super::{Notice, Observer, TaskError, waiting};
@@ -11,7 +12,7 @@ use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer
 
 /// A nightly recode stops after this long, so that it does not delay the next backup. The limit is in wall-clock time,
 /// so a laptop that sleeps meanwhile stops soon after it wakes.
-const NIGHTLY_TIME_LIMIT_MS: u64 = 16 * 3_600_000;
+const NIGHTLY_TIME_LIMIT_MS: u64 = 16 * HOUR_MS;
 
 /// A planned recode: the weak stripes of a vault, as of the last scan.
 pub struct Recode<'a> {

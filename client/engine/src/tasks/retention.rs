@@ -6,12 +6,10 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 
 use super::tags::{each_tag, has_tag};
 use crate::dates::{Within, utc};
-
-const HOUR_MS: u64 = 3_600_000;
-const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// A gap this long between two snapshots suggests a wrong clock.
 const CLOCK_JUMP_MS: u64 = 5 * 365 * DAY_MS;

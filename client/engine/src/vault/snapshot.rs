@@ -7,6 +7,7 @@ use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ChunkId, DeviceId};
 use potluck_proto::text::clip;
+use potluck_proto::time_units::HOUR_MS;
 
 use super::commit::HOST_LIMIT;
 use super::entry::{ChunkRef, Content, ENTRY_LIMIT, Entry, Kind};
@@ -28,7 +29,7 @@ pub const TAGS_LIMIT: usize = 64;
 pub const TAG_LIMIT: usize = 100;
 
 /// A snapshot dated more than this far ahead, in milliseconds, comes from a wrong clock.
-const MAX_CLOCK_LEAD_MS: u64 = 24 * 3_600_000;
+const MAX_CLOCK_LEAD_MS: u64 = 24 * HOUR_MS;
 
 /// Hexadecimal digits of an id that are in a snapshot's key.
 const KEY_DIGITS: usize = 16;

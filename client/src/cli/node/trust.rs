@@ -13,11 +13,10 @@ use potluck_proto::club::Change;
 use potluck_proto::human::Span;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
+use potluck_proto::time_units::DAY_MS;
 
 use super::club::{agrees, show_first};
 use super::{DONE, Own, StateArgs};
-
-const DAY_MS: u64 = 86_400_000;
 
 /// Options of `confirm`.
 #[derive(Debug, Args)]

@@ -9,12 +9,13 @@ use potluck_node::monitoring::stale_backups::{WATCHES, Watch, read};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
 use potluck_proto::notice::{Channel, Targets};
+use potluck_proto::time_units::DAY_MS;
 use potluck_sys::durable;
 
 use super::{DONE, Own, vaults};
 
 /// How long a vault may store nothing before a notification is sent, unless `--after` is given.
-const DEFAULT_AFTER_MS: u64 = 3 * 86_400_000;
+const DEFAULT_AFTER_MS: u64 = 3 * DAY_MS;
 
 /// Options of `watch`.
 #[derive(Debug, Args)]

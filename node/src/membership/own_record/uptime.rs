@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::sync::Mutex;
+use potluck_proto::time_units::DAY_MS;
 use potluck_sys::durable;
 
 const FILE: &str = "attendance";
-
-const DAY_MS: u64 = 86_400_000;
 
 /// No figure is published before this much time was measured, and one sample counts for no more.
 const WEEK_MS: u64 = 7 * DAY_MS;

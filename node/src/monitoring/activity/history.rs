@@ -4,6 +4,7 @@
 
 use std::io::{self, BufReader, Read};
 
+use potluck_proto::time_units::HOUR_MS;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of hours kept: two days.
@@ -14,8 +15,6 @@ const EVENTS: usize = 100;
 
 /// The longest file, in bytes: several times what the longest events fill.
 const FILE_LIMIT: u64 = 1 << 20;
-
-const HOUR_MS: u64 = 3_600_000;
 
 /// The hours and the events with their times, oldest first.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -12,13 +12,14 @@ use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::{HEAD_LIMIT, SignedHead};
 use potluck_proto::id::DeviceId;
+use potluck_proto::time_units::DAY_MS;
 use potluck_proto::wire;
 
 /// The maximum size of a timeline's heads in bytes, which is about 600 typical heads.
 const MAX_BYTES: usize = 256 << 10;
 
 /// Beyond this age, twice the default grace period, a head is kept only to cover its part of the timeline.
-const RECENT_MS: u64 = 60 * 86_400_000;
+const RECENT_MS: u64 = 60 * DAY_MS;
 
 /// The value of a time that has not come yet.
 const NOT_YET: u64 = u64::MAX;

@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::time_units::DAY_MS;
 use potluck_sys::durable;
 
 const FILE: &str = "shares";
@@ -14,8 +15,6 @@ const VERSION: u16 = 1;
 
 /// The maximum number of entries in each list of the file.
 const ENTRIES_LIMIT: usize = 1 << 20;
-
-const DAY_MS: u64 = 86_400_000;
 
 /// A member's contribution falls by at most one part in this many per sample, which is by half in a month.
 const MAX_FALL_DIVISOR: u64 = 40;

@@ -11,10 +11,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use mainline::Id;
+use potluck_proto::time_units::DAY_MS;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use super::{DAY_MS, Dht, DhtError, failed, topic};
+use super::{Dht, DhtError, failed, topic};
 
 /// The number of DHT nodes that store an announcement, as in BEP 5.
 const HOLDERS: usize = 8;

@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -45,10 +46,10 @@ use crate::vault::{path, seal};
 const SLICE_DURATION: Duration = Duration::from_secs(300);
 
 /// The minimum time between two slices.
-const SLICE_INTERVAL_MS: u64 = 20 * 3_600_000;
+const SLICE_INTERVAL_MS: u64 = 20 * HOUR_MS;
 
 /// The minimum time between the starts of two rounds over the files that are unlikely to differ.
-const ROUND_INTERVAL_MS: u64 = 30 * 86_400_000;
+const ROUND_INTERVAL_MS: u64 = 30 * DAY_MS;
 
 /// The maximum number of differing files that are remembered. The next round finds the others again.
 const SUSPECTS: usize = 10_000;

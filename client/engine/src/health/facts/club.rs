@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::time_units::HOUR_MS;
 use potluck_proto::verdict::Overview;
 use potluck_proto::wire;
 use serde::{Deserialize, Serialize};
 
 use crate::local::state_file::StateFile;
-use crate::nightly::HOUR_MS;
 use crate::session::Session;
 
 /// One person in the cluster.

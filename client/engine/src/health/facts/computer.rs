@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use potluck_proto::time_units::DAY_MS;
+
 use crate::archive::hosts;
 use crate::archive::paths::as_stored;
 use crate::computers::facts::BackupFacts;
@@ -15,7 +17,7 @@ use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 /// How long a manual backup counts as recent, in milliseconds.
-pub(crate) const BY_HAND_MS: u64 = 8 * 86_400_000;
+pub(crate) const BY_HAND_MS: u64 = 8 * DAY_MS;
 
 /// The state of this computer's own backups.
 #[derive(Debug, Clone, Default)]

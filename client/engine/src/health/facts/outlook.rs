@@ -7,13 +7,14 @@ use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberTable, SignedRecord, Standing};
 use potluck_proto::stripe::Scheme;
+use potluck_proto::time_units::DAY_MS;
 use potluck_proto::verdict::State;
 use potluck_proto::wire::StatusReply;
 
 use super::reports::Reports;
 
 /// For this long after a member has reported a node lost, nobody is offered to end that member's vault.
-const RECOVERING_MS: u64 = 30 * 86_400_000;
+const RECOVERING_MS: u64 = 30 * DAY_MS;
 
 /// The cluster's condition, from one member's point of view.
 #[derive(Debug, Default)]

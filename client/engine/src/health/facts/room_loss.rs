@@ -2,11 +2,11 @@
 //!
 //! Each health check compares the current capacity with a baseline, which is kept in `room.json`.
 
+use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
 
 use super::reports::Reports;
 use crate::local::state_file::StateFile;
-use crate::nightly::{DAY_MS, HOUR_MS};
 use crate::session::Session;
 
 /// A change of less than `1 / TOLERANCE_DIVISOR` of the capacity is ignored.

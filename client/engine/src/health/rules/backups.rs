@@ -1,13 +1,15 @@
 //! The health rules about this computer's backups: scheduled runs that fail or are overdue, gaps (files that a backup
 //! lacks), and problems of mounts and gateways.
 
+use potluck_proto::time_units::HOUR_MS;
+
 use super::{ProblemList, days, overdue};
 use crate::health::facts::{ScheduledBackup, Status};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::health::problem::Witness;
 use crate::human;
 use crate::message::Remedy;
-use crate::nightly::{Cause, HOUR_MS, Outcome};
+use crate::nightly::{Cause, Outcome};
 use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::merge::ConflictKind;
 use crate::volume::conflicts::NotedConflict;

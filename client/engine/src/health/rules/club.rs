@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use potluck_proto::short::Reason;
+use potluck_proto::time_units::DAY_MS;
 
 use super::{ProblemList, days};
 use crate::health::facts::Status;
@@ -12,7 +13,6 @@ use crate::health::facts::room_loss::RoomLossCause;
 use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
-use crate::nightly::DAY_MS;
 
 /// After a node has been down for this long, the founder is asked whether it is permanently gone.
 const ASK_AFTER_MS: u64 = 7 * DAY_MS;

@@ -1,6 +1,8 @@
 //! The health rules about the member's computers: whether each one still backs up, and what remains to be done after
 //! one has been lost or replaced.
 
+use potluck_proto::time_units::DAY_MS;
+
 use super::backups::run;
 use super::upkeep::add_losses;
 use super::{ProblemList, days, overdue};
@@ -9,7 +11,6 @@ use crate::health::facts::{BY_HAND_MS, Status};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::human;
 use crate::message::Remedy;
-use crate::nightly::DAY_MS;
 
 const OVERDUE_KINDS: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Failing];
 

@@ -1,12 +1,13 @@
 //! The health rules for periodic reminders, such as checking the recovery sheet, and for news from the cluster. They do
 //! not change the answer to "is the data safe?".
 
+use potluck_proto::time_units::DAY_MS;
+
 use super::{ProblemList, overdue};
 use crate::health::facts::{Newcomer, Status};
 use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
-use crate::nightly::DAY_MS;
 
 /// The interval at which the member should check the recovery sheet.
 const SHEET_CHECK_INTERVAL_MS: u64 = 365 * DAY_MS;

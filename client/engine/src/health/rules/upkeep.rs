@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use potluck_proto::time_units::DAY_MS;
+
 use super::ProblemList;
 use crate::computers::LargeLoss;
 use crate::computers::losses::LossNews;
@@ -10,7 +12,6 @@ use crate::health::facts::Status;
 use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
-use crate::nightly::DAY_MS;
 use crate::tasks::housekeeping::WARNING_DAYS;
 
 /// For how many days a large loss of files is shown, and after how long its single reminder is sent.

@@ -2,12 +2,13 @@
 
 use jiff::tz::TimeZone;
 use potluck_proto::notice::Channel;
+use potluck_proto::time_units::{DAY_MS, HOUR_MS, MINUTE_MS};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::healthy;
 use crate::health::{Findings, Letter, LocalFacts, ScheduledBackup, Status, Told};
-use crate::nightly::{Circumstances, DAY_MS, HOUR_MS, Hold, Journal, MINUTE_MS, Next, Outcome, Record, Settings};
+use crate::nightly::{Circumstances, Hold, Journal, Next, Outcome, Record, Settings};
 
 /// A midnight in UTC.
 const START_MS: u64 = 20_000 * DAY_MS;

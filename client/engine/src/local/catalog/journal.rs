@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::sync::Mutex;
+use potluck_proto::time_units::DAY_MS;
 use rusqlite::{Connection, params};
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_UNSAVED_NOTES: usize = 50_000;
 
 /// A job that has saved nothing for this many milliseconds starts over.
-const EXPIRY_MS: u64 = 14 * 86_400_000;
+const EXPIRY_MS: u64 = 14 * DAY_MS;
 
 /// The notes of one job.
 pub(crate) struct Journal {

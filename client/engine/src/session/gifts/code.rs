@@ -9,6 +9,7 @@ use bech32::{Bech32m, Hrp};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::StripeId;
 use potluck_proto::text::tokens;
+use potluck_proto::time_units::{DAY_MS, MINUTE_MS};
 use zeroize::Zeroizing;
 
 use super::error::GiftError;
@@ -21,9 +22,7 @@ use crate::vault::seal::SealError;
 const PREFIX: &str = "potgift";
 
 /// How long a gift lasts.
-pub(super) const LIFE_MS: u64 = 30 * 86_400_000;
-
-const MINUTE_MS: u64 = 60_000;
+pub(super) const LIFE_MS: u64 = 30 * DAY_MS;
 
 /// Everything that a recipient needs to open a gift. It is parsed from and displayed as `potgift1…`.
 #[derive(Clone, PartialEq, Eq)]

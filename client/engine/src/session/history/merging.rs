@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId, StripeId};
+use potluck_proto::time_units::DAY_MS;
 use potluck_proto::wire;
 
 pub(in crate::session) use self::guests::{FormerHeads, refuse_newer};
@@ -33,7 +34,7 @@ use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
 
 /// How long a pruned commit may stay readable, in milliseconds: the nodes' default trash time plus a day.
-pub(in crate::session) const FORGOTTEN_MS: u64 = 8 * 86_400_000;
+pub(in crate::session) const FORGOTTEN_MS: u64 = 8 * DAY_MS;
 /// Key prefix of guests' snapshots in the snapshot tree.
 const GUESTS: &str = "by/";
 

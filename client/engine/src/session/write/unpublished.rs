@@ -4,6 +4,7 @@
 //! reader lists it and every prune keeps its chunks. Layout: FORMAT.md, "Unpublished uploads".
 
 use bytes::Bytes;
+use potluck_proto::time_units::DAY_MS;
 
 use super::writer::Writer;
 use crate::session::{Session, SessionError, State};
@@ -19,7 +20,7 @@ const KEY_PREFIX: &str = "unpublished/";
 const KEY_HEADER_LEN: usize = KEY_PREFIX.len() + 2 * 17;
 
 /// After this time without a write, a prune assumes that the mount's computer is gone.
-const ABANDONED_AFTER_MS: u64 = 30 * 86_400_000;
+const ABANDONED_AFTER_MS: u64 = 30 * DAY_MS;
 
 /// The part of an open file that is on the nodes.
 pub(crate) struct UnpublishedUpload {

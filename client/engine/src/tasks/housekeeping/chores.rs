@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::{CHECKING, PRUNING};
-use crate::computers::{DAY_MS, LargeLoss};
+use crate::computers::LargeLoss;
 use crate::session::ListedSnapshot;
 use crate::tasks::prune::mending::MENDING;
 

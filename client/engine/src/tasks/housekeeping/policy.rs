@@ -18,10 +18,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::tz::TimeZone;
+use potluck_proto::time_units::DAY_MS;
 
 use super::chores::NOTICE_MS;
 use crate::computers::facts::series_of;
-use crate::computers::{ComputerRecord, Consent, DAY_MS, Keep, LargeLoss, VANISHED_MS, Wish};
+use crate::computers::{ComputerRecord, Consent, Keep, LargeLoss, VANISHED_MS, Wish};
 use crate::session::ListedSnapshot;
 use crate::tasks::retention::{Dated, Policy};
 

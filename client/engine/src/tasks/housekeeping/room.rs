@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use potluck_proto::time_units::DAY_MS;
+
 use super::{Chores, DAILY_MS, Housekeeping, PRUNING, WARNING_DAYS, WEEKLY_MS};
-use crate::computers::DAY_MS;
 use crate::human;
 use crate::session::{Mended, Progress, Quota};
 use crate::tasks::TaskError;

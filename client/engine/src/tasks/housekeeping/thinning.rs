@@ -4,18 +4,19 @@
 //! must be kept, and then forgets the rest in one commit.
 
 use jiff::tz::TimeZone;
+use potluck_proto::time_units::DAY_MS;
 
 use super::policy::{KnownBackup, ThinningTerms, thins_itself};
 use super::versions::{LastVersions, Thinned};
 use super::{Adoption, Chores, Housekeeping, WARNING_DAYS};
 use crate::computers::facts::{BackupFacts, series_of};
 use crate::computers::notes::Notes;
-use crate::computers::{self, ComputerRecord, DAY_MS, Keep};
-use crate::human;
+use crate::computers::{ComputerRecord, Keep};
 use crate::local::lineage::Lineage;
 use crate::session::maintenance::pruning;
 use crate::session::{ListedSnapshot, Mended, SessionError, State, Whose, is_loss};
 use crate::tasks::TaskError;
+use crate::{computers, human};
 
 /// The vault's contents at the start of a retention run, after all heads have been merged.
 struct RetentionInputs {

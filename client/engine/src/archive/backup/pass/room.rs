@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use potluck_proto::time_units::DAY_MS;
+
 use super::{Pass, Stoppable, name_in};
 use crate::archive::backup::parent::{ParentScan, Unread};
 use crate::archive::local::{allocated_len, open};
@@ -99,7 +101,7 @@ impl Room {
 /// Opens the journal of estimates. An estimate is too high once another backup has stored the same bytes, so each
 /// period of 30 days starts a new journal.
 fn estimate_journal(session: &Session) -> Journal {
-    session.journal(&[b"weights", &(session.now_ms() / (30 * 86_400_000)).to_le_bytes()])
+    session.journal(&[b"weights", &(session.now_ms() / (30 * DAY_MS)).to_le_bytes()])
 }
 
 impl Pass<'_> {
