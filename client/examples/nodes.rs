@@ -11,7 +11,7 @@ use potluck_engine::{Environment, Home, Protection, Session};
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::identity;
 use potluck_node::membership::View;
-use potluck_node::membership::invites::{Invite, Mark};
+use potluck_node::membership::invites::{Invite, InviteHash};
 use potluck_node::membership::join::join;
 use potluck_node::node::Node;
 use potluck_node::parts::{Parts, bind_udp, system_clock};
@@ -27,7 +27,7 @@ fn invite(founder: &Node, kind: InviteKind) -> Result<InviteToken, Box<dyn Error
     let cluster = founder.identity().cert.cluster();
     let inviter = founder.identity().node();
     let expires_s = now_s + 60;
-    founder.invites().add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, expires_s)], now_s)?;
+    founder.invites().add(&[Invite::new(InviteHash::of_secret(&secret), kind, "", 0, expires_s)], now_s)?;
     Ok(InviteToken { kind, cluster, inviter, secret, expires_s, addresses: vec![founder.endpoint().local_address()] })
 }
 

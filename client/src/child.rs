@@ -34,15 +34,16 @@ pub(crate) enum ChildEvent {
 }
 
 impl ChildEvent {
-    pub(crate) fn read(line: &[u8]) -> Self {
+    pub(crate) fn parse(line: &[u8]) -> Self {
         let Ok(value @ Value::Object(_)) = serde_json::from_slice(line) else {
             // Log lines, node commands and the user's own commands print plain text.
             return match String::from_utf8_lossy(line).trim() {
                 "" => Self::Other,
-                text => Self::Warning(Message::folded(text)),
+                text => Self::Warning(Message::details_only(text)),
             };
         };
-        let message = |text: &str| Message::deserialize(&value["message"]).unwrap_or_else(|_| Message::folded(text));
+        let message =
+            |text: &str| Message::deserialize(&value["message"]).unwrap_or_else(|_| Message::details_only(text));
         match (value["error"].as_str(), value["warning"].as_str()) {
             _ if value.get("question").is_some() => Self::Question(value),
             _ if value.get("progress").is_some() => Self::Progress(value),
@@ -59,7 +60,7 @@ pub(crate) async fn for_each_event(pipe: impl AsyncRead + Unpin, limit: u64, han
     // A question may contain a recovery phrase.
     let mut line = Zeroizing::new(Vec::new());
     while (&mut pipe).take(limit).read_until(b'\n', &mut line).await.is_ok_and(|length| length > 0) {
-        handle(ChildEvent::read(&line));
+        handle(ChildEvent::parse(&line));
         line.clear();
     }
 }
@@ -73,10 +74,10 @@ mod tests {
     #[test]
     fn only_a_message_is_shown_unfolded() {
         let message = Message::new("It is full.", "full: run 'potluck prune'");
-        let read = |value: Value| ChildEvent::read(value.to_string().as_bytes());
+        let read = |value: Value| ChildEvent::parse(value.to_string().as_bytes());
         assert_eq!(read(json!({ "error": message.text, "message": message })), ChildEvent::Failure(message));
-        assert_eq!(read(json!({ "warning": "w", "message": 7 })), ChildEvent::Warning(Message::folded("w")));
-        assert_eq!(ChildEvent::read(b"note: \xff\n"), ChildEvent::Warning(Message::folded("note: \u{fffd}")));
-        assert_eq!([read(json!({ "files": 1 })), ChildEvent::read(b"\n")], [ChildEvent::Other, ChildEvent::Other]);
+        assert_eq!(read(json!({ "warning": "w", "message": 7 })), ChildEvent::Warning(Message::details_only("w")));
+        assert_eq!(ChildEvent::parse(b"note: \xff\n"), ChildEvent::Warning(Message::details_only("note: \u{fffd}")));
+        assert_eq!([read(json!({ "files": 1 })), ChildEvent::parse(b"\n")], [ChildEvent::Other, ChildEvent::Other]);
     }
 }

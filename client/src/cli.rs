@@ -40,11 +40,11 @@ use clap_complete::Shell;
 use potluck_engine::ExitCode;
 use potluck_process::signals::{CommandEnd, die_if_caught};
 
-use self::context::Context;
+use self::context::CommandContext;
 pub use self::hosted::Exit;
-use self::options::Options;
+use self::options::CommonOptions;
 pub use self::process::Hosted;
-use self::terminal::interruption::{die_when_overdue, signalled, unless_interrupted};
+use self::terminal::interruption::{signalled, start_watchdog, unless_interrupted};
 use self::terminal::screen::Screen;
 use crate::os;
 use crate::system::awake::StayAwake;
@@ -56,15 +56,15 @@ struct Arguments {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Join a cluster with a token: a node, a vault and a nightly backup. Run it again to change them
-    Join(setup::Join),
+    Join(setup::JoinArgs),
     /// Start a new cluster, and set this machine up as 'join' does
-    Found(setup::Setup),
+    Found(setup::SetupArgs),
     /// Get a lost computer's files and settings back onto this one, with your 24 words
     Recover(setup::Recover),
     /// Print a token with which a friend joins
@@ -72,15 +72,15 @@ enum Command {
     /// Undo 'join': end the nightly backup, empty the node, and remove its service
     Leave(setup::Leave),
     /// Show whether the data is safe, the last backup, the room left, and what waits
-    Status(status::StatusCommand),
+    Status(status::StatusArgs),
     /// Show what this computer's backup lacks, and mend or accept that
-    Gaps(gaps::Gaps),
+    Gaps(gaps::GapsArgs),
     /// Open your page in the browser: see the backups, find files and put them back
     Open(open::Open),
     /// Let backups and repairs wait for a while
     Pause(agent::Pause),
     /// End a pause
-    Resume(Options),
+    Resume(CommonOptions),
     /// Say where notices go if something is wrong, and send a test
     Notify(agent::Notify),
     /// The process that backs up, keeps house and sends notices
@@ -92,74 +92,74 @@ enum Command {
     #[command(subcommand)]
     Device(vault::device::DeviceCommand),
     /// Back up local files and folders as a snapshot
-    Backup(backups::backup::Backup),
+    Backup(backups::backup::BackupArgs),
     /// List snapshots
-    Snapshots(backups::snapshots::Snapshots),
+    Snapshots(backups::snapshots::SnapshotsArgs),
     /// Restore files from a snapshot
-    Restore(backups::restore::RestoreSnapshot),
+    Restore(backups::restore::RestoreArgs),
     /// Keep the whole vault in a folder, as on a disk of your own
-    Copy(upkeep::copy::Copy),
+    Copy(upkeep::copy::CopyArgs),
     /// Write a file of a snapshot, or a folder as an archive, to standard output
-    Dump(backups::dump::Dump),
+    Dump(backups::dump::DumpArgs),
     /// Search all snapshots for files by name or path
-    Find(backups::find::Find),
+    Find(backups::find::FindArgs),
     /// Forget snapshots, by id or by a retention rule
-    Forget(backups::snapshots::Forget),
+    Forget(backups::snapshots::ForgetArgs),
     /// Free the space that no file or snapshot needs any more
-    Prune(upkeep::prune::Prune),
+    Prune(upkeep::prune::PruneArgs),
     /// List snapshots that were forgotten, or bring them back
-    Undelete(backups::undelete::Undelete),
+    Undelete(backups::undelete::UndeleteArgs),
     /// Run a profile: back up, forget old snapshots, prune, check
-    Run(profile::Run),
+    Run(profile::RunArgs),
     /// Run a profile every day
-    Schedule(profile::Schedule),
+    Schedule(profile::ScheduleArgs),
     /// Show how much space the vault uses
-    Stats(upkeep::prune::Stats),
+    Stats(upkeep::prune::StatsArgs),
     /// Add or remove tags of snapshots
-    Tag(backups::snapshots::Tag),
+    Tag(backups::snapshots::TagArgs),
     /// Show what differs between two snapshots
-    Diff(backups::snapshots::Diff),
+    Diff(backups::snapshots::DiffArgs),
     /// Verify that all data in the vault is present and intact
-    Check(upkeep::check::Check),
+    Check(upkeep::check::CheckArgs),
     /// Restore some random files as a test, and say how long it took
-    Drill(backups::drill::Drill),
+    Drill(backups::drill::DrillArgs),
     /// Give a stored file or folder to another member, without uploading it again
-    Give(backups::gifts::Give),
+    Give(backups::gifts::GiveArgs),
     /// Fetch what another member has given you
-    Receive(backups::gifts::Receive),
+    Receive(backups::gifts::ReceiveArgs),
     /// Store files or folders in the vault
-    Put(files::put::Put),
+    Put(files::put::PutArgs),
     /// Fetch files or folders from the vault
-    Get(files::get::Get),
+    Get(files::get::GetArgs),
     /// Write files of the vault to standard output
-    Cat(files::get::Cat),
+    Cat(files::get::CatArgs),
     /// List files in the vault
-    Ls(files::list::Ls),
+    Ls(files::list::LsArgs),
     /// Show details of paths in the vault, and which machines hold a file's pieces
-    Stat(files::list::Stat),
+    Stat(files::list::StatArgs),
     /// Copy inside the vault, without moving a byte
-    Cp(files::change::Cp),
+    Cp(files::change::CpArgs),
     /// Rename inside the vault
-    Mv(files::change::Mv),
+    Mv(files::change::MvArgs),
     /// Remove from the vault
-    Rm(files::change::Rm),
+    Rm(files::change::RmArgs),
     /// Mount the vault as a folder
     Mount(mount::Mount),
     /// Unmount a vault, and wait until the cluster has its changes
     #[command(alias = "unmount")]
     Umount(mount::Umount),
     /// Open the vault to programs that speak S3, WebDAV or restic's REST protocol
-    Serve(serve::Serve),
+    Serve(serve::ServeArgs),
     /// Inspect the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Show graphs of the cluster in the browser. It starts a Prometheus for that
-    Dashboard(cluster::dashboard::DashboardOptions),
+    Dashboard(cluster::dashboard::DashboardArgs),
     /// Run and manage a storage node
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// See it work: run 12 nodes in this process, store files, kill nodes, compare every byte
-    Demo(demo::Demo),
+    Demo(demo::DemoArgs),
     /// Print the completions for a shell
     Completions {
         /// The shell
@@ -189,7 +189,7 @@ const MAX_BLOCKING_THREADS: usize = 4;
 /// How the process is set up for a command, and how the command ends.
 struct CommandProperties {
     /// The common options that were given after the command's name.
-    options: Options,
+    options: CommonOptions,
     on_signal: SignalHandling,
     threads: ThreadProfile,
     logging: Logging,
@@ -237,7 +237,7 @@ enum Logging {
 
 impl CommandProperties {
     /// Describes a short command that a signal cancels. The methods below state how a command differs from that.
-    fn new(options: &Options) -> Self {
+    fn new(options: &CommonOptions) -> Self {
         Self {
             options: options.clone(),
             on_signal: SignalHandling::Cancel(""),
@@ -289,10 +289,12 @@ impl Command {
         const STILL_STAGED: &str = "No change is lost: 'potluck mount --status' shows what still waits.";
 
         let row = CommandProperties::new;
-        let no_options = &Options::default();
+        let no_options = &CommonOptions::default();
         match self {
             // These commands ask questions and wait for other programs, so the signal itself must end them.
-            Self::Join(setup::Join { setup, .. }) | Self::Found(setup) => row(&setup.options).own_signals().long_job(),
+            Self::Join(setup::JoinArgs { setup, .. }) | Self::Found(setup) => {
+                row(&setup.options).own_signals().long_job()
+            }
             Self::Recover(args) => row(&args.options).own_signals().long_job().accepts_from(),
             Self::Invite(args) => row(&args.options).own_signals(),
             Self::Leave(args) => row(&args.options).own_signals().long_job(),
@@ -373,7 +375,7 @@ pub fn main() -> std::process::ExitCode {
 
 fn parse_and_run() -> std::process::ExitCode {
     if help::wants_all(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
-        let printed = process::out(|out| out.write_all(help::all(Arguments::command()).as_bytes()));
+        let printed = process::out(|out| out.write_all(help::render_all(Arguments::command()).as_bytes()));
         return if printed.is_ok() { std::process::ExitCode::SUCCESS } else { std::process::ExitCode::FAILURE };
     }
 
@@ -391,9 +393,9 @@ fn parse_and_run() -> std::process::ExitCode {
 
     let awake = properties.is_long_job.then(StayAwake::begin);
     if let Command::Backup(backup) = &arguments.command {
-        die_when_overdue(backup.stop_timeout());
+        start_watchdog(backup.stop_timeout());
     } else if let SignalHandling::Cancel(_) = properties.on_signal {
-        die_when_overdue(std::time::Duration::ZERO);
+        start_watchdog(std::time::Duration::ZERO);
     }
     let code = exit_code(runtime.block_on(run(arguments.command, arguments.options, &screen)), &screen);
 
@@ -411,13 +413,13 @@ fn parse_and_run() -> std::process::ExitCode {
 
 /// Parses the process's arguments. Exits after printing the help or a usage error.
 fn parse_arguments() -> Arguments {
-    let command = help::brief(Arguments::command());
+    let command = help::with_short_help(Arguments::command());
     let command = setup::with_own_node(command);
     let words =
         if os::is_double_clicked() { vec!["potluck".into(), "open".into()] } else { std::env::args_os().collect() };
     let matches = command
         .try_get_matches_from::<Vec<OsString>, _>(words)
-        .unwrap_or_else(|error| help::with_tip(error, &Arguments::command()).exit());
+        .unwrap_or_else(|error| help::with_suggestions(error, &Arguments::command()).exit());
     Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
@@ -451,26 +453,29 @@ fn build_runtime(threads: ThreadProfile) -> std::io::Result<tokio::runtime::Runt
 fn exit_code(result: anyhow::Result<ExitCode>, screen: &Screen) -> ExitCode {
     result.unwrap_or_else(|error| {
         let code = failure::exit_code(&error);
-        screen.fail(failure::message(&error), code);
+        screen.error_message(failure::message(&error), code);
         code
     })
 }
 
 impl Arguments {
     /// Merges the options before and after the command's name. Those after it win.
-    fn all_options(&self) -> Options {
-        self.command.properties().options.over(&self.options)
+    fn all_options(&self) -> CommonOptions {
+        self.command.properties().options.with_defaults(&self.options)
     }
 }
 
 /// Runs `command`. `root` holds the options that were given before its name.
-async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<ExitCode> {
+async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
     let properties = command.properties();
-    let options = properties.options.over(&root);
-    anyhow::ensure!(options.sources.is_empty() || properties.accepts_from, failure::Usage(FROM_NOT_ACCEPTED.into()));
+    let options = properties.options.with_defaults(&root);
+    anyhow::ensure!(
+        options.sources.is_empty() || properties.accepts_from,
+        failure::UsageError(FROM_NOT_ACCEPTED.into())
+    );
 
-    let context = || Context::new(options.clone(), screen);
-    let brief = || context().map(Context::brief);
+    let context = || CommandContext::new(options.clone(), screen);
+    let brief = || context().map(CommandContext::for_small_transfers);
     let work = async {
         match command {
             Command::Join(args) => setup::join(&context()?, args).await,
@@ -483,7 +488,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Receive(args) => Box::pin(backups::gifts::receive(&context()?, args)).await,
             Command::Drill(args) => backups::drill::drill(&context()?, args).await,
             Command::Manpages { folder } => {
-                help::write_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)
+                help::write_man_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)
             }
             Command::Status(args) => status::status(&brief()?, &args).await,
             Command::Gaps(args) => gaps::gaps(&brief()?, args).await,
@@ -558,11 +563,11 @@ mod tests {
 
     #[test]
     fn help_fits_on_one_screen_and_lists_common_options_once() {
-        let mut command = help::brief(Arguments::command());
+        let mut command = help::with_short_help(Arguments::command());
         let page = command.render_help().to_string();
         assert!(page.lines().count() <= 23 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
         let backup = command.find_subcommand_mut("backup").unwrap().render_long_help().to_string();
-        let all = help::all(Arguments::command());
+        let all = help::render_all(Arguments::command());
         let has_common = [&page, &backup, &all].map(|text| text.contains("--passphrase-file"));
         assert_eq!(has_common, [false, false, true]);
         assert!(backup.contains("--exclude") && all.contains("Exit codes"));

@@ -17,13 +17,13 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use potluck_web::{Access, Bounded, Limits, Line, look};
+use potluck_web::{BoundedListener, ConnectionInfo, HttpAccess, ListenerLimits, look};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use self::panels::PanelSource;
-pub(crate) use self::prometheus::{ClusterLabel, Prometheus, Scrape};
+pub(crate) use self::prometheus::{ClusterLabel, Prometheus, ScrapeConfig};
 
 /// The periods that the user can choose, in seconds.
 const PERIODS: [u64; 5] = [900, 21_600, 86_400, 604_800, 2_592_000];
@@ -44,8 +44,11 @@ const ASSETS: [(&str, &str, &str); 9] = [
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'";
 
-const LIMITS: Limits =
-    Limits { connections: 32, request_time: Duration::from_secs(5), connection_time: Duration::from_secs(60) };
+const LIMITS: ListenerLimits = ListenerLimits {
+    connections: 32,
+    request_timeout: Duration::from_secs(5),
+    connection_timeout: Duration::from_secs(60),
+};
 
 /// The buttons that only the demo's dashboard has.
 #[derive(Clone, Copy)]
@@ -83,19 +86,19 @@ impl Dashboard {
         }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.context("the dashboard cannot listen")?;
         let url = format!("http://{}/", listener.local_addr()?);
-        let service = routes.layer(from_fn(guard)).into_make_service_with_connect_info::<Line>();
+        let service = routes.layer(from_fn(guard)).into_make_service_with_connect_info::<ConnectionInfo>();
         let mut server = JoinSet::new();
-        server.spawn(axum::serve(Bounded::new(listener, None, LIMITS), service).into_future());
+        server.spawn(axum::serve(BoundedListener::new(listener, None, LIMITS), service).into_future());
         Ok(Self { url, _server: server })
     }
 }
 
 /// Rejects requests from other hosts and web sites, and sets the security headers.
-async fn guard(ConnectInfo(connection): ConnectInfo<Line>, request: Request, next: Next) -> Response {
-    if let Err(refusal) = Access::default().admit(&connection.caller(), request.headers()) {
+async fn guard(ConnectInfo(connection): ConnectInfo<ConnectionInfo>, request: Request, next: Next) -> Response {
+    if let Err(refusal) = HttpAccess::default().admit(&connection.caller(), request.headers()) {
         return refusal.response("the dashboard answers only as localhost, and only to its own page\n".into());
     }
-    connection.hold();
+    connection.extend_deadline();
     let mut response = next.run(request).await;
     let headers = [
         (header::CONNECTION, "close"),

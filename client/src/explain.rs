@@ -18,7 +18,7 @@ use potluck_engine::tasks::TaskError;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::text::phrase::PhraseError;
 
-use crate::system::{MachineError, Obstacle};
+use crate::system::{LeaveObstacle, SystemError};
 
 const NO_INVITER: &str = "The club does not answer. Most likely the machine that has invited you is off, or its router \
                           lets nobody in. Your invitation is still good: ask your friend, and try again.";
@@ -131,7 +131,7 @@ fn of_copy(error: &CopyError) -> Option<String> {
             Some(format!("The disk with {} has too little room.", human::path(path)))
         }
         CopyError::Absent(_) | CopyError::NotEmpty(_) | CopyError::Unknown(_) | CopyError::Busy(_) => own_text(error),
-        CopyError::Hangs(_) | CopyError::Silent => Some("That disk does not answer.".into()),
+        CopyError::DiskUnresponsive(_) | CopyError::SourceUnresponsive => Some("That disk does not answer.".into()),
         _ => of_exit(error.exit()),
     }
 }
@@ -172,7 +172,7 @@ fn of_session(error: &SessionError) -> Option<String> {
         SessionError::OverQuota(_) | SessionError::TooLarge { .. } => "Your room is too small for that.",
         SessionError::Ended(_) => "The club's founder has ended your backups, so they can only be read.",
         SessionError::NotOwner => "That needs the 24 words of your recovery sheet.",
-        SessionError::OtherWords => {
+        SessionError::WrongPhrase => {
             "These are not the words of your recovery sheet. Is it the paper with the club's key?"
         }
         SessionError::KeysUnchanged(_) => "The computer is shut out, but the keys have not changed yet. Do this again.",
@@ -182,89 +182,91 @@ fn of_session(error: &SessionError) -> Option<String> {
     Some(plain.into())
 }
 
-fn of_obstacle(obstacle: &Obstacle) -> &'static str {
+fn of_obstacle(obstacle: &LeaveObstacle) -> &'static str {
     match obstacle {
-        Obstacle::Stopped => {
+        LeaveObstacle::Stopped => {
             "This machine does not serve the club now, so it cannot hand its data over. Start it first."
         }
-        Obstacle::Alone => "This is the club's only machine.",
-        Obstacle::CutOff => "This machine reaches no other one, so it cannot hand its data over.",
-        Obstacle::OnlyWayIn => {
+        LeaveObstacle::Alone => "This is the club's only machine.",
+        LeaveObstacle::Isolated => "This machine reaches no other one, so it cannot hand its data over.",
+        LeaveObstacle::OnlyReachableNode => {
             "No other machine can be reached from outside. Another member must choose “Set the address” first."
         }
-        Obstacle::Needed { up, all, .. } if up < all => {
+        LeaveObstacle::Needed { up, all, .. } if up < all => {
             "Too few machines with room would remain to keep all spare copies apart. Have all of them switched on first."
         }
-        Obstacle::Needed { .. } => {
+        LeaveObstacle::Needed { .. } => {
             "Too few machines with room would remain to keep all spare copies apart. Have one more invited first."
         }
     }
 }
 
-fn of_node(failure: potluck_node::admin::Failure) -> Option<&'static str> {
-    use potluck_node::admin::Failure;
+fn of_node(failure: potluck_node::admin::FailureKind) -> Option<&'static str> {
+    use potluck_node::admin::FailureKind;
     Some(match failure {
-        Failure::Silent => STOPPED,
-        Failure::TooFewMachines => "Too few machines are on for that. Try again when more than half of them are.",
-        Failure::OldMachines => "Some machines run too old a Potluck for that. Ask their owners to upgrade.",
-        Failure::WrongKey => "These are not the words of the club's key.",
-        Failure::NoChoice => "This club cannot choose, as it has too many machines, or some with an old Potluck.",
-        Failure::InviterUnreachable => NO_INVITER,
-        Failure::InviteRefused => "This invitation has run out, was cancelled, or has been used. Ask for a new one.",
-        Failure::UnusableDisk => "Potluck cannot use that disk.",
-        Failure::SmallDisk => "That disk is too small for what this machine holds. Nothing was moved.",
-        Failure::Other => return None,
+        FailureKind::NoAnswer => STOPPED,
+        FailureKind::TooFewNodes => "Too few machines are on for that. Try again when more than half of them are.",
+        FailureKind::OutdatedNodes => "Some machines run too old a Potluck for that. Ask their owners to upgrade.",
+        FailureKind::WrongKey => "These are not the words of the club's key.",
+        FailureKind::NoChoice => "This club cannot choose, as it has too many machines, or some with an old Potluck.",
+        FailureKind::InviterUnreachable => NO_INVITER,
+        FailureKind::InviteRefused => {
+            "This invitation has run out, was cancelled, or has been used. Ask for a new one."
+        }
+        FailureKind::UnusableDisk => "Potluck cannot use that disk.",
+        FailureKind::SmallDisk => "That disk is too small for what this machine holds. Nothing was moved.",
+        FailureKind::Other => return None,
     })
 }
 
-fn of_setup(error: &MachineError) -> Option<String> {
+fn of_setup(error: &SystemError) -> Option<String> {
     let plain = match error {
         // Their causes follow in the chain. A child process provides only text.
-        MachineError::Session(_) | MachineError::Io(_) | MachineError::Profile(_) | MachineError::Process(_) => {
+        SystemError::Session(_) | SystemError::Io(_) | SystemError::Profile(_) | SystemError::Process(_) => {
             return None;
         }
-        MachineError::Node(error) => of_node(error.kind)?,
-        MachineError::Step(what, cause) => return because(&what.plain, cause.as_ref()),
-        MachineError::Refused(message) | MachineError::Garbled(message) | MachineError::Unreached(message) => {
+        SystemError::Node(error) => of_node(error.kind)?,
+        SystemError::Step(what, cause) => return because(&what.plain, cause.as_ref()),
+        SystemError::Refused(message) | SystemError::Unparsable(message) | SystemError::Unreachable(message) => {
             &message.plain
         }
-        MachineError::CannotLeave(obstacle) => return Some(format!("{} Nothing was changed.", of_obstacle(obstacle))),
-        MachineError::NoAddress
-        | MachineError::NoBackupBefore
-        | MachineError::NotBegun
-        | MachineError::FounderGivesNothing
-        | MachineError::NothingSetUp
-        | MachineError::UnreadBackup => return own_text(error),
-        MachineError::WhichComputer(_) | MachineError::WhichBackup(_) => "That backup is not there any more.",
-        MachineError::RecoveryBegun => "A recovery was begun here, and must go on first.",
-        MachineError::RecoveryRuns => "Your files are still coming back. Pause that first.",
-        MachineError::NoRights(_) | MachineError::NoSudo(_) => {
+        SystemError::CannotLeave(obstacle) => return Some(format!("{} Nothing was changed.", of_obstacle(obstacle))),
+        SystemError::NoAddress
+        | SystemError::NoBackupBefore
+        | SystemError::NotBegun
+        | SystemError::FounderGivesNothing
+        | SystemError::NothingSetUp
+        | SystemError::UnreadBackup => return own_text(error),
+        SystemError::WhichComputer(_) | SystemError::WhichBackup(_) => "That backup is not there any more.",
+        SystemError::RecoveryBegun => "A recovery was begun here, and must go on first.",
+        SystemError::RecoveryRuns => "Your files are still coming back. Pause that first.",
+        SystemError::NoRights(_) | SystemError::NoSudo(_) => {
             "Giving space needs an administrator's password, and the system has not got it. Try again, or give no space \
              for now."
         }
-        MachineError::HasTimer => "An older Potluck's timer still makes the backups on this computer.",
-        MachineError::NoHome | MachineError::UnderSudo => "Start Potluck as the user whose files it is to keep.",
-        MachineError::NodeOfOtherCluster | MachineError::VaultOfOtherCluster(_) => {
+        SystemError::HasTimer => "An older Potluck's timer still makes the backups on this computer.",
+        SystemError::NoHome | SystemError::UnderSudo => "Start Potluck as the user whose files it is to keep.",
+        SystemError::NodeOfOtherCluster | SystemError::VaultOfOtherCluster(_) => {
             "This computer belongs to another club. Nothing was changed."
         }
-        MachineError::Joined | MachineError::OtherNode(_) => "This computer is in a club already.",
-        MachineError::NotInvited | MachineError::SpaceWithoutInvitation | MachineError::NoVaultYet => {
+        SystemError::Joined | SystemError::OtherNode(_) => "This computer is in a club already.",
+        SystemError::NotInvited | SystemError::SpaceWithoutInvitation | SystemError::NoVaultYet => {
             "That needs an invitation. Ask the club's founder for one."
         }
-        MachineError::SpaceWithoutClusterKey => "That needs the 24 words of the club's key.",
-        MachineError::NoContainer => "The container “node” does not run. Start it, and try again.",
-        MachineError::NoNode => "This computer gives no space.",
-        MachineError::Stopped => STOPPED,
-        MachineError::DoesNotStart(_) | MachineError::ServiceDoesNotStart => {
+        SystemError::SpaceWithoutClusterKey => "That needs the 24 words of the club's key.",
+        SystemError::NoContainer => "The container “node” does not run. Start it, and try again.",
+        SystemError::NoNode => "This computer gives no space.",
+        SystemError::Stopped => STOPPED,
+        SystemError::DoesNotStart(_) | SystemError::ServiceDoesNotStart => {
             "The part of Potluck that serves the club does not start."
         }
-        MachineError::DoesNotStop(_) | MachineError::StartedOtherwise(_) => {
+        SystemError::DoesNotStop(_) | SystemError::StartedOtherwise(_) => {
             "The part of Potluck that serves the club cannot be stopped from here."
         }
-        MachineError::Leaving(_) => "This machine is leaving the club, or has left it.",
-        MachineError::NoVaultChosen => "This computer has backups in several clubs, and none is chosen.",
-        MachineError::VaultRemains => "Not all backups are deleted yet, so this machine stays. Try again.",
-        MachineError::NotLeft => "This machine has not handed all its data over yet. Leave it on, and try again.",
+        SystemError::Leaving(_) => "This machine is leaving the club, or has left it.",
+        SystemError::NoVaultChosen => "This computer has backups in several clubs, and none is chosen.",
+        SystemError::VaultRemains => "Not all backups are deleted yet, so this machine stays. Try again.",
+        SystemError::NotLeft => "This machine has not handed all its data over yet. Leave it on, and try again.",
     };
     Some(plain.into())
 }
@@ -291,6 +293,6 @@ mod tests {
         let with_cause =
             Err::<(), _>(io::Error::from(ErrorKind::StorageFull)).context(Message::plain("it is not saved"));
         assert_eq!(failure(&with_cause.unwrap_err()).plain, "It is not saved. The disk is full.");
-        assert_eq!(failure(&anyhow::anyhow!("run 'potluck check'")), Message::folded("run 'potluck check'"));
+        assert_eq!(failure(&anyhow::anyhow!("run 'potluck check'")), Message::details_only("run 'potluck check'"));
     }
 }

@@ -26,29 +26,30 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use potluck_engine::session::{Session, State};
-pub(crate) use potluck_engine::volume::conflicts::{new_conflicts, note_conflicts};
-pub use potluck_engine::volume::settings::{Settings, Shows};
-use potluck_engine::volume::staging::Scope;
-pub use potluck_engine::volume::staging::{Staging, StagingError, Waiting, WaitingPath};
-pub use potluck_engine::volume::{Event, UploadError, Volume};
+pub(crate) use potluck_engine::volume::conflicts::{new_conflicts, save_conflicts};
+pub use potluck_engine::volume::settings::{VolumeContent, VolumeSettings};
+use potluck_engine::volume::staging::UploadScope;
+pub use potluck_engine::volume::staging::{PendingChanges, PendingPath, Staging, StagingError};
+pub use potluck_engine::volume::{UploadError, Volume, VolumeEvent};
 use potluck_process::signals::{StopSignal, StopSignals};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-pub use self::control::{Report, Request};
+pub(crate) use self::control::{ControlRequest, StagingReport};
 pub use self::error::MountError;
-use self::filesystem::Mounted;
-use self::keeper::Keeper;
-use self::kernel::Attachment;
-pub use self::kernel::{Flags, Mountpoint, Occupant};
-pub use self::leftovers::upload;
-pub(crate) use self::leftovers::upload_to_successor;
+use self::filesystem::FuseFilesystem;
+use self::keeper::StagingServer;
+use self::kernel::KernelMount;
+pub use self::kernel::MountFlags;
+pub(crate) use self::kernel::{ExistingMount, Mountpoint};
+pub(crate) use self::leftovers::{upload, upload_to_successor};
 use self::news::EVENTS_LIMIT;
-pub use self::news::News;
-pub(crate) use self::news::amount;
-pub use self::place::{Claim, Place};
+pub use self::news::MountEvent;
+pub(crate) use self::news::describe_amount;
+pub(crate) use self::place::Claim;
+pub use self::place::StagingFolder;
 
 /// The interval between attempts to unmount a busy mount.
 const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,27 +71,27 @@ pub async fn run(
     session: &Session,
     state: &State,
     mountpoint: &Path,
-    (settings, flags): (Settings, Flags),
-    mut notify: impl FnMut(News),
+    (settings, flags): (VolumeSettings, MountFlags),
+    mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
     let mountpoint = Mountpoint::named(mountpoint)?;
-    let settings = Settings { owner: mountpoint.prepare(session.folder(), &mut notify).await?, ..settings };
+    let settings = VolumeSettings { owner: mountpoint.prepare(session.folder(), &mut notify).await?, ..settings };
 
     // If no upload is possible, even a read-only mount shows the staged changes, so that they can be copied out.
-    let is_stranded = session.ended().is_some() || session.may_change().is_err() || state.is_recalled();
-    let shows_stranded_changes = is_stranded && settings.shows == Shows::Files;
-    let place = Place::of(session.folder(), mountpoint.path());
+    let is_stranded = session.ended().is_some() || session.may_change().is_err() || state.is_cached();
+    let shows_stranded_changes = is_stranded && settings.content == VolumeContent::Files;
+    let place = StagingFolder::of(session.folder(), mountpoint.path());
     let uses_staging = !flags.read_only || (shows_stranded_changes && place.folder().exists());
     let place = uses_staging.then_some(place);
     if let Err(error) = session.offline().cache_on_disk(settings.staging_limit) {
-        notify(News::Uncached(error.to_string()));
+        notify(MountEvent::Uncached(error.to_string()));
     }
 
     let (sender, events) = mpsc::channel(EVENTS_LIMIT);
     let (volume, keeper) = match &place {
         Some(place) => {
             let staging = place.take_over(session.vault_id()).await?;
-            let keeper = Keeper::start((session, state), settings, place, staging, sender, &mut notify).await?;
+            let keeper = StagingServer::start((session, state), settings, place, staging, sender, &mut notify).await?;
             (keeper.volume(), Some(keeper))
         }
         None => (Volume::open(session, state, settings, None, sender).await, None),
@@ -98,11 +99,11 @@ pub async fn run(
     let signals = StopSignals::catch().map_err(MountError::System)?;
     let (ended, end) = oneshot::channel();
     let attachment =
-        Attachment::new(Mounted::new(volume.clone(), Handle::current(), ended), &mountpoint, flags).await?;
+        KernelMount::new(FuseFilesystem::new(volume.clone(), Handle::current(), ended), &mountpoint, flags).await?;
     if let Some(keeper) = &keeper {
         keeper.attached(attachment.clone());
     }
-    notify(News::Mounted);
+    notify(MountEvent::Mounted);
 
     let (sender, leftover_events) = mpsc::channel(EVENTS_LIMIT);
     let mut tasks = JoinSet::new();
@@ -157,19 +158,19 @@ impl Shutdown {
 struct MountLoop<T> {
     notify: T,
     signals: StopSignals,
-    events: mpsc::Receiver<Event>,
+    events: mpsc::Receiver<VolumeEvent>,
     /// Events from the upload of changes that other mounts have left behind.
-    leftover_events: mpsc::Receiver<News>,
+    leftover_events: mpsc::Receiver<MountEvent>,
     shutdown: Shutdown,
 }
 
-impl<T: FnMut(News)> MountLoop<T> {
+impl<T: FnMut(MountEvent)> MountLoop<T> {
     /// Forwards events and handles signals until the folder is unmounted.
     async fn serve(
         &mut self,
-        attachment: &Attachment,
+        attachment: &KernelMount,
         mut end: oneshot::Receiver<()>,
-        keeper: Option<&Keeper>,
+        keeper: Option<&StagingServer>,
     ) -> Result<(), MountError> {
         let mut last_report: Option<Instant> = None;
         let mut retry = tokio::time::interval(UNMOUNT_RETRY_INTERVAL);
@@ -181,13 +182,13 @@ impl<T: FnMut(News)> MountLoop<T> {
                 Some(()) = async { keeper?.unmounted().await; Some(()) } => return Ok(()),
                 Some(leftover_event) = self.leftover_events.recv() => (self.notify)(leftover_event),
                 Some(event) = self.events.recv() => {
-                    if matches!(event, Event::Failed(_)) {
+                    if matches!(event, VolumeEvent::Failed(_)) {
                         if last_report.is_some_and(|last_report| last_report.elapsed() < FAILURE_REPORT_INTERVAL) {
                             continue;
                         }
                         last_report = Some(Instant::now());
                     }
-                    (self.notify)(News::Event(event));
+                    (self.notify)(MountEvent::Event(event));
                 }
                 signal = self.signals.next() => {
                     self.shutdown = self.shutdown.after(signal);
@@ -197,7 +198,7 @@ impl<T: FnMut(News)> MountLoop<T> {
                     if attachment.unmount(false).await.is_ok() {
                         return Ok(());
                     }
-                    (self.notify)(News::Busy);
+                    (self.notify)(MountEvent::Busy);
                 }
                 _ = retry.tick(), if self.shutdown == Shutdown::WhenIdle => {
                     if attachment.unmount(false).await.is_ok() {
@@ -209,10 +210,10 @@ impl<T: FnMut(News)> MountLoop<T> {
     }
 
     /// Uploads the staged changes, for as long as the signals allow.
-    async fn final_upload(&mut self, keeper: &Keeper) -> Result<(), MountError> {
-        let waiting = keeper.volume().waiting();
+    async fn final_upload(&mut self, keeper: &StagingServer) -> Result<(), MountError> {
+        let waiting = keeper.volume().pending_changes();
         if waiting.changes > 0 && self.shutdown != Shutdown::Immediate {
-            (self.notify)(News::Ending(waiting));
+            (self.notify)(MountEvent::Ending(waiting));
             // The folder is unmounted, so the next Ctrl-C should stop the upload.
             if self.shutdown == Shutdown::None {
                 self.shutdown = Shutdown::WhenIdle;
@@ -233,7 +234,7 @@ impl<T: FnMut(News)> MountLoop<T> {
         tokio::select! {
             biased;
             why = stopped => Err(why),
-            done = keeper.drain(Scope::All, events, notify) => done,
+            done = keeper.drain(UploadScope::All, events, notify) => done,
         }
     }
 }

@@ -31,21 +31,24 @@ use axum::{Json, Router};
 use potluck_engine::local::home::Home;
 use potluck_engine::message::Message;
 use potluck_proto::sync::Mutex;
-use potluck_web::{Bounded, Limits, Line, look};
+use potluck_web::{BoundedListener, ConnectionInfo, ListenerLimits, look};
 use tokio::net::TcpListener;
 
-use self::lan::Lan;
-pub(crate) use self::ui_session::Key;
+use self::lan::LanAccess;
+pub(crate) use self::ui_session::HexPath;
 use self::ui_session::UiSession;
 use crate::explain;
-use crate::system::agent_folder::{AgentFolder, is_same};
+use crate::system::agent_folder::{AgentFolder, tokens_match};
 
 /// After this long without a request, the sessions end and their vaults are closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The connection time is long because a download may take days.
-const LIMITS: Limits =
-    Limits { connections: 64, request_time: Duration::from_secs(10), connection_time: Duration::from_secs(7 * 86_400) };
+const LIMITS: ListenerLimits = ListenerLimits {
+    connections: 64,
+    request_timeout: Duration::from_secs(10),
+    connection_timeout: Duration::from_secs(7 * 86_400),
+};
 
 /// How long it may take until a response begins.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -81,9 +84,9 @@ const ASSETS: [(&str, &str, &str); 24] = [
 ];
 
 /// The server and its sessions.
-pub(crate) struct Page {
+pub(crate) struct WebUiServer {
     pub(crate) port: u16,
-    lan: Option<Lan>,
+    lan: Option<LanAccess>,
     home: Home,
     program: PathBuf,
     /// One session for each vault whose web UI is open.
@@ -92,33 +95,36 @@ pub(crate) struct Page {
     was_used: AtomicBool,
 }
 
-impl Page {
+impl WebUiServer {
     /// Serves on a free loopback port, and on the LAN if that is configured, until the process exits.
     pub(crate) async fn serve(home: Home, program: PathBuf) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let port = listener.local_addr()?.port();
         let last_used = Mutex::new(Instant::now());
-        let (lan, lan_listener) = Lan::listen(&AgentFolder::of(&home)).await?.unzip();
+        let (lan, lan_listener) = LanAccess::listen(&AgentFolder::of(&home)).await?.unzip();
         let page =
             Arc::new(Self { port, lan, home, program, sessions: Mutex::default(), last_used, was_used: false.into() });
-        page.route(Bounded::new(listener, None, LIMITS), post(enter), guard::Reach::Machine);
+        page.route(BoundedListener::new(listener, None, LIMITS), post(enter), guard::ListenerScope::Loopback);
         if let Some(listener) = lan_listener {
-            page.route(listener, post(lan::enter), guard::Reach::House);
+            page.route(listener, post(lan::enter), guard::ListenerScope::Lan);
         }
         Ok(page)
     }
 
-    fn route(self: &Arc<Self>, listener: Bounded, enter: MethodRouter<Arc<Self>>, reach: guard::Reach) {
+    fn route(self: &Arc<Self>, listener: BoundedListener, enter: MethodRouter<Arc<Self>>, reach: guard::ListenerScope) {
         let mut routes =
             Router::new().route("/enter", enter).route("/call", post(call)).route("/file/{ticket}", get(file));
         for (path, kind, text) in ASSETS {
             routes = routes.route(
                 path,
-                get(move || async move { (axum::Extension(guard::OwnFile), [(header::CONTENT_TYPE, kind)], text) }),
+                get(move || async move { (axum::Extension(guard::StaticAsset), [(header::CONTENT_TYPE, kind)], text) }),
             );
         }
-        let routes = routes.layer(axum::middleware::from_fn_with_state(reach, guard::around)).with_state(self.clone());
-        tokio::spawn(axum::serve(listener, routes.into_make_service_with_connect_info::<Line>()).into_future());
+        let routes =
+            routes.layer(axum::middleware::from_fn_with_state(reach, guard::middleware)).with_state(self.clone());
+        tokio::spawn(
+            axum::serve(listener, routes.into_make_service_with_connect_info::<ConnectionInfo>()).into_future(),
+        );
     }
 
     /// Logs the URL for LAN access, if that is enabled. Returns whether it is, in which case the agent must keep
@@ -166,18 +172,18 @@ impl Page {
 
     /// Returns the first result of `find` among the sessions. A match resets the idle timer, and keeps the connection
     /// open.
-    fn admit<T>(&self, connection: &Line, find: impl Fn(&Arc<UiSession>) -> Option<T>) -> Option<T> {
+    fn find_session<T>(&self, connection: &ConnectionInfo, find: impl Fn(&Arc<UiSession>) -> Option<T>) -> Option<T> {
         let found = self.sessions.lock().iter().find_map(find)?;
         *self.last_used.lock() = Instant::now();
-        connection.hold();
+        connection.extend_deadline();
         Some(found)
     }
 }
 
 /// Trades a one-time login code for the session's secret.
 async fn enter(
-    State(page): State<Arc<Page>>,
-    ConnectInfo(connection): ConnectInfo<Line>,
+    State(page): State<Arc<WebUiServer>>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     headers: HeaderMap,
 ) -> Response {
     let name = crate::os::is_own_user(connection.address(), page.port)
@@ -186,15 +192,19 @@ async fn enter(
 }
 
 /// Handles an API call, which must carry a session's secret.
-async fn call(State(page): State<Arc<Page>>, ConnectInfo(connection): ConnectInfo<Line>, request: Request) -> Response {
+async fn call(
+    State(page): State<Arc<WebUiServer>>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
+    request: Request,
+) -> Response {
     let presented = guard::bearer(request.headers());
-    let Some(ui_session) =
-        page.admit(&connection, |ui_session| is_same(&ui_session.secret, presented).then(|| ui_session.clone()))
-    else {
+    let Some(ui_session) = page.find_session(&connection, |ui_session| {
+        tokens_match(&ui_session.secret, presented).then(|| ui_session.clone())
+    }) else {
         return guard::locked();
     };
     let work = async {
-        api::answer(ui_session, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await
+        api::handle(ui_session, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await
     };
     with_timeout(work).await.unwrap_or_else(|(status, message)| (status, Json(message)).into_response())
 }
@@ -202,13 +212,13 @@ async fn call(State(page): State<Arc<Page>>, ConnectInfo(connection): ConnectInf
 /// Serves a backed-up file. Browsers send no custom header for media or downloads, so the URL holds a ticket for the
 /// file.
 async fn file(
-    State(page): State<Arc<Page>>,
-    ConnectInfo(connection): ConnectInfo<Line>,
+    State(page): State<Arc<WebUiServer>>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     Path(presented): Path<String>,
     headers: HeaderMap,
 ) -> Response {
     let Some((ui_session, ticket)) =
-        page.admit(&connection, |ui_session| Some((ui_session.clone(), ui_session.ticket(&presented)?)))
+        page.find_session(&connection, |ui_session| Some((ui_session.clone(), ui_session.ticket(&presented)?)))
     else {
         return guard::locked();
     };

@@ -28,7 +28,7 @@ pub(crate) mod service;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub(crate) use self::error::{MachineError, Obstacle};
+pub(crate) use self::error::{LeaveObstacle, SystemError};
 pub(crate) use self::os::power;
 
 /// The entry in the home that is the local node's data directory, or a link to it.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use potluck::mount::{self, Flags, MountError, News, Settings};
+use potluck::mount::{self, MountError, MountEvent, MountFlags, VolumeSettings};
 use potluck_engine::session::{Session, State};
 use potluck_engine::vault::entry::Entry;
 use potluck_engine::vault::path;
@@ -55,8 +55,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     timeout(PATIENCE, tokio::task::spawn_blocking(work)).await.unwrap().unwrap()
 }
 
-fn read_only() -> (Settings, Flags) {
-    (Settings::default(), Flags { read_only: true, ..Flags::default() })
+fn read_only() -> (VolumeSettings, MountFlags) {
+    (VolumeSettings::default(), MountFlags { read_only: true, ..MountFlags::default() })
 }
 
 async fn mounted(session: &Session, state: &State, at: &Path) -> JoinHandle<Result<(), MountError>> {
@@ -66,7 +66,7 @@ async fn mounted(session: &Session, state: &State, at: &Path) -> JoinHandle<Resu
     let at = at.to_path_buf();
     let mut ready = Some(ready);
     let tell = move |news| match news {
-        News::Mounted => ready.take().unwrap().send(()).unwrap(),
+        MountEvent::Mounted => ready.take().unwrap().send(()).unwrap(),
         other => panic!("{other:?}"),
     };
     let run = tokio::spawn(async move { mount::run(&session, &state, &at, read_only(), tell).await });

@@ -17,10 +17,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_engine::session::maintenance::recoding;
 use potluck_engine::session::{
-    CHECKPOINT_INTERVAL, Draft, Environment, Freshness, Meta, Progress, Session, SessionError, State, Writer,
+    CHECKPOINT_INTERVAL, Environment, Freshness, Meta, Progress, Session, SessionError, SnapshotDraft, State, Writer,
 };
-use potluck_engine::vault::entry::{Entry, Kind};
-use potluck_engine::vault::keyfile::{Cost, KeyfileError, Protection};
+use potluck_engine::vault::entry::{Entry, EntryKind};
+use potluck_engine::vault::keyfile::{KdfCost, KeyfileError, Protection};
 use potluck_engine::vault::path;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_engine::vault::snapshot::Snapshot;
@@ -30,8 +30,8 @@ use tokio::time::Instant;
 use self::cluster::{Cluster, noise, put};
 
 /// A passphrase that is cheap to guess: tests need not pay for it.
-fn cheap() -> Cost {
-    Cost::new(64, 1, 1).unwrap()
+fn cheap() -> KdfCost {
+    KdfCost::new(64, 1, 1).unwrap()
 }
 
 async fn read(session: &Session, state: &State, path: &str) -> Option<Vec<u8>> {
@@ -56,7 +56,7 @@ async fn everything(session: &Session) -> BTreeMap<String, Vec<u8>> {
     while let Some((key, entry)) = scan.next().await.unwrap() {
         let file = reader.open(entry.clone());
         let bytes =
-            if entry.kind == Kind::File { file.read_at(0, usize::MAX >> 1).await.unwrap() } else { Bytes::new() };
+            if entry.kind == EntryKind::File { file.read_at(0, usize::MAX >> 1).await.unwrap() } else { Bytes::new() };
         found.insert(String::from_utf8(key.to_vec()).unwrap(), bytes.to_vec());
     }
     found
@@ -250,7 +250,7 @@ async fn what_was_sent_once_is_not_sent_again() {
     let bytes = noise(5, 20 << 20);
     let file = |name: &'static str| (Bytes::from(name), Meta::default(), Cursor::new(bytes.clone()));
     let mut writer = session.writer().await.unwrap();
-    writer.know_chunks(true).await.unwrap();
+    writer.load_chunk_index(true).await.unwrap();
     let (key, meta, source) = file("a");
     writer.put_file(key, meta, source, &progress).await.unwrap();
     let over = Instant::now() + Duration::from_secs(30);
@@ -274,7 +274,7 @@ async fn what_was_sent_once_is_not_sent_again() {
             std::fs::remove_file(&index).unwrap();
         }
         let mut writer = session.writer().await.unwrap();
-        writer.know_chunks(everything).await.unwrap();
+        writer.load_chunk_index(everything).await.unwrap();
         let (key, meta, source) = file(name);
         let stored = writer.put_file(key, meta, source, &Progress::default()).await.unwrap();
         assert!(stored.new_bytes <= limit && (stored.new_bytes > 0) == (limit > 0), "{name}: {stored:?}");
@@ -328,12 +328,12 @@ async fn two_devices_write_at_the_same_time() {
 
 /// Keeps a snapshot with one file; it counts from the next commit on.
 async fn snapshot(writer: &mut Writer, time_ms: u64) {
-    let mut draft = Draft::after(None);
+    let mut draft = SnapshotDraft::based_on(None);
     let progress = Progress::default();
     let source = writer.prepare(Cursor::new(noise(time_ms, 5000)));
-    let (entry, _) = writer.take(source, None, &progress).await.unwrap();
-    writer.draw(&mut draft, "home/file".into(), Some(entry)).await.unwrap();
-    writer.keep(&mut draft, Snapshot { time_ms, complete: true, ..Snapshot::default() }, None).await.unwrap();
+    let (entry, _) = writer.upload_prepared(source, None, &progress).await.unwrap();
+    writer.set_in_draft(&mut draft, "home/file".into(), Some(entry)).await.unwrap();
+    writer.save_snapshot(&mut draft, Snapshot { time_ms, complete: true, ..Snapshot::default() }, None).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -492,7 +492,7 @@ async fn a_recovered_vault_is_coded_as_before() {
 async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let mut cluster = Cluster::of(5).await;
     let (session, _) = cluster.vault("laptop", Some("1+0")).await;
-    assert_eq!(session.scheme_choice().coding_doubt(), None);
+    assert_eq!(session.scheme_choice().weak_scheme_warning(), None);
     let files = [("tiny", 100), ("dir/small", 3000), ("dir/medium", 3 << 20), ("dir/large", 20 << 20)];
     let mut writer = session.writer().await.unwrap();
     for (seed, (path, len)) in files.iter().enumerate() {
@@ -502,9 +502,9 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let before = everything(&session).await;
 
     session.scheme_choice().set(None).unwrap();
-    let doubt = session.scheme_choice().coding_doubt().unwrap();
+    let doubt = session.scheme_choice().weak_scheme_warning().unwrap();
     assert!(doubt.contains("coded 1+0") && doubt.contains("converts it to 2+3"), "{doubt}");
-    let weak = session.maintenance().weak(&session.state().await.unwrap()).await.unwrap();
+    let weak = session.maintenance().find_weak(&session.state().await.unwrap()).await.unwrap();
     assert!(weak.stripes() > 1 && (23 << 20..24 << 20).contains(&weak.bytes), "{weak:?}");
     // Data that already has the right scheme is not touched.
     let mut writer = session.writer().await.unwrap();
@@ -514,7 +514,7 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let untouched = new().await;
     let mut writer = session.writer().await.unwrap();
     let recoded = recoding::recode(&mut writer, &weak, &Progress::default()).await.unwrap();
-    assert!(recoded.chunks > 3 && recoded.left == 0, "{recoded:?}");
+    assert!(recoded.chunks > 3 && recoded.unreadable == 0, "{recoded:?}");
     let committed = writer.commit().await.unwrap();
     assert!(!committed.unchanged && committed.losses_survived == 3, "{committed:?}");
     // Padding adds up to an eighth, depending on where the vault's key cuts.
@@ -522,9 +522,9 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     assert_eq!(new().await, untouched);
 
     let state = session.state().await.unwrap();
-    assert!(session.maintenance().weak(&state).await.unwrap().is_empty());
+    assert!(session.maintenance().find_weak(&state).await.unwrap().is_empty());
     session.scheme_choice().set_coded(session.scheme()).unwrap();
-    assert_eq!(session.scheme_choice().coding_doubt(), None);
+    assert_eq!(session.scheme_choice().weak_scheme_warning(), None);
     for index in [1, 3] {
         cluster.kill(index).await;
     }

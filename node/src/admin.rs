@@ -21,19 +21,19 @@ pub mod which;
 use std::path::Path;
 
 use futures_util::future::LocalBoxFuture;
-use potluck_proto::club::Consequences;
+use potluck_proto::club::ChangePreview;
 use potluck_proto::human::{Address, NODE_PORT};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
 use serde::{Deserialize, Serialize};
 
-pub use self::about::{About, NodeFacts};
+pub use self::about::{NodeFacts, NodeInfo};
 use self::disks::AddOptions;
-pub use self::doctor::Examination;
-pub use self::error::{AdminError, ControlError, Failure};
-pub use self::invite::{Invited, OpenInvite};
-use self::operator::Operator;
-pub use self::request::{Admits, Decision, InviteTerms, Readmission, Request, Setting, Text};
+pub use self::doctor::ReachabilityReport;
+pub use self::error::{AdminError, FailureKind, RequestError};
+pub use self::invite::{CreatedInvite, OpenInvite};
+use self::operator::AdminClient;
+pub use self::request::{AsText, ClusterDecision, InviteScope, InviteTerms, Readmission, Request, Setting};
 use self::setup::{ConfigUpdate, SettingsParser};
 pub use self::survey::{JoinForecast, SchemeChoice};
 use crate::identity;
@@ -50,11 +50,13 @@ pub enum Reply {
     },
     /// The label of the member that was found.
     Met(String),
-    Examined(Examination),
-    Foreseen(Consequences),
-    JoinForeseen(JoinForecast),
+    Examined(ReachabilityReport),
+    #[serde(rename = "Foreseen")]
+    Preview(ChangePreview),
+    #[serde(rename = "JoinForeseen")]
+    JoinPreview(JoinForecast),
     Choices(Vec<SchemeChoice>),
-    Invited(Invited),
+    Invited(CreatedInvite),
     Invites(Vec<OpenInvite>),
     /// The 24 words of the cluster key, numbered.
     Key(String),
@@ -62,23 +64,23 @@ pub enum Reply {
 }
 
 /// Resolves a node's name, or a prefix of its id, as a person has typed it.
-pub fn find_machine(table: &MemberTable, typed: &str) -> Result<NodeId, String> {
-    let which = typed.parse::<which::Which>().map_err(|why| why.to_string())?;
-    which.whole().map_or_else(|| which.find(table).map_err(|why| why.to_string()), Ok)
+pub fn find_node(table: &MemberTable, typed: &str) -> Result<NodeId, String> {
+    let which = typed.parse::<which::NodeSelector>().map_err(|why| why.to_string())?;
+    which.full_id().map_or_else(|| which.find(table).map_err(|why| why.to_string()), Ok)
 }
 
 /// Executes a request on the node whose data folder is `data`.
 #[must_use]
-pub fn answer(data: &Path, request: Request, parse: SettingsParser) -> LocalBoxFuture<'_, Result<Reply, ControlError>> {
-    Box::pin(async move { execute(data, request, parse).await.map_err(|error| ControlError::from(&error)) })
+pub fn handle(data: &Path, request: Request, parse: SettingsParser) -> LocalBoxFuture<'_, Result<Reply, RequestError>> {
+    Box::pin(async move { execute(data, request, parse).await.map_err(|error| RequestError::from(&error)) })
 }
 
 /// Runs `work` with a connection to the running node, and closes the connection even if `work` fails.
 async fn with_node<T>(
     data: &Path,
-    work: impl AsyncFnOnce(&Operator) -> Result<T, AdminError>,
+    work: impl AsyncFnOnce(&AdminClient) -> Result<T, AdminError>,
 ) -> Result<T, AdminError> {
-    let operator = Operator::connect(data)?;
+    let operator = AdminClient::connect(data)?;
     let result = work(&operator).await;
     operator.close().await;
     result
@@ -91,7 +93,7 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<Address>, AdminError> {
 async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result<Reply, AdminError> {
     let update = |settings: &[(Setting, String)]| ConfigUpdate::parse(data, settings, parse);
     Ok(match request {
-        Request::About { wait } => Reply::Facts(about::facts(data, wait).await?.map(Box::new)),
+        Request::About { wait } => Reply::Facts(about::node_facts(data, wait).await?.map(Box::new)),
         Request::Ping => with_node(data, async |node| node.status().await).await.map(|_| Reply::Done)?,
         Request::Found { settings } => create_node(data, &update(&settings)?, NodeOrigin::NewCluster).await?,
         Request::Join { token, doors, settings } => {
@@ -109,36 +111,38 @@ async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result
         Request::Resize { bytes } => Reply::Resized { is_live: setup::resize(data, bytes, parse).await? },
         Request::AddDisks { disks, moves, dry_run } => {
             if !dry_run {
-                identity::operator(data)?;
+                identity::read_credentials(data)?;
             }
-            disks::add(data, &disks, AddOptions { move_shards: moves, dry_run }).map(|_| Reply::Done)?
+            disks::add_disks(data, &disks, AddOptions { move_shards: moves, dry_run }).map(|_| Reply::Done)?
         }
         Request::Meet { doors } => Reply::Met(setup::meet(data, &parse_addresses(&doors)?).await?),
-        Request::Examine => Reply::Examined(with_node(data, doctor::examine).await?.examination),
-        Request::ForeseeGiving { bytes } => {
-            Reply::Foreseen(with_node(data, async |node| survey::giving(node, bytes).await).await?)
+        Request::Examine => Reply::Examined(with_node(data, doctor::test_reachability).await?.report),
+        Request::PreviewCapacity { bytes } => {
+            Reply::Preview(with_node(data, async |node| survey::preview_capacity(node, bytes).await).await?)
         }
-        Request::ForeseeJoin { name, replaces } => {
-            let replaced = replaces.map(|Text(node)| node);
-            Reply::JoinForeseen(with_node(data, async |node| survey::joining(node, &name, replaced).await).await?)
+        Request::PreviewJoin { name, replaces } => {
+            let replaced = replaces.map(|AsText(node)| node);
+            Reply::JoinPreview(with_node(data, async |node| survey::preview_join(node, &name, replaced).await).await?)
         }
-        Request::Foresee { decisions } => {
-            let changes = Vec::from_iter(decisions.into_iter().filter_map(Decision::change));
-            let (_, cluster) = with_node(data, survey::survey).await?;
-            Reply::Foreseen(cluster.foresee(&changes))
+        Request::PreviewDecisions { decisions } => {
+            let changes = Vec::from_iter(decisions.into_iter().filter_map(ClusterDecision::effect));
+            let (_, cluster) = with_node(data, survey::cluster_model).await?;
+            Reply::Preview(cluster.preview(&changes))
         }
-        Request::Choices => Reply::Choices(with_node(data, survey::choices).await?),
+        Request::Choices => Reply::Choices(with_node(data, survey::scheme_choices).await?),
         Request::Decide { decisions, key } => with_node(data, async |node| decide(node, &decisions, key).await).await?,
-        Request::Invite(terms) => Reply::Invited(with_node(data, async |node| invite::make(node, &terms).await).await?),
-        Request::Invites { cancel } => {
-            Reply::Invites(with_node(data, async |node| invite::open(node, cancel.as_deref()).await).await?)
+        Request::Invite(terms) => {
+            Reply::Invited(with_node(data, async |node| invite::create(node, &terms).await).await?)
         }
-        Request::ShowKey => Reply::Key(key::words(&key::on_disk(data)?)?),
+        Request::Invites { cancel } => {
+            Reply::Invites(with_node(data, async |node| invite::list_or_cancel(node, cancel.as_deref()).await).await?)
+        }
+        Request::ShowKey => Reply::Key(key::recovery_phrase(&key::read_from_disk(data)?)?),
         Request::LockKey { key } => key::lock(data, key).await.map(|()| Reply::Done)?,
         Request::TakeOver { key } => key::restore(data, key).await.map(|_| Reply::Done)?,
-        Request::WeighLeave => Reply::Obstacle(with_node(data, leave::obstacle).await?),
+        Request::CheckLeave => Reply::Obstacle(with_node(data, leave::obstacle).await?),
         Request::Leave => with_node(data, leave_and_wait).await?,
-        Request::Stay => with_node(data, leave::cancel).await.map(|()| Reply::Done)?,
+        Request::CancelLeave => with_node(data, leave::cancel).await.map(|()| Reply::Done)?,
     })
 }
 
@@ -155,16 +159,16 @@ enum NodeOrigin {
 
 async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> Result<Reply, AdminError> {
     let config = update.sources.load()?;
-    let edit = keep::Change::plan(&config, &update.sources, |flag| update.is_explicit(flag))?;
+    let edit = keep::ConfigFileEdit::plan(&config, &update.sources, |flag| update.is_explicit(flag))?;
 
     match origin {
         NodeOrigin::NewCluster => {
             let (cluster_key, _) = setup::found(&config)?;
-            setup::begin_shares(data, &cluster_key)?;
+            setup::enable_shares(data, &cluster_key)?;
         }
         NodeOrigin::Invite { token, extra_addresses } => {
             let mut token = token.parse()?;
-            setup::add_doors(&mut token, &extra_addresses).await?;
+            setup::add_bootstrap_addresses(&mut token, &extra_addresses).await?;
             setup::join(&config, token).await?;
         }
         NodeOrigin::ClusterKey(readmission) => setup::rejoin(data, &readmission)?,
@@ -176,17 +180,17 @@ async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> 
     Ok(Reply::Done)
 }
 
-async fn decide(node: &Operator, decisions: &[Decision], key: Option<[u8; 32]>) -> Result<Reply, AdminError> {
+async fn decide(node: &AdminClient, decisions: &[ClusterDecision], key: Option<[u8; 32]>) -> Result<Reply, AdminError> {
     if let Some(seed) = key {
-        node.lend(seed)?;
+        node.set_cluster_key(seed)?;
     }
     for decision in decisions {
-        node.admin(decision.call()).await?;
+        node.admin(decision.to_call()).await?;
     }
     Ok(Reply::Done)
 }
 
-async fn leave_and_wait(node: &Operator) -> Result<Reply, AdminError> {
+async fn leave_and_wait(node: &AdminClient) -> Result<Reply, AdminError> {
     let report = |line: &str| eprintln!("{line}");
     leave::begin(node, report).await?;
     leave::watch(node, report).await?;

@@ -30,7 +30,7 @@ pub struct Alerts {
 
 impl Alerts {
     /// Reports that a shard of this stripe is gone.
-    pub fn add(&self, stripe: StripeId) {
+    pub fn add_loss(&self, stripe: StripeId) {
         let mut losses = self.losses.lock();
         if losses.len() < MAX_STRIPES {
             losses.insert(stripe);
@@ -40,22 +40,22 @@ impl Alerts {
 
     /// Returns whether any loss alert is pending.
     #[must_use]
-    pub fn is_any(&self) -> bool {
+    pub(crate) fn has_losses(&self) -> bool {
         !self.losses.lock().is_empty()
     }
 
     /// Takes all pending loss alerts.
-    pub fn take(&self) -> BTreeSet<StripeId> {
+    pub(crate) fn take_losses(&self) -> BTreeSet<StripeId> {
         std::mem::take(&mut self.losses.lock())
     }
 
     /// Waits until a loss is reported.
-    pub async fn wait(&self) {
+    pub(crate) async fn wait_for_loss(&self) {
         self.loss_reported.notified().await;
     }
 
     /// Reports that `nodes` hold other shards of a stripe than before.
-    pub fn add_moved(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
+    pub(crate) fn add_move(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
         let mut moves = self.moves.lock();
         if moves.len() < MAX_STRIPES || moves.contains_key(&stripe) {
             let known = moves.entry(stripe).or_default();
@@ -66,12 +66,12 @@ impl Alerts {
     }
 
     /// Returns whether any move alert is pending.
-    pub(crate) fn has_moved(&self) -> bool {
+    pub(crate) fn has_moves(&self) -> bool {
         !self.moves.lock().is_empty()
     }
 
     /// Takes all pending move alerts.
-    pub fn take_moved(&self) -> BTreeMap<StripeId, BTreeSet<NodeId>> {
+    pub(crate) fn take_moves(&self) -> BTreeMap<StripeId, BTreeSet<NodeId>> {
         std::mem::take(&mut self.moves.lock())
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::context::{NodeContext, Subsystem};
-use crate::identity::TABLE;
+use crate::identity::TABLE_FILE;
 use crate::membership::Membership;
 use crate::membership::own_record::is_declared_lost;
 use crate::policy::shift;
@@ -76,7 +76,7 @@ pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::R
 /// Saves the member table outside the log, so that the node can find its peers if the log is lost. Blocks on the disk.
 pub(crate) fn save_member_table(ctx: &NodeContext, membership: &Membership) -> io::Result<()> {
     let table = membership.view().table.to_wire().encode_to_vec();
-    durable::replace(&ctx.identity.folder.join(TABLE), &table)
+    durable::replace(&ctx.identity.folder.join(TABLE_FILE), &table)
 }
 
 /// Saves the member table whenever it changes, until `stop` is set.

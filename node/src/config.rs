@@ -13,13 +13,13 @@ use std::str::FromStr;
 use std::time::Duration;
 use std::{fmt, io};
 
-use potluck_net::{Limits, SPEED_MIN};
+use potluck_net::{EndpointLimits, MIN_RATE_LIMIT};
 use potluck_proto::advertisement::NAMES_LIMIT;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::name::NodeName;
-use potluck_proto::text::{Text, TextError, bare, complaint};
+use potluck_proto::text::{Text, TextError, bare, format_parse_error};
 use serde::{Deserialize, Serialize};
-pub use values::{advertised, own_address};
+pub use values::{parse_advertised_address, parse_listen_address};
 
 use crate::log;
 use crate::log::LogFormat;
@@ -34,13 +34,13 @@ const FILE_SIZE_LIMIT: u64 = 1 << 20;
 const HTTP_PORT: u16 = 4702;
 
 /// The maximum number of advertised addresses: an IPv4 and an IPv6 address on each of a few networks.
-pub const ADVERTISE_LIMIT: usize = 8;
+pub(crate) const ADVERTISE_LIMIT: usize = 8;
 
 /// Lowest background budget, in bytes per second. Below it, repairing one 16 MiB stripe would take minutes.
 const MIN_BACKGROUND_BUDGET: u64 = 64 << 10;
 
 /// The default of `scrub_time`.
-pub const SCRUB_TIME: Duration = Duration::from_secs(14 * 86_400);
+pub(crate) const SCRUB_TIME: Duration = Duration::from_secs(14 * 86_400);
 
 /// The merged and validated configuration. See `ConfigSources::load`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,7 +182,7 @@ pub struct Settings {
 
 /// Where a configuration comes from: the data folder, a file, and settings that override the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConfigArgs {
+pub struct ConfigSources {
     /// The data folder. Loading fails without one.
     pub data: Option<PathBuf>,
     /// The configuration file, if it is not `node.toml` in the data folder.
@@ -223,7 +223,7 @@ pub enum ConfigError {
     },
 }
 
-impl ConfigArgs {
+impl ConfigSources {
     /// Reads the file, overrides it with these settings and validates the result.
     ///
     /// A file that `--config` names must exist. `node.toml` in the data folder is optional.
@@ -262,7 +262,7 @@ impl Settings {
             // A sixth of a gigabit link: background work never fills it.
             background_budget: Some(ByteSize(20_000_000)),
             limit_upload: None,
-            relay_budget: Some(ByteSize(Limits::node().relay)),
+            relay_budget: Some(ByteSize(EndpointLimits::node().relay)),
             // About what a 10 Mbit/s uplink carries in a day.
             helper_budget: Some(ByteSize(100_000_000_000)),
             // A long weekend. With less, a cluster of home machines needlessly rebuilds most of its data every day.
@@ -343,7 +343,7 @@ impl Settings {
                 Some(HttpAddress::Off) | None => None,
             },
             capacity: merged.capacity.map(|size| size.0),
-            zone: merged.zone.as_deref().map(zone::name).transpose().map_err(|why| invalid("zone", why))?,
+            zone: merged.zone.as_deref().map(zone::normalize).transpose().map_err(|why| invalid("zone", why))?,
             background_budget: merged.background_budget.ok_or_else(|| missing("background_budget"))?.0,
             limit_upload: merged.limit_upload.map(|size| size.0),
             relay_budget: merged.relay_budget.ok_or_else(|| missing("relay_budget"))?.0,
@@ -392,11 +392,14 @@ impl Config {
                 format!("must be at least {} a second", ByteSize(MIN_BACKGROUND_BUDGET)),
             ));
         }
-        if self.limit_upload.is_some_and(|limit| limit < SPEED_MIN) {
-            return Err(invalid("limit_upload", format!("must be at least {} a second", ByteSize(SPEED_MIN))));
+        if self.limit_upload.is_some_and(|limit| limit < MIN_RATE_LIMIT) {
+            return Err(invalid("limit_upload", format!("must be at least {} a second", ByteSize(MIN_RATE_LIMIT))));
         }
-        if (1..SPEED_MIN).contains(&self.relay_budget) {
-            return Err(invalid("relay_budget", format!("must be 0, or at least {} a second", ByteSize(SPEED_MIN))));
+        if (1..MIN_RATE_LIMIT).contains(&self.relay_budget) {
+            return Err(invalid(
+                "relay_budget",
+                format!("must be 0, or at least {} a second", ByteSize(MIN_RATE_LIMIT)),
+            ));
         }
         if self.repair_lazy_after > self.lost_after {
             let lazy = Span(self.repair_lazy_after);
@@ -412,7 +415,7 @@ fn invalid(key: &'static str, reason: String) -> ConfigError {
 }
 
 /// Reads a configuration file. Returns its text and the settings in it.
-pub fn read(path: &Path) -> Result<(String, Settings), ConfigError> {
+pub(crate) fn read(path: &Path) -> Result<(String, Settings), ConfigError> {
     let failed = |source| ConfigError::Read { path: path.into(), source };
     let file = std::fs::File::open(path).map_err(TextError::Read);
     let text = file.and_then(|file| Text::read(file, FILE_SIZE_LIMIT)).map_err(failed)?;
@@ -425,7 +428,8 @@ impl FromStr for Settings {
 
     /// Reads a configuration file's text. The error names the line.
     fn from_str(text: &str) -> Result<Self, String> {
-        toml::from_str(text).map_err(|error| complaint(text, error.span().map(|span| span.start), error.message()))
+        toml::from_str(text)
+            .map_err(|error| format_parse_error(text, error.span().map(|span| span.start), error.message()))
     }
 }
 

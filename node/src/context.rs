@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use self::stopwatch::Stopwatch;
 use crate::WallClock;
 use crate::config::Config;
-use crate::identity::{Identity, RUNNING};
+use crate::identity::{Identity, RUNNING_TIME_FILE};
 use crate::metrics::Metrics;
 
 /// The name and version that this program reports to peers.
@@ -33,42 +33,42 @@ pub const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
 
 /// Reads the running time that is saved in a data folder, in milliseconds. Returns 0 if the file is missing or damaged.
 pub fn running_ms(folder: &Path) -> io::Result<u64> {
-    let saved = durable::read(&folder.join(RUNNING))?;
+    let saved = durable::read(&folder.join(RUNNING_TIME_FILE))?;
     Ok(saved.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_le_bytes))
 }
 
 /// The reason why a running node cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum StopReason {
     /// The network endpoint has failed.
     Network,
     /// An older process is running with the same key.
-    Elsewhere,
+    KeyInUse,
     /// The data folder was deleted, or one of the store's disks was removed.
-    Folder,
+    FolderMissing,
 }
 
 /// A node's settings, identity, socket, executor, metrics, clocks and randomness.
 pub struct NodeContext {
     /// The operator's settings.
-    pub config: Config,
+    pub(crate) config: Config,
     /// The node's keys and certificate.
-    pub identity: Identity,
+    pub(crate) identity: Identity,
     /// The socket through which the node sends and receives calls.
-    pub endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint,
     /// Runs disk and CPU work outside the async threads.
-    pub executor: Executor,
+    pub(crate) executor: Executor,
     /// The node's Prometheus metrics.
-    pub metrics: Metrics,
-    /// The folder that disappeared, if the node has ended with `Ended::Folder`.
-    pub missing_folder: OnceLock<PathBuf>,
+    pub(crate) metrics: Metrics,
+    /// The folder that disappeared, if the node has ended with `StopReason::FolderMissing`.
+    pub(crate) missing_folder: OnceLock<PathBuf>,
     clock: WallClock,
     since_start: Stopwatch,
     /// The running time before this start, in milliseconds.
     ran_before_ms: u64,
     /// Seeds the generators that `rng` returns.
     seeds: Mutex<StdRng>,
-    ended: watch::Sender<Option<Ended>>,
+    ended: watch::Sender<Option<StopReason>>,
 }
 
 impl NodeContext {
@@ -127,16 +127,16 @@ impl NodeContext {
     }
 
     /// Reports that the node cannot continue, which makes `Node::failed` return.
-    pub(crate) fn end(&self, reason: Ended) {
+    pub(crate) fn end(&self, reason: StopReason) {
         self.ended.send_replace(Some(reason));
     }
 
     /// Waits until the endpoint fails or a task calls `end`.
-    pub(crate) async fn ended(&self) -> Ended {
+    pub(crate) async fn ended(&self) -> StopReason {
         let mut ended = self.ended.subscribe();
         let reported = async { ended.wait_for(Option::is_some).await.ok().and_then(|reason| *reason) };
         tokio::select! {
-            () = self.endpoint.failed() => Ended::Network,
+            () = self.endpoint.failed() => StopReason::Network,
             Some(reason) = reported => reason,
         }
     }

@@ -24,13 +24,13 @@ pub(crate) const MEMBER_CERT: &str = "member.cert";
 const LOCK: &str = "lock";
 
 /// The file with a recent copy of the member table. It locates peers if the log is lost.
-pub(crate) const TABLE: &str = "table";
+pub(crate) const TABLE_FILE: &str = "table";
 
 /// The file in the data folder that holds the node's total running time.
-pub const RUNNING: &str = "running";
+pub const RUNNING_TIME_FILE: &str = "running";
 
 /// The file in the data folder from which the operator's commands read the node's address.
-pub const LISTENING: &str = "listening";
+pub const LISTENING_FILE: &str = "listening";
 
 /// Why the data folder cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +112,7 @@ impl Identity {
 
     /// Opens and locks a data folder.
     pub fn open(folder: &Path) -> Result<(Self, FolderLock), IdentityError> {
-        let (key, cert) = operator(folder)?;
+        let (key, cert) = read_credentials(folder)?;
         let lock = lock(folder)?;
         durable::remove_drafts(folder);
         let cluster_key = read_key(&folder.join(CLUSTER_KEY))?;
@@ -121,7 +121,7 @@ impl Identity {
 }
 
 /// Returns the node's certificate, or `None` if the folder contains no admitted node.
-pub fn exists(folder: &Path) -> Result<Option<MemberCert>, IdentityError> {
+pub fn read_certificate(folder: &Path) -> Result<Option<MemberCert>, IdentityError> {
     let path = folder.join(MEMBER_CERT);
     match durable::read(&path).map_err(|source| IdentityError::Io { path: path.clone(), source })? {
         None => Ok(None),
@@ -134,14 +134,14 @@ pub fn exists(folder: &Path) -> Result<Option<MemberCert>, IdentityError> {
 
 /// Returns whether the cluster key is in the folder.
 #[must_use]
-pub fn governs(folder: &Path) -> bool {
+pub fn has_cluster_key(folder: &Path) -> bool {
     folder.join(CLUSTER_KEY).exists()
 }
 
 /// Returns whether the cluster key was locked, so that commands must ask for its recovery phrase.
 #[must_use]
 pub fn is_key_locked(folder: &Path) -> bool {
-    folder.join(KEY_LOCKED).exists() && !governs(folder)
+    folder.join(KEY_LOCKED).exists() && !has_cluster_key(folder)
 }
 
 /// Removes the cluster's key from the folder. A running node stops using it for calls at once.
@@ -160,7 +160,7 @@ pub(crate) fn mark_key_locked(folder: &Path) -> Result<(), IdentityError> {
 
 /// Reads the cluster's key without locking.
 pub fn cluster_key(folder: &Path) -> Result<SecretKey, IdentityError> {
-    operator(folder)?;
+    read_credentials(folder)?;
     read_key(&folder.join(CLUSTER_KEY))?.ok_or_else(|| IdentityError::NoClusterKey(folder.into()))
 }
 
@@ -179,8 +179,8 @@ pub fn erase(folder: &Path) -> Result<(), IdentityError> {
 }
 
 /// Reads the node's key and certificate without locking, so that its operator can call the running node.
-pub fn operator(folder: &Path) -> Result<(SecretKey, MemberCert), IdentityError> {
-    let cert = exists(folder)?.ok_or_else(|| IdentityError::Empty(folder.into()))?;
+pub fn read_credentials(folder: &Path) -> Result<(SecretKey, MemberCert), IdentityError> {
+    let cert = read_certificate(folder)?.ok_or_else(|| IdentityError::Empty(folder.into()))?;
     let path = folder.join(NODE_KEY);
     match read_key(&path)? {
         Some(key) if NodeId::from(key.public()) == cert.node() => Ok((key, cert)),
@@ -191,8 +191,8 @@ pub fn operator(folder: &Path) -> Result<(SecretKey, MemberCert), IdentityError>
 
 /// Creates a new node's key, or reuses the one from an interrupted attempt. Redeeming an invite again with the same key
 /// gives the same certificate.
-pub fn prepare(folder: &Path, rng: &mut impl rand::Rng) -> Result<SecretKey, IdentityError> {
-    if let Some(cert) = exists(folder)? {
+pub(crate) fn prepare_node_key(folder: &Path, rng: &mut impl rand::Rng) -> Result<SecretKey, IdentityError> {
+    if let Some(cert) = read_certificate(folder)? {
         return Err(IdentityError::Taken { folder: folder.into(), cluster: cert.cluster() });
     }
     refuse_inside(folder)?;
@@ -221,7 +221,7 @@ fn refuse_inside(folder: &Path) -> Result<(), IdentityError> {
 }
 
 /// Saves the member certificate. This is the last step of creating a node.
-pub fn admit(folder: &Path, cert: &MemberCert) -> Result<(), IdentityError> {
+pub(crate) fn save_certificate(folder: &Path, cert: &MemberCert) -> Result<(), IdentityError> {
     write(&folder.join(MEMBER_CERT), cert.as_bytes())
 }
 
@@ -233,7 +233,7 @@ pub fn found(
     now_ms: u64,
     rng: &mut impl rand::Rng,
 ) -> Result<(SecretKey, MemberCert), IdentityError> {
-    let key = prepare(folder, rng)?;
+    let key = prepare_node_key(folder, rng)?;
     let path = folder.join(CLUSTER_KEY);
     let cluster_key = match read_key(&path)? {
         Some(key) => key,
@@ -246,7 +246,7 @@ pub fn found(
     let node = NodeId::from(key.public());
     let zone = zone.map_or_else(|| default_zone(node), str::to_string);
     let cert = MemberCert::issue(&cluster_key, node, &zone, 0, now_ms);
-    admit(folder, &cert)?;
+    save_certificate(folder, &cert)?;
     Ok((cluster_key, cert))
 }
 
@@ -263,7 +263,7 @@ pub fn restore_cluster_key(folder: &Path, seed: &[u8; 32]) -> Result<MemberCert,
 
 /// The default zone, which is unique to the node.
 #[must_use]
-pub fn default_zone(node: NodeId) -> String {
+pub(crate) fn default_zone(node: NodeId) -> String {
     format!("node-{}", node.short())
 }
 
@@ -293,11 +293,11 @@ fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
 }
 
 /// The file that records when this node first saw each other node.
-pub(crate) const ARRIVALS: &str = "arrivals";
+pub(crate) const ARRIVALS_FILE: &str = "arrivals";
 
-/// Reads the `arrivals` file. A missing file counts as empty.
-pub fn arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arrivals> {
-    let read = durable::read(&folder.join(ARRIVALS))?.map(|bytes| potluck_proto::member::Arrivals::decode(&bytes));
+/// Reads the `read_arrivals` file. A missing file counts as empty.
+pub fn read_arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arrivals> {
+    let read = durable::read(&folder.join(ARRIVALS_FILE))?.map(|bytes| potluck_proto::member::Arrivals::decode(&bytes));
     read.transpose().map(Option::unwrap_or_default).map_err(io::Error::other)
 }
 
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(opened.cert, cert);
         assert_eq!(opened.cluster_key.as_ref().unwrap().public(), cluster_key.public());
         assert!(matches!(Identity::open(folder.path()), Err(IdentityError::Locked(_))));
-        assert!(operator(folder.path()).is_ok());
+        assert!(read_credentials(folder.path()).is_ok());
         drop(lock);
         assert!(Identity::open(folder.path()).is_ok());
     }
@@ -329,8 +329,8 @@ mod tests {
     #[test]
     fn an_interrupted_setup_reuses_the_key() {
         let folder = tempfile::tempdir().unwrap();
-        let first = prepare(folder.path(), &mut rng()).unwrap();
-        let again = prepare(folder.path(), &mut rand::rngs::StdRng::seed_from_u64(2)).unwrap();
+        let first = prepare_node_key(folder.path(), &mut rng()).unwrap();
+        let again = prepare_node_key(folder.path(), &mut rand::rngs::StdRng::seed_from_u64(2)).unwrap();
         assert_eq!(first.public(), again.public());
     }
 
@@ -347,7 +347,7 @@ mod tests {
         }
         let linked = folder.path().join("linked");
         std::os::unix::fs::symlink(&outer, &linked).unwrap();
-        assert!(matches!(prepare(&linked.join("node2"), &mut rng()), Err(IdentityError::Inside { .. })));
+        assert!(matches!(prepare_node_key(&linked.join("node2"), &mut rng()), Err(IdentityError::Inside { .. })));
         assert!(!outer.join("node2").exists(), "nothing is made before it is refused");
         found(&folder.path().join("node2"), None, 5, &mut rng()).unwrap();
     }

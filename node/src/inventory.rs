@@ -37,15 +37,15 @@ use smallvec::SmallVec;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use self::assurance::Assurance;
+use self::assurance::Completeness;
 pub(crate) use self::assurance::replicated;
-use self::book::{Book, Line};
-use self::holdings::{Holding, RANGES_A_CALL, VAULTS_A_CALL, bounds, summand};
-use self::own::Own;
-use self::report::Cached;
-use self::sources::{Answered, Question, Sources};
-use self::stripes::{Need, Prefix, prefix};
-use self::vault::Vault;
+use self::book::{FileEntry, InventoryFile};
+use self::holdings::{Holding, MAX_RANGES_PER_CALL, MAX_VAULTS_PER_CALL, bounds, shard_checksum};
+use self::own::LocalSource;
+use self::report::CachedCounts;
+use self::sources::{Poll, PollResult, Sources};
+use self::stripes::{ListState, Prefix, prefix};
+use self::vault::VaultInventory;
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -54,22 +54,22 @@ use crate::store::VaultTag;
 const UNPROVEN_LIMIT: usize = 1 << 20;
 
 /// The maximum number of rows that are read or changed while the lock is held.
-const ROWS_A_LOCK: usize = 4096;
+const ROWS_PER_LOCK: usize = 4096;
 
 /// The target number of stripes in a compared range. One change resends its whole range, and each range costs 8 bytes.
 const STRIPES_PER_RANGE: usize = 128;
 
 /// An acknowledged stripe, as it is added to the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Enrolled {
-    pub stripe: StripeId,
+pub(crate) struct EnrolledStripe {
+    pub(crate) stripe: StripeId,
     /// It is needed until a later live set does not list it.
-    pub live_set: u64,
+    pub(crate) live_set: u64,
     /// Bytes of its data; 0 if that is not known.
-    pub bytes: u32,
+    pub(crate) bytes: u32,
 }
 
-impl Enrolled {
+impl EnrolledStripe {
     /// Decodes the stripes of a call.
     pub(crate) fn read(all: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
         if all.len() > wire::ENROLL_LIMIT {
@@ -88,31 +88,31 @@ impl Enrolled {
 }
 
 /// The inventory's entry for one stripe.
-pub(crate) struct Known {
-    pub need: Need,
-    pub scheme: Option<Scheme>,
+pub(crate) struct InventoryEntry {
+    pub(crate) need: ListState,
+    pub(crate) scheme: Option<Scheme>,
     /// Enough nodes hold it that its put must have been acknowledged, if its writer was still running.
-    pub is_placed: bool,
+    pub(crate) is_placed: bool,
     /// A shard is known to be gone.
-    pub has_lost: bool,
+    pub(crate) has_lost: bool,
     /// Each live shard's holder and index.
-    pub shards: SmallVec<[(NodeId, usize); 12]>,
+    pub(crate) shards: SmallVec<[(NodeId, usize); 12]>,
 }
 
 #[derive(Default)]
-struct State {
-    vaults: BTreeMap<VaultTag, Vault>,
+struct InventoryState {
+    vaults: BTreeMap<VaultTag, VaultInventory>,
     /// The vaults whose holders are tracked, sorted.
     counted: Vec<VaultTag>,
     /// The vaults whose live set or sources have changed since `revise` last ran for them.
     unrevised: BTreeSet<VaultTag>,
     sources: Sources,
-    assurance: Assurance,
+    assurance: Completeness,
     /// No holder knows an acknowledged stripe that is not listed here.
     is_whole: bool,
     is_loaded: bool,
     /// The entries that have yet to be appended to the inventory file.
-    unwritten: Vec<Line>,
+    unwritten: Vec<FileEntry>,
     /// The number of entries in that file that are no longer needed.
     outdated: u64,
     /// Counts the changes of the stripes.
@@ -121,17 +121,17 @@ struct State {
     saved: u64,
     /// The last time at which all nodes that were up had reported their holdings.
     complete: Option<Instant>,
-    cached: Cached,
+    cached: CachedCounts,
     /// For each vault, the replica that is sending most of its list, and when it last sent a part.
     fillers: BTreeMap<VaultTag, (NodeId, Instant)>,
 }
 
-impl State {
+impl InventoryState {
     fn unproven(&self, witness: Option<u16>) -> usize {
         self.vaults.values().map(|vault| vault.stripes.unproven(witness)).sum()
     }
 
-    fn counted(&self) -> impl Iterator<Item = (VaultTag, &Vault)> {
+    fn counted(&self) -> impl Iterator<Item = (VaultTag, &VaultInventory)> {
         self.counted.iter().filter_map(|tag| Some((*tag, self.vaults.get(tag)?)))
     }
 
@@ -142,16 +142,16 @@ impl State {
 
 /// The inventory of the vaults whose heads this node replicates.
 pub(crate) struct Inventory {
-    state: Mutex<State>,
+    state: Mutex<InventoryState>,
     /// Lock order: this before `state`.
-    book: std::sync::Mutex<Book>,
+    file: std::sync::Mutex<InventoryFile>,
     folder: PathBuf,
-    pub own: Own,
+    pub(crate) own: LocalSource,
     /// Each of these four wakes one of the loops of `sync`.
-    pub following_due: Notify,
-    pub question_due: Notify,
-    pub sharing_due: Notify,
-    pub upkeep_due: Notify,
+    pub(crate) update_due: Notify,
+    pub(crate) poll_due: Notify,
+    pub(crate) replication_due: Notify,
+    pub(crate) maintenance_due: Notify,
     /// Changes whenever a count may have become more complete.
     progress: watch::Sender<()>,
 }
@@ -161,31 +161,31 @@ impl Inventory {
     pub(crate) fn open(folder: &Path, run: u64) -> Self {
         Self {
             state: Mutex::default(),
-            book: Book::open(folder).into(),
+            file: InventoryFile::open(folder).into(),
             folder: folder.into(),
-            own: Own::new(run),
-            following_due: Notify::new(),
-            question_due: Notify::new(),
-            sharing_due: Notify::new(),
-            upkeep_due: Notify::new(),
+            own: LocalSource::new(run),
+            update_due: Notify::new(),
+            poll_due: Notify::new(),
+            replication_due: Notify::new(),
+            maintenance_due: Notify::new(),
             progress: watch::Sender::default(),
         }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn file(&self) -> MutexGuard<'_, InventoryFile> {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the members, the `vaults` to count, and each vault's live set. Returns whether the set of counted vaults
     /// has changed.
-    pub(crate) fn follow(
+    pub(crate) fn update(
         &self,
         view: &View,
         vaults: &[VaultId],
         live_sets: Vec<(VaultTag, Option<Arc<LiveSet>>)>,
     ) -> bool {
         let state = &mut *self.state.lock();
-        let counted: BTreeSet<VaultTag> = vaults.iter().take(VAULTS_A_CALL).map(VaultTag::from).collect();
+        let counted: BTreeSet<VaultTag> = vaults.iter().take(MAX_VAULTS_PER_CALL).map(VaultTag::from).collect();
         let has_lost_sources = state.sources.follow(view);
         state.unrevised.extend(state.counted.iter().filter(|tag| has_lost_sources || !counted.contains(tag)));
         for tag in &counted {
@@ -203,10 +203,10 @@ impl Inventory {
         let is_new = !state.counted.iter().eq(&counted);
         if is_new {
             state.counted = counted.into_iter().collect();
-            state.sources.ask_all();
+            state.sources.poll_all();
         }
         if !state.unrevised.is_empty() {
-            self.upkeep_due.notify_one();
+            self.maintenance_due.notify_one();
         }
         state.is_whole = state.is_loaded && state.assurance.follow(view, Instant::now());
         is_new
@@ -228,13 +228,13 @@ impl Inventory {
     }
 
     /// Returns a stripe's entry, or `None` if its vault is not counted here or no node has reported the stripe.
-    pub(crate) fn known(&self, vault: VaultTag, stripe: &StripeId) -> Option<Known> {
+    pub(crate) fn entry(&self, vault: VaultTag, stripe: &StripeId) -> Option<InventoryEntry> {
         let state = self.state.lock();
         state.counted.binary_search(&vault).ok()?;
         let class = state.vaults.get(&vault)?.stripes.get(prefix(stripe))?.class;
         let holder = |number: u16| state.sources.numbered[usize::from(number)];
         let shards = class.shards.iter().map(|shard| (holder(shard.node), shard.index.into())).collect();
-        Some(Known {
+        Some(InventoryEntry {
             need: class.need,
             scheme: class.scheme,
             is_placed: class.is_placed(),
@@ -252,28 +252,28 @@ impl Inventory {
 
     /// Returns the nodes that are up but whose holdings are not current. The value is true if they have stopped
     /// answering.
-    pub(crate) fn unheard(&self, view: &View) -> BTreeMap<NodeId, bool> {
+    pub(crate) fn unreported(&self, view: &View) -> BTreeMap<NodeId, bool> {
         let state = self.state.lock();
         let up = state.sources.current.iter().filter(|(node, _)| view.is_up(node) && !state.counted.is_empty());
         let unheard = up.filter(|(node, source)| !source.is_counted(view, node));
-        unheard.map(|(node, source)| (*node, source.is_given_up())).collect()
+        unheard.map(|(node, source)| (*node, source.is_unresponsive())).collect()
     }
 
     /// Returns the number of the last live set that was applied to all stripes of a vault.
-    pub(crate) fn swept(&self, vault: VaultTag) -> u64 {
-        self.state.lock().vaults.get(&vault).map_or(0, |vault| vault.swept)
+    pub(crate) fn applied_live_set(&self, vault: VaultTag) -> u64 {
+        self.state.lock().vaults.get(&vault).map_or(0, |vault| vault.applied_live_set)
     }
 
     /// Schedules a poll of all nodes. No count is exact until they have answered.
-    pub(crate) fn ask_all(&self) {
-        self.state.lock().sources.ask_all();
-        self.question_due.notify_one();
+    pub(crate) fn poll_all(&self) {
+        self.state.lock().sources.poll_all();
+        self.poll_due.notify_one();
     }
 
     /// Schedules a poll of a node that has announced a change of its holdings.
-    pub(crate) fn ask(&self, node: &NodeId) {
-        self.state.lock().sources.note_call(node);
-        self.question_due.notify_one();
+    pub(crate) fn poll_node(&self, node: &NodeId) {
+        self.state.lock().sources.note_change(node);
+        self.poll_due.notify_one();
     }
 
     /// Returns the nodes to poll now. Each is polled at least once in a `period`.
@@ -288,12 +288,12 @@ impl Inventory {
     }
 
     /// Starts a poll of a node. Returns `None` if the node is down, or no longer a source.
-    pub(crate) fn begin(&self, view: &View, node: &NodeId) -> Option<Question> {
+    pub(crate) fn begin_poll(&self, view: &View, node: &NodeId) -> Option<Poll> {
         self.state.lock().sources.begin(view, node, Instant::now())
     }
 
     /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
-    pub(crate) fn end(&self, node: &NodeId, question: &Question, answered: Option<Answered>) -> u32 {
+    pub(crate) fn end_poll(&self, node: &NodeId, question: &Poll, answered: Option<PollResult>) -> u32 {
         let failures = self.state.lock().sources.end(node, question, answered);
         self.progress.send_replace(());
         failures
@@ -304,8 +304,9 @@ impl Inventory {
         let mut progress = self.progress.subscribe();
         let is_settled = |view: &View| {
             let state = self.state.lock();
-            let is_swept =
-                |(_, it): (_, &Vault)| it.live_set.as_ref().is_none_or(|live_set| live_set.number() == it.swept);
+            let is_swept = |(_, it): (_, &VaultInventory)| {
+                it.live_set.as_ref().is_none_or(|live_set| live_set.number() == it.applied_live_set)
+            };
             state.is_loaded
                 && (state.counted.is_empty() || state.sources.is_settled(view))
                 && state.counted().all(is_swept)
@@ -318,14 +319,14 @@ impl Inventory {
     pub(crate) fn ranges(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
         let state = self.state.lock();
         let span = u64::MAX / (state.len() / STRIPES_PER_RANGE).max(1) as u64;
-        let mut ranges = wire::Ranges { first, span, sums: vec![0; RANGES_A_CALL] };
+        let mut ranges = wire::Ranges { first, span, sums: vec![0; MAX_RANGES_PER_CALL] };
         let (count, last) = bounds(&ranges).fold((0, first), |(count, _), (_, last)| (count + 1, last));
         ranges.sums.truncate(count);
         let vaults = vaults.iter().filter_map(|tag| Some((*tag, state.vaults.get(tag)?, state.sources.number(node)?)));
         for (tag, vault, node) in vaults {
             vault.stripes.held_by(node, (first, last), &mut |prefix, scheme, index| {
                 let sum = &mut ranges.sums[span.checked_add(1).map_or(0, |width| (prefix - first) / width) as usize];
-                *sum = sum.wrapping_add(summand(tag, prefix, scheme, index));
+                *sum = sum.wrapping_add(shard_checksum(tag, prefix, scheme, index));
             });
         }
         ranges
@@ -335,7 +336,7 @@ impl Inventory {
     /// `vaults`.
     ///
     /// Returns whether a needed stripe has lost a shard, or `None` if some holdings exceeded `UNPROVEN_LIMIT`.
-    pub(crate) fn hear(
+    pub(crate) fn apply_holdings(
         &self,
         (node, me): (&NodeId, &NodeId),
         mut holdings: Vec<Holding>,
@@ -362,15 +363,15 @@ impl Inventory {
         for Holding { vault, prefix, shards } in holdings.iter().filter(|it| state.counted.contains(&it.vault)) {
             let Some(vault) = state.vaults.get_mut(vault) else { continue };
             if has_room || shards.is_none() || vault.stripes.need(*prefix).is_some() {
-                has_lost |= vault.hear(*prefix, (node, me), shards.as_ref());
+                has_lost |= vault.apply_holding(*prefix, (node, me), shards.as_ref());
             } else {
                 has_accepted_all = false;
             }
         }
         // The shard may have moved to a node that has not announced that yet.
         if has_lost {
-            state.sources.ask_all();
-            self.question_due.notify_one();
+            state.sources.poll_all();
+            self.poll_due.notify_one();
         }
         has_accepted_all.then_some(has_lost)
     }

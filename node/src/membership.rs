@@ -31,29 +31,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::advertisement::{Advertisement, Capabilities, SchemeVote};
 use potluck_proto::cert::VaultCert;
-use potluck_proto::clocks::Stamp;
-use potluck_proto::club::Club;
-use potluck_proto::ending::Ending;
+use potluck_proto::clocks::DualTimestamp;
+use potluck_proto::club::CapacityModel;
+use potluck_proto::ending::VaultEnding;
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{Aged, MemberRecord, MemberTable, Merged, SignedRecord, Standing, Statement};
+use potluck_proto::member::{
+    AgedNodes, MemberRecord, MemberStatus, MemberTable, MergeStats, RemovalStatement, SignedRecord,
+};
 use potluck_proto::peer::Peer;
 use potluck_proto::replica::ReplicaList;
-use potluck_proto::ring::{Present, Ring};
+use potluck_proto::ring::{PresentNodes, Ring};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
-use potluck_proto::vote::Vote;
+use potluck_proto::vote::LossVote;
 use potluck_proto::wire;
 use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use self::clocks::Clocks;
-use self::outside::Outside;
+use self::clocks::PeerClocks;
+use self::outside::PublicAddresses;
 use crate::WallClock;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
-use crate::store::segments::format::Kind;
+use crate::store::segments::format::RecordKind;
 
 /// How long the status shows a rival's addresses after the rival was last seen.
 const RIVAL_REPORT_LIFETIME: Duration = Duration::from_secs(3600);
@@ -67,18 +69,18 @@ pub struct View {
     pub table: Arc<MemberTable>,
     /// The table's digest.
     pub digest: Digest,
-    /// Caches `marks`. It is shared by all views of the same table.
-    marks: Arc<OnceLock<Vec<u64>>>,
+    /// Caches `entry_hashes`. It is shared by all views of the same table.
+    entry_hashes: Arc<OnceLock<Vec<u64>>>,
     /// The ring of the members.
     pub ring: Arc<Ring>,
     /// The nodes that are up, including this one, and since when.
     pub up: BTreeMap<NodeId, Instant>,
     /// Caches the nodes that are up, split into those on the ring and the others.
-    present: OnceLock<(Present, Vec<NodeId>)>,
+    present: OnceLock<(PresentNodes, Vec<NodeId>)>,
     /// The nodes that have been members for long enough to count as vetted.
-    pub(crate) aged: Arc<Aged>,
+    pub(crate) aged: Arc<AgedNodes>,
     /// Caches the cluster's layout. It is shared by all views with the same table and the same vetted nodes.
-    club: Arc<OnceLock<Club>>,
+    layout: Arc<OnceLock<CapacityModel>>,
 }
 
 impl View {
@@ -90,31 +92,31 @@ impl View {
             me,
             table,
             digest,
-            marks: Arc::default(),
+            entry_hashes: Arc::default(),
             ring,
             up,
             present: OnceLock::new(),
             aged: Arc::default(),
-            club: Arc::default(),
+            layout: Arc::default(),
         }
     }
 
     /// Returns the cluster's layout, including the erasure scheme that is in force.
-    pub(crate) fn club(&self) -> &Club {
-        self.club.get_or_init(|| Club::of(&self.table, &self.aged))
+    pub(crate) fn layout(&self) -> &CapacityModel {
+        self.layout.get_or_init(|| CapacityModel::of(&self.table, &self.aged))
     }
 
     /// Returns whether a stripe with this many distinct holders lacks only an optional third copy.
     ///
     /// A cluster of two nodes writes 1+2 stripes, in anticipation of a third node. Repair adds the third copy if a node
     /// has space for it, but does not report it as missing.
-    pub(crate) fn does_without_third_copy(&self, scheme: Scheme, holders: usize) -> bool {
-        (scheme.k(), scheme.n(), holders) == (1, 3, 2) && self.club().is_recorded() && self.club().scheme().n() == 2
+    pub(crate) fn lacks_only_optional_copy(&self, scheme: Scheme, holders: usize) -> bool {
+        (scheme.k(), scheme.n(), holders) == (1, 3, 2) && self.layout().is_recorded() && self.layout().scheme().n() == 2
     }
 
     /// Returns whether a node has been a member for long enough to be trusted with the only copy of a shard.
     pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
-        self.aged.vets(&self.table, node)
+        self.aged.is_vetted(&self.table, node)
     }
 
     /// Returns whether some nodes are new, and there are enough vetted nodes to do without them.
@@ -129,21 +131,21 @@ impl View {
     }
 
     /// Returns the short hashes of the table's entries, with which a peer finds the entries that this node lacks.
-    pub fn marks(&self) -> &[u64] {
-        self.marks.get_or_init(|| self.table.exchange().marks(&self.digest))
+    pub(crate) fn entry_hashes(&self) -> &[u64] {
+        self.entry_hashes.get_or_init(|| self.table.exchange().entry_hashes(&self.digest))
     }
 
     /// Returns the nodes of the ring that are up.
-    pub fn present(&self) -> &Present {
+    pub fn present(&self) -> &PresentNodes {
         &self.by_ring().0
     }
 
     /// Returns the peers that are up but not on the ring, such as those that are leaving.
-    pub fn off_ring(&self) -> &[NodeId] {
+    pub(crate) fn off_ring(&self) -> &[NodeId] {
         &self.by_ring().1
     }
 
-    fn by_ring(&self) -> &(Present, Vec<NodeId>) {
+    fn by_ring(&self) -> &(PresentNodes, Vec<NodeId>) {
         let off_ring = || self.others_up().filter(|node| !self.ring.contains(node)).collect();
         self.present.get_or_init(|| (self.ring.present(|node| self.is_up(node)), off_ring()))
     }
@@ -156,13 +158,13 @@ impl View {
 
     /// Returns the ids of the nodes that are up, in wire format. They share one allocation.
     #[must_use]
-    pub fn up_on_wire(&self) -> Vec<Bytes> {
+    pub(crate) fn up_on_wire(&self) -> Vec<Bytes> {
         let mut ids = Bytes::from_iter(self.up.keys().flat_map(|node| node.0));
         self.up.keys().map(|node| ids.split_to(node.0.len())).collect()
     }
 
     /// Returns the peers that are up, including leaving ones. It omits nodes without a record, which may be made up.
-    pub fn others_up(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn others_up(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.up.keys().copied().filter(|node| *node != self.me && self.table.record(node).is_some())
     }
 
@@ -172,27 +174,27 @@ impl View {
     }
 
     /// Returns the nodes that were evicted and whose addresses are known.
-    pub fn evicted(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn evicted(&self) -> impl Iterator<Item = NodeId> + '_ {
         let records = self.table.records().map(|record| record.node());
-        records.filter(|node| self.table.standing(node) == Some(Standing::Evicted))
+        records.filter(|node| self.table.status(node) == Some(MemberStatus::Evicted))
     }
 
     /// Returns whether more than half of the ring is up, counting this node.
     #[must_use]
-    pub fn majority(&self) -> bool {
+    pub fn has_majority(&self) -> bool {
         let up = self.ring.nodes().iter().filter(|node| self.is_up(node)).count();
         2 * up > self.ring.len()
     }
 
     /// Returns the nodes that replicate a vault's heads.
     #[must_use]
-    pub fn head_list(&self, vault: &VaultId) -> ReplicaList {
+    pub(crate) fn head_replicas(&self, vault: &VaultId) -> ReplicaList {
         ReplicaList::new(self.ring.head_replicas(vault))
     }
 
     /// Returns the head replicas that a vault had before this node joined the ring.
     #[must_use]
-    pub fn head_list_before(&self, vault: &VaultId) -> ReplicaList {
+    pub(crate) fn head_replicas_before_joining(&self, vault: &VaultId) -> ReplicaList {
         let others = self.table.members().filter(|record| !record.leaving && record.node() != self.me);
         let ring = Ring::new(others.map(|record| potluck_proto::ring::RingEntry {
             node: record.node(),
@@ -206,8 +208,8 @@ impl View {
     ///
     /// An unknown node is not gone: its record may not have arrived yet, or it may be made up.
     #[must_use]
-    pub fn gone(&self, node: &NodeId) -> bool {
-        matches!(self.table.standing(node), Some(Standing::Left | Standing::Lost | Standing::Evicted))
+    pub fn is_gone(&self, node: &NodeId) -> bool {
+        matches!(self.table.status(node), Some(MemberStatus::Left | MemberStatus::Lost | MemberStatus::Evicted))
     }
 }
 
@@ -220,12 +222,12 @@ const CAUGHT_UP_LIFETIME: Duration = Duration::from_secs(300);
 
 /// A time on both clocks. The monotonic clock stops while the machine is suspended, and the wall clock may be changed.
 #[derive(Debug, Clone, Copy)]
-pub struct Moment {
+pub(crate) struct LocalTime {
     running: Instant,
     wall_ms: u64,
 }
 
-impl Moment {
+impl LocalTime {
     /// Returns whether this moment is recent on both clocks.
     fn is_recent(&self, now: Self) -> bool {
         let by_wall = Duration::from_millis(now.wall_ms.abs_diff(self.wall_ms));
@@ -242,24 +244,24 @@ pub struct Membership {
     writing: Mutex<Option<Digest>>,
     table: Mutex<MemberTable>,
     /// The last record that this process signed. It changes only under the table's lock.
-    made: Mutex<Option<SignedRecord>>,
+    last_signed_record: Mutex<Option<SignedRecord>>,
     /// Set when peers know a newer life of this node than its current one.
     outlived: (AtomicBool, Notify),
     clock: WallClock,
     /// The start of the last exchange in which this node caught up, or found its peers unreachable.
-    informed: watch::Sender<Option<Moment>>,
+    caught_up: watch::Sender<Option<LocalTime>>,
     /// Notified when a call is waiting for such an exchange.
-    uninformed: Notify,
+    catch_up_wanted: Notify,
     /// The last member that has sent gossip although the table lacks its record.
-    unrecorded: watch::Sender<Option<NodeId>>,
+    unknown_sender: watch::Sender<Option<NodeId>>,
     /// Held while the pages of a long table are fetched, so that each page is fetched from only one member.
     paging: tokio::sync::Mutex<()>,
     /// Where another process with this node's key was last seen, and when.
-    key_also_at: Mutex<Option<(Vec<SocketAddr>, Instant)>>,
+    rival_addresses: Mutex<Option<(Vec<SocketAddr>, Instant)>>,
     /// This node's public addresses, as peers report them.
-    pub outside: Outside,
+    pub(crate) public_addresses: PublicAddresses,
     /// How the peers' clocks compare with this node's.
-    pub clocks: Clocks,
+    pub(crate) clocks: PeerClocks,
     /// Becomes true when the vetting task has first reported which nodes are vetted.
     knows_ages: watch::Sender<bool>,
     view: watch::Sender<Arc<View>>,
@@ -267,12 +269,17 @@ pub struct Membership {
 
 impl Membership {
     /// Reads the table from the store. At first only this node is up.
-    pub fn open(store: Arc<SegmentStore>, key: SecretKey, empty: MemberTable, clock: WallClock) -> io::Result<Self> {
+    pub(crate) fn open(
+        store: Arc<SegmentStore>,
+        key: SecretKey,
+        empty: MemberTable,
+        clock: WallClock,
+    ) -> io::Result<Self> {
         let mut table = empty;
-        let stored = match store.kept(Kind::Member, table.cluster().0) {
+        let stored = match store.read_fact(RecordKind::Member, table.cluster().0) {
             Ok(bytes) => wire::Table::decode(bytes).map(Some).map_err(|error| error.to_string()),
             Err(StoreError::NotFound) => Ok(None),
-            Err(error) if error.lost() => Err(error.to_string()),
+            Err(error) if error.is_shard_lost() => Err(error.to_string()),
             Err(error) => return Err(io::Error::other(error)),
         };
         match stored {
@@ -293,15 +300,15 @@ impl Membership {
             view,
             writing: Mutex::default(),
             table: Mutex::new(table),
-            made: Mutex::default(),
+            last_signed_record: Mutex::default(),
             outlived: Default::default(),
-            informed: watch::Sender::new(None),
-            uninformed: Notify::new(),
-            unrecorded: watch::Sender::new(None),
+            caught_up: watch::Sender::new(None),
+            catch_up_wanted: Notify::new(),
+            unknown_sender: watch::Sender::new(None),
             paging: tokio::sync::Mutex::default(),
-            key_also_at: Mutex::default(),
-            outside: Outside::default(),
-            clocks: Clocks::default(),
+            rival_addresses: Mutex::default(),
+            public_addresses: PublicAddresses::default(),
+            clocks: PeerClocks::default(),
             knows_ages: watch::Sender::new(false),
         })
     }
@@ -314,8 +321,8 @@ impl Membership {
 
     /// Returns the current time for periods that a wrong clock must not cut short. The wall clock time is included only
     /// if peers confirm it.
-    pub(crate) fn stamp(&self, running_ms: u64) -> Stamp {
-        Stamp { wall_ms: self.clocks.confirmed_ms(self.now()), running_ms }
+    pub(crate) fn stamp(&self, running_ms: u64) -> DualTimestamp {
+        DualTimestamp { wall_ms: self.clocks.confirmed_ms(self.now()), running_ms }
     }
 
     /// Subscribes to changes of the view.
@@ -325,33 +332,33 @@ impl Membership {
     }
 
     /// Merges the validly signed entries of a peer's table. Stops after too many forged or stale ones.
-    pub fn merge(&self, table: &wire::Table) -> Merged {
-        let mut merged = Merged::default();
+    pub fn merge(&self, table: &wire::Table) -> MergeStats {
+        let mut merged = MergeStats::default();
         self.change(|own| {
             merged = own.merge_within(table, MAX_USELESS_ENTRIES);
-            merged.news > 0
+            merged.added > 0
         });
         merged
     }
 
     /// Adds a vault's certificate. Returns whether it is new.
-    pub fn learn_vault(&self, cert: VaultCert) -> bool {
+    pub(crate) fn add_vault(&self, cert: VaultCert) -> bool {
         self.change(|own| own.add_vault(cert))
     }
 
     /// Adds a vault's ending, or its cancellation. Returns whether it is new.
-    pub fn state_end(&self, ending: Ending) -> bool {
+    pub(crate) fn add_ending(&self, ending: VaultEnding) -> bool {
         self.change(|own| own.add_ending(ending))
     }
 
     /// Adds a statement. Returns whether it is new.
-    pub fn state(&self, statement: Statement) -> bool {
+    pub(crate) fn add_statement(&self, statement: RemovalStatement) -> bool {
         self.change(|own| own.add_statement(statement))
     }
 
     /// Publishes this node's advertisement and capabilities, keeping its vote on the scheme. Returns whether they
     /// changed.
-    pub(crate) fn tell_with(&self, said: Advertisement, mut capabilities: Capabilities) -> bool {
+    pub(crate) fn advertise(&self, said: Advertisement, mut capabilities: Capabilities) -> bool {
         self.change(|own| {
             capabilities.vote = own.advertisement(&self.me).and_then(|old| old.capabilities.vote);
             self.sign_advertisement(own, said, capabilities)
@@ -364,26 +371,26 @@ impl Membership {
         self.change(|own| {
             let Some(mut old) = own.advertisement(&self.me).cloned() else { return false };
             old.capabilities.vote = vote;
-            self.sign_advertisement(own, old.said, old.capabilities)
+            self.sign_advertisement(own, old.content, old.capabilities)
         })
     }
 
     fn sign_advertisement(&self, own: &mut MemberTable, said: Advertisement, capabilities: Capabilities) -> bool {
         let old = own.advertisement(&self.me);
         let number = old.map_or(1, |old| old.number.saturating_add(1));
-        old.is_none_or(|old| old.said != said || old.capabilities != capabilities)
+        old.is_none_or(|old| old.content != said || old.capabilities != capabilities)
             && own.add_advertisement(said.sign_with(capabilities, own.cluster(), number, &self.key))
     }
 
     /// Adds a vote. Returns whether it is new.
-    pub fn vote(&self, vote: Vote) -> bool {
+    pub fn add_vote(&self, vote: LossVote) -> bool {
         self.change(|own| own.add_vote(vote))
     }
 
     /// Signs a new record of this node, and makes it durable before publishing it. Blocks on the disk.
     ///
     /// `change` builds the new record from the old one. After an error, the old one stays in force.
-    pub fn renew(&self, change: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
+    pub(crate) fn renew(&self, change: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
         let mut writing = self.writing.lock();
         let record = {
             let table = self.table.lock();
@@ -402,7 +409,7 @@ impl Membership {
     /// full.
     ///
     /// If the node restarts before the record is saved, it supersedes the record as it would a rival's.
-    pub(crate) fn renew_room(&self, capacity: u64, full: bool) {
+    pub(crate) fn renew_capacity_unsaved(&self, capacity: u64, full: bool) {
         let _turn = self.writing.lock();
         let old = self.table.lock().record(&self.me).map(|old| MemberRecord::clone(old));
         if let Some(old) = old.filter(|old| (old.capacity, old.full) != (capacity, full)) {
@@ -412,88 +419,88 @@ impl Membership {
 
     fn adopt(&self, record: SignedRecord) {
         self.change(|own| {
-            *self.made.lock() = Some(record.clone());
+            *self.last_signed_record.lock() = Some(record.clone());
             own.add_record(record)
         });
     }
 
     /// Returns the last record that this process has signed.
     #[must_use]
-    pub fn made(&self) -> Option<SignedRecord> {
-        self.made.lock().clone()
+    pub fn last_signed_record(&self) -> Option<SignedRecord> {
+        self.last_signed_record.lock().clone()
     }
 
     /// Returns this node's newest record if another process has signed it.
     #[must_use]
-    pub fn rival(&self) -> Option<SignedRecord> {
+    pub(crate) fn rival(&self) -> Option<SignedRecord> {
         let table = self.table.lock();
-        let made = self.made()?;
+        let made = self.last_signed_record()?;
         table.record(&self.me).filter(|record| **record != made).cloned()
     }
 
     /// Records that peers know a newer life of this node, and therefore do not believe that it is up.
-    pub fn set_outlived(&self) {
+    pub(crate) fn set_outlived(&self) {
         self.outlived.0.store(true, Ordering::Relaxed);
         self.outlived.1.notify_one();
     }
 
     /// Waits until `set_outlived` is called.
-    pub async fn outlived(&self) {
+    pub(crate) async fn outlived(&self) {
         self.outlived.1.notified().await;
     }
 
     /// Returns whether `set_outlived` was called since the last call of this method.
-    pub fn take_outlived(&self) -> bool {
+    pub(crate) fn take_outlived(&self) -> bool {
         self.outlived.0.swap(false, Ordering::Relaxed)
     }
 
     /// Returns the current time on both clocks.
     #[must_use]
-    pub fn now(&self) -> Moment {
-        Moment { running: Instant::now(), wall_ms: (self.clock)() }
+    pub(crate) fn now(&self) -> LocalTime {
+        LocalTime { running: Instant::now(), wall_ms: (self.clock)() }
     }
 
     /// Records that this node has caught up with the table as of `until`, or has found its peers unreachable.
-    pub fn set_informed(&self, until: Moment) {
-        self.informed.send_replace(Some(until));
+    pub(crate) fn set_caught_up(&self, until: LocalTime) {
+        self.caught_up.send_replace(Some(until));
     }
 
     /// Returns whether this node has caught up with the changes that it missed while it was off or suspended.
     #[must_use]
-    pub fn is_informed(&self) -> bool {
-        self.is_fresh(&self.informed.borrow())
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.is_fresh(&self.caught_up.borrow())
     }
 
-    fn is_fresh(&self, informed: &Option<Moment>) -> bool {
+    fn is_fresh(&self, informed: &Option<LocalTime>) -> bool {
         informed.is_some_and(|until| until.is_recent(self.now()))
     }
 
     /// Waits until this node has caught up, as far as peers are reachable. Returns whether it had to wait.
-    pub async fn informed(&self) -> bool {
-        if self.is_informed() {
+    pub(crate) async fn caught_up(&self) -> bool {
+        if self.is_caught_up() {
             return false;
         }
-        self.uninformed.notify_one();
+        self.catch_up_wanted.notify_one();
         // This cannot fail, since `self` owns the sender.
-        let _ = self.informed.subscribe().wait_for(|informed| self.is_fresh(informed)).await;
+        let _ = self.caught_up.subscribe().wait_for(|informed| self.is_fresh(informed)).await;
         true
     }
 
     /// Waits until some task needs this node to catch up.
-    pub async fn uninformed(&self) {
-        self.uninformed.notified().await;
+    pub(crate) async fn catch_up_wanted(&self) {
+        self.catch_up_wanted.notified().await;
     }
 
     /// Records the addresses of a rival.
-    pub fn set_key_also_at(&self, addresses: Vec<SocketAddr>) {
+    pub(crate) fn set_rival_addresses(&self, addresses: Vec<SocketAddr>) {
         let seen = Some((addresses, Instant::now()));
-        *self.key_also_at.lock() = seen;
+        *self.rival_addresses.lock() = seen;
     }
 
     /// Returns the addresses at which a rival was seen in the last hour.
     #[must_use]
-    pub fn key_also_at(&self) -> Vec<SocketAddr> {
-        let seen = self.key_also_at.lock();
+    pub(crate) fn rival_addresses(&self) -> Vec<SocketAddr> {
+        let seen = self.rival_addresses.lock();
         seen.iter()
             .filter(|(_, at)| at.elapsed() < RIVAL_REPORT_LIFETIME)
             .flat_map(|(there, _)| there.clone())
@@ -508,7 +515,7 @@ impl Membership {
     }
 
     /// Saves the table even if unchanged, to replace a damaged copy. Blocks on the disk.
-    pub fn rewrite(&self) -> io::Result<()> {
+    pub(crate) fn rewrite(&self) -> io::Result<()> {
         let mut writing = self.writing.lock();
         *writing = None;
         let table = self.table.lock().clone();
@@ -521,18 +528,18 @@ impl Membership {
         }
         // The disk's contents are unknown until the write succeeds.
         *written = None;
-        let kept = self.store.keep(Kind::Member, table.cluster().0, &table.to_wire().encode_to_vec());
+        let kept = self.store.put_fact(RecordKind::Member, table.cluster().0, &table.to_wire().encode_to_vec());
         kept.map_err(|error| io::Error::other(format!("cannot write the member table: {error}")))?;
         *written = Some(table.digest());
         Ok(())
     }
 
     /// Records that a node is up or down. Returns whether that changed.
-    pub fn set_up(&self, node: NodeId, up: bool) -> bool {
+    pub(crate) fn set_up(&self, node: NodeId, up: bool) -> bool {
         self.view.send_if_modified(|view| {
             if node == view.me
                 || view.is_up(&node) == up
-                || (up && view.table.standing(&node) == Some(Standing::Evicted))
+                || (up && view.table.status(&node) == Some(MemberStatus::Evicted))
             {
                 return false;
             }
@@ -548,12 +555,12 @@ impl Membership {
     }
 
     /// Sets which nodes have been members for long enough to count as vetted.
-    pub(crate) fn set_aged(&self, aged: Aged) {
+    pub(crate) fn set_aged(&self, aged: AgedNodes) {
         self.view.send_if_modified(|view| {
             let aged = Arc::new(aged);
             let is_news = aged != view.aged;
             if is_news {
-                *view = Arc::new(View { aged, club: Arc::default(), ..(**view).clone() });
+                *view = Arc::new(View { aged, layout: Arc::default(), ..(**view).clone() });
             }
             is_news
         });
@@ -573,7 +580,7 @@ impl Membership {
         if changed {
             self.view.send_modify(|view| {
                 let mut up = view.up.clone();
-                up.retain(|node, _| !matches!(table.standing(node), Some(Standing::Evicted)));
+                up.retain(|node, _| !matches!(table.status(node), Some(MemberStatus::Evicted)));
                 let new = View::new(self.me, &table, table.ring_after(&view.ring), up);
                 *view = Arc::new(View { aged: view.aged.clone(), ..new });
             });
@@ -602,7 +609,7 @@ mod tests {
             membership.renew(|_| MemberRecord {
                 cert: cert.clone(),
                 generation: 0,
-                life: 1,
+                start_count: 1,
                 addresses: Vec::new(),
                 capacity: 1,
                 left: false,
@@ -628,7 +635,7 @@ mod tests {
                             continue;
                         }
                         let vault = VaultId([writer * 16 + round; 32]);
-                        membership.learn_vault(VaultCert::issue(cluster, vault, 0, 0));
+                        membership.add_vault(VaultCert::issue(cluster, vault, 0, 0));
                         membership.persist().unwrap();
                         assert!(on_disk().table.vault(&vault).is_some(), "an older table was written over a newer one");
                     }

@@ -11,9 +11,10 @@ use std::time::Duration;
 use potluck_proto::short::Reason;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::Code;
+use prometheus::core::Collector;
 use prometheus::{
     Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry, TextEncoder, core::Collector,
+    Registry, TextEncoder,
 };
 
 pub mod label;
@@ -81,33 +82,33 @@ pub struct Metrics {
     /// Bytes offered to the cluster.
     pub capacity_bytes: IntGauge,
     /// Bytes of live shards.
-    pub used_bytes: IntGauge,
+    pub(crate) used_bytes: IntGauge,
     /// Bytes of shards in the trash.
-    pub trash_bytes: IntGauge,
+    pub(crate) trash_bytes: IntGauge,
     /// Bytes of trash that can be freed on demand.
-    pub trash_ready_bytes: IntGauge,
+    pub(crate) trash_ready_bytes: IntGauge,
     /// 1 while the node refuses new shards for lack of space.
-    pub full: IntGauge,
+    pub(crate) full: IntGauge,
     /// Live shards.
-    pub shards: IntGauge,
+    pub(crate) shards: IntGauge,
     /// Stripes that this node is first responsible for, so that a sum over nodes counts each once.
     pub stripes: Family<StripeState, IntGauge>,
     /// The ones that still lack shards, by reason.
-    pub short_stripes: Family<Reason, IntGauge>,
+    pub(crate) short_stripes: Family<Reason, IntGauge>,
     /// Bytes of the shards that these lack.
-    pub short_bytes: Family<Reason, IntGauge>,
+    pub(crate) short_bytes: Family<Reason, IntGauge>,
     /// Nodes in this node's member table that are admitted and not lost, left or evicted.
-    pub members: IntGauge,
+    pub(crate) members: IntGauge,
     /// Those that this node believes up, itself included.
-    pub members_up: IntGauge,
+    pub(crate) members_up: IntGauge,
     /// Times that this node refuted a claim that it was down.
     pub refutations: IntCounter,
     /// Records of this node that another process made with its key.
-    pub identity_conflicts: IntCounter,
+    pub(crate) identity_conflicts: IntCounter,
     /// Bytes of shards moved for calls.
     pub payload_bytes: Family<Direction, IntCounter>,
     /// Stripes waiting for repair here.
-    pub repair_queue: IntGauge,
+    pub(crate) repair_queue: IntGauge,
     /// Shards rebuilt and placed.
     pub repaired_shards: IntCounter,
     /// Their bytes.
@@ -119,45 +120,45 @@ pub struct Metrics {
     /// Seconds from finding a stripe incomplete to having it whole.
     pub repair_seconds: Histogram,
     /// Whether there are too few zones to survive the loss of one, with the scheme suggested for the ring's size.
-    pub few_zones: IntGauge,
+    pub(crate) few_zones: IntGauge,
     /// Shards sent home.
     pub rebalanced_shards: IntCounter,
     /// Shards that this node is sending home. More may follow.
-    pub moving_shards: IntGauge,
+    pub(crate) moving_shards: IntGauge,
     /// Shards that vaults' live sets have sent to the trash.
     pub swept_shards: IntCounter,
     /// Shards here that failed their hash.
-    pub corrupt_shards: Family<FoundBy, IntCounter>,
+    pub(crate) corrupt_shards: Family<FoundBy, IntCounter>,
     /// Audits of peers.
     pub audits: Family<AuditResult, IntCounter>,
     /// Other members, by how far this node trusts them.
-    pub peers: Family<PeerTrust, IntGauge>,
+    pub(crate) peers: Family<PeerTrust, IntGauge>,
     /// Bytes that scrub has read.
-    pub scrubbed_bytes: IntCounter,
+    pub(crate) scrubbed_bytes: IntCounter,
     /// Segments of the store.
-    pub store_segments: IntGauge,
+    pub(crate) store_segments: IntGauge,
     /// Their bytes.
-    pub store_bytes: Family<StoreBytes, IntGauge>,
+    pub(crate) store_bytes: Family<StoreBytes, IntGauge>,
     /// Gaps and unusable files found at startup.
-    pub store_gaps: IntGauge,
+    pub(crate) store_gaps: IntGauge,
     /// Segments in the index.
-    pub store_indexed: IntGauge,
+    pub(crate) store_indexed: IntGauge,
     /// Segments abandoned after a failed write or sync.
-    pub store_failures: IntCounter,
+    pub(crate) store_failures: IntCounter,
     /// Damaged records that scrub rewrote.
-    pub store_mended: IntCounter,
+    pub(crate) store_mended: IntCounter,
     /// Bytes that compaction has copied.
-    pub compaction_copied_bytes: IntCounter,
+    pub(crate) compaction_copied_bytes: IntCounter,
     /// Bytes that compaction has freed.
-    pub compaction_freed_bytes: IntCounter,
+    pub(crate) compaction_freed_bytes: IntCounter,
     /// Vaults of which this node is a head replica.
-    pub heads: Family<HeadState, IntGauge>,
+    pub(crate) heads: Family<HeadState, IntGauge>,
     /// Open QUIC connections.
-    pub transport_connections: IntGauge,
+    pub(crate) transport_connections: IntGauge,
     /// Gossip datagrams that were dropped unsent or unread.
-    pub transport_datagrams_dropped: IntCounter,
+    pub(crate) transport_datagrams_dropped: IntCounter,
     /// Bytes of requests and replies.
-    pub transport_bytes: Family<Direction, IntCounter>,
+    pub(crate) transport_bytes: Family<Direction, IntCounter>,
     requests: IntCounterVec,
     failed_requests: AtomicU64,
     request_seconds: Family<Call, Histogram>,
@@ -167,13 +168,13 @@ pub struct Metrics {
     survey_age_seconds: Gauge,
     uptime_seconds: Gauge,
     /// Bytes of packets that were relayed for others.
-    pub relayed_bytes: IntCounter,
+    pub(crate) relayed_bytes: IntCounter,
     /// Bytes of shards that it has passed on for devices.
     pub helped_bytes: IntCounter,
     /// Packets dropped because the relay budget was used up.
-    pub relay_drops: IntCounter,
+    pub(crate) relay_drops: IntCounter,
     /// How far the clock is ahead of other members' clocks; 0 while too few have reported theirs.
-    pub clock_offset_seconds: Gauge,
+    pub(crate) clock_offset_seconds: Gauge,
     clock_seconds: Gauge,
     last: Mutex<Last>,
 }
@@ -306,7 +307,7 @@ impl Metrics {
     }
 
     /// Records that a loop started at `uptime`. Its age grows from then until it finishes a round.
-    pub fn loop_started(&self, which: Loop, uptime: Duration) {
+    pub(crate) fn loop_started(&self, which: Loop, uptime: Duration) {
         self.loop_runs.with_label_values(&[which.text()]);
         self.last.lock().loops.insert(which, uptime);
     }
@@ -319,7 +320,7 @@ impl Metrics {
     }
 
     /// Records that a survey of all stripes ended at `uptime`.
-    pub fn surveyed(&self, uptime: Duration) {
+    pub(crate) fn surveyed(&self, uptime: Duration) {
         self.last.lock().survey = uptime;
     }
 

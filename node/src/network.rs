@@ -12,7 +12,7 @@ pub mod rival;
 
 use std::sync::Arc;
 
-use potluck_net::Witness;
+use potluck_net::ReachabilityTest;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ pub(crate) struct Network {
 #[derive(Default)]
 pub(crate) struct ReachTest {
     /// What each of those members observed.
-    witnesses: Vec<Witness>,
+    witnesses: Vec<ReachabilityTest>,
     /// When the test ended, or `None` before the first test.
     at: Option<Instant>,
 }

@@ -25,8 +25,8 @@ use tokio::task::JoinSet;
 use self::subsystems::Subsystems;
 use crate::autosave;
 use crate::config::Config;
-use crate::context::{Ended, NodeContext, Subsystem};
-use crate::identity::{FolderLock, Identity, IdentityError, LISTENING};
+use crate::context::{NodeContext, StopReason, Subsystem};
+use crate::identity::{FolderLock, Identity, IdentityError, LISTENING_FILE};
 use crate::membership::handle::SwimHandle;
 use crate::membership::invites::Invites;
 use crate::membership::own_record::Renewal;
@@ -65,7 +65,7 @@ pub enum StartError {
     },
     /// The HTTP server's token or certificate is invalid.
     #[error(transparent)]
-    Access(#[from] http::FileError),
+    Access(#[from] http::CredentialFileError),
     /// Another I/O error.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -76,7 +76,7 @@ pub enum StartError {
 
 fn warn_of_other_zone(config: &Config, identity: &Identity) {
     if let Some(zone) = &config.zone
-        && !crate::config::zone::same(zone, identity.cert.zone())
+        && !crate::config::zone::is_same(zone, identity.cert.zone())
     {
         // Only a warning: a container's disk may move to another machine.
         let joined = identity.cert.zone();
@@ -127,12 +127,12 @@ impl Node {
             move || open(&config.data, &config, progress)
         };
         let store = parts.executor.run(open_store).await.map_err(io::Error::other)??;
-        import::take_in(&config.data, cluster, &store)?;
+        import::import_table_file(&config.data, cluster, &store)?;
 
         let (subsystems, gossip) = Subsystems::open(config, identity, parts, store, seeds, http)?;
         announce_start(&subsystems)?;
         subsystems.start(gossip, &mut tasks, &stopping);
-        page.runs(subsystems.monitor.clone());
+        page.set_running(subsystems.monitor.clone());
         tracing::info!(
             node = %subsystems.ctx.identity.node(),
             cluster = %cluster.short(),
@@ -144,7 +144,7 @@ impl Node {
     }
 
     /// Waits until the node cannot continue, and returns the reason.
-    pub async fn failed(&self) -> Ended {
+    pub async fn failed(&self) -> StopReason {
         self.subsystems.ctx.ended().await
     }
 
@@ -168,7 +168,7 @@ impl Node {
             tracing::error!(%error, "the store was not closed cleanly");
         }
         let saved = self.subsystems.inventory_sync.blocking(|sync| {
-            sync.inventory.write_lines();
+            sync.inventory.flush();
             sync.inventory.save()
         });
         if let Err(error) = saved.await.flatten() {
@@ -239,7 +239,7 @@ impl Node {
         self.subsystems.monitor.http
     }
 
-    /// Returns the folder that disappeared, after `failed` has returned `Ended::Folder`.
+    /// Returns the folder that disappeared, after `failed` has returned `StopReason::FolderMissing`.
     #[must_use]
     pub fn missing_folder(&self) -> Option<&Path> {
         self.subsystems.ctx.missing_folder.get().map(|folder| folder.as_path())
@@ -323,7 +323,7 @@ impl Node {
 fn announce_start(subsystems: &Subsystems) -> Result<(), StartError> {
     let Subsystems { ctx, membership, record, .. } = subsystems;
     let address = ctx.endpoint.local_address();
-    if let Err(error) = durable::replace(&ctx.config.data.join(LISTENING), address.to_string().as_bytes()) {
+    if let Err(error) = durable::replace(&ctx.config.data.join(LISTENING_FILE), address.to_string().as_bytes()) {
         tracing::error!(%error, %address, "the address cannot be saved: programs on this machine may not find this node");
     }
     if let Err(error) = record.renew(Renewal::NewLife) {
@@ -346,7 +346,7 @@ async fn serve_page(
     let failed = |source| StartError::Http { address, source };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let bound = listener.local_addr().map_err(failed)?;
-    let access = http::Access::open(&config.data, bound.ip())?;
+    let access = http::HttpAccess::open(&config.data, bound.ip())?;
     tasks.spawn(async move {
         let stopped = async move {
             let _ = stopping.wait_for(|stop| *stop).await;

@@ -9,15 +9,16 @@ mod unix;
 mod windows;
 
 #[cfg(any(test, feature = "testing"))]
-pub use self::system::disk_error;
-pub use self::system::{
-    device_entry, examine, inherit, is_out_of_files, is_stderr_the_journal, may_write, network_table, open_files_limit,
-    other_owner, out_of_files, owner, permission_denied_text, raise_open_files_limit, release, router, unbuffered,
+pub(crate) use self::system::disk_error;
+pub(crate) use self::system::{
+    device_entry, inherit, is_out_of_files, is_stderr_the_journal, network_table, open_files_limit, out_of_files,
+    raise_open_files_limit, router,
 };
+pub use self::system::{examine, may_write, other_owner, owner, permission_denied_text, release, unbuffered};
 #[cfg(unix)]
 use self::unix as system;
 #[cfg(windows)]
 use self::windows as system;
 
 /// One result of `potluck doctor`: the check's name, and a sentence that is an `Err` if there is a problem.
-pub type Check = (&'static str, Result<String, String>);
+pub type DoctorCheck = (&'static str, Result<String, String>);

@@ -6,27 +6,27 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use potluck_net::{BindError, Endpoint, Gate, Limits};
+use potluck_net::{BindError, Endpoint, EndpointLimits, Gate};
 use potluck_proto::key::SecretKey;
 use potluck_sys::executor::Executor;
 use rand::TryRng;
 
 use crate::WallClock;
 use crate::config::Config;
-use crate::identity::{LISTENING, RUNNING};
+use crate::identity::{LISTENING_FILE, RUNNING_TIME_FILE};
 use crate::os::route::bindable;
 use crate::store::StoreError;
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, shelves};
 use crate::store::segments::format::StoreId;
 use crate::store::segments::log::segment_number;
-use crate::store::segments::recovery::{Progress, STORE_NAME};
-use crate::store::segments::{Options, SegmentStore, segment_bytes};
+use crate::store::segments::recovery::{ReplayProgress, STORE_NAME};
+use crate::store::segments::{SegmentStore, StoreOptions, segment_bytes};
 
 /// The maximum number of disk and CPU jobs at once.
 const WORKERS: usize = 8;
 
 /// Makes the node's endpoint: a UDP socket, or a simulated one.
-pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, Limits) -> Result<Endpoint, BindError> + Send + Sync>;
+pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, EndpointLimits) -> Result<Endpoint, BindError> + Send + Sync>;
 
 /// A UDP socket at this address. `[::]` serves IPv4 too, and IPv4 alone where IPv6 is switched off.
 #[must_use]
@@ -35,11 +35,12 @@ pub fn bind_udp(address: SocketAddr) -> Bind {
 }
 
 /// Opens the store of a data folder, and reports the progress of recovery.
-pub type OpenStore = Arc<dyn Fn(&Path, &Config, Arc<Progress>) -> Result<Arc<SegmentStore>, StoreError> + Send + Sync>;
+pub type OpenStore =
+    Arc<dyn Fn(&Path, &Config, Arc<ReplayProgress>) -> Result<Arc<SegmentStore>, StoreError> + Send + Sync>;
 
 /// Opens the real store in the data folder, with a writer thread and an index.
 #[must_use]
-pub fn log_store() -> OpenStore {
+pub(crate) fn log_store() -> OpenStore {
     Arc::new(|folder, config, progress| {
         let path = folder.join(STORE_FOLDER);
         refuse_lost_store(folder, &path)?;
@@ -52,10 +53,10 @@ pub fn log_store() -> OpenStore {
         let folders = shelves::listed(&path)?.into_iter().chain([path.clone()]).filter(|_| config.capacity.is_none());
         let used = folders.map(|folder| used_bytes(&folder)).sum::<std::io::Result<u64>>()?;
         let capacity = config.capacity_on(space.free, used);
-        let options = Options {
+        let options = StoreOptions {
             capacity,
             segment_bytes: segment_bytes(capacity.min(space.total)),
-            fresh: fresh_store()?,
+            new_id: fresh_store()?,
             trash_ms: config.trash_time.as_millis() as u64,
             clock: system_clock(),
             threaded: true,
@@ -67,7 +68,7 @@ pub fn log_store() -> OpenStore {
 }
 
 /// Files of a data folder that a node writes only once it has a store.
-pub const TRACES: [&str; 6] = [RUNNING, LISTENING, "scrub", "peers", "capacity", "invites"];
+pub const TRACES: [&str; 6] = [RUNNING_TIME_FILE, LISTENING_FILE, "scrub", "peers", "capacity", "invites"];
 
 /// Fails if the node has run before and its store is missing. Most likely the disk is not mounted, and a new store
 /// would make peers rebuild all its shards onto the disk under the mount point.
@@ -130,7 +131,7 @@ pub struct Parts {
     /// The seed of all randomness. `None` uses the system's generator.
     pub seed: Option<u64>,
     /// The endpoint's limits.
-    pub limits: Limits,
+    pub limits: EndpointLimits,
 }
 
 impl Parts {
@@ -143,7 +144,11 @@ impl Parts {
             executor: Executor::threads(WORKERS),
             clock: system_clock(),
             seed: None,
-            limits: Limits { upload: config.limit_upload, relay: config.relay_budget, ..Limits::node() },
+            limits: EndpointLimits {
+                upload: config.limit_upload,
+                relay: config.relay_budget,
+                ..EndpointLimits::node()
+            },
         }
     }
 }

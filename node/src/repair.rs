@@ -35,15 +35,15 @@ use crate::membership::Membership;
 use crate::membership::handle::SwimHandle;
 use crate::membership::own_record::OwnRecord;
 use crate::policy::census::live_indices;
-use crate::policy::counts::Counts;
+use crate::policy::counts::StripeCounts;
 use crate::policy::failed_audits::FailedAudits;
-use crate::policy::progress::Progress;
+use crate::policy::progress::RepairProgress;
 use crate::policy::refusals::Refusals;
-use crate::policy::scores::Scores;
-use crate::policy::sharing::Awaited;
-use crate::policy::situation::Situation;
-use crate::policy::speed::Speed;
-use crate::store::Held;
+use crate::policy::scores::PeerScores;
+use crate::policy::sharing::RebuildReservations;
+use crate::policy::situation::RepairContext;
+use crate::policy::speed::RepairSpeed;
+use crate::store::ShardInfo;
 use crate::store::segments::SegmentStore;
 use crate::throttle::Throttle;
 use crate::vaults::Vaults;
@@ -62,26 +62,26 @@ pub struct Repair {
     /// The stripes that the survey should check ahead of their schedule.
     pub alerts: Arc<Alerts>,
     /// How far each peer is trusted.
-    pub scores: Arc<Scores>,
+    pub scores: Arc<PeerScores>,
 
     /// The shards that peers have claimed to hold and have failed to prove.
     pub failed_audits: FailedAudits,
     /// The peers that have recently refused shards.
     pub(crate) refusals: Refusals,
     /// The shards that peers are rebuilding for this node.
-    pub(crate) awaited: Awaited,
+    pub(crate) awaited: RebuildReservations,
     /// The stripes that clients may still be uploading.
     pub(crate) uploads: Uploads,
     /// The work that is left, as the survey has last published it.
-    pub(crate) progress: watch::Sender<Option<Arc<Progress>>>,
+    pub(crate) progress: watch::Sender<Option<Arc<RepairProgress>>>,
     /// The measured throughput of repair.
-    pub(crate) speed: Mutex<Speed>,
+    pub(crate) speed: Mutex<RepairSpeed>,
     pub(crate) last_survey: Mutex<Option<SurveyResult>>,
 }
 
 /// The result of one pass of the survey over all local stripes.
 pub(crate) struct SurveyResult {
-    pub(crate) counts: Counts,
+    pub(crate) counts: StripeCounts,
     /// The nodes that were up when the pass began.
     pub(crate) up: BTreeSet<NodeId>,
     pub(crate) ended: Instant,
@@ -95,25 +95,25 @@ impl Subsystem for Repair {
 
 impl Repair {
     /// Starts leaving the cluster. The node goes off the ring, so all its shards become surplus and move away.
-    pub async fn leave(&self) -> io::Result<()> {
+    pub(crate) async fn leave(&self) -> io::Result<()> {
         self.record.start_leaving().await?;
         // A leaving node may free what the others have freed while it was down. The next check could be hours away.
         for cert in self.membership.view().table.vaults() {
-            self.vaults.live_sets.tell(cert.vault(), u64::MAX);
+            self.vaults.live_sets.hint(cert.vault(), u64::MAX);
         }
         Ok(())
     }
 
     /// Cancels the departure, which puts the node back on the ring. Returns false if it has left already.
-    pub async fn stay(&self) -> io::Result<bool> {
+    pub(crate) async fn stay(&self) -> io::Result<bool> {
         let inventory = self.inventory.clone();
         self.record.cancel_leaving(move || inventory.note_return()).await?;
         Ok(!self.record.is_leaving())
     }
 
     /// Returns the current inputs of repair's decisions.
-    pub(crate) fn situation(&self) -> Situation<'_> {
-        Situation {
+    pub(crate) fn situation(&self) -> RepairContext<'_> {
+        RepairContext {
             view: self.membership.view(),
             scores: &self.scores,
             refusals: &self.refusals,
@@ -125,8 +125,8 @@ impl Repair {
     }
 
     /// Returns the local shards of a stripe. They also count as complete if the inventory lists the stripe.
-    pub(crate) fn local_shards(&self, stripe: &StripeId) -> Vec<Held> {
-        let mut shards = self.store.held(stripe);
+    pub(crate) fn local_shards(&self, stripe: &StripeId) -> Vec<ShardInfo> {
+        let mut shards = self.store.shards_of(stripe);
         for shard in &mut shards {
             shard.complete = shard.complete || self.inventory.lists(shard.vault, stripe);
         }
@@ -136,13 +136,13 @@ impl Repair {
     /// Decides whether `node`, which would need `duration` for it, should rebuild a shard for this node.
     pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), node: NodeId, duration: Duration) -> RebuildingReply {
         let (stripe, index) = shard;
-        let is_held = live_indices(&self.store.held(&stripe)).any(|held| held == index);
+        let is_held = live_indices(&self.store.shards_of(&stripe)).any(|held| held == index);
         // A held shard is assigned too, because the caller may know that it is damaged.
         RebuildingReply { is_held, is_awaited: !self.awaited.assign(shard, node, duration, Instant::now()) }
     }
 
     /// Publishes the counts of a finished pass, with the nodes that were up when it began.
-    fn publish_survey(&self, counts: Counts, up: BTreeSet<NodeId>) {
+    fn publish_survey(&self, counts: StripeCounts, up: BTreeSet<NodeId>) {
         *self.last_survey.lock() = Some(SurveyResult { counts, up, ended: Instant::now() });
     }
 }

@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use potluck_net::{Answer, Caller, Gate as _, Role, Service};
+use potluck_net::{Caller, Gate as _, PeerRole, Service, ServiceResponse};
 use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{NodeId, StripeId, VaultId};
@@ -25,10 +25,10 @@ use potluck_proto::wire::{Code, reply, request};
 use tokio::time::Instant;
 
 use self::admission::Admission;
-use self::spread::budget::Helping;
+use self::spread::budget::HelperBudget;
 use crate::context::{NodeContext, Subsystem};
 use crate::inventory::sync::{InventorySync, replicate};
-use crate::inventory::{Enrolled, sync};
+use crate::inventory::{EnrolledStripe, sync};
 use crate::membership::gate::MemberGate;
 use crate::membership::handle::SwimHandle;
 use crate::membership::own_record::OwnRecord;
@@ -40,7 +40,7 @@ use crate::repair::Repair;
 use crate::storage::Storage;
 use crate::store::segments::SegmentStore;
 use crate::throttle::Throttle;
-use crate::vaults::live_sets::task::{check_named, follow_live_set};
+use crate::vaults::live_sets::task::{check_claimed_live_set, follow_live_set};
 use crate::vaults::{Vaults, head_reads, last_backups};
 
 /// The subsystems that the handlers of incoming calls use.
@@ -62,7 +62,7 @@ pub(crate) struct Rpc {
     /// The gate that admitted each caller. It is asked again after the node has caught up with the member table.
     pub(crate) gate: MemberGate,
     /// The stripes that this node is spreading for devices, as a helper.
-    pub(crate) helping: Helping,
+    pub(crate) helping: HelperBudget,
 }
 
 impl Subsystem for Rpc {
@@ -80,7 +80,7 @@ impl Service for NodeService {
         caller: Caller,
         request: request::Kind,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, wire::Error>> {
+    ) -> BoxFuture<'static, Result<ServiceResponse, wire::Error>> {
         async move {
             let rpc = &self.0.upgrade().ok_or_else(|| wire::Error::new(Code::Stopping, "this node has stopped"))?;
             let began = Instant::now();
@@ -111,7 +111,7 @@ impl Service for NodeService {
     }
 
     fn datagram(&self, caller: &Caller, data: Bytes) {
-        if let (Role::Node(cert), Some(rpc)) = (&caller.role, self.0.upgrade()) {
+        if let (PeerRole::Node(cert), Some(rpc)) = (&caller.role, self.0.upgrade()) {
             rpc.swim.datagram(cert.node(), data);
         }
     }
@@ -120,7 +120,7 @@ impl Service for NodeService {
 /// Returns the most bytes that a request for a whole shard can return.
 fn whole_shard_len(rpc: &Rpc, call: &wire::GetShard) -> usize {
     let Some(stripe) = StripeId::from_slice(&call.stripe) else { return 0 };
-    let held = rpc.store.held(&stripe);
+    let held = rpc.store.shards_of(&stripe);
     let asked = held.iter().filter(|held| call.index.is_none_or(|index| held.index == index as usize));
     asked.map(|held| held.len as usize).max().unwrap_or(0)
 }
@@ -131,14 +131,14 @@ async fn answer(
     caller: &Caller,
     request: request::Kind,
     payload: Bytes,
-) -> Result<Answer, wire::Error> {
+) -> Result<ServiceResponse, wire::Error> {
     use request::Kind;
     // A node that was off for months must first learn of evictions, revoked devices and new head replicas.
     let may_use_stale_table = matches!(
         request,
         Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
     );
-    if !may_use_stale_table && rpc.membership.informed().await {
+    if !may_use_stale_table && rpc.membership.caught_up().await {
         rpc.gate.still_admitted(caller)?;
     }
     let reply = match request {
@@ -153,9 +153,9 @@ async fn answer(
         Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(&rpc.admission, caller, &call).await?),
         Kind::Members(call) => {
             let node = match &caller.role {
-                Role::Node(cert) => Some(cert.node()),
-                Role::Device(_) => None,
-                Role::Stranger => return Err(not_admitted()),
+                PeerRole::Node(cert) => Some(cert.node()),
+                PeerRole::Device(_) => None,
+                PeerRole::Stranger => return Err(not_admitted()),
             };
             let from = (!caller.is_relayed()).then(|| caller.address.ip());
             reply::Kind::Members(exchange::answer(&rpc.membership, &rpc.swim, (node, from), &call)?)
@@ -192,7 +192,7 @@ async fn answer(
             reply::Kind::Holdings(sync::serve::holdings(&rpc.inventory_sync, call).await?)
         }
         Kind::HoldingsChanged(call) => {
-            rpc.inventory_sync.inventory.ask(&node_of(caller)?);
+            rpc.inventory_sync.inventory.poll_node(&node_of(caller)?);
             reply::Kind::HoldingsChanged(call)
         }
         Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(rpc, node_of(caller)?, &call).await?),
@@ -204,7 +204,7 @@ async fn answer(
         Kind::VaultUse(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let bytes = rpc.vaults.charged_bytes(&wire::id("vault", &call.vault)?);
-            reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: rpc.vaults.usage_report() })
+            reply::Kind::VaultUse(wire::VaultUseReply { bytes, usage_report: rpc.vaults.usage_report() })
         }
         Kind::LastBackups(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
@@ -212,23 +212,23 @@ async fn answer(
             reply::Kind::LastBackups(last_backups::answer(&rpc.vaults, call, may_report).await?)
         }
         Kind::Status(call) => {
-            if matches!(caller.role, Role::Stranger) {
+            if matches!(caller.role, PeerRole::Stranger) {
                 return Err(not_admitted());
             }
-            reply::Kind::Status(rpc.monitor.report(call, matches!(caller.role, Role::Node(_))).await)
+            reply::Kind::Status(rpc.monitor.report(call, matches!(caller.role, PeerRole::Node(_))).await)
         }
         Kind::Admin(call) => reply::Kind::Admin(operator::admin(rpc, caller, call).await?),
         Kind::Hello(_) | Kind::Introduce(_) | Kind::Summon(_) | Kind::Knock(_) => {
             return Err(wire::Error::new(Code::BadRequest, "this call is the transport's own"));
         }
     };
-    Ok(Answer::of(reply))
+    Ok(ServiceResponse::without_payload(reply))
 }
 
 /// Stores a head, and adds the stripes that come with it to the inventory.
 async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
-    let stripes = Enrolled::read(&call.stripes)?;
+    let stripes = EnrolledStripe::read(&call.stripes)?;
     check_stripes(rpc, caller, &call.stripes).await?;
     let is_known = rpc.membership.view().table.vault(&vault).is_some();
     // The stripes are listed even if the head is refused, because their puts were acknowledged.
@@ -247,7 +247,7 @@ async fn exchange_heads(
 ) -> Result<wire::HeadsReply, wire::Error> {
     let reply = rpc.vaults.heads.exchange(caller, call).await?;
     if reply.heads.iter().any(|head| !call.heads.contains(head)) {
-        replicate::tell_ahead(&rpc.inventory_sync, caller, wire::id("vault", &call.vault)?).await;
+        replicate::send_list_ahead(&rpc.inventory_sync, caller, wire::id("vault", &call.vault)?).await;
     }
     Ok(reply)
 }
@@ -257,7 +257,7 @@ async fn exchange_heads(
 async fn check_stripes(rpc: &Arc<Rpc>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
     let Some(newest) = stripes.iter().map(|stripe| stripe.live_set).max() else { return Ok(()) };
     match device_of(caller, Rights::WRITE)? {
-        Some(cert) => check_named(&rpc.vaults, cert.vault(), newest).await,
+        Some(cert) => check_claimed_live_set(&rpc.vaults, cert.vault(), newest).await,
         None => Ok(()),
     }
 }
@@ -269,19 +269,19 @@ fn not_admitted() -> wire::Error {
 /// Returns the calling node, or fails if the caller is none.
 fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
     match &caller.role {
-        Role::Node(cert) => Ok(cert.node()),
-        Role::Device(_) => Err(wire::Error::new(Code::Forbidden, "this call is for nodes")),
-        Role::Stranger => Err(not_admitted()),
+        PeerRole::Node(cert) => Ok(cert.node()),
+        PeerRole::Device(_) => Err(wire::Error::new(Code::Forbidden, "this call is for nodes")),
+        PeerRole::Stranger => Err(not_admitted()),
     }
 }
 
 /// Returns the calling device, which must have `rights`. Returns `None` for a node, and fails for a stranger.
 fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wire::Error> {
     match &caller.role {
-        Role::Node(_) => Ok(None),
-        Role::Device(cert) if cert.rights().contains(rights) => Ok(Some(cert)),
-        Role::Device(_) => Err(wire::Error::new(Code::Forbidden, "this device does not have the right to do that")),
-        Role::Stranger => Err(not_admitted()),
+        PeerRole::Node(_) => Ok(None),
+        PeerRole::Device(cert) if cert.rights().contains(rights) => Ok(Some(cert)),
+        PeerRole::Device(_) => Err(wire::Error::new(Code::Forbidden, "this device does not have the right to do that")),
+        PeerRole::Stranger => Err(not_admitted()),
     }
 }
 

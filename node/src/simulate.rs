@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use potluck_proto::stripe::{Scheme, shard_len};
 
-pub use self::rare::Rare;
-pub use self::report::{Day, Report, Times};
+pub use self::rare::RareLossEstimate;
+pub use self::report::{DayStats, DurationHistogram, SimulationReport};
 pub use self::trace::{TRACE_LIMIT, Trace, TraceError};
 
 /// With up to this many nodes, a dead one is replaced only after 30 days. In a larger cluster it is replaced at once.
-const CLUB: usize = 14;
+const SMALL_CLUSTER: usize = 14;
 
 /// The parameters of a simulation.
 #[derive(Debug, Clone)]
-pub struct Model {
+pub struct ClusterModel {
     /// Number of nodes. Each one that dies is replaced, in a small cluster after 30 days. A trace brings its own nodes.
     pub nodes: usize,
     /// Number of zones; 0 gives each node its own.
@@ -38,7 +38,7 @@ pub struct Model {
     /// How nodes come and go.
     pub churn: Churn,
     /// Mean time until a node silently loses its shards; `None` for never.
-    pub spoils_after: Option<Duration>,
+    pub silent_loss_after: Option<Duration>,
     /// Bytes stored per node, which the sample represents.
     pub stored: u64,
     /// Bytes per second that a node may move for repair; 0 turns repair off.
@@ -95,7 +95,7 @@ pub enum ModelError {
     NoChance,
 }
 
-impl Model {
+impl ClusterModel {
     /// Returns the bytes per shard of a full stripe.
     fn shard_len(&self) -> u64 {
         shard_len(potluck_proto::stripe::DATA_LIMIT, self.scheme.k()) as u64
@@ -121,7 +121,7 @@ impl Model {
     ///
     /// # Errors
     /// Fails if the parameters are invalid.
-    pub fn run(&self) -> Result<Report, ModelError> {
+    pub fn run(&self) -> Result<SimulationReport, ModelError> {
         self.check()?;
         Ok(world::World::new(self).run())
     }

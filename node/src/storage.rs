@@ -23,7 +23,7 @@ use crate::membership::Membership;
 use crate::membership::own_record::OwnRecord;
 use crate::metrics::label::FoundBy;
 use crate::store::segments::SegmentStore;
-use crate::store::segments::scrub::Cursor;
+use crate::store::segments::scrub::ScrubCursor;
 use crate::throttle::Throttle;
 use crate::vaults::Vaults;
 
@@ -40,7 +40,7 @@ pub(crate) struct Storage {
     /// Notified when a put lacks space that emptying the trash could free.
     pub(crate) space_wanted: Notify,
     /// The position in the log that scrub reads next.
-    pub(crate) scrub_cursor: Mutex<Cursor>,
+    pub(crate) scrub_cursor: Mutex<ScrubCursor>,
     /// The number of deleted segments that survive only as open files, because the disk has no space for copies.
     pub(crate) deleted_segments: AtomicU64,
 }
@@ -55,6 +55,6 @@ impl Storage {
     /// Reports a local shard that has failed its hash check and was set aside, so that its stripe gets repaired.
     pub(crate) fn report_corrupt(&self, stripe: StripeId, found_by: FoundBy) {
         self.ctx.metrics.corrupt_shards.with(found_by).inc();
-        self.alerts.add(stripe);
+        self.alerts.add_loss(stripe);
     }
 }

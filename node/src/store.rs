@@ -52,7 +52,7 @@ pub enum ShardState {
 
 /// A shard's metadata, known without reading the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held {
+pub struct ShardInfo {
     /// The shard's position in its stripe.
     pub index: usize,
     /// Whether the shard is live or in the trash.
@@ -60,13 +60,13 @@ pub struct Held {
     /// Whether k shards of the stripe were once confirmed to exist, so the stripe was written completely.
     pub complete: bool,
     /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
-    pub touched: u64,
+    pub(crate) touched: u64,
     /// The shard's length in bytes.
     pub len: u32,
     /// The stripe's erasure coding scheme.
     pub scheme: Scheme,
     /// The shard's vault, or zeros if its record is too old to name one.
-    pub vault: VaultTag,
+    pub(crate) vault: VaultTag,
 }
 
 /// The result of reading a range of a shard.
@@ -77,23 +77,23 @@ pub struct ShardRead {
     /// The BLAKE3 chaining values of all the shard's blocks, with which a reader verifies `data`.
     pub tree: BlockTree,
     /// Where `data` begins in the shard.
-    pub offset: u64,
+    pub(crate) offset: u64,
     /// The requested range, widened to whole blocks.
     pub data: Bytes,
 }
 
 /// Which side verifies a shard's payload. The store always verifies the headers in front of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Check {
+pub enum VerifyBy {
     /// The store, before it returns the bytes.
-    Here,
+    Store,
     /// The reader, which must verify them anyway. It reports a mismatch through [`segments::SegmentStore::verify`].
     Reader,
 }
 
 /// The bytes that a store's shards occupy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct StoreUsage {
     /// Live shards, including headers and overhead.
     pub live: u64,
     /// Shards in the trash.
@@ -131,7 +131,7 @@ pub enum StoreError {
 impl StoreError {
     /// Returns whether the shard was stored here, and now counts as missing.
     #[must_use]
-    pub fn lost(&self) -> bool {
+    pub(crate) fn is_shard_lost(&self) -> bool {
         matches!(self, Self::Corrupt(_) | Self::Unreadable(_))
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use potluck_net::Rate;
+use potluck_net::RateLimiter;
 use potluck_proto::time_units::DAY_MS;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -28,7 +28,7 @@ const PAUSE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The rate limiter that all background tasks share.
 pub(crate) struct Throttle {
     ctx: Arc<NodeContext>,
-    budget: Rate,
+    budget: RateLimiter,
     /// The uptime in milliseconds at which a client was last served, or 0 if none was.
     last_client_ms: AtomicU64,
     pause_count: AtomicU64,
@@ -36,7 +36,7 @@ pub(crate) struct Throttle {
 
 impl Throttle {
     pub(crate) fn new(ctx: Arc<NodeContext>) -> Self {
-        let budget = Rate::new(ctx.config.background_budget);
+        let budget = RateLimiter::new(ctx.config.background_budget);
         Self { ctx, budget, last_client_ms: AtomicU64::new(0), pause_count: AtomicU64::new(0) }
     }
 
@@ -71,7 +71,7 @@ impl Throttle {
 
     async fn charge(&self, bytes: usize, urgent: bool) {
         let cost = background_cost(bytes, self.since_client(), urgent);
-        sleep_until(self.budget.turn(cost, Instant::now())).await;
+        sleep_until(self.budget.reserve(cost, Instant::now())).await;
     }
 
     /// Returns how long background work should leave the disk idle after `seeks` seeks: zero if no client is active.

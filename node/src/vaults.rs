@@ -18,20 +18,20 @@ pub(crate) mod shares;
 
 use std::sync::Arc;
 
-use potluck_proto::clocks::Stamp;
+use potluck_proto::clocks::DualTimestamp;
 use potluck_proto::id::{StripeId, VaultId};
 
 use self::endings::Endings;
-use self::heads::Heads;
+use self::heads::HeadReplicas;
 use self::live_sets::LiveSets;
 use self::promises::Promises;
 use self::quota::Quotas;
-use self::shares::Bookkeeper;
+use self::shares::ShareAccounts;
 use crate::context::{NodeContext, Subsystem};
 use crate::membership::Membership;
 use crate::membership::own_record::OwnRecord;
-use crate::policy::scores::Scores;
-use crate::store::Held;
+use crate::policy::scores::PeerScores;
+use crate::store::ShardInfo;
 use crate::store::segments::SegmentStore;
 use crate::throttle::Throttle;
 
@@ -40,12 +40,12 @@ pub struct Vaults {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) record: Arc<OwnRecord>,
-    pub(crate) scores: Arc<Scores>,
+    pub(crate) scores: Arc<PeerScores>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) throttle: Arc<Throttle>,
 
     /// The heads that this node replicates.
-    pub heads: Arc<Heads>,
+    pub heads: Arc<HeadReplicas>,
     /// The newest live set of each vault.
     pub live_sets: LiveSets,
     /// The countdowns of ended vaults.
@@ -55,7 +55,7 @@ pub struct Vaults {
     /// The reserves of vaults that have reached their quota.
     pub(crate) quotas: Quotas,
     /// The space that each member contributes and uses.
-    pub(crate) shares: Bookkeeper,
+    pub(crate) shares: ShareAccounts,
 }
 
 impl Subsystem for Vaults {
@@ -68,16 +68,16 @@ impl Vaults {
     /// Returns the bytes of a vault's local shards that count towards its share or quota.
     pub(crate) fn charged_bytes(&self, vault: &VaultId) -> u64 {
         let uncharged = self.shares.uncharged.lock().of(vault);
-        self.store.owned(vault).saturating_sub(uncharged)
+        self.store.vault_bytes(vault).saturating_sub(uncharged)
     }
 
     /// Returns whether a stripe is going to be deleted: its vault was ended, or only the grace period still keeps it.
-    pub(crate) fn is_pending_deletion(&self, stripe: &StripeId, held: &[Held]) -> bool {
-        self.endings.is_ending(held) || self.live_sets.is_waiting(stripe, held)
+    pub(crate) fn is_pending_deletion(&self, stripe: &StripeId, held: &[ShardInfo]) -> bool {
+        self.endings.is_ending(held) || self.live_sets.is_in_grace_period(stripe, held)
     }
 
     /// Returns the current time as grace periods measure it.
-    fn stamp(&self) -> Stamp {
+    fn stamp(&self) -> DualTimestamp {
         self.membership.stamp(self.ctx.running_ms())
     }
 }

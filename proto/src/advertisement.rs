@@ -10,16 +10,16 @@ use std::net::IpAddr;
 use bytes::Bytes;
 
 pub use self::scheme_vote::SchemeVote;
-pub(crate) use self::scheme_vote::{Decision, Reserve, RingDecision};
+pub(crate) use self::scheme_vote::{CapacityReserve, RingDecision, SchemeDecision};
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId};
-use crate::key::{Context, SecretKey};
+use crate::key::{SecretKey, SignatureContext};
 use crate::name::NodeName;
 use crate::signed::{check, seal, signed_part};
-pub use crate::wire::reach::Way;
+pub use crate::wire::reach::Reachability;
 
 /// The newest format version.
-pub const ADVERTISEMENT_VERSION: u16 = 1;
+pub(crate) const ADVERTISEMENT_VERSION: u16 = 1;
 
 /// The most host names that a node may advertise.
 pub const NAMES_LIMIT: usize = 2;
@@ -44,7 +44,7 @@ const FLAG_USES_DHT: u8 = 1 << 6;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Advertisement {
     /// The reachability that the node has detected.
-    pub way: Way,
+    pub reachability: Reachability,
     /// Whether the node relays packets for others.
     pub relays: bool,
     /// Whether the node accepts delegates' certificates and short tokens. Always set, because 0.6 reads it.
@@ -78,7 +78,7 @@ pub struct Capabilities {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedAdvertisement {
     /// How to reach the node.
-    pub said: Advertisement,
+    pub content: Advertisement,
     /// What the node offers.
     pub capabilities: Capabilities,
     /// Increases with each advertisement that the node signs. The highest number wins.
@@ -122,7 +122,7 @@ impl Advertisement {
                 flags |= flag;
             }
         }
-        encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
+        encoder.u8(self.reachability as u8).u8(flags).varint(self.names.len() as u64);
         for (name, port) in &self.names {
             encoder.bytes(name.as_bytes()).u16(*port);
         }
@@ -139,12 +139,12 @@ impl Advertisement {
             vote.encode(&mut encoder);
         }
         SignedAdvertisement {
-            said: self,
+            content: self,
             capabilities,
             number,
             cluster,
             node,
-            bytes: seal(encoder, Context::Advertisement, key),
+            bytes: seal(encoder, SignatureContext::Advertisement, key),
         }
     }
 }
@@ -161,7 +161,7 @@ impl SignedAdvertisement {
         let cluster = decoder.id("cluster")?;
         let node: NodeId = decoder.id("node")?;
         let number = decoder.u64("number")?;
-        let way = Way::try_from(i32::from(decoder.u8("way")?)).unwrap_or_default();
+        let reachability = Reachability::try_from(i32::from(decoder.u8("way")?)).unwrap_or_default();
         let flags = decoder.u8("flags")?;
         let relays = flags & FLAG_RELAYS != 0;
         let reads_delegations = flags & FLAG_READS_DELEGATIONS != 0;
@@ -172,9 +172,9 @@ impl SignedAdvertisement {
         // member tables must still agree.
         let name = decoder.text("name", MAX_LEN).ok().and_then(|name| NodeName::new(name).ok());
         let uptime_percent = decoder.u8("uptime").ok().filter(|percent| *percent <= 100);
-        check(bytes, Context::Advertisement, node.into(), "whereabouts")?;
+        check(bytes, SignatureContext::Advertisement, node.into(), "whereabouts")?;
         Ok(Self {
-            said: Advertisement { way, relays, reads_delegations, names, name },
+            content: Advertisement { reachability, relays, reads_delegations, names, name },
             capabilities: Capabilities {
                 uptime_percent,
                 helps: flags & FLAG_HELPS != 0,
@@ -197,16 +197,16 @@ impl SignedAdvertisement {
     }
 }
 
-impl Way {
+impl Reachability {
     /// Whether the node is publicly reachable.
     #[must_use]
-    pub fn is_open(self) -> bool {
+    pub fn is_public(self) -> bool {
         matches!(self, Self::Direct | Self::Mapped)
     }
 
     /// Whether the node is known to need hole punching or a relay, or to be unreachable.
     #[must_use]
-    pub fn is_hidden(self) -> bool {
+    pub fn is_behind_nat(self) -> bool {
         matches!(self, Self::Punched | Self::Relayed | Self::Nobody)
     }
 
@@ -243,12 +243,16 @@ mod tests {
     #[test]
     fn a_missing_or_invalid_name_is_ignored() {
         let key = SecretKey::from_seed(&[2; 32]);
-        let nameless = Advertisement { way: Way::Direct, ..Advertisement::default() }.sign(ClusterId([1; 32]), 7, &key);
+        let nameless = Advertisement { reachability: Reachability::Direct, ..Advertisement::default() }.sign(
+            ClusterId([1; 32]),
+            7,
+            &key,
+        );
         for name in [&b""[..], b"\0", b"\x03a\nb", b"\x01\xff", b"\x09a", &[33; 34]] {
             let mut encoder = Encoder::new();
             encoder.raw(&nameless.bytes[..nameless.bytes.len() - 64]).raw(name);
-            let read = SignedAdvertisement::decode(&seal(encoder, Context::Advertisement, &key));
-            assert_eq!(read.unwrap().said, nameless.said);
+            let read = SignedAdvertisement::decode(&seal(encoder, SignatureContext::Advertisement, &key));
+            assert_eq!(read.unwrap().content, nameless.content);
         }
     }
 
@@ -257,7 +261,7 @@ mod tests {
     fn the_layout_is_as_documented_and_every_changed_byte_is_refused() {
         let key = SecretKey::from_seed(&[2; 32]);
         let said = Advertisement {
-            way: Way::Punched,
+            reachability: Reachability::Punched,
             relays: true,
             reads_delegations: true,
             names: vec![("nas".into(), 0x1234)],

@@ -10,7 +10,7 @@ use crate::id::NodeId;
 
 /// The shard index that each home of a stripe should hold.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Assignment {
+pub struct ShardAssignment {
     by_home: Vec<(NodeId, usize)>,
 }
 
@@ -19,7 +19,11 @@ pub struct Assignment {
 /// Only the first `n` homes count. With fewer homes each still gets exactly one index, and the remaining indices have
 /// no home. Holdings of other nodes, and indices of `n` or more, are ignored.
 #[must_use]
-pub fn assign<'a>(homes: &[NodeId], n: usize, holdings: impl Fn(&NodeId) -> Option<&'a BTreeSet<usize>>) -> Assignment {
+pub fn assign<'a>(
+    homes: &[NodeId],
+    n: usize,
+    holdings: impl Fn(&NodeId) -> Option<&'a BTreeSet<usize>>,
+) -> ShardAssignment {
     let homes = &homes[..homes.len().min(n)];
     let mut claimed = BTreeSet::new();
     let mut indices: Vec<Option<usize>> = Vec::with_capacity(homes.len());
@@ -31,10 +35,10 @@ pub fn assign<'a>(homes: &[NodeId], n: usize, holdings: impl Fn(&NodeId) -> Opti
     // There are at least as many indices as homes, so none stays empty.
     let by_home =
         homes.iter().zip(indices).filter_map(|(home, index)| Some((*home, index.or_else(|| remaining.next())?)));
-    Assignment { by_home: by_home.collect() }
+    ShardAssignment { by_home: by_home.collect() }
 }
 
-impl Assignment {
+impl ShardAssignment {
     /// Returns the homes with their indices, in preference order.
     #[must_use]
     pub fn by_home(&self) -> &[(NodeId, usize)] {
@@ -49,7 +53,7 @@ impl Assignment {
 
     /// Returns the index that `node` should hold; `None` if the node is not a home.
     #[must_use]
-    pub fn index_for(&self, node: &NodeId) -> Option<usize> {
+    pub(crate) fn index_for(&self, node: &NodeId) -> Option<usize> {
         self.by_home.iter().find(|(home, _)| home == node).map(|(_, index)| *index)
     }
 
@@ -60,7 +64,7 @@ impl Assignment {
     }
 
     /// Returns the homes that still lack their shard, each with that shard's index, in preference order.
-    pub fn wanting<'a>(
+    pub fn missing_shards<'a>(
         &'a self,
         holdings: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     ) -> impl Iterator<Item = (NodeId, usize)> + 'a {
@@ -73,9 +77,10 @@ impl Assignment {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::collection::{btree_map, btree_set};
     use proptest::prelude::{Strategy, prop_assert, prop_assert_eq, proptest};
+
+    use super::*;
 
     type Holdings = BTreeMap<NodeId, BTreeSet<usize>>;
 
@@ -94,9 +99,9 @@ mod tests {
             .prop_map(|numbers| numbers.into_iter().map(node).collect())
     }
 
-    fn carry_out(assignment: &Assignment, holdings: &Holdings) -> Holdings {
+    fn carry_out(assignment: &ShardAssignment, holdings: &Holdings) -> Holdings {
         let mut after = holdings.clone();
-        for (home, index) in assignment.wanting(holdings) {
+        for (home, index) in assignment.missing_shards(holdings) {
             after.entry(home).or_default().insert(index);
         }
         after
@@ -123,7 +128,7 @@ mod tests {
         fn an_assignment_is_stable_once_carried_out(homes in homes(), n in 1usize..14, holdings in holdings()) {
             let assignment = assign(&homes, n, |home| holdings.get(home));
             let after = carry_out(&assignment, &holdings);
-            prop_assert_eq!(assignment.wanting(&after).count(), 0);
+            prop_assert_eq!(assignment.missing_shards(&after).count(), 0);
             prop_assert_eq!(&assign(&homes, n, |home| after.get(home)), &assignment);
             // It also stays the same once the surplus is gone.
             let mut tidy = after;
@@ -140,7 +145,7 @@ mod tests {
             let at = at.min(homes.len());
             homes.insert(at, newcomer);
             let assignment = assign(&homes, n, |home| before.get(home));
-            let moves: Vec<NodeId> = assignment.wanting(&before).map(|(home, _)| home).collect();
+            let moves: Vec<NodeId> = assignment.missing_shards(&before).map(|(home, _)| home).collect();
             let expected: Vec<NodeId> = if at < n { vec![newcomer] } else { Vec::new() };
             prop_assert_eq!(moves, expected);
         }
@@ -158,7 +163,7 @@ mod tests {
         assert!(assignment.is_surplus(&node(3), 2));
         assert!(assignment.is_surplus(&node(9), 1));
         assert_eq!(assignment.index_for(&node(9)), None);
-        assert_eq!(assignment.wanting(&holdings).collect::<Vec<_>>(), [(node(2), 1), (node(4), 3)]);
+        assert_eq!(assignment.missing_shards(&holdings).collect::<Vec<_>>(), [(node(2), 1), (node(4), 3)]);
     }
 
     #[test]
@@ -167,6 +172,6 @@ mod tests {
         let assignment = assign(&[node(1), node(2)], 5, |home| holdings.get(home));
         assert_eq!(assignment.by_home(), [(node(1), 0), (node(2), 4)]);
         assert_eq!(assignment.home_of(1), None);
-        assert_eq!(assign(&[], 5, |home| holdings.get(home)), Assignment::default());
+        assert_eq!(assign(&[], 5, |home| holdings.get(home)), ShardAssignment::default());
     }
 }

@@ -60,7 +60,7 @@ pub fn block_count(shard_len: u64) -> u64 {
 ///
 /// If `len` is 0, the range is empty at a block's start. If `offset` is past the shard's end, it is empty at that end.
 #[must_use]
-pub fn widen(offset: u64, len: u64, shard_len: u64) -> Range<u64> {
+pub fn widen_to_blocks(offset: u64, len: u64, shard_len: u64) -> Range<u64> {
     let block = BLOCK_LEN as u64;
     if offset >= shard_len {
         return shard_len..shard_len;
@@ -76,7 +76,7 @@ pub fn widen(offset: u64, len: u64, shard_len: u64) -> Range<u64> {
 /// Computes the tree of a whole shard. Its [`root`](BlockTree::root) is the shard's hash.
 #[must_use]
 pub fn chaining_values(shard: &[u8]) -> BlockTree {
-    let mut builder = TreeBuilder::new(shard.len() as u64);
+    let mut builder = BlockTreeBuilder::new(shard.len() as u64);
     for block in shard.chunks(BLOCK_LEN) {
         builder.push(block);
     }
@@ -85,12 +85,12 @@ pub fn chaining_values(shard: &[u8]) -> BlockTree {
 
 /// Builds the tree of a shard whose blocks arrive one by one, in order.
 #[derive(Debug, Clone)]
-pub struct TreeBuilder {
+pub struct BlockTreeBuilder {
     shard_len: u64,
     values: Vec<ChainingValue>,
 }
 
-impl TreeBuilder {
+impl BlockTreeBuilder {
     /// Starts the tree of a shard of `shard_len` bytes.
     #[must_use]
     pub fn new(shard_len: u64) -> Self {
@@ -160,7 +160,7 @@ impl BlockTree {
     }
 
     /// Returns the chaining value of a range of blocks, which must form a proper subtree.
-    pub(crate) fn above(&self, blocks: Range<usize>) -> ChainingValue {
+    pub(crate) fn subtree_value(&self, blocks: Range<usize>) -> ChainingValue {
         merge_down_to(1, self.values[blocks].to_vec())[0]
     }
 
@@ -214,8 +214,9 @@ impl std::fmt::Debug for BlockTree {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::{Strategy, any, prop_assert, prop_assert_eq, prop_oneof, proptest};
+
+    use super::*;
 
     fn noise(len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
@@ -266,7 +267,7 @@ mod tests {
         fn widened_ranges_cover_and_are_whole_blocks(
             offset in 0..400_000u64, len in 0..400_000u64, shard_len in 0..400_000u64,
         ) {
-            let range = widen(offset, len, shard_len);
+            let range = widen_to_blocks(offset, len, shard_len);
             prop_assert!(range.start <= range.end && range.end <= shard_len);
             let block = BLOCK_LEN as u64;
             prop_assert!(range.start.is_multiple_of(block) || range.start == shard_len);
@@ -293,8 +294,8 @@ mod tests {
         assert_eq!(tree.check_block(3, &block), Err(BlockMismatch { block: 3 }));
         assert_eq!(tree.check_block(u64::MAX, &block), Err(BlockMismatch { block: u64::MAX }));
         assert_eq!(tree.check_range(1, &block), Err(BlockMismatch { block: 0 }));
-        assert_eq!(widen(u64::MAX, u64::MAX, 100), 100..100);
-        assert_eq!(widen(1, u64::MAX, 100), 0..100);
+        assert_eq!(widen_to_blocks(u64::MAX, u64::MAX, 100), 100..100);
+        assert_eq!(widen_to_blocks(1, u64::MAX, 100), 0..100);
     }
 
     #[test]

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::delegation::{Delegation, Says};
+use crate::delegation::{Delegation, DelegationKind};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, DeviceId, NodeId, VaultId};
-use crate::key::{Context, PublicKey, SecretKey};
+use crate::key::{PublicKey, SecretKey, SignatureContext};
 pub use crate::signed::CERT_LIMIT;
 use crate::signed::{check, seal, signed_part};
 use crate::text::clip;
@@ -21,7 +21,7 @@ use crate::text::clip;
 pub const ZONE_LIMIT: usize = 64;
 
 /// The newest format version of all certificates and revocations.
-pub const CERT_VERSION: u16 = 1;
+pub(crate) const CERT_VERSION: u16 = 1;
 
 /// The signer of a node's or a vault's certificate: the cluster key, or a delegate's key with its delegation.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +44,7 @@ impl Issuer<'_> {
     }
 
     /// Completes a certificate by appending the delegation, if any, and the signature.
-    pub(crate) fn seal(self, mut encoder: Encoder, context: Context) -> Bytes {
+    pub(crate) fn seal(self, mut encoder: Encoder, context: SignatureContext) -> Bytes {
         encoder.varint(self.delegation.is_some().into());
         if let Some(delegation) = self.delegation {
             encoder.bytes(delegation.as_bytes());
@@ -54,7 +54,7 @@ impl Issuer<'_> {
 }
 
 /// Decodes the end of a certificate. Returns its delegation, if any, and the key that must have signed it.
-pub(crate) fn chain(
+pub(crate) fn decode_signer(
     mut decoder: Decoder<'_>,
     cluster: ClusterId,
 ) -> Result<(Option<Arc<Delegation>>, PublicKey), DecodeError> {
@@ -63,7 +63,7 @@ pub(crate) fn chain(
     }
     let delegation = Delegation::decode(decoder.bytes("mandate", CERT_LIMIT)?)?;
     decoder.finish()?;
-    if delegation.cluster() != cluster || delegation.says() != Says::Invites {
+    if delegation.cluster() != cluster || delegation.kind() != DelegationKind::MayInvite {
         return Err(DecodeError::Invalid { field: "mandate", why: "no right to invite into this cluster" });
     }
     let signer = delegation.node().into();
@@ -104,7 +104,7 @@ impl MemberCert {
             .u64(capacity_limit)
             .u64(issued_ms);
         let delegation = issuer.delegation.cloned().map(Arc::new);
-        let bytes = issuer.seal(encoder, Context::MemberCert);
+        let bytes = issuer.seal(encoder, SignatureContext::MemberCert);
         Self { cluster, node, zone, capacity_limit, issued_ms, delegation, bytes }
     }
 
@@ -117,8 +117,8 @@ impl MemberCert {
         let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         let capacity_limit = decoder.u64("capacity limit")?;
         let issued_ms = decoder.u64("issued")?;
-        let (delegation, signer) = chain(decoder, cluster)?;
-        check(bytes, Context::MemberCert, signer, "member certificate")?;
+        let (delegation, signer) = decode_signer(decoder, cluster)?;
+        check(bytes, SignatureContext::MemberCert, signer, "member certificate")?;
         Ok(Self { cluster, node, zone, capacity_limit, issued_ms, delegation, bytes: Bytes::copy_from_slice(bytes) })
     }
 
@@ -180,7 +180,7 @@ impl VaultCert {
         let cluster = issuer.cluster();
         encoder.u16(CERT_VERSION).raw(cluster.as_bytes()).raw(vault.as_bytes()).u64(quota).u64(issued_ms);
         let delegation = issuer.delegation.cloned().map(Arc::new);
-        let bytes = issuer.seal(encoder, Context::VaultCert);
+        let bytes = issuer.seal(encoder, SignatureContext::VaultCert);
         Self { cluster, vault, quota, issued_ms, delegation, bytes }
     }
 
@@ -192,8 +192,8 @@ impl VaultCert {
         let vault = decoder.id("vault")?;
         let quota = decoder.u64("quota")?;
         let issued_ms = decoder.u64("issued")?;
-        let (delegation, signer) = chain(decoder, cluster)?;
-        check(bytes, Context::VaultCert, signer, "vault certificate")?;
+        let (delegation, signer) = decode_signer(decoder, cluster)?;
+        check(bytes, SignatureContext::VaultCert, signer, "vault certificate")?;
         Ok(Self { cluster, vault, quota, issued_ms, delegation, bytes: Bytes::copy_from_slice(bytes) })
     }
 
@@ -244,13 +244,13 @@ impl Rights {
     /// The right to store and commit.
     pub const WRITE: Rights = Rights(2);
     /// The right to remove snapshots and publish live sets.
-    pub const LIVE_SET: Rights = Rights(4);
+    pub const PRUNE: Rights = Rights(4);
     /// All rights.
     pub const ALL: Rights = Rights(7);
 
     /// Returns the union of both sets of rights.
     #[must_use]
-    pub fn and(self, other: Rights) -> Rights {
+    pub fn union(self, other: Rights) -> Rights {
         Rights(self.0 | other.0)
     }
 
@@ -285,19 +285,19 @@ impl DeviceCert {
             .u8(rights.0)
             .u64(issued_ms)
             .u64(expires_ms);
-        let bytes = seal(encoder, Context::DeviceCert, vault);
+        let bytes = seal(encoder, SignatureContext::DeviceCert, vault);
         Self { vault: vault_id, device, rights, issued_ms, expires_ms, bytes }
     }
 
     /// Reads a certificate and checks its signature by the vault key that it names.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let cert = Self::decode_signed_elsewhere(bytes)?;
-        check(bytes, Context::DeviceCert, cert.vault.into(), "device certificate")?;
+        let cert = Self::decode_unverified(bytes)?;
+        check(bytes, SignatureContext::DeviceCert, cert.vault.into(), "device certificate")?;
         Ok(cert)
     }
 
     /// Decodes a certificate without verifying it. Use this only inside data whose hash proves that it was verified.
-    pub(crate) fn decode_signed_elsewhere(bytes: &[u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn decode_unverified(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "device certificate")?;
         decoder.version("device certificate", CERT_VERSION)?;
         let vault: VaultId = decoder.id("vault")?;
@@ -333,7 +333,7 @@ impl DeviceCert {
     /// another device's. The owner's devices decide what enters the vault from a guest's heads.
     #[must_use]
     pub fn guest_number(&self) -> Option<u64> {
-        if self.rights.contains(Rights::LIVE_SET) {
+        if self.rights.contains(Rights::PRUNE) {
             return None;
         }
         let [a, b, c, d, e, f, g, h, ..] = self.device.0;
@@ -354,7 +354,7 @@ impl DeviceCert {
 
     /// Whether the certificate has expired at `now_ms`.
     #[must_use]
-    pub fn expired(&self, now_ms: u64) -> bool {
+    pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms != 0 && now_ms >= self.expires_ms
     }
 
@@ -386,7 +386,7 @@ impl Revocation {
 
     /// Whether this revocation was made by [`Revocation::retire`].
     #[must_use]
-    pub fn is_retirement(&self) -> bool {
+    pub(crate) fn is_retirement(&self) -> bool {
         self.issued_ms == Self::RETIRED
     }
 
@@ -396,7 +396,7 @@ impl Revocation {
         let vault_id = VaultId::from(vault.public());
         let mut encoder = Encoder::new();
         encoder.u16(CERT_VERSION).raw(vault_id.as_bytes()).raw(device.as_bytes()).u64(issued_ms);
-        Self { vault: vault_id, device, issued_ms, bytes: seal(encoder, Context::Revocation, vault) }
+        Self { vault: vault_id, device, issued_ms, bytes: seal(encoder, SignatureContext::Revocation, vault) }
     }
 
     /// Reads a revocation and checks its signature by the vault key that it names.
@@ -407,7 +407,7 @@ impl Revocation {
         let device = decoder.id("device")?;
         let issued_ms = decoder.u64("issued")?;
         decoder.finish()?;
-        check(bytes, Context::Revocation, vault.into(), "revocation")?;
+        check(bytes, SignatureContext::Revocation, vault.into(), "revocation")?;
         Ok(Self { vault, device, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
@@ -449,8 +449,9 @@ debug_as! {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::{any, proptest};
+
+    use super::*;
 
     fn key(byte: u8) -> SecretKey {
         SecretKey::from_seed(&[byte; 32])
@@ -462,9 +463,9 @@ mod tests {
         assert_eq!(MemberCert::decode(member.as_bytes()), Ok(member.clone()));
         let vault = VaultCert::issue(&key(1), VaultId([2; 32]), 5, 6);
         assert_eq!(VaultCert::decode(vault.as_bytes()), Ok(vault));
-        let device = DeviceCert::issue(&key(1), DeviceId([2; 32]), Rights::READ.and(Rights::WRITE), 6, 0);
+        let device = DeviceCert::issue(&key(1), DeviceId([2; 32]), Rights::READ.union(Rights::WRITE), 6, 0);
         assert_eq!(DeviceCert::decode(device.as_bytes()), Ok(device.clone()));
-        assert!(!device.rights().contains(Rights::LIVE_SET));
+        assert!(!device.rights().contains(Rights::PRUNE));
         let revocation = Revocation::issue(&key(1), DeviceId([2; 32]), 6);
         assert_eq!(Revocation::decode(revocation.as_bytes()), Ok(revocation));
     }
@@ -489,14 +490,19 @@ mod tests {
             let vault = VaultCert::issue(issuer, VaultId([2; 32]), 5, 6);
             [MemberCert::decode(member.as_bytes()) == Ok(member), VaultCert::decode(vault.as_bytes()) == Ok(vault)]
         };
-        assert_eq!(signed(3, Says::Invites), [true; 2]);
-        for (by, says) in [(4, Says::Invites), (1, Says::Invites), (3, Says::Dismissed), (3, Says::Endorsed)] {
+        assert_eq!(signed(3, DelegationKind::MayInvite), [true; 2]);
+        for (by, says) in [
+            (4, DelegationKind::MayInvite),
+            (1, DelegationKind::MayInvite),
+            (3, DelegationKind::Dismissed),
+            (3, DelegationKind::Endorsed),
+        ] {
             assert_eq!(signed(by, says), [false; 2], "{by} {says:?}");
         }
-        let foreign = Delegation::issue(&key(9), key(3).public().into(), 1, Says::Invites);
+        let foreign = Delegation::issue(&key(9), key(3).public().into(), 1, DelegationKind::MayInvite);
         let mut encoder = Encoder::new();
         encoder.u16(CERT_VERSION).raw(&key(1).public().0).raw(&[2; 32]).u64(5).u64(6);
-        let forged = Issuer { key: &key(3), delegation: Some(&foreign) }.seal(encoder, Context::VaultCert);
+        let forged = Issuer { key: &key(3), delegation: Some(&foreign) }.seal(encoder, SignatureContext::VaultCert);
         assert!(VaultCert::decode(&forged).is_err(), "a mandate of another cluster");
     }
 

@@ -9,13 +9,13 @@ use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::human::Span;
 
 /// The largest skew of a correct clock. Network time is accurate to a second, and latency adds a few more.
-pub const TOLERANCE: Duration = Duration::from_secs(60);
+pub(crate) const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// The fewest other clocks that a comparison needs. If only two clocks differ, either may be wrong.
-pub const OTHERS: usize = 2;
+pub(crate) const MIN_REFERENCE_CLOCKS: usize = 2;
 
 /// The advice for the operator of a node whose clock is wrong.
-pub const ADVICE: &str =
+pub const WRONG_CLOCK_ADVICE: &str =
     "set it right. Until then invites, and device tokens with an end, run out too early or too late";
 
 /// Wall time can end a period only if the machine has run for 1/30 of it, which is 48 minutes a day.
@@ -26,24 +26,24 @@ const MIN_RUNNING_DIVISOR: u32 = 30;
 /// The running time cannot jump, but stands still while the machine is off. So the wall clock counts as well, if other
 /// machines have confirmed it at both ends of the period.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Stamp {
+pub struct DualTimestamp {
     /// Milliseconds since 1970; `None` unless other machines have confirmed the wall clock.
     pub wall_ms: Option<u64>,
     /// The machine's total running time, in milliseconds.
     pub running_ms: u64,
 }
 
-impl Stamp {
+impl DualTimestamp {
     /// Whether `span` has certainly elapsed between this moment and `now`.
     #[must_use]
-    pub fn has_lasted(self, span: Duration, now: Self) -> bool {
+    pub fn has_elapsed(self, span: Duration, now: Self) -> bool {
         let ran = Duration::from_millis(now.running_ms.saturating_sub(self.running_ms));
-        ran >= span / MIN_RUNNING_DIVISOR && self.left(span, now).is_zero()
+        ran >= span / MIN_RUNNING_DIVISOR && self.remaining(span, now).is_zero()
     }
 
     /// Returns what remains of `span` by the faster of the two clocks.
     #[must_use]
-    pub fn left(self, span: Duration, now: Self) -> Duration {
+    pub fn remaining(self, span: Duration, now: Self) -> Duration {
         let passed_ms = now.wall_ms.zip(self.wall_ms).map_or(0, |(now, then)| now.saturating_sub(then));
         span.saturating_sub(Duration::from_millis(passed_ms.max(now.running_ms.saturating_sub(self.running_ms))))
     }
@@ -51,7 +51,7 @@ impl Stamp {
     /// Fills in a wall time that was unconfirmed when this stamp was taken, and lowers a running time that exceeds the
     /// present one because the counter was lost. A wall time in the future is kept, as today's clock may be the wrong
     /// one. Returns whether anything has changed.
-    pub fn mend(&mut self, now: Self) -> bool {
+    pub fn backfill(&mut self, now: Self) -> bool {
         let before = *self;
         let running_ms = self.running_ms.min(now.running_ms);
         let latest_ms = now.wall_ms.map(|ms| ms.saturating_sub(now.running_ms - running_ms));
@@ -64,7 +64,7 @@ impl Stamp {
         encoder.u64(self.wall_ms.unwrap_or(0)).u64(self.running_ms);
     }
 
-    /// Reads what [`Stamp::encode`] wrote.
+    /// Reads what [`DualTimestamp::encode`] wrote.
     pub fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         Ok(Self { wall_ms: Some(decoder.u64("date")?).filter(|ms| *ms > 0), running_ms: decoder.u64("running time")? })
     }
@@ -83,8 +83,8 @@ pub fn ahead_of(local_ms: u64, remote_ms: u64, round_trip: Duration) -> i64 {
 /// Returns the median of a clock's offsets from other clocks, in milliseconds, so that one wrong or lying peer has no
 /// effect. Between two middle values, it takes the point nearest to zero. Returns `None` with too few offsets.
 #[must_use]
-pub fn judge(mut ahead_ms: Vec<i64>) -> Option<i64> {
-    if ahead_ms.len() < OTHERS {
+pub fn median_skew(mut ahead_ms: Vec<i64>) -> Option<i64> {
+    if ahead_ms.len() < MIN_REFERENCE_CLOCKS {
         return None;
     }
     ahead_ms.sort_unstable();
@@ -95,15 +95,15 @@ pub fn judge(mut ahead_ms: Vec<i64>) -> Option<i64> {
 
 /// Describes a wrong clock: `3d ahead`, `9h behind`. `None` if it is right or the offset is unknown.
 #[must_use]
-pub fn wrong(ahead_ms: Option<i64>) -> Option<String> {
+pub fn describe_skew(ahead_ms: Option<i64>) -> Option<String> {
     let ahead_ms = ahead_ms?;
     let off = Duration::from_millis(ahead_ms.unsigned_abs());
     let way = if ahead_ms > 0 { "ahead" } else { "behind" };
-    (off > TOLERANCE).then(|| format!("{} {way}", rough(off)))
+    (off > MAX_CLOCK_SKEW).then(|| format!("{} {way}", round_duration(off)))
 }
 
 /// Rounds a duration to its two largest units.
-pub(crate) fn rough(span: Duration) -> Span {
+pub(crate) fn round_duration(span: Duration) -> Span {
     const MINUTE: u64 = 60;
     let seconds = span.as_secs();
     let unit = match seconds {
@@ -122,18 +122,22 @@ mod tests {
     fn a_span_ends_by_running_time_or_by_a_calendar_that_others_confirm() {
         let day = 86_400_000;
         let month = Duration::from_secs(30 * 86_400);
-        let at =
-            |date: Option<u64>, hours: u64| Stamp { wall_ms: date.map(|it| it * day), running_ms: hours * day / 24 };
+        let at = |date: Option<u64>, hours: u64| DualTimestamp {
+            wall_ms: date.map(|it| it * day),
+            running_ms: hours * day / 24,
+        };
         let began = at(Some(100), 0);
-        assert!(began.has_lasted(month, at(Some(130), 90)) && !began.has_lasted(month, at(Some(129), 87)));
-        assert!(began.has_lasted(month, at(None, 720)) && !began.has_lasted(month, at(None, 719)));
-        assert!(!began.has_lasted(month, at(Some(9000), 23)), "all clocks have jumped together");
+        assert!(began.has_elapsed(month, at(Some(130), 90)) && !began.has_elapsed(month, at(Some(129), 87)));
+        assert!(began.has_elapsed(month, at(None, 720)) && !began.has_elapsed(month, at(None, 719)));
+        assert!(!began.has_elapsed(month, at(Some(9000), 23)), "all clocks have jumped together");
 
         let mut unsure = at(None, 0);
-        assert!(!unsure.has_lasted(month, at(Some(9000), 90)));
-        assert!(unsure.mend(at(Some(105), 24)) && unsure == at(Some(104), 0) && !unsure.mend(at(Some(106), 48)));
+        assert!(!unsure.has_elapsed(month, at(Some(9000), 90)));
+        assert!(
+            unsure.backfill(at(Some(105), 24)) && unsure == at(Some(104), 0) && !unsure.backfill(at(Some(106), 48))
+        );
         let mut lost = at(Some(9000), 500);
-        assert!(lost.mend(at(Some(100), 1)) && lost == at(Some(9000), 1));
+        assert!(lost.backfill(at(Some(100), 1)) && lost == at(Some(9000), 1));
     }
 
     const DAY: i64 = 86_400_000;
@@ -151,24 +155,24 @@ mod tests {
 
     #[test]
     fn one_wrong_clock_or_one_liar_does_not_count() {
-        assert_eq!((judge(vec![]), judge(vec![3 * DAY])), (None, None));
-        assert_eq!(judge(vec![3 * DAY, 5]), Some(5), "one of two others agrees with this one");
-        assert_eq!(judge(vec![3 * DAY, -3 * DAY]), Some(0));
-        assert_eq!(judge(vec![3 * DAY, 3 * DAY + 7]), Some(3 * DAY));
-        assert_eq!(judge(vec![-3 * DAY, -3 * DAY - 7]), Some(-3 * DAY));
-        assert_eq!(judge(vec![i64::MAX, -20, 10]), Some(10));
-        assert_eq!(judge(vec![i64::MIN, 3 * DAY, 3 * DAY, 3 * DAY]), Some(3 * DAY));
+        assert_eq!((median_skew(vec![]), median_skew(vec![3 * DAY])), (None, None));
+        assert_eq!(median_skew(vec![3 * DAY, 5]), Some(5), "one of two others agrees with this one");
+        assert_eq!(median_skew(vec![3 * DAY, -3 * DAY]), Some(0));
+        assert_eq!(median_skew(vec![3 * DAY, 3 * DAY + 7]), Some(3 * DAY));
+        assert_eq!(median_skew(vec![-3 * DAY, -3 * DAY - 7]), Some(-3 * DAY));
+        assert_eq!(median_skew(vec![i64::MAX, -20, 10]), Some(10));
+        assert_eq!(median_skew(vec![i64::MIN, 3 * DAY, 3 * DAY, 3 * DAY]), Some(3 * DAY));
     }
 
     #[test]
     fn only_a_skew_beyond_the_tolerance_is_described() {
-        let said = |ahead_ms| wrong(Some(ahead_ms)).unwrap_or_default();
+        let said = |ahead_ms| describe_skew(Some(ahead_ms)).unwrap_or_default();
         assert_eq!(
-            (wrong(None), said(0), said(60_000), said(-60_000)),
+            (describe_skew(None), said(0), said(60_000), said(-60_000)),
             (None, String::new(), String::new(), String::new())
         );
         assert_eq!((said(61_200), said(-95_000)), ("1m1s ahead".into(), "1m35s behind".into()));
         assert_eq!((said(3 * DAY + 1_400_000), said(-9 * 3_600_000 - 20_000)), ("3d ahead".into(), "9h behind".into()));
-        assert!(wrong(Some(i64::MIN)).is_some());
+        assert!(describe_skew(Some(i64::MIN)).is_some());
     }
 }

@@ -10,15 +10,16 @@ mod plan;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use kernel::SimdLevel;
+use plan::MatrixCache;
+
 use crate::stripe::{SHARDS_LIMIT, Scheme};
 use crate::sync::Mutex;
-pub use kernel::Level;
-use plan::MatrixCache;
 
 /// The most cached codecs. A cluster uses few schemes, and the library's own cache makes each cost up to 4 MiB.
 const CODECS_LIMIT: usize = 8;
 
-static CODECS: Mutex<BTreeMap<(Level, Scheme), Arc<MatrixCache>>> = Mutex::new(BTreeMap::new());
+static CODECS: Mutex<BTreeMap<(SimdLevel, Scheme), Arc<MatrixCache>>> = Mutex::new(BTreeMap::new());
 
 /// Why shards could not be coded. The outputs are then invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -82,12 +83,12 @@ impl Codec {
     /// The codec for `scheme`, from a process-wide cache.
     #[must_use]
     pub fn new(scheme: Scheme) -> Codec {
-        Codec::at(scheme, Level::best())
+        Codec::at(scheme, SimdLevel::best())
     }
 
     /// The same with a chosen instruction set, for tests and benchmarks. All levels produce the same bytes.
     #[must_use]
-    pub fn at(scheme: Scheme, level: Level) -> Codec {
+    pub fn at(scheme: Scheme, level: SimdLevel) -> Codec {
         let mut codecs = CODECS.lock();
         if let Some(matrices) = codecs.get(&(level, scheme)) {
             return Codec { scheme, matrices: matrices.clone() };

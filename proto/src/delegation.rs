@@ -7,17 +7,17 @@ use bytes::Bytes;
 
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId};
-use crate::key::{Context, SecretKey};
+use crate::key::{SecretKey, SignatureContext};
 use crate::signed::{check, seal, signed_part};
 
 /// The newest format version of a delegation.
-pub const DELEGATION_VERSION: u16 = 1;
+pub(crate) const DELEGATION_VERSION: u16 = 1;
 
 /// What a delegation states about its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Says {
+pub(crate) enum DelegationKind {
     /// The node may admit nodes and vaults.
-    Invites = 1,
+    MayInvite = 1,
     /// The node may no longer admit any. The certificates that it has signed are void.
     Dismissed = 2,
     /// The node was admitted by a delegate, and stays a member even if that delegate is dismissed.
@@ -30,18 +30,18 @@ pub struct Delegation {
     cluster: ClusterId,
     node: NodeId,
     number: u64,
-    says: Says,
+    kind: DelegationKind,
     bytes: Bytes,
 }
 
 impl Delegation {
     /// Signs a delegation. `number` must be one more than that of the node's previous delegation.
     #[must_use]
-    pub fn issue(cluster: &SecretKey, node: NodeId, number: u64, says: Says) -> Self {
+    pub(crate) fn issue(cluster: &SecretKey, node: NodeId, number: u64, kind: DelegationKind) -> Self {
         let cluster_id = ClusterId::from(cluster.public());
         let mut encoder = Encoder::new();
-        encoder.u16(DELEGATION_VERSION).raw(cluster_id.as_bytes()).raw(node.as_bytes()).u64(number).u8(says as u8);
-        Self { cluster: cluster_id, node, number, says, bytes: seal(encoder, Context::Delegation, cluster) }
+        encoder.u16(DELEGATION_VERSION).raw(cluster_id.as_bytes()).raw(node.as_bytes()).u64(number).u8(kind as u8);
+        Self { cluster: cluster_id, node, number, kind, bytes: seal(encoder, SignatureContext::Delegation, cluster) }
     }
 
     /// Reads a delegation and checks its signature by the cluster key that it names.
@@ -51,20 +51,20 @@ impl Delegation {
         let cluster: ClusterId = decoder.id("cluster")?;
         let node = decoder.id("node")?;
         let number = decoder.u64("number")?;
-        let says = match decoder.u8("kind")? {
-            1 => Says::Invites,
-            2 => Says::Dismissed,
-            3 => Says::Endorsed,
+        let kind = match decoder.u8("kind")? {
+            1 => DelegationKind::MayInvite,
+            2 => DelegationKind::Dismissed,
+            3 => DelegationKind::Endorsed,
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a mandate" }),
         };
         decoder.finish()?;
-        check(bytes, Context::Delegation, cluster.into(), "mandate")?;
-        Ok(Self { cluster, node, number, says, bytes: Bytes::copy_from_slice(bytes) })
+        check(bytes, SignatureContext::Delegation, cluster.into(), "mandate")?;
+        Ok(Self { cluster, node, number, kind, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// Returns the cluster whose key has signed.
     #[must_use]
-    pub fn cluster(&self) -> ClusterId {
+    pub(crate) fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
@@ -76,24 +76,24 @@ impl Delegation {
 
     /// Returns what the delegation states.
     #[must_use]
-    pub fn says(&self) -> Says {
-        self.says
+    pub(crate) fn kind(&self) -> DelegationKind {
+        self.kind
     }
 
     /// Returns the sequence number. The highest wins.
     #[must_use]
-    pub fn number(&self) -> u64 {
+    pub(crate) fn number(&self) -> u64 {
         self.number
     }
 
     /// Returns the signed bytes.
     #[must_use]
-    pub fn as_bytes(&self) -> &Bytes {
+    pub(crate) fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
     /// Orders the delegations of one node: the greater rank wins. With equal numbers, a dismissal wins.
-    pub(crate) fn rank(&self) -> (u64, Says) {
-        (self.number, self.says)
+    pub(crate) fn rank(&self) -> (u64, DelegationKind) {
+        (self.number, self.kind)
     }
 }

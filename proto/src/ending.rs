@@ -1,8 +1,8 @@
 //! Statements by which the cluster key ends a vault, which closes it for good, or reinstates it.
 //!
 //! An ended vault is read-only. Each node counts its own running time since it received the statement, and moves the
-//! vault's shards to its trash after [`READ_ONLY`]; wall clocks play no part. The statements travel in the member
-//! table, where the newest one about a vault wins. Layout: FORMAT.md, "Endings".
+//! vault's shards to its trash after [`ENDED_VAULT_RETENTION`]; wall clocks play no part. The statements travel in the
+//! member table, where the newest one about a vault wins. Layout: FORMAT.md, "Endings".
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use bytes::Bytes;
 
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, VaultId};
-use crate::key::{Context, SecretKey};
+use crate::key::{SecretKey, SignatureContext};
 use crate::signed::{check, seal, signed_part};
 
 /// The newest format version of these statements.
-pub const ENDING_VERSION: u16 = 1;
+pub(crate) const ENDING_VERSION: u16 = 1;
 
 /// How long a node keeps the shards of an ended vault, in its own running time: 90 days.
-pub const READ_ONLY: Duration = Duration::from_secs(90 * 86_400);
+pub const ENDED_VAULT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
 
 /// A signed statement that a vault is ended, or that it is reinstated.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Ending {
+pub struct VaultEnding {
     cluster: ClusterId,
     vault: VaultId,
     number: u64,
@@ -30,7 +30,7 @@ pub struct Ending {
     bytes: Bytes,
 }
 
-impl Ending {
+impl VaultEnding {
     /// States that `vault` is ended or, if `ends` is false, reinstated. `number` is the previous statement's plus one.
     #[must_use]
     pub fn issue(cluster: &SecretKey, vault: VaultId, number: u64, ends: bool, issued_ms: u64) -> Self {
@@ -43,7 +43,7 @@ impl Ending {
             .u64(number)
             .u8(if ends { 1 } else { 2 })
             .u64(issued_ms);
-        let bytes = seal(encoder, Context::Ending, cluster);
+        let bytes = seal(encoder, SignatureContext::Ending, cluster);
         Self { cluster: cluster_id, vault, number, ends, issued_ms, bytes }
     }
 
@@ -61,13 +61,13 @@ impl Ending {
         };
         let issued_ms = decoder.u64("issued")?;
         decoder.finish()?;
-        check(bytes, Context::Ending, cluster.into(), "ending")?;
+        check(bytes, SignatureContext::Ending, cluster.into(), "ending")?;
         Ok(Self { cluster, vault, number, ends, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// Returns the cluster whose key has signed.
     #[must_use]
-    pub fn cluster(&self) -> ClusterId {
+    pub(crate) fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
@@ -97,7 +97,7 @@ impl Ending {
 
     /// Returns the signed bytes.
     #[must_use]
-    pub fn as_bytes(&self) -> &Bytes {
+    pub(crate) fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 

@@ -5,19 +5,19 @@ use std::net::Ipv6Addr;
 use crate::blocks::hash_shard;
 use crate::cert::{DeviceCert, Issuer, MemberCert, Revocation, Rights, VaultCert};
 use crate::codec::{Codec, CodecError};
-use crate::delegation::{Delegation, Says};
-use crate::ending::Ending;
+use crate::delegation::{Delegation, DelegationKind};
+use crate::ending::VaultEnding;
 use crate::head::{Head, SignedHead, VersionVector};
 use crate::human::Address;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, StripeId, VaultId};
-use crate::invite::{Claimed, InviteKind, InviteToken, Opens, ShortToken};
+use crate::invite::{ClaimKind, InviteKind, InviteToken, ShortToken, TokenScope};
 use crate::key::SecretKey;
 use crate::live_set::LiveSet;
-use crate::member::{MemberRecord, SignedRecord, Statement, Verdict};
+use crate::member::{MemberRecord, RemovalReason, RemovalStatement, SignedRecord};
 use crate::ring::{Ring, RingEntry, positions};
 use crate::stripe::{Scheme, SchemeError, SignedHeader, StripeHeader};
-use crate::vault_policy::{DEFAULT_DELAY, Terms};
-use crate::vote::Vote;
+use crate::vault_policy::{DEFAULT_DELAY, PolicyTerms};
+use crate::vote::LossVote;
 
 const FORMAT: &str = include_str!("../FORMAT.md");
 
@@ -57,7 +57,7 @@ fn certificates() {
 
 #[test]
 fn delegations() {
-    let delegation = Delegation::issue(&key(1), key(2).public().into(), 7, Says::Invites);
+    let delegation = Delegation::issue(&key(1), key(2).public().into(), 7, DelegationKind::MayInvite);
     assert_vector("delegation", delegation.as_bytes());
     let issuer = Issuer { key: &key(2), delegation: Some(&delegation) };
     assert_vector("delegated certificate", VaultCert::issue(issuer, VaultId([3; 32]), 5, 6).as_bytes());
@@ -65,11 +65,11 @@ fn delegations() {
 
 #[test]
 fn short_tokens() {
-    let doors = vec![Address::Numeric(([127, 0, 0, 1], 4701).into()), Address::Named("nas".into(), 4701)];
-    let opens = Opens::Cluster { inviter: [2; 8] };
-    let token = ShortToken { opens, cluster: ClusterId([1; 32]), secret: [3; 16], doors };
+    let addresses = vec![Address::Numeric(([127, 0, 0, 1], 4701).into()), Address::Named("nas".into(), 4701)];
+    let scope = TokenScope::Cluster { inviter: [2; 8] };
+    let token = ShortToken { scope, cluster: ClusterId([1; 32]), secret: [3; 16], addresses };
     assert_vector("short token", token.to_string().as_bytes());
-    assert_vector("claim", &token.claim(Claimed::Node, NodeId([4; 32]).into(), "attic").claim);
+    assert_vector("claim", &token.claim(ClaimKind::Node, NodeId([4; 32]).into(), "attic").claim);
     assert_vector("sealing key", &*token.sealing_key());
 }
 
@@ -82,9 +82,10 @@ fn member_record() -> SignedRecord {
     let full = false;
     let fill = 5;
     let generation = 7;
-    let life = 8;
+    let start_count = 8;
     let capacity = 9 << 30;
-    MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software }.sign(&key(2))
+    MemberRecord { cert, generation, start_count, addresses, capacity, left, leaving, full, fill, software }
+        .sign(&key(2))
 }
 
 fn head() -> SignedHead {
@@ -100,12 +101,12 @@ fn head() -> SignedHead {
 #[test]
 fn membership_and_heads() {
     assert_vector("member record", member_record().as_bytes());
-    let statement = Statement::issue(&key(1), NodeId([2; 32]), Verdict::Lost { generation: 7 }, 6);
+    let statement = RemovalStatement::issue(&key(1), NodeId([2; 32]), RemovalReason::Lost { generation: 7 }, 6);
     assert_vector("statement", statement.as_bytes());
-    let vote = Vote::cast(key(1).public().into(), NodeId([2; 32]), 7, &key(2), 6);
+    let vote = LossVote::cast(key(1).public().into(), NodeId([2; 32]), 7, &key(2), 6);
     assert_vector("vote", vote.as_bytes());
-    assert_vector("ending", Ending::issue(&key(1), VaultId([2; 32]), 7, true, 6).as_bytes());
-    let terms = Terms { number: 3, epoch: 2, delay: DEFAULT_DELAY, freed: 7, keys: "keys".into() };
+    assert_vector("ending", VaultEnding::issue(&key(1), VaultId([2; 32]), 7, true, 6).as_bytes());
+    let terms = PolicyTerms { number: 3, epoch: 2, delay: DEFAULT_DELAY, exempt_up_to: 7, keys: "keys".into() };
     assert_vector("vault policy", terms.sign(&key(1)).unwrap().as_bytes());
     assert_vector("promise", &terms.promise(&key(1)).bytes);
     assert_vector("head", head().bytes());
@@ -169,7 +170,7 @@ fn ring() -> Result<(), SchemeError> {
         capacity: 25 << 30,
     }));
     let firsts = |nodes: Vec<NodeId>| nodes.iter().map(|node| node.0[0]).collect::<Vec<u8>>();
-    let walk = ring.walk_stripe(&StripeId([0xab; 32]), Scheme::new(2, 3)?);
+    let walk = ring.stripe_preference_list(&StripeId([0xab; 32]), Scheme::new(2, 3)?);
     assert_vector("walk of a stripe", &firsts(walk.take(10)));
     assert_vector("head replicas", &firsts(ring.head_replicas(&VaultId([0xcd; 32]))));
     Ok(())

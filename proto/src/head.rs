@@ -10,20 +10,20 @@ use std::fmt;
 use crate::cert::{DeviceCert, Rights};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, Digest, HeadId, VaultId};
-use crate::key::{Context, SIGNATURE_LEN, SecretKey};
+use crate::key::{SIGNATURE_LEN, SecretKey, SignatureContext};
 
 /// The newest format version of a head.
-pub const HEAD_VERSION: u16 = 1;
+pub(crate) const HEAD_VERSION: u16 = 1;
 
 /// The most entries in a version vector. It has one for each device number that ever wrote.
 pub const VECTOR_LIMIT: usize = 4096;
 
 /// A reserved device number. Its counter is the number of head losses that the vault's owner has accepted. Every head
 /// inherits its predecessors' counters, so the count survives whichever program version writes the next head.
-pub const LOSSES: u64 = 0;
+pub const ACCEPTED_LOSSES_SLOT: u64 = 0;
 
 /// Another reserved device number. Its counter is the number of prunes that have given up lost files or snapshots.
-pub const GIVEN_UP: u64 = u64::MAX;
+pub const ABANDONED_DATA_SLOT: u64 = u64::MAX;
 
 /// The longest root, in bytes. The root leads a client to the commit, and is opaque to nodes.
 pub const ROOT_LIMIT: usize = 512;
@@ -35,30 +35,30 @@ pub const HEAD_LIMIT: usize = 128 << 10;
 pub const CONCURRENT_LIMIT: usize = 64;
 
 /// The most bytes of concurrent heads that a replica accepts from writers.
-pub const CONCURRENT_BYTES: usize = 3 << 19;
+pub(crate) const CONCURRENT_BYTES: usize = 3 << 19;
 
 /// The size to which a set of heads may grow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SetLimit {
+pub(crate) struct HeadSetLimit {
     /// The most heads.
-    pub heads: usize,
+    pub(crate) heads: usize,
     /// The most bytes of all heads together.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
 }
 
-impl SetLimit {
+impl HeadSetLimit {
     /// The limit for heads from writers.
-    pub const WRITTEN: SetLimit = SetLimit { heads: CONCURRENT_LIMIT, bytes: CONCURRENT_BYTES };
+    pub(crate) const WRITTEN: HeadSetLimit = HeadSetLimit { heads: CONCURRENT_LIMIT, bytes: CONCURRENT_BYTES };
 
     /// The limit for heads from other replicas, which may each have accepted different ones. The whole set still fits
     /// into one message, together with the replica lists.
-    pub const LEARNED: SetLimit = SetLimit { heads: 2 * CONCURRENT_LIMIT, bytes: 2 * CONCURRENT_BYTES };
+    pub(crate) const LEARNED: HeadSetLimit = HeadSetLimit { heads: 2 * CONCURRENT_LIMIT, bytes: 2 * CONCURRENT_BYTES };
 
     /// No limit, for sets that peers cannot fill.
-    const NONE: SetLimit = SetLimit { heads: usize::MAX, bytes: usize::MAX };
+    const NONE: HeadSetLimit = HeadSetLimit { heads: usize::MAX, bytes: usize::MAX };
 }
 
-const _: () = assert!(SetLimit::LEARNED.bytes + (1 << 20) <= crate::wire::MESSAGE_LIMIT);
+const _: () = assert!(HeadSetLimit::LEARNED.bytes + (1 << 20) <= crate::wire::MESSAGE_LIMIT);
 const _: () = assert!(HEAD_LIMIT <= CONCURRENT_BYTES);
 
 /// How many commits of each device number a state includes.
@@ -174,14 +174,14 @@ impl Head {
         encoder.u16(HEAD_VERSION).raw(self.cluster.as_bytes()).bytes(self.device.as_bytes());
         self.vector.encode(&mut encoder);
         encoder.u64(self.live_set).raw(self.live_set_hash.as_bytes()).u64(self.created_ms).bytes(&self.root);
-        let bytes = crate::signed::seal(encoder, Context::Head, device);
+        let bytes = crate::signed::seal(encoder, SignatureContext::Head, device);
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
         SignedHead { head: self, bytes, id }
     }
 
     /// Whether the writer is a guest: a device that may neither remove snapshots nor publish live sets.
     #[must_use]
-    pub fn is_guests(&self) -> bool {
+    pub fn is_from_guest(&self) -> bool {
         self.device.guest_number().is_some()
     }
 }
@@ -211,7 +211,7 @@ impl SignedHead {
         {
             return Err(DecodeError::Invalid { field: "version vector", why: "a guest names another device's number" });
         }
-        crate::signed::check(&bytes, Context::Head, device.device().into(), "head")?;
+        crate::signed::check(&bytes, SignatureContext::Head, device.device().into(), "head")?;
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
         // Copy the bytes: a head lives long, and the buffer that it came in may be far larger.
         let bytes = bytes::Bytes::copy_from_slice(&bytes);
@@ -241,7 +241,7 @@ impl SignedHead {
     #[must_use]
     pub fn compare(&self, other: &SignedHead) -> Causality {
         let order = self.vector.compare(&other.vector);
-        if order != Causality::Equal || self.id == other.id || !self.is_guests() || !other.is_guests() {
+        if order != Causality::Equal || self.id == other.id || !self.is_from_guest() || !other.is_from_guest() {
             return order;
         }
         if self.id > other.id { Causality::After } else { Causality::Before }
@@ -264,7 +264,7 @@ impl fmt::Debug for SignedHead {
 
 /// The outcome of offering a head to a `HeadSet`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offered {
+pub enum OfferOutcome {
     /// The head is maximal, and was added.
     New,
     /// The set already has the head.
@@ -272,7 +272,7 @@ pub enum Offered {
     /// A head in the set dominates the offered one.
     Dominated,
     /// The head is maximal, but the set would exceed its limit. Nothing was changed.
-    NoRoom,
+    OverLimit,
 }
 
 /// The maximal heads: those that no other offered head dominates. Equal vectors with different bytes are concurrent.
@@ -281,18 +281,18 @@ pub struct HeadSet(BTreeMap<HeadId, SignedHead>);
 
 impl HeadSet {
     /// Adds a head, and drops those that it dominates.
-    pub fn offer(&mut self, head: SignedHead) -> Offered {
-        self.offer_within(head, SetLimit::NONE)
+    pub fn offer(&mut self, head: SignedHead) -> OfferOutcome {
+        self.offer_within(head, HeadSetLimit::NONE)
     }
 
     /// Like [`HeadSet::offer`], but refuses a head that would grow the set beyond `limit`, and then drops none. A head
     /// that does not grow the set always fits.
-    pub fn offer_within(&mut self, head: SignedHead, limit: SetLimit) -> Offered {
+    pub(crate) fn offer_within(&mut self, head: SignedHead, limit: HeadSetLimit) -> OfferOutcome {
         if self.0.contains_key(&head.id) {
-            return Offered::Known;
+            return OfferOutcome::Known;
         }
         if self.0.values().any(|held| head.compare(held) == Causality::Before) {
-            return Offered::Dominated;
+            return OfferOutcome::Dominated;
         }
 
         let mut heads = 1;
@@ -304,13 +304,13 @@ impl HeadSet {
         let has_too_many = heads > limit.heads && heads > self.len();
         let is_too_large = bytes > limit.bytes && bytes > self.bytes();
         if has_too_many || is_too_large {
-            return Offered::NoRoom;
+            return OfferOutcome::OverLimit;
         }
 
         // The head fits, and replaces those that it dominates.
         self.0.retain(|_, held| head.compare(held) != Causality::After);
         self.0.insert(head.id, head);
-        Offered::New
+        OfferOutcome::New
     }
 
     /// Returns the heads, ordered by id.
@@ -326,13 +326,13 @@ impl HeadSet {
 
     /// Returns the number of concurrent heads.
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns the total length of the heads, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.iter().map(|head| head.bytes.len()).sum()
     }
 
@@ -344,14 +344,18 @@ impl HeadSet {
 
     /// Returns the number of the newest live set that a head names, ignoring guests' heads.
     #[must_use]
-    pub fn live_set(&self) -> u64 {
-        self.iter().filter(|head| !head.is_guests()).map(|head| head.live_set).max().unwrap_or(0)
+    pub(crate) fn live_set(&self) -> u64 {
+        self.iter().filter(|head| !head.is_from_guest()).map(|head| head.live_set).max().unwrap_or(0)
     }
 
-    /// Returns how many losses of heads the vault's owner has accepted ([`LOSSES`]).
+    /// Returns how many losses of heads the vault's owner has accepted ([`ACCEPTED_LOSSES_SLOT`]).
     #[must_use]
     pub fn losses(&self) -> u64 {
-        self.iter().filter(|head| !head.is_guests()).map(|head| head.vector.get(LOSSES)).max().unwrap_or(0)
+        self.iter()
+            .filter(|head| !head.is_from_guest())
+            .map(|head| head.vector.get(ACCEPTED_LOSSES_SLOT))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Whether a head may enter the set, judged by the live set that it names.
@@ -360,14 +364,14 @@ impl HeadSet {
     /// heads in the set. If two concurrent live sets share a number, a head that follows one of them must dominate the
     /// heads that follow the other.
     #[must_use]
-    pub fn live_set_allows(&self, head: &Head) -> bool {
+    pub(crate) fn live_set_allows(&self, head: &Head) -> bool {
         let dominates = |held: &SignedHead| head.vector.compare(&held.vector) == Causality::After;
         match head.live_set.cmp(&self.live_set()) {
             std::cmp::Ordering::Less => false,
-            _ if head.is_guests() => true,
+            _ if head.is_from_guest() => true,
             std::cmp::Ordering::Equal => {
                 let differs = |held: &&SignedHead| {
-                    !held.is_guests() && held.live_set == head.live_set && held.live_set_hash != head.live_set_hash
+                    !held.is_from_guest() && held.live_set == head.live_set && held.live_set_hash != head.live_set_hash
                 };
                 self.iter().filter(differs).all(dominates)
             }
@@ -426,7 +430,7 @@ mod tests {
     fn guests(key: u8, entries: &[(u64, u64)], live_set: u64, salt: u8) -> SignedHead {
         let vault = SecretKey::from_seed(&[1; 32]);
         let device = SecretKey::from_seed(&[key; 32]);
-        let rights = Rights::READ.and(Rights::WRITE);
+        let rights = Rights::READ.union(Rights::WRITE);
         let cert = DeviceCert::issue(&vault, device.public().into(), rights, 0, 0);
         let own = cert.guest_number().unwrap();
         let mut vector = VersionVector::default();
@@ -444,7 +448,7 @@ mod tests {
         let owners = head(&[(1, 1)], 0);
         let mut held = set(&[owners.clone(), guests(3, &[(0, 1)], 0, 0), guests(4, &[(0, 1)], 0, 0)]);
         assert_eq!(held.len(), 3);
-        assert_eq!(held.offer(guests(3, &[(0, 2)], 0, 0)), Offered::New);
+        assert_eq!(held.offer(guests(3, &[(0, 2)], 0, 0)), OfferOutcome::New);
         // Only one of its heads with equal counters stays, in whatever order they arrive.
         let mut twins = [guests(3, &[(0, 2)], 0, 1), guests(3, &[(0, 2)], 0, 2), guests(3, &[(0, 2)], 0, 0)];
         twins.iter().for_each(|twin| _ = held.offer(twin.clone()));
@@ -473,10 +477,10 @@ mod tests {
     fn equal_vectors_with_different_bytes_are_concurrent() {
         let mut set = set(&[head(&[(1, 1)], 1), head(&[(1, 1)], 2)]);
         assert_eq!(set.len(), 2);
-        assert_eq!(set.offer(head(&[(1, 2)], 3)), Offered::New);
+        assert_eq!(set.offer(head(&[(1, 2)], 3)), OfferOutcome::New);
         assert_eq!(set.len(), 1);
-        assert_eq!(set.offer(head(&[(1, 1)], 1)), Offered::Dominated);
-        assert_eq!(set.offer(head(&[(1, 2)], 3)), Offered::Known);
+        assert_eq!(set.offer(head(&[(1, 1)], 1)), OfferOutcome::Dominated);
+        assert_eq!(set.offer(head(&[(1, 2)], 3)), OfferOutcome::Known);
     }
 
     #[test]

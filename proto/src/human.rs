@@ -14,21 +14,21 @@ pub use number::{Percent, decimal};
 pub use size::ByteSize;
 pub use span::{CalendarSpan, Span};
 
-pub use crate::text::rough;
+pub use crate::text::format_size;
 use crate::text::{bare, excerpt};
 
 /// Why a text is not the value that was asked for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" {fault}")]
-pub struct HumanError {
+pub struct ParseValueError {
     /// The beginning of the text.
     text: String,
-    fault: Fault,
+    fault: ParseFault,
 }
 
 /// What is wrong with a text. Each message continues a sentence that begins with the quoted text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Fault {
+enum ParseFault {
     #[error("does not begin with a number")]
     Number,
     #[error("is not a plain number: write for example 1500 or 1.5, with nothing between the thousands")]
@@ -76,19 +76,19 @@ enum Fault {
 }
 
 /// Runs `parser` on the text without blanks and quotes around it. An error quotes the text.
-fn parsed<T>(text: &str, parser: impl FnOnce(&str) -> Result<T, Fault>) -> Result<T, HumanError> {
-    parser(bare(text)).map_err(|fault| HumanError { text: excerpt(text), fault })
+fn parsed<T>(text: &str, parser: impl FnOnce(&str) -> Result<T, ParseFault>) -> Result<T, ParseValueError> {
+    parser(bare(text)).map_err(|fault| ParseValueError { text: excerpt(text), fault })
 }
 
 /// A number of things: `1 segment`, `2 segments`.
 #[must_use]
-pub fn many(count: u64, one: &str, more: &str) -> String {
+pub fn pluralize(count: u64, one: &str, more: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { more })
 }
 
 /// Escapes the characters that could move the cursor, or turn the text around them.
 #[must_use]
-pub fn harmless(text: &str) -> String {
+pub fn escape_controls(text: &str) -> String {
     let sets_direction =
         |sign| matches!(sign, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let mut shown = String::with_capacity(text.len());
@@ -111,7 +111,7 @@ pub fn shell_word(word: impl AsRef<std::ffi::OsStr>) -> String {
     let is_foreign = |sign: char| !sign.is_ascii() && !sign.is_whitespace() && !"“”„‘’‚‛".contains(sign);
     let has_only =
         |signs: &str| word.chars().all(|it| it.is_ascii_alphanumeric() || is_foreign(it) || signs.contains(it));
-    if word.is_empty() || harmless(word) != word {
+    if word.is_empty() || escape_controls(word) != word {
         "NAME".into()
     } else if has_only("-_+.:/") {
         word.into()

@@ -20,9 +20,10 @@ use std::time::Duration;
 use bech32::primitives::decode::CheckedHrpstring;
 use bech32::{Bech32m, Hrp};
 
-pub use self::claim::{Claim, Claimed};
-pub use self::short::{DOORS, HOST_LIMIT, INVITER_LEN, Opens, ShortToken};
-use crate::clocks::{TOLERANCE, rough};
+pub use self::claim::{ClaimKind, TokenClaim};
+pub(crate) use self::short::MAX_BOOTSTRAP_ADDRESSES;
+pub use self::short::{HOST_LIMIT, INVITER_LEN, ShortToken, TokenScope};
+use crate::clocks::{MAX_CLOCK_SKEW, round_duration};
 use crate::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
 use crate::human::Address;
 use crate::id::{ClusterId, NodeId};
@@ -77,10 +78,10 @@ pub enum Invitation {
 impl Invitation {
     /// Returns the addresses at which the newcomer first contacts the cluster.
     #[must_use]
-    pub fn doors(&self) -> Vec<Address> {
+    pub fn bootstrap_addresses(&self) -> Vec<Address> {
         match self {
             Self::Single(token) => token.addresses.iter().copied().map(Address::Numeric).collect(),
-            Self::Short(token) => token.doors.clone(),
+            Self::Short(token) => token.addresses.clone(),
         }
     }
 
@@ -95,9 +96,9 @@ impl Invitation {
 
     /// Returns the message for an expired invite. A short token has no expiry time, so it never blames the clocks.
     #[must_use]
-    pub fn run_out(&self, now_s: u64) -> String {
+    pub fn expiry_message(&self, now_s: u64) -> String {
         match self {
-            Self::Single(token) => token.run_out(now_s),
+            Self::Single(token) => token.expiry_message(now_s),
             Self::Short(_) => EXPIRED.into(),
         }
     }
@@ -116,7 +117,7 @@ impl FromStr for Invitation {
         match (text.parse(), text.parse::<ShortToken>()) {
             (Ok(_), Ok(_)) => Err(TokenError::Several),
             (Ok(token), _) => Ok(Self::Single(token)),
-            (_, Ok(token)) if token.opens == Opens::Device => Err(TokenError::Device),
+            (_, Ok(token)) if token.scope == TokenScope::Device => Err(TokenError::Device),
             (_, Ok(token)) => Ok(Self::Short(token)),
             (Err(TokenError::Prefix), Err(error)) | (Err(error), Err(_)) => Err(error),
         }
@@ -153,15 +154,15 @@ impl InviteToken {
     /// Returns the message for an invite that its node has refused as expired. If the invite is still valid at the
     /// local time `now_s`, the message says that the clocks disagree.
     #[must_use]
-    pub fn run_out(&self, now_s: u64) -> String {
+    pub(crate) fn expiry_message(&self, now_s: u64) -> String {
         let left = Duration::from_secs(self.expires_s.saturating_sub(now_s));
-        if left <= TOLERANCE {
+        if left <= MAX_CLOCK_SKEW {
             return EXPIRED.into();
         }
         format!(
             "this invite has run out by the clock of the node that made it, and is good for {} more by this \
              machine's: one of the two clocks is wrong. Set it right, then ask for a new invite",
-            rough(left)
+            round_duration(left)
         )
     }
 }
@@ -301,9 +302,9 @@ mod tests {
     fn two_clocks_that_disagree_are_both_named() {
         let invite = InviteToken { expires_s: 1_000_000, ..token() };
         for agreed in [1_000_000, 999_990, 2_000_000] {
-            assert_eq!(invite.run_out(agreed), "this invite has run out: ask for a new one");
+            assert_eq!(invite.expiry_message(agreed), "this invite has run out: ask for a new one");
         }
-        let text = invite.run_out(1_000_000 - 9 * 3600);
+        let text = invite.expiry_message(1_000_000 - 9 * 3600);
         assert!(
             text.contains("the clock of the node that made it") && text.contains("9h more by this machine's"),
             "{text}"

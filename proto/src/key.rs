@@ -13,7 +13,7 @@ use self::verified::CacheKey;
 use crate::id::{ClusterId, DeviceId, ID_LEN, NodeId, VaultId};
 
 /// Length of a signature, in bytes.
-pub const SIGNATURE_LEN: usize = 64;
+pub(crate) const SIGNATURE_LEN: usize = 64;
 
 /// An Ed25519 public key. It identifies a node, cluster, vault or device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,11 +22,11 @@ pub struct PublicKey(pub [u8; ID_LEN]);
 /// The signature does not belong to these bytes, this context and this key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the signature does not match")]
-pub struct BadSignature;
+pub(crate) struct BadSignature;
 
 /// The kind of record that is signed. Its context string is a part of the signed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Context {
+pub enum SignatureContext {
     /// A `MemberCert`.
     MemberCert,
     /// A `VaultCert`.
@@ -61,25 +61,25 @@ pub enum Context {
     Promise,
 }
 
-impl Context {
+impl SignatureContext {
     fn prefix(self) -> &'static [u8] {
         match self {
-            Context::MemberCert => b"potluck 1 member cert\0",
-            Context::VaultCert => b"potluck 1 vault cert\0",
-            Context::DeviceCert => b"potluck 1 device cert\0",
-            Context::MemberRecord => b"potluck 1 member record\0",
-            Context::Statement => b"potluck 1 statement\0",
-            Context::Vote => b"potluck 1 vote\0",
-            Context::Revocation => b"potluck 1 revocation\0",
-            Context::StripeHeader => b"potluck 1 stripe header\0",
-            Context::Head => b"potluck 1 head\0",
-            Context::Ending => b"potluck 1 ending\0",
-            Context::Advertisement => b"potluck 1 whereabouts\0",
-            Context::Delegation => b"potluck 1 mandate\0",
-            Context::Claim => b"potluck 1 claim\0",
-            Context::AdminRecord => b"potluck 1 decree\0",
-            Context::VaultPolicy => b"potluck 1 charter\0",
-            Context::Promise => b"potluck 1 charter promise\0",
+            SignatureContext::MemberCert => b"potluck 1 member cert\0",
+            SignatureContext::VaultCert => b"potluck 1 vault cert\0",
+            SignatureContext::DeviceCert => b"potluck 1 device cert\0",
+            SignatureContext::MemberRecord => b"potluck 1 member record\0",
+            SignatureContext::Statement => b"potluck 1 statement\0",
+            SignatureContext::Vote => b"potluck 1 vote\0",
+            SignatureContext::Revocation => b"potluck 1 revocation\0",
+            SignatureContext::StripeHeader => b"potluck 1 stripe header\0",
+            SignatureContext::Head => b"potluck 1 head\0",
+            SignatureContext::Ending => b"potluck 1 ending\0",
+            SignatureContext::Advertisement => b"potluck 1 whereabouts\0",
+            SignatureContext::Delegation => b"potluck 1 mandate\0",
+            SignatureContext::Claim => b"potluck 1 claim\0",
+            SignatureContext::AdminRecord => b"potluck 1 decree\0",
+            SignatureContext::VaultPolicy => b"potluck 1 charter\0",
+            SignatureContext::Promise => b"potluck 1 charter promise\0",
         }
     }
 
@@ -90,7 +90,7 @@ impl Context {
 
 impl PublicKey {
     /// Checks that `signature` is this key's over `bytes` in `context`. Weak keys are refused.
-    pub fn verify(&self, context: Context, bytes: &[u8], signature: &[u8]) -> Result<(), BadSignature> {
+    pub(crate) fn verify(&self, context: SignatureContext, bytes: &[u8], signature: &[u8]) -> Result<(), BadSignature> {
         let cache_key = CacheKey::of(self, context, bytes, signature);
         if cache_key.is_verified() {
             return Ok(());
@@ -148,7 +148,7 @@ impl SecretKey {
 
     /// Signs `bytes` in `context`.
     #[must_use]
-    pub fn sign(&self, context: Context, bytes: &[u8]) -> [u8; SIGNATURE_LEN] {
+    pub(crate) fn sign(&self, context: SignatureContext, bytes: &[u8]) -> [u8; SIGNATURE_LEN] {
         self.0.sign(&context.message(bytes)).to_bytes()
     }
 
@@ -193,14 +193,14 @@ mod tests {
     #[test]
     fn a_signature_holds_for_its_bytes_context_and_key_only() {
         let key = SecretKey::from_seed(&[7; 32]);
-        let signature = key.sign(Context::Head, b"bytes");
+        let signature = key.sign(SignatureContext::Head, b"bytes");
         // The second check hits the cache, and none of the later ones may.
-        assert_eq!(key.public().verify(Context::Head, b"bytes", &signature), Ok(()));
-        assert_eq!(key.public().verify(Context::Head, b"bytes", &signature), Ok(()));
-        assert!(key.public().verify(Context::Head, b"other", &signature).is_err());
-        assert!(key.public().verify(Context::VaultCert, b"bytes", &signature).is_err());
+        assert_eq!(key.public().verify(SignatureContext::Head, b"bytes", &signature), Ok(()));
+        assert_eq!(key.public().verify(SignatureContext::Head, b"bytes", &signature), Ok(()));
+        assert!(key.public().verify(SignatureContext::Head, b"other", &signature).is_err());
+        assert!(key.public().verify(SignatureContext::VaultCert, b"bytes", &signature).is_err());
         let other = SecretKey::from_seed(&[8; 32]).public();
-        assert!(other.verify(Context::Head, b"bytes", &signature).is_err());
-        assert!(key.public().verify(Context::Head, b"bytes", &signature[..63]).is_err());
+        assert!(other.verify(SignatureContext::Head, b"bytes", &signature).is_err());
+        assert!(key.public().verify(SignatureContext::Head, b"bytes", &signature[..63]).is_err());
     }
 }

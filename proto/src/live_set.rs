@@ -8,7 +8,7 @@ use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::StripeId;
 
 /// The newest format version of a live set.
-pub const LIVE_SET_VERSION: u16 = 1;
+pub(crate) const LIVE_SET_VERSION: u16 = 1;
 
 /// Begins every list, so that ciphertext is not mistaken for one.
 const MAGIC: &[u8; 8] = b"potsweep";
@@ -44,7 +44,7 @@ impl LiveSet {
 
     /// Whether the set lists a stripe.
     #[must_use]
-    pub fn lists(&self, stripe: &StripeId) -> bool {
+    pub fn contains(&self, stripe: &StripeId) -> bool {
         self.alive.binary_search(&prefix(stripe)).is_ok()
     }
 
@@ -53,8 +53,8 @@ impl LiveSet {
     /// `born` is the newest live set that the stripe's writer knew, and `touched` the newest that a put or a hold of
     /// the stripe has named. A device that writes during a prune names the new live set before it commits.
     #[must_use]
-    pub fn condemns(&self, stripe: &StripeId, born: u64, touched: u64) -> bool {
-        born.max(touched) < self.number && !self.lists(stripe)
+    pub fn is_unreferenced(&self, stripe: &StripeId, born: u64, touched: u64) -> bool {
+        born.max(touched) < self.number && !self.contains(stripe)
     }
 
     /// Encodes the set as the data of its stripe.
@@ -103,7 +103,7 @@ mod tests {
     fn only_older_unlisted_stripes_are_unreferenced() {
         let live_set = LiveSet::new(3, &[stripe(1)]);
         for (id, born, touched, is_garbage) in [(2, 2, 0, true), (2, 3, 0, false), (2, 0, 3, false), (1, 0, 0, false)] {
-            assert_eq!(live_set.condemns(&stripe(id), born, touched), is_garbage, "{id} {born} {touched}");
+            assert_eq!(live_set.is_unreferenced(&stripe(id), born, touched), is_garbage, "{id} {born} {touched}");
         }
     }
 
@@ -127,7 +127,7 @@ mod tests {
             let live_set = LiveSet::new(9, &ids);
             let padded = [live_set.encode(), vec![0; padding]].concat();
             prop_assert_eq!(LiveSet::decode(&padded), Ok(live_set.clone()));
-            prop_assert_eq!(ids.iter().filter(|id| !live_set.lists(id)).count(), 0);
+            prop_assert_eq!(ids.iter().filter(|id| !live_set.contains(id)).count(), 0);
         }
 
         #[test]

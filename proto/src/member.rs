@@ -25,29 +25,29 @@ use bytes::Bytes;
 
 pub use self::admin_records::AdminRecords;
 pub(crate) use self::admin_records::SchemeChoice;
-pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
+pub use self::arrivals::{AgedNodes, Arrivals, MIN_VETTED_NODES, VETTING_PERIOD};
 pub use self::delegates::Delegations;
 pub use self::directions::Routes;
 pub use self::labels::NodeNames;
-pub use self::losses::{Fate, LossReport, LossReports, NodeOfComputer};
+pub use self::losses::{LossKind, LossReport, LossReports, NodeOfComputer};
 pub use self::pages::{EndlessTable, MEMBER_LIMIT, TableExchange, TableSync};
 pub use self::vault_policies::VaultStates;
-use crate::admin_record::{AdminRecord, Subject};
+use crate::admin_record::{AdminRecord, DecisionSubject};
 use crate::advertisement::SignedAdvertisement;
 use crate::cert::{MemberCert, Revocation, VaultCert};
 use crate::delegation::Delegation;
 use crate::encoding::{DecodeError, Encoder, decode_address, encode_address};
-use crate::ending::Ending;
+use crate::ending::VaultEnding;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
-use crate::key::{Context, SecretKey};
+use crate::key::{SecretKey, SignatureContext};
 use crate::ring::{Ring, RingEntry};
 use crate::signed::{check, seal, signed_part};
 use crate::vault_policy::VaultPolicy;
-use crate::vote::{Vote, witnesses};
+use crate::vote::{LossVote, witnesses};
 use crate::wire;
 
 /// The newest format version of a member record and of a removal statement.
-pub const MEMBER_VERSION: u16 = 1;
+pub(crate) const MEMBER_VERSION: u16 = 1;
 
 /// The most addresses in a record.
 pub const ADDRESS_LIMIT: usize = 8;
@@ -69,7 +69,7 @@ pub struct MemberRecord {
     /// Increases with every record that the node signs. The highest wins.
     pub generation: u64,
     /// How often the node has started. Gossip uses this to tell its runs apart.
-    pub life: u64,
+    pub start_count: u64,
     /// The node's addresses, the best first.
     pub addresses: Vec<SocketAddr>,
     /// The bytes that the node offers.
@@ -98,7 +98,7 @@ impl MemberRecord {
     #[must_use]
     pub fn sign(self, node: &SecretKey) -> SignedRecord {
         let mut encoder = Encoder::new();
-        encoder.u16(MEMBER_VERSION).bytes(self.cert.as_bytes()).u64(self.generation).u64(self.life);
+        encoder.u16(MEMBER_VERSION).bytes(self.cert.as_bytes()).u64(self.generation).u64(self.start_count);
         let addresses = &self.addresses[..self.addresses.len().min(ADDRESS_LIMIT)];
         encoder.varint(addresses.len() as u64);
         for address in addresses {
@@ -109,12 +109,12 @@ impl MemberRecord {
             .u64(self.capacity)
             .u8(flags)
             .bytes(&self.software.as_bytes()[..self.software.len().min(SOFTWARE_LIMIT)]);
-        SignedRecord { bytes: seal(encoder, Context::MemberRecord, node), record: self }
+        SignedRecord { bytes: seal(encoder, SignatureContext::MemberRecord, node), record: self }
     }
 
     /// Whether the record names a release before 0.`minor`. Software with an unknown name counts as new.
     #[must_use]
-    pub fn is_older_than(&self, minor: u32) -> bool {
+    pub(crate) fn is_older_than(&self, minor: u32) -> bool {
         let version = self.software.strip_prefix("potluck 0.").and_then(|rest| rest.split('.').next()?.parse().ok());
         version.is_some_and(|version: u32| version < minor)
     }
@@ -142,7 +142,7 @@ impl SignedRecord {
         decoder.version("member record", MEMBER_VERSION)?;
         let cert = MemberCert::decode(decoder.bytes("member certificate", crate::cert::CERT_LIMIT)?)?;
         let generation = decoder.u64("generation")?;
-        let life = decoder.u64("life")?;
+        let start_count = decoder.u64("life")?;
         let mut addresses = Vec::new();
         for _ in 0..decoder.count("addresses", ADDRESS_LIMIT)? {
             addresses.push(decode_address(&mut decoder)?);
@@ -151,11 +151,11 @@ impl SignedRecord {
         let flags = decoder.u8("flags")?;
         let software = decoder.text("software", SOFTWARE_LIMIT)?.to_string();
         decoder.finish()?;
-        check(bytes, Context::MemberRecord, cert.node().into(), "member record")?;
+        check(bytes, SignatureContext::MemberRecord, cert.node().into(), "member record")?;
         let record = MemberRecord {
             cert,
             generation,
-            life,
+            start_count,
             addresses,
             capacity,
             left: flags & 1 != 0,
@@ -196,7 +196,7 @@ impl std::ops::Deref for SignedRecord {
 
 /// Why the cluster key has removed a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum RemovalReason {
     /// The node and its data are gone. A record with a higher generation voids this.
     Lost {
         /// The newest generation that is declared lost.
@@ -208,21 +208,21 @@ pub enum Verdict {
 
 /// A statement by the cluster key that a node is lost or evicted.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Statement {
+pub struct RemovalStatement {
     cluster: ClusterId,
     node: NodeId,
-    verdict: Verdict,
+    reason: RemovalReason,
     bytes: Bytes,
 }
 
-impl Statement {
+impl RemovalStatement {
     /// Signs a statement that removes `node`.
     #[must_use]
-    pub fn issue(cluster: &SecretKey, node: NodeId, verdict: Verdict, issued_ms: u64) -> Self {
+    pub fn issue(cluster: &SecretKey, node: NodeId, reason: RemovalReason, issued_ms: u64) -> Self {
         let cluster_id = ClusterId::from(cluster.public());
-        let (kind, generation) = match verdict {
-            Verdict::Lost { generation } => (1, generation),
-            Verdict::Evicted => (2, 0),
+        let (kind, generation) = match reason {
+            RemovalReason::Lost { generation } => (1, generation),
+            RemovalReason::Evicted => (2, 0),
         };
         let mut encoder = Encoder::new();
         encoder
@@ -232,7 +232,7 @@ impl Statement {
             .u8(kind)
             .u64(generation)
             .u64(issued_ms);
-        Self { cluster: cluster_id, node, verdict, bytes: seal(encoder, Context::Statement, cluster) }
+        Self { cluster: cluster_id, node, reason, bytes: seal(encoder, SignatureContext::Statement, cluster) }
     }
 
     /// Reads a statement and checks its signature by the cluster key that it names.
@@ -245,13 +245,13 @@ impl Statement {
         let generation = decoder.u64("generation")?;
         decoder.u64("issued")?;
         decoder.finish()?;
-        let verdict = match kind {
-            1 => Verdict::Lost { generation },
-            2 => Verdict::Evicted,
+        let reason = match kind {
+            1 => RemovalReason::Lost { generation },
+            2 => RemovalReason::Evicted,
             _ => return Err(DecodeError::Invalid { field: "verdict", why: "neither lost nor evicted" }),
         };
-        check(bytes, Context::Statement, cluster.into(), "statement")?;
-        Ok(Self { cluster, node, verdict, bytes: Bytes::copy_from_slice(bytes) })
+        check(bytes, SignatureContext::Statement, cluster.into(), "statement")?;
+        Ok(Self { cluster, node, reason, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// The signed bytes.
@@ -262,14 +262,14 @@ impl Statement {
     }
 
     /// The statement with the greater rank wins.
-    fn rank(&self) -> (Verdict, &[u8]) {
-        (self.verdict, &self.bytes)
+    fn rank(&self) -> (RemovalReason, &[u8]) {
+        (self.reason, &self.bytes)
     }
 }
 
 /// A node's status in the cluster, according to the signed entries alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberStatus {
     /// The node is admitted, and has not been removed.
     Member,
     /// The node has announced that it has left.
@@ -285,30 +285,30 @@ pub enum Standing {
 pub struct MemberTable {
     cluster: ClusterId,
     records: BTreeMap<NodeId, Arc<SignedRecord>>,
-    statements: BTreeMap<NodeId, Statement>,
+    statements: BTreeMap<NodeId, RemovalStatement>,
     /// Keyed by the absent node, then by the voter. Void votes are removed.
-    votes: BTreeMap<(NodeId, NodeId), Vote>,
+    votes: BTreeMap<(NodeId, NodeId), LossVote>,
     /// The nodes that most of their witnesses have voted lost.
     voted_lost: BTreeSet<NodeId>,
     vaults: BTreeMap<VaultId, VaultCert>,
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
     /// Each vault's newest ending statement.
-    endings: BTreeMap<VaultId, Ending>,
+    endings: BTreeMap<VaultId, VaultEnding>,
     advertisement: BTreeMap<NodeId, Arc<SignedAdvertisement>>,
     /// By node, and by whether the delegation is an endorsement.
     delegations: BTreeMap<(NodeId, bool), Delegation>,
-    admin_records: BTreeMap<Subject, Arc<AdminRecord>>,
+    admin_records: BTreeMap<DecisionSubject, Arc<AdminRecord>>,
     vault_policies: BTreeMap<VaultId, Arc<VaultPolicy>>,
 }
 
 /// The cost of an entry with a bad signature in `merge_within`. An honest table has no such entry.
-pub const FORGED: usize = 64;
+pub(crate) const FORGED_ENTRY_COST: usize = 64;
 
 /// The result of a merge.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Merged {
+pub struct MergeStats {
     /// Entries that were new.
-    pub news: usize,
+    pub added: usize,
     /// Entries that were refused: damaged, forged, of another cluster, or over a limit.
     pub refused: usize,
 }
@@ -361,20 +361,20 @@ impl MemberTable {
     }
 
     /// Adds a removal statement. Returns whether the table has changed.
-    pub fn add_statement(&mut self, statement: Statement) -> bool {
+    pub fn add_statement(&mut self, statement: RemovalStatement) -> bool {
         let news = self.insert_statement(statement);
         self.count_votes();
         news
     }
 
     /// Adds a vote, unless it is void or names an unknown node. Returns whether the table has changed.
-    pub fn add_vote(&mut self, vote: Vote) -> bool {
+    pub fn add_vote(&mut self, vote: LossVote) -> bool {
         let news = self.insert_vote(vote);
         self.count_votes();
         news
     }
 
-    fn insert_vote(&mut self, vote: Vote) -> bool {
+    fn insert_vote(&mut self, vote: LossVote) -> bool {
         let is_void = self.records.get(&vote.about()).is_none_or(|record| record.generation > vote.generation());
         if vote.cluster() != self.cluster || is_void || !self.records.contains_key(&vote.by()) {
             return false;
@@ -414,8 +414,10 @@ impl MemberTable {
     }
 
     /// Returns the members, plus the nodes that are lost only by votes. Those may come back, and still hold shards.
-    pub fn electors(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.records().filter(|record| self.status_ignoring_votes(record) == Standing::Member).map(SignedRecord::node)
+    pub fn members_ignoring_votes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.records()
+            .filter(|record| self.status_ignoring_votes(record) == MemberStatus::Member)
+            .map(SignedRecord::node)
     }
 
     /// Whether the table has a valid vote by `by` about `about`.
@@ -424,7 +426,7 @@ impl MemberTable {
         self.votes.contains_key(&(about, by))
     }
 
-    fn insert_statement(&mut self, statement: Statement) -> bool {
+    fn insert_statement(&mut self, statement: RemovalStatement) -> bool {
         if statement.cluster != self.cluster {
             return false;
         }
@@ -453,7 +455,7 @@ impl MemberTable {
         // A delegate can neither overrule the cluster key nor lower a quota, and a dismissed one overrules nobody.
         let rank = |cert: &VaultCert| {
             let is_by_cluster_key = cert.delegation().is_none();
-            let is_valid = self.delegations().upholds(cert.delegation());
+            let is_valid = self.delegations().is_valid(cert.delegation());
             // The subtraction makes 0, which means no limit, the greatest quota.
             let delegated_quota = cert.delegation().map(|_| cert.quota().wrapping_sub(1));
             (is_by_cluster_key, is_valid, delegated_quota, cert.issued_ms(), cert.as_bytes().to_vec())
@@ -468,7 +470,7 @@ impl MemberTable {
     }
 
     /// Adds a revocation, unless its vault is unknown. Returns whether the table has changed.
-    pub fn add_revocation(&mut self, revocation: Revocation) -> bool {
+    pub(crate) fn add_revocation(&mut self, revocation: Revocation) -> bool {
         let key = (revocation.vault(), revocation.device());
         let vault = revocation.vault();
         let known = self.vaults.contains_key(&vault);
@@ -486,7 +488,7 @@ impl MemberTable {
     }
 
     /// Adds a statement that ends or reinstates a known vault. Returns whether the table has changed.
-    pub fn add_ending(&mut self, ending: Ending) -> bool {
+    pub fn add_ending(&mut self, ending: VaultEnding) -> bool {
         let old = self.endings.get(&ending.vault());
         let is_new = old.is_none_or(|old| old.rank() < ending.rank())
             && ending.cluster() == self.cluster
@@ -514,33 +516,33 @@ impl MemberTable {
     }
 
     /// Adds every valid entry of `table`.
-    pub fn merge(&mut self, table: &wire::Table) -> Merged {
+    pub fn merge(&mut self, table: &wire::Table) -> MergeStats {
         self.merge_within(table, usize::MAX)
     }
 
     /// Like [`MemberTable::merge`], but limits the work that a hostile sender can cause.
     ///
-    /// Each entry that adds nothing uses up one unit of `budget`, and a forged one uses [`FORGED`]. Once the budget is
-    /// spent, each kind of entry is abandoned after its next entry.
-    pub fn merge_within(&mut self, table: &wire::Table, budget: usize) -> Merged {
+    /// Each entry that adds nothing uses up one unit of `budget`, and a forged one uses [`FORGED_ENTRY_COST`]. Once the
+    /// budget is spent, each kind of entry is abandoned after its next entry.
+    pub fn merge_within(&mut self, table: &wire::Table, budget: usize) -> MergeStats {
         // Most entries are known already, and equal bytes need no signature check.
         let own = self.to_wire();
         let known = entries_by_kind(&own).into_iter().flatten().map(|entry| &entry[..]).collect();
-        let mut merge = Merge { known, budget, stats: Merged::default() };
+        let mut merge = Merge { known, budget, stats: MergeStats::default() };
 
         // Each kind of entry comes after the kinds that it refers to.
         merge.add_all(&table.delegations, Delegation::decode, |entry| self.insert_delegation(entry));
         merge.add_all(&table.vaults, VaultCert::decode, |entry| self.insert_vault(entry));
         merge.add_all(&table.records, SignedRecord::decode, |entry| self.insert_record(entry));
-        merge.add_all(&table.statements, Statement::decode, |entry| self.insert_statement(entry));
-        merge.add_all(&table.votes, Vote::decode, |entry| self.insert_vote(entry));
+        merge.add_all(&table.statements, RemovalStatement::decode, |entry| self.insert_statement(entry));
+        merge.add_all(&table.votes, LossVote::decode, |entry| self.insert_vote(entry));
         merge.add_all(&table.revocations, Revocation::decode, |entry| self.add_revocation(entry));
-        merge.add_all(&table.endings, Ending::decode, |entry| self.add_ending(entry));
+        merge.add_all(&table.endings, VaultEnding::decode, |entry| self.add_ending(entry));
         merge.add_all(&table.advertisement, SignedAdvertisement::decode, |entry| self.add_advertisement(entry));
         merge.add_all(&table.admin_records, AdminRecord::decode, |entry| self.insert_admin_record(entry));
         merge.add_all(&table.vault_policies, VaultPolicy::decode, |entry| self.insert_vault_policy(entry));
 
-        if merge.stats.news > 0 {
+        if merge.stats.added > 0 {
             // Trim only now, because the certificates that a dismissal renews are merged after the dismissal.
             self.trim_void();
             self.count_votes();
@@ -607,13 +609,14 @@ impl MemberTable {
 
     /// Returns the status of `node`; `None` if the node is unknown.
     #[must_use]
-    pub fn standing(&self, node: &NodeId) -> Option<Standing> {
+    pub fn status(&self, node: &NodeId) -> Option<MemberStatus> {
         let Some(record) = self.records.get(node) else {
-            let is_evicted = self.statements.get(node).is_some_and(|statement| statement.verdict == Verdict::Evicted);
-            return is_evicted.then_some(Standing::Evicted);
+            let is_evicted =
+                self.statements.get(node).is_some_and(|statement| statement.reason == RemovalReason::Evicted);
+            return is_evicted.then_some(MemberStatus::Evicted);
         };
         match self.status_ignoring_votes(record) {
-            Standing::Member if self.voted_lost.contains(node) => Some(Standing::Lost),
+            MemberStatus::Member if self.voted_lost.contains(node) => Some(MemberStatus::Lost),
             status => Some(status),
         }
     }
@@ -621,30 +624,30 @@ impl MemberTable {
     /// Whether a node may get new shards: it is a member that is neither full nor leaving.
     #[must_use]
     pub fn takes_shards(&self, node: &NodeId) -> bool {
-        self.standing(node) == Some(Standing::Member)
+        self.status(node) == Some(MemberStatus::Member)
             && self.record(node).is_some_and(|record| !record.full && !record.leaving)
     }
 
     /// Returns a node's status by its record, its certificate and the cluster key's statements.
-    fn status_ignoring_votes(&self, record: &SignedRecord) -> Standing {
+    fn status_ignoring_votes(&self, record: &SignedRecord) -> MemberStatus {
         let node = record.node();
-        match self.statements.get(&node).map(|statement| statement.verdict) {
-            Some(Verdict::Evicted) => Standing::Evicted,
-            _ if self.delegations().voids(&record.cert) => Standing::Evicted,
-            Some(Verdict::Lost { generation }) if record.generation <= generation => Standing::Lost,
-            _ if record.left => Standing::Left,
-            _ => Standing::Member,
+        match self.statements.get(&node).map(|statement| statement.reason) {
+            Some(RemovalReason::Evicted) => MemberStatus::Evicted,
+            _ if self.delegations().is_void(&record.cert) => MemberStatus::Evicted,
+            Some(RemovalReason::Lost { generation }) if record.generation <= generation => MemberStatus::Lost,
+            _ if record.left => MemberStatus::Left,
+            _ => MemberStatus::Member,
         }
     }
 
     /// Returns the records of the current members, including those that are leaving.
     pub fn members(&self) -> impl Iterator<Item = &SignedRecord> {
-        self.records().filter(|record| self.standing(&record.node()) == Some(Standing::Member))
+        self.records().filter(|record| self.status(&record.node()) == Some(MemberStatus::Member))
     }
 
     /// Returns the other member, if there are exactly two and `node` is one of them.
     #[must_use]
-    pub fn partner(&self, node: NodeId) -> Option<NodeId> {
+    pub fn other_of_two(&self, node: NodeId) -> Option<NodeId> {
         match Vec::from_iter(self.members().take(3).map(SignedRecord::node))[..] {
             [one, other] | [other, one] if one == node => Some(other),
             _ => None,
@@ -660,7 +663,7 @@ impl MemberTable {
     /// Like [`MemberTable::ring`], but returns `old` if the ring is unchanged.
     #[must_use]
     pub fn ring_after(&self, old: &Arc<Ring>) -> Arc<Ring> {
-        Ring::follow(old, self.on_ring())
+        Ring::rebuild_if_changed(old, self.on_ring())
     }
 
     fn on_ring(&self) -> impl Iterator<Item = RingEntry> {
@@ -674,12 +677,12 @@ impl MemberTable {
     /// Returns a vault's certificate, unless a dismissed delegate has signed it.
     #[must_use]
     pub fn vault(&self, vault: &VaultId) -> Option<&VaultCert> {
-        self.vaults.get(vault).filter(|cert| self.delegations().upholds(cert.delegation()))
+        self.vaults.get(vault).filter(|cert| self.delegations().is_valid(cert.delegation()))
     }
 
     /// Returns the valid certificates of all vaults.
     pub fn vaults(&self) -> impl Iterator<Item = &VaultCert> {
-        self.vaults.values().filter(|cert| self.delegations().upholds(cert.delegation()))
+        self.vaults.values().filter(|cert| self.delegations().is_valid(cert.delegation()))
     }
 }
 
@@ -689,7 +692,7 @@ struct Merge<'a> {
     known: BTreeSet<&'a [u8]>,
     /// How many more useless entries may be checked.
     budget: usize,
-    stats: Merged,
+    stats: MergeStats,
 }
 
 impl Merge<'_> {
@@ -705,11 +708,11 @@ impl Merge<'_> {
                 continue;
             }
             match decode(entry).map(&mut insert) {
-                Ok(true) => self.stats.news += 1,
+                Ok(true) => self.stats.added += 1,
                 Ok(false) => self.budget = self.budget.saturating_sub(1),
                 Err(error) => {
                     self.stats.refused += 1;
-                    let cost = if matches!(error, DecodeError::Signature(_)) { FORGED } else { 1 };
+                    let cost = if matches!(error, DecodeError::Signature(_)) { FORGED_ENTRY_COST } else { 1 };
                     self.budget = self.budget.saturating_sub(cost);
                 }
             }

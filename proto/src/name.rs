@@ -8,7 +8,7 @@ use std::str::FromStr;
 use crate::text::{bare, composed, folded, plain};
 
 /// The most characters in a name.
-pub const NAME_LENGTH: usize = 32;
+pub(crate) const NAME_LENGTH: usize = 32;
 
 /// Characters that look like the quotes around a name.
 const QUOTES: &str = "\"“”„‟″‶ʺ˝ˮ״〃〝〞〟＂❝❞";
@@ -77,7 +77,7 @@ impl NodeName {
 
     /// Returns a key that is equal for names that differ only in case or Unicode form, including wide letters and
     /// ligatures.
-    pub(crate) fn likeness(&self) -> String {
+    pub(crate) fn comparison_key(&self) -> String {
         folded(&plain(&self.0))
     }
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A message for a person. It never names one of the user's files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notice {
+pub struct Notification {
     /// One word for scripts, such as "overdue".
     pub cause: String,
     /// A summary in one line.
@@ -31,7 +31,7 @@ pub enum Urgency {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the fields of `Targets` describe them")]
-pub enum Channel {
+pub enum NotificationChannel {
     Desktop,
     Mail,
     Ntfy,
@@ -39,7 +39,7 @@ pub enum Channel {
     Ping,
 }
 
-impl Channel {
+impl NotificationChannel {
     /// Returns the name that flags and files use.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -56,7 +56,7 @@ impl Channel {
 /// The configured destinations of notifications. An empty text disables that channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Targets {
+pub struct NotificationTargets {
     /// Whether to notify the desktop of the user who is logged in.
     pub desktop: bool,
     /// The recipient's mail address.
@@ -73,16 +73,16 @@ pub struct Targets {
     pub ping: String,
 }
 
-impl Targets {
+impl NotificationTargets {
     /// Returns the enabled channels.
     #[must_use]
-    pub fn channels(&self) -> Vec<Channel> {
+    pub fn channels(&self) -> Vec<NotificationChannel> {
         let all = [
-            (Channel::Desktop, self.desktop),
-            (Channel::Mail, !self.mail.is_empty()),
-            (Channel::Ntfy, !self.ntfy.is_empty()),
-            (Channel::Webhook, !self.webhook.is_empty()),
-            (Channel::Ping, !self.ping.is_empty()),
+            (NotificationChannel::Desktop, self.desktop),
+            (NotificationChannel::Mail, !self.mail.is_empty()),
+            (NotificationChannel::Ntfy, !self.ntfy.is_empty()),
+            (NotificationChannel::Webhook, !self.webhook.is_empty()),
+            (NotificationChannel::Ping, !self.ping.is_empty()),
         ];
         all.into_iter().filter_map(|(channel, is_on)| is_on.then_some(channel)).collect()
     }

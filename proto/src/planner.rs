@@ -12,9 +12,9 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-pub use self::odds::{HOME_UPLINK, Odds, REPLACEMENT};
-pub(crate) use self::room::for_shards;
-pub use self::room::{Room, fits, free_on, room_for_shards};
+pub use self::odds::{ASSUMED_REPAIR_RATE, DurabilityEstimate, NODE_REPLACEMENT_TIME};
+pub(crate) use self::room::shard_space;
+pub use self::room::{FreeCapacity, capacity_for_stripes, free_shard_space, shards_fit};
 use crate::member::{MemberTable, SignedRecord};
 use crate::scheme::ASSUMED_UPTIME;
 use crate::stripe::Scheme;
@@ -43,16 +43,16 @@ const TINY_RATIO: u64 = 100;
 
 /// The properties of a node that matter for planning.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Machine {
+pub(crate) struct NodeProfile {
     /// The bytes that the node offers.
-    pub capacity: u64,
+    pub(crate) capacity: u64,
     /// The node's failure domain. An empty name is a zone of its own.
-    pub zone: String,
+    pub(crate) zone: String,
     /// The fraction of the time that the node is up, from 0 to 1.
-    pub uptime: f64,
+    pub(crate) uptime: f64,
 }
 
-impl Machine {
+impl NodeProfile {
     pub(crate) fn of(table: &MemberTable, record: &SignedRecord) -> Self {
         let percent = table.advertisement(&record.node()).and_then(|signed| signed.capabilities.uptime_percent);
         let uptime = percent.map_or(ASSUMED_UPTIME, |percent| f64::from(percent) / 100.0);
@@ -62,41 +62,44 @@ impl Machine {
 
 /// Evaluates schemes for a fixed set of nodes.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Planner {
+pub struct SchemePlanner {
     /// The largest first.
-    machines: Vec<Machine>,
+    nodes: Vec<NodeProfile>,
 }
 
-impl Planner {
+impl SchemePlanner {
     /// Plans for these nodes.
     #[must_use]
-    pub fn new(machines: impl IntoIterator<Item = Machine>) -> Self {
-        let sanitize = |it: Machine| {
+    pub(crate) fn new(nodes: impl IntoIterator<Item = NodeProfile>) -> Self {
+        let sanitize = |it: NodeProfile| {
             let uptime = if it.uptime.is_nan() { ASSUMED_UPTIME } else { it.uptime.clamp(0.0, 1.0) };
-            Machine { capacity: it.capacity.max(1), uptime, ..it }
+            NodeProfile { capacity: it.capacity.max(1), uptime, ..it }
         };
-        let mut machines: Vec<Machine> = machines.into_iter().map(sanitize).collect();
-        machines.sort_by_key(|machine| Reverse(machine.capacity));
-        Self { machines }
+        let mut nodes: Vec<NodeProfile> = nodes.into_iter().map(sanitize).collect();
+        nodes.sort_by_key(|machine| Reverse(machine.capacity));
+        Self { nodes }
     }
 
     /// Plans for the nodes of a table's ring. A node that has not measured its uptime has [`ASSUMED_UPTIME`].
     #[must_use]
     pub fn of(table: &MemberTable) -> Self {
-        Self::new(table.members().filter(|record| !record.leaving).map(|record| Machine::of(table, record)))
+        Self::new(table.members().filter(|record| !record.leaving).map(|record| NodeProfile::of(table, record)))
     }
 
     /// Plans for identical nodes, each in a zone of its own.
     #[must_use]
     pub fn of_equals(count: usize, uptime: f64) -> Self {
-        Self::new(vec![Machine { capacity: 1 << 40, zone: String::new(), uptime }; count.min(odds::TOLD_APART)])
+        Self::new(vec![
+            NodeProfile { capacity: 1 << 40, zone: String::new(), uptime };
+            count.min(odds::MAX_MODELLED_NODES)
+        ])
     }
 
     /// Returns the nodes' mean uptime.
     #[must_use]
     pub fn uptime(&self) -> f64 {
-        let sum: f64 = self.machines.iter().map(|machine| machine.uptime).sum();
-        if self.machines.is_empty() { ASSUMED_UPTIME } else { sum / self.machines.len() as f64 }
+        let sum: f64 = self.nodes.iter().map(|machine| machine.uptime).sum();
+        if self.nodes.is_empty() { ASSUMED_UPTIME } else { sum / self.nodes.len() as f64 }
     }
 
     /// Returns the scheme with the best score, for a cluster that does not vote. This takes some milliseconds.
@@ -105,8 +108,9 @@ impl Planner {
         // Cap the mean uptime at the assumed one. A good month says little about the years that data must last, and
         // durability needs this much parity too.
         let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);
-        let cautious =
-            Self::new(self.machines.iter().map(|node| Machine { uptime: node.uptime - excess_uptime, ..node.clone() }));
+        let cautious = Self::new(
+            self.nodes.iter().map(|node| NodeProfile { uptime: node.uptime - excess_uptime, ..node.clone() }),
+        );
 
         // Among equal scores the first scheme wins, which has the fewest shards.
         let mut best: Option<(f64, Scheme)> = None;
@@ -116,51 +120,54 @@ impl Planner {
                 best = Some((score, scheme));
             }
         }
-        best.map_or_else(|| copies(self.machines.len().clamp(1, 2)), |(_, scheme)| scheme)
+        best.map_or_else(|| replication_scheme(self.nodes.len().clamp(1, 2)), |(_, scheme)| scheme)
     }
 
     /// Returns the schemes that tolerate two failures, the narrowest first; none if the disks do not allow that. At
     /// least half of a stripe is parity, because otherwise a put would need nearly all nodes.
     fn candidates(&self) -> Vec<Scheme> {
-        if self.not_tiny() < 4 && self.room(copies(3)) as f64 * MAX_THIRD_COPY_COST <= self.room(copies(2)) as f64 {
+        if self.not_tiny() < 4
+            && self.capacity(replication_scheme(3)) as f64 * MAX_THIRD_COPY_COST
+                <= self.capacity(replication_scheme(2)) as f64
+        {
             return Vec::new();
         }
-        let widths = 3..=self.machines.len().min(N_LIMIT);
+        let widths = 3..=self.nodes.len().min(N_LIMIT);
         let all = widths.flat_map(|n| (1..=K_LIMIT.min(n / 2)).filter_map(move |k| Scheme::new(k, n - k).ok()));
         // Plain replication is a candidate only if it gives more capacity than every erasure code.
-        let coded = all.clone().filter(|scheme| scheme.k() > 1).map(|scheme| self.room(scheme)).max();
-        all.filter(|scheme| scheme.k() > 1 || Some(self.room(*scheme)) > coded).collect()
+        let coded = all.clone().filter(|scheme| scheme.k() > 1).map(|scheme| self.capacity(scheme)).max();
+        all.filter(|scheme| scheme.k() > 1 || Some(self.capacity(*scheme)) > coded).collect()
     }
 
     /// Counts the nodes that are not tiny.
     fn not_tiny(&self) -> usize {
-        let second = self.machines.get(1).map_or(0, |machine| machine.capacity);
-        self.machines.iter().filter(|machine| machine.capacity >= second / TINY_RATIO).count()
+        let second = self.nodes.get(1).map_or(0, |machine| machine.capacity);
+        self.nodes.iter().filter(|machine| machine.capacity >= second / TINY_RATIO).count()
     }
 
     /// Returns a scheme's capacity, discounted if it can be used only by depending on a single zone.
-    fn room_by_zones(&self, scheme: Scheme) -> f64 {
-        self.zone_tolerant_capacity(scheme).max(self.room(scheme) as f64 * SINGLE_ZONE_WEIGHT)
+    fn zone_weighted_capacity(&self, scheme: Scheme) -> f64 {
+        self.zone_tolerant_capacity(scheme).max(self.capacity(scheme) as f64 * SINGLE_ZONE_WEIGHT)
     }
 
     /// Scores a scheme by its capacity and its availability.
     fn score(&self, scheme: Scheme) -> f64 {
-        let room = self.room_by_zones(scheme);
-        let readable = self.odds(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
+        let room = self.zone_weighted_capacity(scheme);
+        let readable = self.estimate(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
         // The first factor separates 40 % from 80 %, and the second 99 % from 99.9 %.
         room * readable.powi(2) * (1.0 - readable).powf(-AVAILABILITY_WEIGHT)
     }
 
     /// Returns the bytes of files that the empty disks would hold with a scheme.
     #[must_use]
-    pub fn room(&self, scheme: Scheme) -> u64 {
-        room_for_shards(self.machines.iter().map(|machine| machine.capacity).collect(), scheme.k(), scheme.n())
+    pub fn capacity(&self, scheme: Scheme) -> u64 {
+        capacity_for_stripes(self.nodes.iter().map(|machine| machine.capacity).collect(), scheme.k(), scheme.n())
     }
 
     /// Returns the capacity if no zone may hold more than m shards of a stripe, found by bisection.
     fn zone_tolerant_capacity(&self, scheme: Scheme) -> f64 {
         let mut zones: BTreeMap<(&str, usize), Vec<f64>> = BTreeMap::new();
-        for (number, Machine { zone, capacity, .. }) in self.machines.iter().enumerate() {
+        for (number, NodeProfile { zone, capacity, .. }) in self.nodes.iter().enumerate() {
             zones.entry((zone, if zone.is_empty() { number } else { 0 })).or_default().push(*capacity as f64);
         }
         let fits = |room: f64| {
@@ -168,7 +175,7 @@ impl Planner {
             zones.values().map(|disks| f64::min(shards(disks), scheme.m() as f64)).sum::<f64>() >= scheme.n() as f64
         };
         let mut low = 0.0;
-        let mut high = self.room(scheme) as f64;
+        let mut high = self.capacity(scheme) as f64;
         if zones.values().all(|disks| disks.len() <= scheme.m()) {
             return high;
         }
@@ -186,21 +193,21 @@ impl Planner {
 
 /// Returns the scheme that stores `count` plain copies.
 #[expect(clippy::expect_used, reason = "callers ask for one to three copies")]
-pub(crate) fn copies(count: usize) -> Scheme {
+pub(crate) fn replication_scheme(count: usize) -> Scheme {
     Scheme::new(1, count - 1).expect("a count in range")
 }
 
 /// Returns the scheme for a put while only `up` nodes answer: the `planned` one if they suffice for it, or else the one
 /// with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has that many.
 #[must_use]
-pub fn narrowed(planned: Scheme, up: usize) -> Scheme {
+pub fn narrow_scheme(planned: Scheme, up: usize) -> Scheme {
     let parity = 2 * up.saturating_sub(planned.k()).max(1);
     Scheme::new(planned.k(), parity.min(planned.m())).unwrap_or(planned)
 }
 
 /// Returns how many failures a scheme tolerates on a ring of `nodes`, which may have shrunk since the data was stored.
 #[must_use]
-pub fn losses_survived(scheme: Scheme, nodes: usize) -> usize {
+pub fn failures_tolerated(scheme: Scheme, nodes: usize) -> usize {
     scheme.n().min(nodes).saturating_sub(scheme.k())
 }
 
@@ -208,7 +215,7 @@ pub fn losses_survived(scheme: Scheme, nodes: usize) -> usize {
 #[must_use]
 pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
     // A third copy also counts on two nodes, because repair adds it when the next node joins.
-    (losses_survived(scheme, nodes.max(3)), Reverse(scheme.k()), Reverse(scheme.n()))
+    (failures_tolerated(scheme, nodes.max(3)), Reverse(scheme.k()), Reverse(scheme.n()))
 }
 
 /// Whether data should be recoded automatically from the `old` scheme to the `new` one: it would tolerate 50 % more
@@ -216,7 +223,7 @@ pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
 #[must_use]
 pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
     let keeps_spares = nodes < 3 || new.m() >= old.m().min(2);
-    let before = losses_survived(old, nodes);
-    let after = losses_survived(new, nodes);
+    let before = failures_tolerated(old, nodes);
+    let after = failures_tolerated(new, nodes);
     keeps_spares && after > before && 2 * after >= 3 * before
 }

@@ -12,7 +12,7 @@ use crate::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN};
 use crate::id::Digest;
 
 /// The length of a BLAKE3 chunk, the leaf of its tree. The last chunk of a shard may be shorter.
-pub const CHUNK_LEN: usize = blake3::CHUNK_LEN;
+pub(crate) const CHUNK_LEN: usize = blake3::CHUNK_LEN;
 
 /// Returns the byte range of the chunk that contains byte `offset` of a shard.
 #[must_use]
@@ -67,7 +67,7 @@ pub fn prove(tree: &BlockTree, block: &[u8], offset: u64) -> Option<Vec<u8>> {
             chaining_value(sibling.start, &block[within])
         } else {
             let blocks = sibling.start / BLOCK_LEN as u64..sibling.end.div_ceil(BLOCK_LEN as u64);
-            tree.above(blocks.start as usize..blocks.end as usize)
+            tree.subtree_value(blocks.start as usize..blocks.end as usize)
         }
     });
     Some(siblings.collect::<Vec<_>>().as_flattened().to_vec())
@@ -75,7 +75,7 @@ pub fn prove(tree: &BlockTree, block: &[u8], offset: u64) -> Option<Vec<u8>> {
 
 /// Whether `siblings` prove that `chunk` is the chunk around `offset` of the shard with this hash and length.
 #[must_use]
-pub fn proves(root: &Digest, shard_len: u64, offset: u64, chunk: &[u8], siblings: &[u8]) -> bool {
+pub fn verify_proof(root: &Digest, shard_len: u64, offset: u64, chunk: &[u8], siblings: &[u8]) -> bool {
     let expected = chunk_around(offset, shard_len);
     let path = path_to_chunk(shard_len, offset);
     let (siblings, rest) = siblings.as_chunks::<VALUE_LEN>();
@@ -120,20 +120,20 @@ mod tests {
             let chunk = &shard[chunk.start as usize..chunk.end as usize];
             let siblings = prove(&tree, block, offset).unwrap();
             prop_assert!(siblings.len() <= 32 * 15);
-            prop_assert!(proves(&root, shard_len, offset, chunk, &siblings));
+            prop_assert!(verify_proof(&root, shard_len, offset, chunk, &siblings));
 
             // A flipped bit in the chunk or a hash, another offset and another shard are all detected.
             let mut all = [chunk, &siblings].concat();
             let place = flip % all.len();
             all[place] ^= 1 << (flip % 8);
             let (wrong_chunk, wrong_siblings) = all.split_at(chunk.len());
-            prop_assert!(!proves(&root, shard_len, offset, wrong_chunk, wrong_siblings));
+            prop_assert!(!verify_proof(&root, shard_len, offset, wrong_chunk, wrong_siblings));
             let elsewhere = (offset + CHUNK_LEN as u64) % shard_len;
             if chunk_around(elsewhere, shard_len) != chunk_around(offset, shard_len) {
-                prop_assert!(!proves(&root, shard_len, elsewhere, chunk, &siblings));
+                prop_assert!(!verify_proof(&root, shard_len, elsewhere, chunk, &siblings));
             }
-            prop_assert!(!proves(&Digest::of(b"another"), shard_len, offset, chunk, &siblings));
-            prop_assert!(!proves(&root, shard_len, shard_len, chunk, &siblings));
+            prop_assert!(!verify_proof(&Digest::of(b"another"), shard_len, offset, chunk, &siblings));
+            prop_assert!(!verify_proof(&root, shard_len, shard_len, chunk, &siblings));
             prop_assert_eq!(prove(&tree, &block[1..], offset), None);
         }
     }

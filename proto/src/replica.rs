@@ -28,8 +28,8 @@
 //! - If more than `f` of the answering replicas are behind, this one is too, because it has no more information than
 //!   they do. A loss is therefore remembered after the nodes that found it have gone.
 //! - A replica stops being behind when the vault's owner accepts the loss, with a head that names the loss's number. A
-//!   new loss gets the number after those that the replica's heads accept ([`crate::head::LOSSES`]). So all replicas
-//!   number a loss alike, even one that is away when it is accepted, and a later loss gets a new number.
+//!   new loss gets the number after those that the replica's heads accept ([`crate::head::ACCEPTED_LOSSES_SLOT`]). So
+//!   all replicas number a loss alike, even one that is away when it is accepted, and a later loss gets a new number.
 //!
 //! # Having forgotten
 //!
@@ -43,11 +43,11 @@ mod former;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::dating::dated;
-pub use self::former::FORMER_LIMIT;
-use self::former::Former;
+pub use self::dating::merge_histories;
+pub use self::former::MAX_SUPERSEDED_HEADS;
+use self::former::SupersededHeads;
 use crate::encoding::{DecodeError, Decoder, Encoder};
-use crate::head::{CONCURRENT_BYTES, CONCURRENT_LIMIT, HeadSet, Offered, SetLimit, SignedHead};
+use crate::head::{CONCURRENT_BYTES, CONCURRENT_LIMIT, HeadSet, HeadSetLimit, OfferOutcome, SignedHead};
 use crate::id::{Digest, NodeId};
 use crate::quorum::{head_faults, head_quorum};
 use crate::wire;
@@ -140,14 +140,14 @@ impl ReplicaList {
 
 /// A list from which a replica needs answers before it can settle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Owed<'a> {
+pub struct RequiredList<'a> {
     /// The list's nodes.
     pub list: &'a ReplicaList,
     /// Whether the list may be the union of several lists.
     is_merged: bool,
 }
 
-impl<'a> Owed<'a> {
+impl<'a> RequiredList<'a> {
     /// Returns the requirements for these past lists. Only the first of a full set of past lists can be a merged one.
     pub fn all(past: &'a [ReplicaList]) -> impl Iterator<Item = Self> {
         let lists = past.iter().enumerate().filter(|(_, list)| !list.is_empty());
@@ -167,7 +167,7 @@ impl<'a> Owed<'a> {
 
 /// Another node's answer in an exchange of heads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Heard {
+pub struct ReplicaAnswer {
     /// The hash of that node's current list.
     pub list: Digest,
     /// Whether the node is settled under that list.
@@ -180,7 +180,7 @@ pub struct Heard {
     pub forgotten: bool,
 }
 
-impl Heard {
+impl ReplicaAnswer {
     /// Extracts the replica's state from a reply; `None` if the reply has no list.
     #[must_use]
     pub fn read(reply: &wire::HeadsReply) -> Option<Self> {
@@ -197,7 +197,7 @@ impl Heard {
 
 /// The progress of settling.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Settling {
+pub enum SettleProgress {
     /// Enough nodes of every list have answered, so the replica may settle.
     Done,
     /// Settling cannot get further, and acknowledged heads may be lost. A quorum of a past list is gone for good, and
@@ -216,7 +216,7 @@ pub enum Settling {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replica {
     heads: HeadSet,
-    former: Former,
+    superseded: SupersededHeads,
     list: ReplicaList,
     settled: bool,
     past: Vec<ReplicaList>,
@@ -246,13 +246,13 @@ impl Replica {
     }
 
     /// Returns the superseded heads of guests that no owner's head includes yet.
-    pub fn former(&self) -> impl Iterator<Item = &SignedHead> {
-        self.former.iter()
+    pub fn superseded(&self) -> impl Iterator<Item = &SignedHead> {
+        self.superseded.iter()
     }
 
     /// Keeps the guests' heads that were superseded since `before`.
-    pub fn remember(&mut self, before: &Replica, now_ms: u64) {
-        self.former.follow(&before.heads, &self.heads, now_ms);
+    pub fn keep_superseded(&mut self, before: &Replica, now_ms: u64) {
+        self.superseded.follow(&before.heads, &self.heads, now_ms);
     }
 
     /// Returns the current replica list, as this node sees it.
@@ -293,7 +293,7 @@ impl Replica {
 
     /// Switches to `list`, and returns whether that is a change. `before` is the list that was current before this node
     /// learned of the vault or joined the ring. It matters only for the first list.
-    pub fn follow(&mut self, list: &ReplicaList, before: Option<&ReplicaList>) -> bool {
+    pub fn switch_list(&mut self, list: &ReplicaList, before: Option<&ReplicaList>) -> bool {
         if self.list == *list {
             return false;
         }
@@ -322,7 +322,7 @@ impl Replica {
             self.past.push(past.clone());
         }
         if self.past.len() > PAST_LIMIT {
-            // After this many changes without settling, merge the two oldest lists: see `Owed`.
+            // After this many changes without settling, merge the two oldest lists: see `RequiredList`.
             let second = self.past.remove(1);
             self.past[0].0.extend(second.0);
         }
@@ -330,7 +330,7 @@ impl Replica {
 
     /// Records that this node, `me`, may have lost heads. A head that it acknowledged with just one other node may now
     /// survive only there.
-    pub fn has_forgotten(&mut self, me: NodeId) {
+    pub fn mark_forgotten(&mut self, me: NodeId) {
         self.settled = false;
         self.forgotten = true;
 
@@ -364,9 +364,9 @@ impl Replica {
             // A settled replica has every acknowledged head, so it ignores heads of older live sets. An unsettled one
             // may receive the new live set before such a head.
             if head.live_set >= self.heads.live_set() || !self.settled {
-                let offered = self.heads.offer_within(head, SetLimit::LEARNED);
-                has_changed |= offered == Offered::New;
-                refused |= offered == Offered::NoRoom;
+                let offered = self.heads.offer_within(head, HeadSetLimit::LEARNED);
+                has_changed |= offered == OfferOutcome::New;
+                refused |= offered == OfferOutcome::OverLimit;
             }
         }
         self.clear_behind_if_accepted(accepted);
@@ -382,13 +382,13 @@ impl Replica {
             return Err(RefusedHead::LiveSet);
         }
         let accepted = self.heads.losses();
-        let offered = self.heads.offer_within(head, SetLimit::WRITTEN);
+        let offered = self.heads.offer_within(head, HeadSetLimit::WRITTEN);
         self.clear_behind_if_accepted(accepted);
         match offered {
-            Offered::New => Ok(true),
-            Offered::Known => Ok(false),
-            Offered::Dominated => Err(RefusedHead::Dominated),
-            Offered::NoRoom => Err(RefusedHead::Concurrent),
+            OfferOutcome::New => Ok(true),
+            OfferOutcome::Known => Ok(false),
+            OfferOutcome::Dominated => Err(RefusedHead::Dominated),
+            OfferOutcome::OverLimit => Err(RefusedHead::Concurrent),
         }
     }
 
@@ -398,10 +398,10 @@ impl Replica {
     pub fn settling(
         &self,
         me: NodeId,
-        answers: &BTreeMap<NodeId, Heard>,
+        answers: &BTreeMap<NodeId, ReplicaAnswer>,
         gone: impl Fn(&NodeId) -> bool,
         silent: usize,
-    ) -> Settling {
+    ) -> SettleProgress {
         // Only answers under the same list count. This node counts for itself.
         let list_id = self.list.id();
         let mut answered: BTreeSet<NodeId> =
@@ -416,7 +416,7 @@ impl Replica {
         let max_liars = head_faults(self.list.len());
         let accepted_losses = self.heads.losses();
         let replicas = answers.iter().filter(|(node, answer)| answer.list == list_id && self.list.contains(node));
-        let (behind, not_behind): (Vec<&Heard>, _) =
+        let (behind, not_behind): (Vec<&ReplicaAnswer>, _) =
             replicas.map(|(_, answer)| answer).partition(|answer| answer.loss > accepted_losses);
 
         // A replica that has settled under this list, even before its last start, has no past lists.
@@ -425,12 +425,12 @@ impl Replica {
         let is_past_covered = has_settled_before || settled_others > max_liars;
 
         // The value says whether the list certainly existed: it is known here, or more than `f` replicas name it.
-        let mut required: BTreeMap<Owed<'_>, bool> = BTreeMap::new();
+        let mut required: BTreeMap<RequiredList<'_>, bool> = BTreeMap::new();
         for (requirement, named_by) in Self::named_lists(&answered, answers) {
             required.insert(requirement, named_by.intersection(&self.list.0).count() > max_liars);
         }
-        let current = Owed { list: &self.list, is_merged: false };
-        required.extend(Owed::all(&self.past).chain([current]).map(|requirement| (requirement, true)));
+        let current = RequiredList { list: &self.list, is_merged: false };
+        required.extend(RequiredList::all(&self.past).chain([current]).map(|requirement| (requirement, true)));
 
         let mut is_past_lost = false;
         let mut is_current_lost = false;
@@ -446,7 +446,7 @@ impl Replica {
             let remaining = list.members().filter(|node| !gone(node)).count();
             let is_hopeless = is_certain && count == remaining && silent == 0;
             if !is_hopeless {
-                return Settling::Missing { list: list.clone(), heard: count };
+                return SettleProgress::Missing { list: list.clone(), heard: count };
             }
             if requirement == current {
                 // Answers from earlier lists do not reveal the heads that the current list has acknowledged.
@@ -457,9 +457,9 @@ impl Replica {
         }
 
         if is_current_lost || behind.len() > max_liars || (is_past_lost && !is_past_covered) {
-            Settling::Behind
+            SettleProgress::Behind
         } else {
-            Settling::Done
+            SettleProgress::Done
         }
     }
 
@@ -467,11 +467,11 @@ impl Replica {
     /// it.
     fn named_lists<'a>(
         answered: &BTreeSet<NodeId>,
-        answers: &'a BTreeMap<NodeId, Heard>,
-    ) -> BTreeMap<Owed<'a>, BTreeSet<NodeId>> {
-        let mut named_lists: BTreeMap<Owed<'_>, BTreeSet<NodeId>> = BTreeMap::new();
+        answers: &'a BTreeMap<NodeId, ReplicaAnswer>,
+    ) -> BTreeMap<RequiredList<'a>, BTreeSet<NodeId>> {
+        let mut named_lists: BTreeMap<RequiredList<'_>, BTreeSet<NodeId>> = BTreeMap::new();
         for (node, answer) in answers.iter().filter(|(node, answer)| answered.contains(*node) && !answer.settled) {
-            for requirement in Owed::all(&answer.past) {
+            for requirement in RequiredList::all(&answer.past) {
                 named_lists.entry(requirement).or_default().insert(*node);
             }
         }
@@ -509,7 +509,7 @@ impl Replica {
         for head in self.heads.iter() {
             encoder.bytes(head.bytes());
         }
-        self.former.encode(&mut encoder);
+        self.superseded.encode(&mut encoder);
         encoder.into_bytes()
     }
 
@@ -535,13 +535,13 @@ impl Replica {
             let bytes = decoder.bytes("head", crate::head::HEAD_LIMIT)?;
             heads.offer(SignedHead::decode(bytes::Bytes::copy_from_slice(bytes))?);
         }
-        let former = Former::decode(&mut decoder)?;
+        let superseded = SupersededHeads::decode(&mut decoder)?;
         decoder.finish()?;
         // Records from before losses had numbers never cleared the flag. There, any accepted loss clears it.
         let behind = flags & BEHIND != 0 && (flags & COUNTED != 0 || heads.losses() == 0);
         let settled = flags & SETTLED != 0;
         let forgotten = flags & FORGOTTEN != 0;
-        Ok(Self { heads, former, list, settled, past: lists, behind, forgotten })
+        Ok(Self { heads, superseded, list, settled, past: lists, behind, forgotten })
     }
 }
 

@@ -9,7 +9,7 @@ mod walk;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use walk::{Present, Steps, Walk};
+pub use walk::{PreferenceIter, PreferenceList, PresentNodes};
 
 use crate::id::{Digest, NodeId, StripeId, VaultId};
 use crate::quorum::{head_quorum, head_replicas};
@@ -23,7 +23,7 @@ pub const POINTS_MIN: u64 = 64;
 
 /// The most virtual points of a node, reached at 16 TiB. So one node's claimed capacity costs the others at most 512
 /// KiB of memory, at 8 bytes a point. A ring takes 32 bytes per GiB offered, or 32 MiB for 1 PiB.
-pub const POINTS_MAX: u64 = 65_536;
+pub(crate) const POINTS_MAX: u64 = 65_536;
 
 /// A point is its position in the upper bits and its node's number in the lower ones. Nodes are numbered in the order
 /// of their ids, so that sorting points also breaks ties by node id.
@@ -65,7 +65,7 @@ pub struct Ring {
 /// The number does not depend on other nodes. A join or a change therefore never moves another node's points, and only
 /// the shards that the newcomer should hold move.
 #[must_use]
-pub fn points_of(capacity: u64) -> u64 {
+pub(crate) fn points_of(capacity: u64) -> u64 {
     #[cfg(feature = "testing")]
     let capacity = capacity.saturating_mul(MODEL_SCALE.get());
     (capacity / BYTES_PER_POINT).clamp(POINTS_MIN, POINTS_MAX)
@@ -122,7 +122,7 @@ impl Ring {
 
     /// Like [`Ring::new`], but returns `old` if the ring is unchanged, as it is after most changes to nodes.
     #[must_use]
-    pub fn follow(old: &Arc<Ring>, entries: impl IntoIterator<Item = RingEntry>) -> Arc<Ring> {
+    pub fn rebuild_if_changed(old: &Arc<Ring>, entries: impl IntoIterator<Item = RingEntry>) -> Arc<Ring> {
         let entries = entries.into_iter().map(|entry| (entry.node, entry)).collect();
         if old.entries_digest == digest(&entries) { old.clone() } else { Arc::new(Self::of(entries, old)) }
     }
@@ -169,7 +169,7 @@ impl Ring {
 
     /// Whether the ring has no node.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
@@ -185,7 +185,7 @@ impl Ring {
         const SAMPLE: u8 = 64;
         let is_crowded = |number| {
             let stripe = StripeId(Digest::of(&[number]).0);
-            self.walk_stripe(&stripe, scheme).zones_crowded(scheme.n())
+            self.stripe_preference_list(&stripe, scheme).zones_crowded(scheme.n())
         };
         scheme.m() > 0 && self.len() >= scheme.n() && (0..SAMPLE).any(is_crowded)
     }
@@ -211,10 +211,10 @@ impl Ring {
     /// nodes whose zone has fewer than `zone_cap` taken; then come those passed over, in ring order, whose zone has
     /// fewer than `zone_limit` taken; then the rest, in ring order.
     #[must_use]
-    pub fn walk(&self, key: &[u8; 32], zone_cap: usize, zone_limit: usize) -> Walk<'_> {
+    pub fn preference_list(&self, key: &[u8; 32], zone_cap: usize, zone_limit: usize) -> PreferenceList<'_> {
         let &[a, b, c, d, e, f, g, h, ..] = key;
         let from = position([a, b, c, d, e, f, g, h]) << NODE_BITS;
-        Walk::new(self, self.first_at(from), zone_cap, zone_limit)
+        PreferenceList::new(self, self.first_at(from), zone_cap, zone_limit)
     }
 
     /// The index of the first point at or after `from`. Points are spread evenly, so this searches around an
@@ -236,24 +236,24 @@ impl Ring {
 
     /// Returns the preference list of a stripe. Its first n nodes are the stripe's homes.
     #[must_use]
-    pub fn walk_stripe(&self, stripe: &StripeId, scheme: Scheme) -> Walk<'_> {
-        self.walk(stripe.as_bytes(), scheme.zone_cap(), scheme.m())
+    pub fn stripe_preference_list(&self, stripe: &StripeId, scheme: Scheme) -> PreferenceList<'_> {
+        self.preference_list(stripe.as_bytes(), scheme.zone_cap(), scheme.m())
     }
 
     /// Returns the preference list of a vault's heads, whose first `replicas` nodes are the replicas. The zone rule
     /// uses the number of replicas beyond a quorum where a stripe uses m.
     #[must_use]
-    pub fn walk_heads(&self, vault: &VaultId, replicas: usize) -> Walk<'_> {
+    pub(crate) fn head_preference_list(&self, vault: &VaultId, replicas: usize) -> PreferenceList<'_> {
         let key = blake3::derive_key(HEADS_CONTEXT, vault.as_bytes());
         let spare = replicas.saturating_sub(head_quorum(replicas));
-        self.walk(&key, spare.div_ceil(2).max(1), spare)
+        self.preference_list(&key, spare.div_ceil(2).max(1), spare)
     }
 
     /// Returns the head replicas of a vault, in preference order.
     #[must_use]
     pub fn head_replicas(&self, vault: &VaultId) -> Vec<NodeId> {
         let replicas = head_replicas(self.len());
-        self.walk_heads(vault, replicas).take(replicas)
+        self.head_preference_list(vault, replicas).take(replicas)
     }
 }
 

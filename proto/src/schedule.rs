@@ -18,11 +18,11 @@ const IDLE_RESET_TIMEOUT: Duration = Duration::from_secs(20);
 const ASSUMPTION_WEIGHT: Duration = Duration::from_millis(20);
 
 /// The rate that is assumed for a residential uplink, in bytes per second: 8 Mbit/s.
-pub const HOME_RATE: u64 = 1_000_000;
+pub const ASSUMED_UPLINK_RATE: u64 = 1_000_000;
 
 /// The measured rate of one node's replies, and the bytes that are still outstanding.
 #[derive(Debug, Clone, Copy)]
-pub struct LineEstimate {
+pub struct LinkEstimate {
     round_trip: Duration,
     assumed_rate: u64,
     /// The bytes delivered, and the busy time that they took. Both decay together.
@@ -34,11 +34,11 @@ pub struct LineEstimate {
     since: Duration,
 }
 
-impl Default for LineEstimate {
+impl Default for LinkEstimate {
     fn default() -> Self {
         Self {
             round_trip: Duration::ZERO,
-            assumed_rate: HOME_RATE,
+            assumed_rate: ASSUMED_UPLINK_RATE,
             bytes: 0.0,
             seconds: 0.0,
             outstanding: 0,
@@ -52,15 +52,15 @@ fn cost(bytes: u64) -> u64 {
     bytes.max(BLOCK_LEN as u64)
 }
 
-impl LineEstimate {
+impl LinkEstimate {
     /// Sets the round-trip time without queueing, and the bytes per second to assume before any reply.
-    pub fn assume(&mut self, round_trip: Duration, rate: u64) {
+    pub fn set_baseline(&mut self, round_trip: Duration, rate: u64) {
         self.round_trip = round_trip;
         self.assumed_rate = rate.max(1);
     }
 
-    /// Records a request. It must end with [`Self::delivered`] or [`Self::abandoned`], for as many bytes.
-    pub fn asked(&mut self, bytes: u64, now: Duration) {
+    /// Records a request. It must end with [`Self::on_delivered`] or [`Self::on_abandoned`], for as many bytes.
+    pub fn on_request(&mut self, bytes: u64, now: Duration) {
         if self.is_stale(now) {
             self.bytes = 0.0;
             self.seconds = 0.0;
@@ -72,18 +72,18 @@ impl LineEstimate {
     }
 
     /// Records a complete reply.
-    pub fn delivered(&mut self, bytes: u64, now: Duration) {
+    pub fn on_delivered(&mut self, bytes: u64, now: Duration) {
         self.end(bytes, cost(bytes) as f64, now);
     }
 
     /// Records a request that has failed or was cancelled. This can only lower the rate.
-    pub fn abandoned(&mut self, bytes: u64, now: Duration) {
+    pub fn on_abandoned(&mut self, bytes: u64, now: Duration) {
         let usual = self.rate(now) * self.busy_seconds(now);
         self.end(bytes, usual.min(cost(bytes) as f64 / 2.0), now);
     }
 
     /// Records the end of a request, of which the given number of bytes have `arrived`.
-    pub fn ended(&mut self, asked: u64, arrived: u64, now: Duration) {
+    pub fn on_ended(&mut self, asked: u64, arrived: u64, now: Duration) {
         let credited = if arrived < asked { arrived } else { cost(asked) };
         self.end(asked, credited as f64, now);
     }
@@ -127,7 +127,7 @@ impl LineEstimate {
 
     /// Returns how long a new request for `bytes` would take, including the backlog.
     #[must_use]
-    pub fn delivers_in(&self, bytes: u64, now: Duration) -> Duration {
+    pub fn delivery_time(&self, bytes: u64, now: Duration) -> Duration {
         self.backlog(now).max(self.round_trip) + Duration::from_secs_f64(bytes as f64 / self.rate(now))
     }
 }
@@ -139,13 +139,13 @@ mod tests {
     const SHARD: u64 = 250_000;
 
     /// A line that has delivered a piece in each tenth of a second, and the time then.
-    fn measured() -> (LineEstimate, Duration) {
-        let mut link = LineEstimate::default();
+    fn measured() -> (LinkEstimate, Duration) {
+        let mut link = LinkEstimate::default();
         let mut now = Duration::ZERO;
         for _ in 0..50 {
-            link.asked(SHARD, now);
+            link.on_request(SHARD, now);
             now += Duration::from_millis(100);
-            link.delivered(SHARD, now);
+            link.on_delivered(SHARD, now);
         }
         (link, now)
     }
@@ -153,19 +153,19 @@ mod tests {
     #[test]
     fn a_backlog_delays_further_bytes() {
         let (mut link, now) = measured();
-        assert!((95..105).contains(&link.delivers_in(SHARD, now).as_millis()));
-        link.asked(9 * SHARD, now);
-        assert!((950..1050).contains(&link.delivers_in(SHARD, now).as_millis()));
+        assert!((95..105).contains(&link.delivery_time(SHARD, now).as_millis()));
+        link.on_request(9 * SHARD, now);
+        assert!((950..1050).contains(&link.delivery_time(SHARD, now).as_millis()));
     }
 
     #[test]
     fn a_stalled_link_counts_as_slow_until_the_idle_reset() {
         let (mut link, mut now) = measured();
-        link.asked(SHARD, now);
+        link.on_request(SHARD, now);
         now += Duration::from_secs(10);
-        assert!(link.delivers_in(SHARD, now) > Duration::from_secs(10));
-        link.abandoned(SHARD, now);
-        assert!(link.delivers_in(SHARD, now) > Duration::from_secs(10));
-        assert!(link.delivers_in(SHARD, now + IDLE_RESET_TIMEOUT) < Duration::from_secs(1));
+        assert!(link.delivery_time(SHARD, now) > Duration::from_secs(10));
+        link.on_abandoned(SHARD, now);
+        assert!(link.delivery_time(SHARD, now) > Duration::from_secs(10));
+        assert!(link.delivery_time(SHARD, now + IDLE_RESET_TIMEOUT) < Duration::from_secs(1));
     }
 }

@@ -12,7 +12,7 @@ use crate::stripe::{DATA_LIMIT, SHARDS_LIMIT, Scheme};
 pub const ASSUMED_UPTIME: f64 = 0.8;
 
 /// The availability of a stripe that the computed default must reach.
-pub const READABILITY_GOAL: f64 = 0.999;
+pub(crate) const AVAILABILITY_GOAL: f64 = 0.999;
 
 /// The most shards of the computed default. Going from 40 to 80 shards saves less than a fifth of the overhead, but
 /// doubles the requests per stripe and the coding work.
@@ -30,13 +30,13 @@ pub const COMPUTED_FROM: usize = 16;
 /// The scheme asks for more nodes than the cluster has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("scheme {scheme} needs {} nodes and the cluster has {admitted}: {fitting} would fit", scheme.n())]
-pub struct TooSmall {
+pub struct ClusterTooSmall {
     /// The scheme asked for.
     pub scheme: Scheme,
     /// Nodes admitted.
-    pub admitted: usize,
+    pub(crate) admitted: usize,
     /// A scheme that needs no more.
-    pub fitting: Scheme,
+    pub(crate) fitting: Scheme,
 }
 
 /// Builds a scheme from numbers that are known to be in range.
@@ -48,8 +48,8 @@ fn scheme(k: usize, m: usize) -> Scheme {
 /// Returns the fallback scheme for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1).
 ///
 /// Fewer than 5 nodes: 1+(N-1). 5 to 9: 2+2. 10 to 15: 4+4. From 16 on, the candidates have n <= 0.7 N (at most
-/// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet [`READABILITY_GOAL`]. The lowest overhead wins, then the fewest
-/// shards. An uptime below 0.5 counts as 0.5.
+/// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet [`AVAILABILITY_GOAL`]. The lowest overhead wins, then the
+/// fewest shards. An uptime below 0.5 counts as 0.5.
 #[must_use]
 pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
     match nodes {
@@ -65,7 +65,7 @@ fn computed_scheme(nodes: usize, uptime: f64) -> Scheme {
     let most = (nodes.saturating_mul(7) / 10).min(DEFAULT_SHARDS_LIMIT);
     let candidates = (DEFAULT_LOSSES_MIN + 1..=most)
         .flat_map(|n| (1..=n - DEFAULT_LOSSES_MIN).map(move |k| scheme(k, n - k)))
-        .filter(|&candidate| readability(candidate, uptime) >= READABILITY_GOAL);
+        .filter(|&candidate| stripe_availability(candidate, uptime) >= AVAILABILITY_GOAL);
     candidates.min_by(by_overhead).unwrap_or_else(|| scheme(1, most - 1))
 }
 
@@ -78,7 +78,7 @@ fn by_overhead(left: &Scheme, right: &Scheme) -> Ordering {
 /// Returns the probability that at least k of a stripe's n holders are up, each with probability `uptime` (0 to 1) and
 /// independently of the others.
 #[must_use]
-pub fn readability(scheme: Scheme, uptime: f64) -> f64 {
+pub fn stripe_availability(scheme: Scheme, uptime: f64) -> f64 {
     1.0 - unavailability(scheme, uptime)
 }
 
@@ -91,7 +91,7 @@ const MAX_MODELLED_NODES: usize = 2000;
 /// In a small cluster stripes share nodes and fail together. So this sums over the number of nodes that are up: its
 /// probability times the probability that no stripe lacks holders (a hypergeometric distribution).
 #[must_use]
-pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64) -> f64 {
+pub fn file_availability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64) -> f64 {
     let k = scheme.k();
     let n = scheme.n();
     let nodes = nodes.clamp(n, MAX_MODELLED_NODES.max(n));
@@ -142,7 +142,8 @@ pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Sc
     let mut k = 0;
     for n in losses + 1..=most.min(SHARDS_LIMIT) {
         // More data shards lower readability, and one more shard allows at most one more data shard.
-        let meets_goal = |wider: Scheme| wider.m() >= losses && file_readability(wider, nodes, uptime, stripes) >= goal;
+        let meets_goal =
+            |wider: Scheme| wider.m() >= losses && file_availability(wider, nodes, uptime, stripes) >= goal;
         if Scheme::new(k + 1, n - k - 1).is_ok_and(meets_goal) {
             k += 1;
         }
@@ -159,11 +160,11 @@ pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Sc
 /// Checks that a cluster of `admitted` nodes is large enough for `scheme`. The error names a scheme that fits.
 ///
 /// With no nodes nothing fits, and the error names 1+0.
-pub fn fits(scheme: Scheme, admitted: usize) -> Result<(), TooSmall> {
+pub fn check_cluster_size(scheme: Scheme, admitted: usize) -> Result<(), ClusterTooSmall> {
     if admitted >= scheme.n() {
         return Ok(());
     }
-    Err(TooSmall { scheme, admitted, fitting: default_scheme(admitted, ASSUMED_UPTIME) })
+    Err(ClusterTooSmall { scheme, admitted, fitting: default_scheme(admitted, ASSUMED_UPTIME) })
 }
 
 /// The probability that fewer than k of n holders are up: the binomial lower tail, summed directly for accuracy.
@@ -209,12 +210,12 @@ mod tests {
                 let most = (nodes / 10 * 7).saturating_add(7).min(DEFAULT_SHARDS_LIMIT);
                 assert!(chosen.n() <= most && chosen.m() >= DEFAULT_LOSSES_MIN, "{nodes} {uptime}: {chosen}");
                 assert!(nodes >= 1000 || chosen.n() * 10 <= nodes * 7, "{nodes} {uptime}: {chosen}");
-                assert!(readability(chosen, uptime) >= READABILITY_GOAL, "{nodes} {uptime}: {chosen}");
+                assert!(stripe_availability(chosen, uptime) >= AVAILABILITY_GOAL, "{nodes} {uptime}: {chosen}");
                 // One more data shard in place of a parity shard would be too much.
                 let with_less_parity = scheme(chosen.k() + 1, chosen.m() - 1);
                 assert!(
                     with_less_parity.m() < DEFAULT_LOSSES_MIN
-                        || readability(with_less_parity, uptime) < READABILITY_GOAL
+                        || stripe_availability(with_less_parity, uptime) < AVAILABILITY_GOAL
                 );
             }
         }
@@ -228,15 +229,15 @@ mod tests {
     #[test]
     fn readability_has_its_closed_values() {
         // One of n: 1 - (1-p)^n. All of n: p^n. Two of four: 1 - q^4 - 4 p q^3.
-        assert!(close(readability(of("1+3"), 0.8), 1.0 - 0.2f64.powi(4)));
-        assert!(close(readability(of("5+0"), 0.8), 0.8f64.powi(5)));
-        assert!(close(readability(of("2+2"), 0.8), 1.0 - 0.2f64.powi(4) - 4.0 * 0.8 * 0.2f64.powi(3)));
+        assert!(close(stripe_availability(of("1+3"), 0.8), 1.0 - 0.2f64.powi(4)));
+        assert!(close(stripe_availability(of("5+0"), 0.8), 0.8f64.powi(5)));
+        assert!(close(stripe_availability(of("2+2"), 0.8), 1.0 - 0.2f64.powi(4) - 4.0 * 0.8 * 0.2f64.powi(3)));
         // Symmetric at one half: at least 4 of 7.
-        assert!(close(readability(of("4+3"), 0.5), 0.5));
-        assert!(close(readability(of("64+63"), 0.5), 0.5));
-        assert_eq!(readability(of("4+4"), 1.0), 1.0);
-        assert_eq!(readability(of("4+4"), 0.0), 0.0);
-        assert_eq!(readability(of("4+4"), f64::NAN), 0.0);
+        assert!(close(stripe_availability(of("4+3"), 0.5), 0.5));
+        assert!(close(stripe_availability(of("64+63"), 0.5), 0.5));
+        assert_eq!(stripe_availability(of("4+4"), 1.0), 1.0);
+        assert_eq!(stripe_availability(of("4+4"), 0.0), 0.0);
+        assert_eq!(stripe_availability(of("4+4"), f64::NAN), 0.0);
         // The fraction of stripes lost if a tenth of the nodes fail without repair.
         let lost = |scheme| format!("{:.3e}", unavailability(of(scheme), 0.9));
         assert_eq!((&lost("4+2")[..], &lost("20+20")[..]), ("1.585e-2", "1.960e-11"));
@@ -247,18 +248,18 @@ mod tests {
         assert_eq!((stripes_of_file(0), stripes_of_file(1), stripes_of_file(1 << 30)), (1, 1, 64));
         assert_eq!(stripes_of_file((16 << 20) + 1), 2);
         let scheme = of("4+4");
-        let stripe = readability(scheme, 0.8);
+        let stripe = stripe_availability(scheme, 0.8);
         // A single stripe, and many stripes that all have the same holders.
-        assert!(close(file_readability(scheme, 30, 0.8, 1), stripe));
-        assert!(close(file_readability(scheme, 8, 0.8, 64), stripe));
+        assert!(close(file_availability(scheme, 30, 0.8, 1), stripe));
+        assert!(close(file_availability(scheme, 8, 0.8, 64), stripe));
         // In a huge cluster each stripe has its own holders.
-        assert!((file_readability(scheme, 2000, 0.8, 64) - stripe.powi(64)).abs() < 0.01);
+        assert!((file_availability(scheme, 2000, 0.8, 64) - stripe.powi(64)).abs() < 0.01);
         // Five nodes with 2+2: any three are enough. With two up, three stripes in five have both.
         let two_up = 10.0 * 0.8f64.powi(2) * 0.2f64.powi(3);
         let three_up = 0.942_08;
-        assert!(close(file_readability(of("2+2"), 5, 0.8, 3), three_up + two_up * 0.6f64.powi(3)));
+        assert!(close(file_availability(of("2+2"), 5, 0.8, 3), three_up + two_up * 0.6f64.powi(3)));
         for (uptime, readable) in [(1.0, 1.0), (0.0, 0.0), (f64::NAN, 0.0)] {
-            assert_eq!(file_readability(scheme, 20, uptime, 64), readable);
+            assert_eq!(file_availability(scheme, 20, uptime, 64), readable);
         }
     }
 
@@ -270,9 +271,9 @@ mod tests {
         let found = schemes_for(40, uptime, stripes, goal);
         assert!(found.is_sorted_by(|left, right| left.n() < right.n() && by_overhead(left, right).is_gt()));
         for scheme in &found {
-            assert!(file_readability(*scheme, 40, uptime, stripes) >= goal, "{scheme}");
+            assert!(file_availability(*scheme, 40, uptime, stripes) >= goal, "{scheme}");
             let with_less_parity = of(&format!("{}+{}", scheme.k() + 1, scheme.m() - 1));
-            assert!(file_readability(with_less_parity, 40, uptime, stripes) < goal, "{scheme} could store less");
+            assert!(file_availability(with_less_parity, 40, uptime, stripes) < goal, "{scheme} could store less");
         }
         assert_eq!(schemes_for(4, uptime, stripes, goal), [], "1+3 is readable 99.84 % of the time");
         // Disks die, however high the uptime is.
@@ -291,8 +292,8 @@ mod tests {
 
     #[test]
     fn the_error_for_a_small_cluster_names_a_scheme_that_fits() {
-        assert_eq!(fits(of("5+3"), 8), Ok(()));
-        let refused = fits(of("5+3"), 7).map_err(|error| (error.fitting, error.to_string()));
+        assert_eq!(check_cluster_size(of("5+3"), 8), Ok(()));
+        let refused = check_cluster_size(of("5+3"), 7).map_err(|error| (error.fitting, error.to_string()));
         assert_eq!(
             refused,
             Err((of("2+2"), "scheme 5+3 needs 8 nodes and the cluster has 7: 2+2 would fit".to_string()))

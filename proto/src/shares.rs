@@ -13,22 +13,22 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-pub(crate) use self::disks::Disk;
-pub use self::disks::Disks;
+pub(crate) use self::disks::MemberDisk;
+pub use self::disks::UsableSpace;
 use crate::id::{Digest, NodeId, VaultId};
 use crate::member::MemberTable;
-use crate::verdict::{VAULTS_LIMIT, long_mark};
-use crate::wire::Books;
-use crate::wire::books::Earned;
+use crate::verdict::{VAULTS_LIMIT, vault_prefix};
+use crate::wire::UsageReport;
+use crate::wire::usage_report::Earned;
 
 /// The fraction of its usable space that a new node earns before others have observed it: a whole share.
-pub const CREDIT: f64 = SHARED;
+pub const INITIAL_CREDIT: f64 = SHARE_FRACTION;
 
 /// The most usage reports that are read. In a larger cluster they are a sample.
-pub const BOOKS_READ: usize = 64;
+pub const MAX_USAGE_REPORTS: usize = 64;
 
 /// A whole share is this fraction of a member's usable space.
-pub(crate) const SHARED: f64 = 0.8;
+pub(crate) const SHARE_FRACTION: f64 = 0.8;
 
 /// Shares and loans together take at most this fraction of the usable space, so that no loan cuts into a share. The
 /// rest is for padding, and for the ring's uneven placement.
@@ -48,7 +48,7 @@ const EMPTY_VAULT_BYTES: u64 = 256 << 10;
 
 /// What one member provides and stores. A vault with a quota, or without a member, has an account of its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Account {
+pub struct MemberAccount {
     /// The member's name, or the vault's short id.
     pub name: String,
     /// The member's vaults.
@@ -68,18 +68,18 @@ pub struct Account {
 
 /// The accounts of all members, ordered by name. There are none while shares are off.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Shares(Vec<Account>);
+pub struct Shares(Vec<MemberAccount>);
 
 /// Returns the hash that identifies a member in usage reports.
 #[must_use]
-pub fn member_mark(zone: &str) -> u64 {
+pub fn member_hash(zone: &str) -> u64 {
     Digest::of(zone.as_bytes()).0.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// An account whose limits have not been computed yet.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Draft {
-    pub(crate) account: Account,
+pub(crate) struct AccountDraft {
+    pub(crate) account: MemberAccount,
     /// The zone of the member's nodes.
     pub(crate) zone: Option<String>,
     /// Whether a share applies, rather than a quota or no limit.
@@ -91,31 +91,31 @@ pub(crate) struct Draft {
     /// `earned` without the part that remains only because a share falls slowly.
     pub(crate) earning: Option<f64>,
     /// The average growth, in bytes per day.
-    pub(crate) daily: f64,
+    pub(crate) daily_growth: f64,
     /// The bytes stored on each node that has sent a report.
-    pub(crate) spread: BTreeMap<NodeId, u64>,
+    pub(crate) bytes_by_node: BTreeMap<NodeId, u64>,
 }
 
-impl Draft {
+impl AccountDraft {
     /// Returns the stored bytes, trusting every report. The account itself caps a node that reports far more than the
     /// others, and so misses data that has only one copy. That is right for a limit, but not for checking that data
     /// fits.
     pub(crate) fn reported(&self) -> f64 {
-        self.spread.values().map(|bytes| *bytes as f64).sum::<f64>().max(self.account.taken_bytes as f64)
+        self.bytes_by_node.values().map(|bytes| *bytes as f64).sum::<f64>().max(self.account.taken_bytes as f64)
     }
 }
 
 /// Returns the share of each draft; `None` where no share applies. Shares do not depend on what anybody stores.
-pub(crate) fn shares(disks: &Disks, drafts: &[Draft]) -> Vec<Option<f64>> {
+pub(crate) fn shares(disks: &UsableSpace, drafts: &[AccountDraft]) -> Vec<Option<f64>> {
     let contributions = disks.contributions();
     // A member who owns all nodes competes with nobody.
     let has_rivals = |zone: &str| contributions.iter().any(|(other, it)| *other != zone && it.given > 0);
-    let share = |draft: &Draft| {
+    let share = |draft: &AccountDraft| {
         let zone = draft.zone.as_deref()?;
         let own =
             if draft.is_active { contributions.get(zone).copied().unwrap_or_default() } else { Default::default() };
         let is_limited = draft.has_share && (has_rivals(zone) || disks.awaits_friends());
-        is_limited.then(|| disks.share(own, draft.earned.unwrap_or(CREDIT * own.usable)))
+        is_limited.then(|| disks.share(own, draft.earned.unwrap_or(INITIAL_CREDIT * own.usable)))
     };
     drafts.iter().map(share).collect()
 }
@@ -128,12 +128,14 @@ struct Demand {
 }
 
 /// Returns the demand of each draft. `held` has the total bytes on each node that has reported.
-fn demands(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Demand> {
+fn demands(disks: &UsableSpace, drafts: &[AccountDraft], held: &BTreeMap<NodeId, u64>) -> Vec<Demand> {
     let taken: f64 = drafts.iter().map(|draft| draft.account.taken_bytes as f64).sum();
     // The bytes outside the usable space are not charged. They are credited to those whose data is spread least evenly.
-    let uneven = |draft: &Draft| disks.uneven(&draft.spread) + EVEN_WEIGHT * draft.account.taken_bytes as f64;
-    let uncharged_fraction = disks.beside_room(taken, held) / drafts.iter().map(uneven).sum::<f64>().max(1.0);
-    let charged = |draft: &Draft| (draft.account.taken_bytes as f64 - uncharged_fraction * uneven(draft)).max(0.0);
+    let uneven =
+        |draft: &AccountDraft| disks.uneven(&draft.bytes_by_node) + EVEN_WEIGHT * draft.account.taken_bytes as f64;
+    let uncharged_fraction = disks.bytes_outside(taken, held) / drafts.iter().map(uneven).sum::<f64>().max(1.0);
+    let charged =
+        |draft: &AccountDraft| (draft.account.taken_bytes as f64 - uncharged_fraction * uneven(draft)).max(0.0);
     drafts.iter().zip(shares(disks, drafts)).map(|(draft, share)| Demand { share, charged: charged(draft) }).collect()
 }
 
@@ -141,18 +143,18 @@ fn demands(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec
 ///
 /// Silent nodes are assumed to hold a minimum, so that bytes outside the usable space keep counting as such. That
 /// minimum is not charged either, because repair may already have rebuilt it on the other nodes.
-fn surely_charged(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<f64> {
+fn surely_charged(disks: &UsableSpace, drafts: &[AccountDraft], held: &BTreeMap<NodeId, u64>) -> Vec<f64> {
     if disks.are_sampled() {
         return demands(disks, drafts, held).iter().map(|demand| demand.charged).collect();
     }
     let mut drafts = drafts.to_vec();
     let mut all_held = held.clone();
     let mut guesses = Vec::new();
-    for Draft { account, spread, .. } in &mut drafts {
-        let reported = spread.values().copied().fold(0, u64::saturating_add);
+    for AccountDraft { account, bytes_by_node, .. } in &mut drafts {
+        let reported = bytes_by_node.values().copied().fold(0, u64::saturating_add);
         let mut least = reported;
-        for (node, bytes) in disks.least_on_silent(spread, held) {
-            spread.insert(node, bytes);
+        for (node, bytes) in disks.least_on_silent(bytes_by_node, held) {
+            bytes_by_node.insert(node, bytes);
             let sum = all_held.entry(node).or_default();
             *sum = sum.saturating_add(bytes);
             least = least.saturating_add(bytes);
@@ -165,17 +167,17 @@ fn surely_charged(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>)
 }
 
 /// Computes the limits of these drafts, in their order. `held` has the total bytes on each node that has reported.
-fn compute_limits(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Account> {
+fn compute_limits(disks: &UsableSpace, drafts: &[AccountDraft], held: &BTreeMap<NodeId, u64>) -> Vec<MemberAccount> {
     let demands = demands(disks, drafts, held);
     let sum = |figure: &dyn Fn(&Demand) -> f64| demands.iter().map(figure).sum::<f64>();
-    let room = disks.room() as f64;
+    let room = disks.total() as f64;
     // A lone founder may fill half of their node. The other half is for the first friend.
-    let lendable = if disks.awaits_friends() { room } else { disks.part * room };
+    let lendable = if disks.awaits_friends() { room } else { disks.shared_fraction * room };
     let unlent = lendable.min(MAX_ALLOCATED_FRACTION * room) - sum(&|it| it.charged.max(it.share.unwrap_or(0.0)));
     let until_threshold = LENDING_THRESHOLD * lendable - sum(&|it| it.charged);
     let contributions = disks.contributions();
 
-    let account = |((draft, demand), surely_charged): ((&Draft, &Demand), f64)| {
+    let account = |((draft, demand), surely_charged): ((&AccountDraft, &Demand), f64)| {
         let mut account = draft.account.clone();
         let taken = account.taken_bytes as f64;
         account.given_bytes = draft.zone.as_deref().and_then(|zone| contributions.get(zone)).map_or(0, |it| it.given);
@@ -184,14 +186,14 @@ fn compute_limits(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>)
             account.share_bytes = Some(share as u64);
             // A loan must not cut into any share, so it still counts half of what silent nodes are guessed to hold.
             let guessed =
-                draft.spread.values().fold(account.taken_bytes, |left, reported| left.saturating_sub(*reported));
+                draft.bytes_by_node.values().fold(account.taken_bytes, |left, reported| left.saturating_sub(*reported));
             let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 / 2.0 };
             let left = (share - surely_charged).max(borrowing - demand.charged + forgiven);
             account.allowed_bytes = Some((taken + left) as u64);
         }
         if let Some(allowed) = account.allowed_bytes {
-            let days = (allowed as f64 - taken) / draft.daily;
-            let is_near = draft.daily > 0.0 && (0.0..WARNING_DAYS).contains(&days);
+            let days = (allowed as f64 - taken) / draft.daily_growth;
+            let is_near = draft.daily_growth > 0.0 && (0.0..WARNING_DAYS).contains(&days);
             account.days_left = is_near.then(|| days.ceil() as u64);
         }
         account
@@ -200,15 +202,19 @@ fn compute_limits(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>)
 }
 
 /// Returns the total bytes on each node that has sent a report.
-pub(crate) fn held(reports: &[(NodeId, &Books)]) -> BTreeMap<NodeId, u64> {
-    let sum = |reports: &Books| reports.taken.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add);
+pub(crate) fn held(reports: &[(NodeId, &UsageReport)]) -> BTreeMap<NodeId, u64> {
+    let sum = |reports: &UsageReport| reports.taken.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add);
     reports.iter().map(|(node, reports)| (*node, sum(reports))).collect()
 }
 
 impl Shares {
     /// Computes all accounts. Nodes without a usage report are assumed to hold as much as the others.
-    pub fn of<'a>(table: &MemberTable, disks: &Disks, reports: impl IntoIterator<Item = (NodeId, &'a Books)>) -> Self {
-        let reports: Vec<_> = reports.into_iter().take(BOOKS_READ).collect();
+    pub fn of<'a>(
+        table: &MemberTable,
+        disks: &UsableSpace,
+        reports: impl IntoIterator<Item = (NodeId, &'a UsageReport)>,
+    ) -> Self {
+        let reports: Vec<_> = reports.into_iter().take(MAX_USAGE_REPORTS).collect();
         if !table.admin_records().has_shares() || reports.is_empty() {
             return Self::default();
         }
@@ -227,23 +233,27 @@ impl Shares {
 
     /// Returns all accounts.
     #[must_use]
-    pub fn accounts(&self) -> &[Account] {
+    pub fn accounts(&self) -> &[MemberAccount] {
         &self.0
     }
 
     /// Returns the account that a vault belongs to.
     #[must_use]
-    pub fn of_vault(&self, vault: &VaultId) -> Option<&Account> {
+    pub fn of_vault(&self, vault: &VaultId) -> Option<&MemberAccount> {
         self.0.iter().find(|account| account.vaults.contains(vault))
     }
 }
 
 /// Groups the vaults into accounts, and adds up what the usage reports say about each.
-pub(crate) fn drafts(table: &MemberTable, disks: &Disks, reports: &[(NodeId, &Books)]) -> Vec<Draft> {
+pub(crate) fn drafts(
+    table: &MemberTable,
+    disks: &UsableSpace,
+    reports: &[(NodeId, &UsageReport)],
+) -> Vec<AccountDraft> {
     let mut taken = taken(disks, reports);
     let earning = earned(table, reports, |entry| entry.bytes.saturating_sub(entry.raised));
     let earned = earned(table, reports, |entry| entry.bytes);
-    let mut drafts: BTreeMap<(Option<&str>, Option<VaultId>), Draft> = BTreeMap::new();
+    let mut drafts: BTreeMap<(Option<&str>, Option<VaultId>), AccountDraft> = BTreeMap::new();
     for cert in table.vaults() {
         let vault = cert.vault();
         let zone = table.admin_records().owner(&cert.vault()).map(|owner| owner.zone.as_str());
@@ -251,24 +261,24 @@ pub(crate) fn drafts(table: &MemberTable, disks: &Disks, reports: &[(NodeId, &Bo
             drafts.entry((zone, (!table.admin_records().has_share(&vault)).then_some(vault))).or_insert_with(|| {
                 let name = table.admin_records().owner_name(&vault).map_or_else(|| vault.short(), String::from);
                 let allowed_bytes = Some(cert.quota()).filter(|quota| *quota > 0);
-                Draft {
-                    account: Account { name, allowed_bytes, ..Account::default() },
+                AccountDraft {
+                    account: MemberAccount { name, allowed_bytes, ..MemberAccount::default() },
                     zone: zone.map(String::from),
                     has_share: table.admin_records().has_share(&vault),
-                    earned: zone.and_then(|zone| earned.get(&member_mark(zone))).map(|bytes| *bytes as f64),
-                    earning: zone.and_then(|zone| earning.get(&member_mark(zone))).map(|bytes| *bytes as f64),
-                    ..Draft::default()
+                    earned: zone.and_then(|zone| earned.get(&member_hash(zone))).map(|bytes| *bytes as f64),
+                    earning: zone.and_then(|zone| earning.get(&member_hash(zone))).map(|bytes| *bytes as f64),
+                    ..AccountDraft::default()
                 }
             });
-        draft.is_active |= !table.vault_states().ends(&vault);
-        let VaultUsage { bytes, daily, by_node } = taken.remove(&long_mark(&vault)).unwrap_or_default();
+        draft.is_active |= !table.vault_states().has_ended(&vault);
+        let VaultUsage { bytes, daily, by_node } = taken.remove(&vault_prefix(&vault)).unwrap_or_default();
         for (node, usage) in by_node {
-            let sum = draft.spread.entry(node).or_default();
+            let sum = draft.bytes_by_node.entry(node).or_default();
             *sum = sum.saturating_add(usage.bytes);
         }
         draft.account.vaults.push(vault);
         draft.account.taken_bytes = draft.account.taken_bytes.saturating_add(bytes);
-        draft.daily += daily;
+        draft.daily_growth += daily;
     }
     drafts.into_values().collect()
 }
@@ -288,7 +298,7 @@ struct UsageOnNode {
 }
 
 /// Returns the usage of each vault, keyed by the prefix of its id.
-fn taken(disks: &Disks, reports: &[(NodeId, &Books)]) -> BTreeMap<u64, VaultUsage> {
+fn taken(disks: &UsableSpace, reports: &[(NodeId, &UsageReport)]) -> BTreeMap<u64, VaultUsage> {
     let mut by_vault: BTreeMap<u64, BTreeMap<NodeId, UsageOnNode>> = BTreeMap::new();
     for (node, report) in reports {
         for entry in report.taken.iter().take(VAULTS_LIMIT) {
@@ -301,7 +311,9 @@ fn taken(disks: &Disks, reports: &[(NodeId, &Books)]) -> BTreeMap<u64, VaultUsag
 
     let add_up = |by_node: BTreeMap<NodeId, UsageOnNode>| {
         let sum = |figure: fn(&UsageOnNode) -> u64| {
-            disks.sum(&Vec::from_iter(reports.iter().map(|(node, _)| (*node, by_node.get(node).map_or(0, figure)))))
+            disks.estimate_total(&Vec::from_iter(
+                reports.iter().map(|(node, _)| (*node, by_node.get(node).map_or(0, figure))),
+            ))
         };
         let grown = sum(|usage| usage.daily.max(0).unsigned_abs());
         let shrunk = sum(|usage| usage.daily.min(0).unsigned_abs());
@@ -311,10 +323,10 @@ fn taken(disks: &Disks, reports: &[(NodeId, &Books)]) -> BTreeMap<u64, VaultUsag
 }
 
 /// Returns what each member has earned: the median of what the other members' nodes report.
-fn earned(table: &MemberTable, reports: &[(NodeId, &Books)], figure: fn(&Earned) -> u64) -> BTreeMap<u64, u64> {
+fn earned(table: &MemberTable, reports: &[(NodeId, &UsageReport)], figure: fn(&Earned) -> u64) -> BTreeMap<u64, u64> {
     let mut reported: BTreeMap<u64, BTreeMap<NodeId, u64>> = BTreeMap::new();
     for (node, reports) in reports {
-        let own = table.record(node).map(|record| member_mark(record.cert.zone()));
+        let own = table.record(node).map(|record| member_hash(record.cert.zone()));
         for entry in reports.earned.iter().take(VAULTS_LIMIT).filter(|entry| Some(entry.member) != own) {
             reported.entry(entry.member).or_default().insert(*node, figure(entry));
         }

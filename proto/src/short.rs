@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use crate::human::{Span, rough};
-use crate::wire::Short;
-pub use crate::wire::short::Reason;
+use crate::human::{Span, format_size};
+use crate::wire::Shortfall;
+pub use crate::wire::shortfall::Reason;
 
 impl Reason {
     /// All known reasons. Those that need an operator's action come first.
@@ -38,10 +38,10 @@ impl Reason {
     }
 }
 
-impl Short {
+impl Shortfall {
     /// Returns a sentence with the number of stripes, their problem and the remedy.
     #[must_use]
-    pub fn told(&self) -> String {
+    pub fn message(&self) -> String {
         format!("{} {}", self.stripes, self.predicate())
     }
 
@@ -94,8 +94,8 @@ impl Short {
 
 /// Describes the bytes that a node holds beyond its capacity. `left_ms` is `u64::MAX` if no other node takes them.
 #[must_use]
-pub fn excess_told(bytes: u64, left_ms: u64) -> String {
-    let much = format!("{} more than it offers", rough(bytes));
+pub fn excess_message(bytes: u64, left_ms: u64) -> String {
+    let much = format!("{} more than it offers", format_size(bytes));
     match left_ms {
         u64::MAX => format!("{much}, and no other node takes it: offer more space, or add nodes"),
         _ => format!("{much}: others take it over, in about {}", minutes(left_ms)),
@@ -109,8 +109,8 @@ fn minutes(ms: u64) -> Span {
 
 /// Sums the reports of several nodes by reason, in the order of [`Reason::ALL`].
 #[must_use]
-pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Short>) -> Vec<Short> {
-    let mut sums: Vec<Short> = Vec::new();
+pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Shortfall>) -> Vec<Shortfall> {
+    let mut sums: Vec<Shortfall> = Vec::new();
     for part in parts.into_iter().filter(|part| part.stripes > 0) {
         match sums.iter_mut().find(|sum| sum.reason() == part.reason()) {
             Some(sum) => {
@@ -119,7 +119,7 @@ pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Short>) -> Vec<Short> {
                 sum.wait_ms = sum.wait_ms.min(part.wait_ms);
             }
             // A reason from a newer version becomes `Unknown`.
-            None => sums.push(Short { reason: part.reason().into(), ..*part }),
+            None => sums.push(Shortfall { reason: part.reason().into(), ..*part }),
         }
     }
     sums.sort_by_key(|sum| Reason::ALL.iter().position(|reason| *reason == sum.reason()));
@@ -130,33 +130,33 @@ pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Short>) -> Vec<Short> {
 mod tests {
     use super::*;
 
-    fn short(reason: Reason, stripes: u64, wait_ms: u64) -> Short {
-        Short { reason: reason.into(), stripes, bytes: 10 * stripes, wait_ms }
+    fn short(reason: Reason, stripes: u64, wait_ms: u64) -> Shortfall {
+        Shortfall { reason: reason.into(), stripes, bytes: 10 * stripes, wait_ms }
     }
 
     #[test]
     fn every_reason_has_a_name_and_words_that_say_what_to_do() {
         for reason in Reason::ALL {
             assert_eq!(reason.name(), reason.as_str_name().to_ascii_lowercase());
-            let told = short(reason, 3, 0).told();
+            let told = short(reason, 3, 0).message();
             assert!(told.starts_with("3 ") && (reason == Reason::Repairing || told.contains(": ")), "{told}");
         }
-        assert_eq!(short(Reason::Repairing, 1, 0).told(), "1 is being repaired");
-        assert!(short(Reason::TooFewShards, 1, 0).told().contains("If all are up, 'potluck check'"));
+        assert_eq!(short(Reason::Repairing, 1, 0).message(), "1 is being repaired");
+        assert!(short(Reason::TooFewShards, 1, 0).message().contains("If all are up, 'potluck check'"));
         let two_days = 2 * 86_400_000 - 5;
         let told = "1 waits for nodes that may come back: if they do not, repair begins in 2d";
-        assert_eq!(short(Reason::Away, 1, two_days).told(), told);
+        assert_eq!(short(Reason::Away, 1, two_days).message(), told);
     }
 
     #[test]
     fn an_excess_is_described_with_its_duration_or_a_remedy() {
-        assert_eq!(excess_told(5_000_000, 61_000), "5 MB more than it offers: others take it over, in about 2m");
-        assert!(excess_told(5 << 20, u64::MAX).ends_with("no other node takes it: offer more space, or add nodes"));
+        assert_eq!(excess_message(5_000_000, 61_000), "5 MB more than it offers: others take it over, in about 2m");
+        assert!(excess_message(5 << 20, u64::MAX).ends_with("no other node takes it: offer more space, or add nodes"));
     }
 
     #[test]
     fn reports_are_summed_by_reason_with_urgent_ones_first() {
-        let newer = Short { reason: 99, ..short(Reason::Unknown, 1, 0) };
+        let newer = Shortfall { reason: 99, ..short(Reason::Unknown, 1, 0) };
         let told = [
             short(Reason::Away, 2, 700),
             short(Reason::Repairing, 5, 0),

@@ -3,20 +3,25 @@
 use bytes::Bytes;
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
-use crate::key::{Context, PublicKey, SIGNATURE_LEN, SecretKey};
+use crate::key::{PublicKey, SIGNATURE_LEN, SecretKey, SignatureContext};
 
 /// The longest certificate or other signed record, in bytes.
 pub const CERT_LIMIT: usize = 1024;
 
 /// Appends `signer`'s signature over all that `encoder` holds.
-pub(crate) fn seal(mut encoder: Encoder, context: Context, signer: &SecretKey) -> Bytes {
+pub(crate) fn seal(mut encoder: Encoder, context: SignatureContext, signer: &SecretKey) -> Bytes {
     let signature = signer.sign(context, encoder.as_slice());
     encoder.raw(&signature);
     encoder.into_bytes().into()
 }
 
 /// Verifies that `bytes` end with `signer`'s signature over the rest.
-pub(crate) fn check(bytes: &[u8], context: Context, signer: PublicKey, what: &'static str) -> Result<(), DecodeError> {
+pub(crate) fn check(
+    bytes: &[u8],
+    context: SignatureContext,
+    signer: PublicKey,
+    what: &'static str,
+) -> Result<(), DecodeError> {
     let split = bytes.len().checked_sub(SIGNATURE_LEN).ok_or(DecodeError::Truncated {
         field: "signature",
         needed: SIGNATURE_LEN,

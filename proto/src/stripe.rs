@@ -9,7 +9,7 @@ use std::str::FromStr;
 use crate::cert::{DeviceCert, Rights};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{Digest, StripeId, VaultId};
-use crate::key::{Context, SIGNATURE_LEN, SecretKey};
+use crate::key::{SIGNATURE_LEN, SecretKey, SignatureContext};
 use crate::text::{bare, excerpt};
 
 /// The most data in a stripe, in bytes: 16 MiB.
@@ -22,7 +22,7 @@ pub const SHARD_ALIGN: usize = 64;
 pub const SHARDS_LIMIT: usize = 128;
 
 /// Newest format version of a stripe header.
-pub const HEADER_VERSION: u16 = 1;
+pub(crate) const HEADER_VERSION: u16 = 1;
 
 /// `k` data shards and `m` parity shards: any `k` of `n = k + m` give the data back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -170,7 +170,7 @@ impl StripeHeader {
     /// Signs the header with the device key that its certificate names.
     #[must_use]
     pub fn sign(self, device: &SecretKey) -> SignedHeader {
-        let bytes = crate::signed::seal(self.encode_unsigned(), Context::StripeHeader, device);
+        let bytes = crate::signed::seal(self.encode_unsigned(), SignatureContext::StripeHeader, device);
         let id = StripeId(*blake3::hash(&bytes).as_bytes());
         SignedHeader { header: self, bytes, id }
     }
@@ -188,7 +188,7 @@ impl SignedHeader {
     /// certificate by its vault, its right to write, and the signature.
     pub fn decode(bytes: bytes::Bytes) -> Result<Self, DecodeError> {
         let header = StripeHeader::read(&bytes, DeviceCert::decode)?;
-        crate::signed::check(&bytes, Context::StripeHeader, header.device.device().into(), "stripe header")?;
+        crate::signed::check(&bytes, SignatureContext::StripeHeader, header.device.device().into(), "stripe header")?;
         let id = StripeId(*blake3::hash(&bytes).as_bytes());
         Ok(Self { header, bytes, id })
     }
@@ -199,7 +199,7 @@ impl SignedHeader {
         if blake3::hash(&bytes).as_bytes() != id.as_bytes() {
             return Err(DecodeError::Invalid { field: "stripe header", why: "does not match the stripe id" });
         }
-        let header = StripeHeader::read(&bytes, DeviceCert::decode_signed_elsewhere)?;
+        let header = StripeHeader::read(&bytes, DeviceCert::decode_unverified)?;
         Ok(Self { header, bytes, id: *id })
     }
 

@@ -101,7 +101,7 @@ pub enum TextError {
     #[error(transparent)]
     Read(#[from] io::Error),
     /// It has more bytes than this limit.
-    #[error("it is longer than {}: is it the right file?", rough(*.0))]
+    #[error("it is longer than {}: is it the right file?", format_size(*.0))]
     TooLong(u64),
     /// This line has a NUL.
     #[error("line {0} has a NUL byte, so this is not plain text: save it as text in UTF-8")]
@@ -269,7 +269,7 @@ pub fn plain(text: &str) -> Zeroizing<String> {
 
 /// Expands a leading `~`, `$HOME` or `${HOME}` to `home`. No shell does that for paths inside a file.
 #[must_use]
-pub fn in_home(path: &Path, home: Option<&Path>) -> PathBuf {
+pub fn expand_home(path: &Path, home: Option<&Path>) -> PathBuf {
     let below = ["~", "$HOME", "${HOME}"].iter().find_map(|word| path.strip_prefix(word).ok());
     match home.zip(below) {
         Some((home, below)) => home.components().chain(below.components()).collect(),
@@ -319,7 +319,7 @@ fn token_starts<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = usiz
 
 /// Rounds a size for messages, in powers of 1000 as disks are sold: `17 B`, `1.5 kB`, `256 MB`.
 #[must_use]
-pub fn rough(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 1000 {
         return format!("{bytes} B");
@@ -366,7 +366,7 @@ pub fn shortened(message: &str) -> String {
 
 /// Formats a parser's error at byte `offset`, with the number and the beginning of that line.
 #[must_use]
-pub fn complaint(text: &str, offset: Option<usize>, message: &str) -> String {
+pub fn format_parse_error(text: &str, offset: Option<usize>, message: &str) -> String {
     let message = shortened(message.trim());
     let Some(before) = offset.and_then(|offset| text.as_bytes().get(..offset)) else { return message };
     let number = line_after(before);

@@ -10,24 +10,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::promise::Promise;
+pub use self::promise::RankPromise;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::VaultId;
-use crate::key::{Context, SIGNATURE_LEN, SecretKey};
+use crate::key::{SIGNATURE_LEN, SecretKey, SignatureContext};
 use crate::signed::{check, seal};
 
 /// The newest format version of a vault policy.
-pub const VAULT_POLICY_VERSION: u16 = 1;
+pub(crate) const VAULT_POLICY_VERSION: u16 = 1;
 
 /// The deletion grace period of a vault whose owner has chosen none: 30 days.
 pub const DEFAULT_DELAY: Duration = Duration::from_secs(30 * 86_400);
 
-/// Longest [`Terms::keys`], in bytes: enough for some hundred devices.
-pub const KEYS_LIMIT: usize = 128 << 10;
+/// Longest [`PolicyTerms::keys`], in bytes: enough for some hundred devices.
+pub(crate) const KEYS_LIMIT: usize = 128 << 10;
 
 /// The content of a vault policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Terms {
+pub struct PolicyTerms {
     /// The sequence number, from 1.
     pub number: u32,
     /// The epoch of the keys for new data, from 1.
@@ -35,7 +35,7 @@ pub struct Terms {
     /// The deletion grace period: how long live sets must have omitted a stripe before it is deleted. Whole seconds.
     pub delay: Duration,
     /// Live sets up to this number take effect without the grace period.
-    pub freed: u64,
+    pub exempt_up_to: u64,
     /// The devices, and the epoch's key for each. Nodes cannot read it.
     pub keys: Bytes,
 }
@@ -44,11 +44,11 @@ pub struct Terms {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultPolicy {
     vault: VaultId,
-    terms: Terms,
+    terms: PolicyTerms,
     bytes: Bytes,
 }
 
-impl Terms {
+impl PolicyTerms {
     /// Returns the number that a first policy must exceed, so that it allows the live set that its vault has reached.
     #[must_use]
     pub fn number_for(live_set: u64) -> u32 {
@@ -63,8 +63,8 @@ impl Terms {
             .raw(VaultId::from(vault.public()).as_bytes())
             .u32(self.number)
             .u16(self.epoch);
-        encoder.u64(self.delay.as_secs()).u64(self.freed).bytes(&self.keys);
-        VaultPolicy::decode(&seal(encoder, Context::VaultPolicy, vault))
+        encoder.u64(self.delay.as_secs()).u64(self.exempt_up_to).bytes(&self.keys);
+        VaultPolicy::decode(&seal(encoder, SignatureContext::VaultPolicy, vault))
     }
 }
 
@@ -77,15 +77,19 @@ impl VaultPolicy {
         let number = decoder.u32("number")?;
         let epoch = decoder.u16("epoch")?;
         let delay = Duration::from_secs(decoder.u64("delay")?);
-        let freed = decoder.u64("freed")?;
+        let exempt_up_to = decoder.u64("freed")?;
         let keys = Bytes::copy_from_slice(decoder.bytes("keys", KEYS_LIMIT)?);
         decoder.raw("signature", SIGNATURE_LEN)?;
         decoder.finish()?;
         if number == 0 || epoch == 0 {
             return Err(DecodeError::Invalid { field: "charter", why: "without a number or an epoch" });
         }
-        check(bytes, Context::VaultPolicy, vault.into(), "charter")?;
-        Ok(Self { vault, terms: Terms { number, epoch, delay, freed, keys }, bytes: Bytes::copy_from_slice(bytes) })
+        check(bytes, SignatureContext::VaultPolicy, vault.into(), "charter")?;
+        Ok(Self {
+            vault,
+            terms: PolicyTerms { number, epoch, delay, exempt_up_to, keys },
+            bytes: Bytes::copy_from_slice(bytes),
+        })
     }
 
     /// Returns the vault that the policy is for.
@@ -114,9 +118,9 @@ impl VaultPolicy {
 }
 
 impl std::ops::Deref for VaultPolicy {
-    type Target = Terms;
+    type Target = PolicyTerms;
 
-    fn deref(&self) -> &Terms {
+    fn deref(&self) -> &PolicyTerms {
         &self.terms
     }
 }
@@ -128,8 +132,8 @@ mod tests {
     use crate::member::MemberTable;
     use crate::wire;
 
-    fn vault_policy(number: u32, epoch: u16, freed: u64) -> VaultPolicy {
-        let terms = Terms { number, epoch, delay: DEFAULT_DELAY, freed, keys: "keys".into() };
+    fn vault_policy(number: u32, epoch: u16, exempt_up_to: u64) -> VaultPolicy {
+        let terms = PolicyTerms { number, epoch, delay: DEFAULT_DELAY, exempt_up_to, keys: "keys".into() };
         terms.sign(&SecretKey::from_seed(&[1; 32])).unwrap()
     }
 
@@ -153,7 +157,7 @@ mod tests {
             let vault_policies = all.iter().map(|it| it.as_bytes().clone()).collect();
             let news = wire::Table { vault_policies, ..Default::default() };
             let mut table = MemberTable::new(cluster.public().into());
-            assert_eq!(table.merge(&news).news, 0, "the vault is unknown");
+            assert_eq!(table.merge(&news).added, 0, "the vault is unknown");
             table.add_vault(VaultCert::issue(&cluster, all[0].vault(), 0, 0));
             table.merge(&news);
             assert_eq!(table.vault_states().vault_policy(&all[0].vault()).unwrap().epoch, 2);

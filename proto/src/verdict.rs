@@ -19,20 +19,20 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use self::cluster::Cluster;
+use self::cluster::ClusterFacts;
 use self::findings::Findings;
-pub use self::members::{Member, State, VaultUse};
+pub use self::members::{MemberState, MemberSummary, VaultUsageSummary};
 pub use self::quorums::MissingQuorum;
-pub use self::stripes::{SPARES, Stripes};
-pub use self::wording::{Advice, Cure, Wording};
+pub use self::stripes::{SPARE_BUCKETS, StripeTotals};
+pub use self::wording::{VerdictAdvice, VerdictRemedy, VerdictText};
 use self::words::{Reader, ReadingPlace};
 use crate::id::{NodeId, VaultId};
-use crate::member::{MemberTable, Standing};
+use crate::member::{MemberStatus, MemberTable};
 use crate::ring::Ring;
 use crate::wire::StatusReply;
 
 /// The advice for when nodes that are switched on do not reach each other.
-pub const CUT_OFF: &str = "If they are switched on, a firewall may block UDP, or the open machine has a new address: \
+pub const CUT_OFF_ADVICE: &str = "If they are switched on, a firewall may block UDP, or the open machine has a new address: \
                            then run 'potluck node meet NEW-ADDRESS' on any one of the other machines";
 
 /// The most vaults in one list of a status reply.
@@ -41,7 +41,7 @@ pub const VAULTS_LIMIT: usize = 1024;
 /// Whether the data is safe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Answer {
+pub enum SafetyAnswer {
     /// Everything can be read, even if one more node fails.
     Yes,
     /// No data is known to be unreadable, but somebody should act.
@@ -52,7 +52,7 @@ pub enum Answer {
     Unknown,
 }
 
-impl Answer {
+impl SafetyAnswer {
     /// All answers.
     pub const ALL: [Self; 4] = [Self::Yes, Self::Careful, Self::No, Self::Unknown];
 
@@ -72,7 +72,7 @@ impl Answer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     /// The answer.
-    pub answer: Answer,
+    pub answer: SafetyAnswer,
     /// The answer and its reason, in whole sentences.
     pub text: String,
     /// What to do, if anything.
@@ -90,13 +90,13 @@ impl Verdict {
     pub fn pending(reason: &str) -> Self {
         let text = format!("Not known yet: {reason}.");
         let advice = Some("Ask again in a moment.".into());
-        Self { answer: Answer::Unknown, text, advice, may_fail: None, counting: true }
+        Self { answer: SafetyAnswer::Unknown, text, advice, may_fail: None, counting: true }
     }
 }
 
 /// The verdict on a whole cluster, with the figures that `status` shows beside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Overview {
+pub struct ClusterOverview {
     /// Whether the data is safe.
     pub verdict: Verdict,
     /// Whether more than half of the ring has answered.
@@ -110,39 +110,40 @@ pub struct Overview {
     /// The bytes of data that cannot be read.
     pub unreadable_bytes: u64,
     /// The stripes by condition, and the work of repair.
-    pub stripes: Stripes,
+    pub stripes: StripeTotals,
     /// The usage of every vault. Only nodes receive the figures that it is computed from.
-    pub vaults: Vec<VaultUse>,
+    pub vaults: Vec<VaultUsageSummary>,
     /// The members, and the lost nodes without a successor, ordered by zone and label.
-    pub members: Vec<Member>,
+    pub members: Vec<MemberSummary>,
 }
 
 /// Everything that a node shows about its cluster, computed in one pass.
-pub struct ClusterJudgement {
-    /// As [`Overview::of`].
-    pub overview: Overview,
+pub struct ClusterAssessment {
+    /// As [`ClusterOverview::of`].
+    pub overview: ClusterOverview,
     /// The verdict on each vault.
     pub by_vault: BTreeMap<VaultId, Verdict>,
     /// How many vaults can save no backup, because too few of their head replicas answer.
     pub vaults_without_quorum: usize,
 }
 
-impl ClusterJudgement {
-    /// Takes the arguments of [`Overview::of`], and the table's ring. Also returns the verdict for the dashboard.
+impl ClusterAssessment {
+    /// Takes the arguments of [`ClusterOverview::of`], and the table's ring. Also returns the verdict for the
+    /// dashboard.
     #[must_use]
-    pub fn with_wording<'a>(
+    pub fn new<'a>(
         table: &MemberTable,
         ring: &Ring,
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
         narrowest: Option<usize>,
-    ) -> (Self, Wording) {
-        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+    ) -> (Self, VerdictText) {
+        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
         let findings = cluster.by_vault(Some(ring));
         let by_vault = findings.iter().map(|(vault, worst)| (*vault, words::verdict(&cluster, worst))).collect();
         let worst = Findings::worst(findings.into_values());
         let vaults_without_quorum = worst.without_quorum.len();
         let wording = words::wording(&cluster, &worst, Reader { owns: false, place: ReadingPlace::Dashboard });
-        (Self { overview: Overview::with(cluster, worst), by_vault, vaults_without_quorum }, wording)
+        (Self { overview: ClusterOverview::with(cluster, worst), by_vault, vaults_without_quorum }, wording)
     }
 }
 
@@ -150,13 +151,13 @@ impl ClusterJudgement {
 #[derive(Debug, Clone)]
 pub struct MemberVerdict {
     /// The text for the terminal, which may name commands and ids.
-    pub at_terminal: Wording,
+    pub at_terminal: VerdictText,
     /// The text for the web UI, which names neither.
-    pub on_page: Wording,
+    pub on_page: VerdictText,
 }
 
 impl MemberVerdict {
-    /// Takes the arguments of [`Overview::for_owner`].
+    /// Takes the arguments of [`ClusterOverview::for_owner`].
     #[must_use]
     pub fn of<'a>(
         table: &MemberTable,
@@ -164,7 +165,7 @@ impl MemberVerdict {
         narrowest: Option<usize>,
         vault: VaultId,
     ) -> Self {
-        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
         let mut findings = cluster.by_vault(None);
         let own = findings.remove(&vault);
         let owns = own.is_some();
@@ -179,7 +180,7 @@ impl MemberVerdict {
 /// The status replies of the members that have answered.
 type Replies<'a> = BTreeMap<NodeId, &'a StatusReply>;
 
-impl Overview {
+impl ClusterOverview {
     /// Assesses a cluster. A member without a reply counts as *silent*. `narrowest` is the smallest number of shards
     /// that the caller knows a stripe to have; such a stripe may lie on silent members alone.
     #[must_use]
@@ -188,19 +189,19 @@ impl Overview {
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
         narrowest: Option<usize>,
     ) -> Self {
-        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
         let worst = Findings::worst(cluster.by_vault(None).into_values());
         Self::with(cluster, worst)
     }
 
-    fn with(cluster: Cluster<'_>, worst: Findings) -> Self {
-        let present = || cluster.members.iter().filter(|member| member.state != State::Lost);
+    fn with(cluster: ClusterFacts<'_>, worst: Findings) -> Self {
+        let present = || cluster.members.iter().filter(|member| member.state != MemberState::Lost);
         Self {
             verdict: words::verdict(&cluster, &worst),
             majority: cluster.majority,
             capacity_bytes: total(present().map(|member| member.capacity_bytes)),
             used_bytes: total(present().map(|member| member.used_bytes)),
-            at_risk_bytes: if cluster.is_thin(&worst) { worst.weakest.bytes } else { 0 },
+            at_risk_bytes: if cluster.is_at_risk(&worst) { worst.weakest.bytes } else { 0 },
             unreadable_bytes: worst.unreadable.map_or(0, |amount| amount.bytes),
             vaults: members::vaults(cluster.table, &cluster.replies, &cluster.members),
             stripes: cluster.stripes,
@@ -216,7 +217,7 @@ impl Overview {
         narrowest: Option<usize>,
         vault: VaultId,
     ) -> Option<Verdict> {
-        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
         let findings = cluster.by_vault(None).remove(&vault)?;
         Some(words::wording(&cluster, &findings, Reader { owns: true, place: ReadingPlace::Terminal }).into())
     }
@@ -224,23 +225,23 @@ impl Overview {
 
 /// Drops the replies of nodes that are not members.
 fn members_among<'a>(table: &MemberTable, replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>) -> Replies<'a> {
-    replies.into_iter().filter(|(node, _)| table.standing(node) == Some(Standing::Member)).collect()
+    replies.into_iter().filter(|(node, _)| table.status(node) == Some(MemberStatus::Member)).collect()
 }
 
 /// Returns the first four bytes of an id, by which `Margin` and `Stall` name nodes and vaults.
 #[must_use]
-pub fn mark(id: &[u8]) -> u32 {
+pub fn short_id_prefix(id: &[u8]) -> u32 {
     id.first_chunk().copied().map_or(0, u32::from_le_bytes)
 }
 
 /// Returns the first eight bytes of a vault's id, by which reports name it. That is too long for another to imitate.
 #[must_use]
-pub fn long_mark(vault: &VaultId) -> u64 {
-    first_eight(&vault.0)
+pub fn vault_prefix(vault: &VaultId) -> u64 {
+    id_prefix(&vault.0)
 }
 
 /// Returns the first eight bytes of an id, by which a count names nodes and vaults.
-fn first_eight(id: &[u8]) -> u64 {
+fn id_prefix(id: &[u8]) -> u64 {
     id.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 

@@ -8,18 +8,18 @@ use bytes::Bytes;
 
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId};
-use crate::key::{Context, SecretKey};
+use crate::key::{SecretKey, SignatureContext};
 use crate::signed::{check, seal, signed_part};
 
 /// The newest format version of a vote.
-pub const VOTE_VERSION: u16 = 1;
+pub(crate) const VOTE_VERSION: u16 = 1;
 
 /// The most witnesses of a node.
 pub const WITNESSES: usize = 15;
 
 /// One witness's vote that a node is lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Vote {
+pub struct LossVote {
     cluster: ClusterId,
     about: NodeId,
     generation: u64,
@@ -27,7 +27,7 @@ pub struct Vote {
     bytes: Bytes,
 }
 
-impl Vote {
+impl LossVote {
     /// Signs, with the witness's key `by`, a vote that the node `about` is lost as of its record with this generation.
     #[must_use]
     pub fn cast(cluster: ClusterId, about: NodeId, generation: u64, by: &SecretKey, issued_ms: u64) -> Self {
@@ -40,7 +40,7 @@ impl Vote {
             .u64(generation)
             .raw(witness.as_bytes())
             .u64(issued_ms);
-        Self { cluster, about, generation, by: witness, bytes: seal(encoder, Context::Vote, by) }
+        Self { cluster, about, generation, by: witness, bytes: seal(encoder, SignatureContext::Vote, by) }
     }
 
     /// Reads a vote and checks its witness' signature.
@@ -53,37 +53,37 @@ impl Vote {
         let by: NodeId = decoder.id("witness")?;
         decoder.u64("issued")?;
         decoder.finish()?;
-        check(bytes, Context::Vote, by.into(), "vote")?;
+        check(bytes, SignatureContext::Vote, by.into(), "vote")?;
         Ok(Self { cluster, about, generation, by, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// Returns the cluster that the vote is for.
     #[must_use]
-    pub fn cluster(&self) -> ClusterId {
+    pub(crate) fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
     /// Returns the absent node.
     #[must_use]
-    pub fn about(&self) -> NodeId {
+    pub(crate) fn about(&self) -> NodeId {
         self.about
     }
 
     /// Returns the newest generation of that node's record to which the vote applies.
     #[must_use]
-    pub fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Returns the witness that has voted.
     #[must_use]
-    pub fn by(&self) -> NodeId {
+    pub(crate) fn by(&self) -> NodeId {
         self.by
     }
 
     /// Returns the signed bytes.
     #[must_use]
-    pub fn as_bytes(&self) -> &Bytes {
+    pub(crate) fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 

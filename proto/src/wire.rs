@@ -9,15 +9,15 @@ use crate::encoding::DecodeError;
 mod messages;
 
 pub use messages::{
-    Absence, Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Count, Enroll,
+    Absence, Admin, AdminReply, Alert, AlertReply, CheckShard, CheckShardReply, Claim, Code, Count, Enroll,
     EnrollReply, Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowLiveSet, FollowLiveSetReply,
     GetShard, GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings,
     HoldingsChanged, HoldingsReply, Introduce, Introduced, KeyBundle, Knock, Knocked, LastBackup, LastBackups,
     LastBackupsReply, Loss, Margin, Members, MembersReply, Memory, Moved, OpenInvite, PastHead, ProveShard,
     ProveShardReply, PutShard, PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed,
-    ReplicaList, Reply, Request, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps,
-    StoreStatus, Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work, WriteHead,
-    admin, books, reach, reply, request, short,
+    ReplicaList, Reply, Request, Share, Shortfall, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps,
+    StoreStatus, Succeed, Summon, Summoned, Table, UsageReport, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work,
+    WriteHead, admin, reach, reply, request, shortfall, usage_report,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.
@@ -58,8 +58,9 @@ impl From<DecodeError> for Error {
 
 #[cfg(test)]
 mod tests {
-    use super::{CheckShard, Holding};
     use prost::Message;
+
+    use super::{CheckShard, Holding};
 
     #[test]
     fn the_messages_are_those_of_the_schema() {

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use potluck_engine::session::Session;
-use potluck_net::Limits;
+use potluck_net::EndpointLimits;
 use potluck_node::config::Settings;
 use potluck_node::store::ShardKey;
 use potluck_proto::human::Span;
 use potluck_proto::id::StripeId;
-use potluck_proto::member::Standing;
+use potluck_proto::member::MemberStatus;
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use rand::rngs::StdRng;
@@ -185,10 +185,10 @@ fn settings(real: bool) -> Settings {
 }
 
 /// Limits with rare keep-alives and no MTU discovery, which would otherwise dominate the cost of a run.
-fn quiet() -> Limits {
+fn quiet() -> EndpointLimits {
     let keep_alive = Duration::from_secs(50);
     let idle_timeout = Duration::from_secs(150);
-    Limits { keep_alive, idle_timeout, largest_packet: 1200, ..Limits::node() }
+    EndpointLimits { keep_alive, idle_timeout, largest_packet: 1200, ..EndpointLimits::node() }
 }
 
 struct Run {
@@ -376,7 +376,7 @@ impl Run {
         let old = std::mem::replace(&mut self.ring, ring);
         let scheme = self.churn.scheme;
         if !Arc::ptr_eq(&old, &self.ring) {
-            let homes = |ring: &Ring, stripe| ring.walk_stripe(stripe, scheme).take(scheme.n());
+            let homes = |ring: &Ring, stripe| ring.stripe_preference_list(stripe, scheme).take(scheme.n());
             for stripe in self.writer.put.keys() {
                 let before = homes(&old, stripe);
                 let new = homes(&self.ring, stripe).into_iter().filter(|home| !before.contains(home));
@@ -387,9 +387,9 @@ impl Run {
 
     /// Counts the shards of a new stripe that must move because their home was away.
     fn note_put(&mut self, stripe: &StripeId) {
-        let homes = self.ring.walk_stripe(stripe, self.churn.scheme).take(self.churn.scheme.n());
+        let homes = self.ring.stripe_preference_list(stripe, self.churn.scheme).take(self.churn.scheme.n());
         let holds = |number: &usize| {
-            homes.contains(&self.cluster.id(*number)) && !self.cluster.store(*number).held(stripe).is_empty()
+            homes.contains(&self.cluster.id(*number)) && !self.cluster.store(*number).shards_of(stripe).is_empty()
         };
         let at_home = (0..self.cluster.len()).filter(|number| self.cluster.node(*number).is_some()).filter(holds);
         self.report.misplaced += (homes.len() - at_home.count()) as u64;
@@ -471,7 +471,7 @@ impl Run {
     fn spoil(&mut self, running: &[usize]) {
         let stripes: Vec<StripeId> = self.writer.put.keys().copied().collect();
         let held =
-            |node: usize, stripe: &StripeId| self.cluster.store(node).held(stripe).first().map(|held| held.index);
+            |node: usize, stripe: &StripeId| self.cluster.store(node).shards_of(stripe).first().map(|held| held.index);
         let spare = |stripe: &&StripeId| self.reachable(stripe) > self.churn.scheme.k() + 1;
         let shards = stripes.iter().filter(spare).flat_map(|stripe| {
             running
@@ -497,7 +497,7 @@ impl Run {
         self.cluster.until("the founder notices the absence", PATIENCE, is_down).await?;
         // The others may already have voted it lost.
         let founder = self.cluster.node(0).context("the founder is away")?;
-        if founder.membership().view().table.standing(&id) != Some(Standing::Lost) {
+        if founder.membership().view().table.status(&id) != Some(MemberStatus::Lost) {
             self.cluster.declare_lost(gone).await?;
         }
         let number = self.cluster.len();
@@ -597,7 +597,7 @@ impl Run {
     /// The number of distinct shards of a stripe on running nodes.
     fn reachable(&self, stripe: &StripeId) -> usize {
         let running = (0..self.cluster.len()).filter(|number| self.cluster.node(*number).is_some());
-        let held = running.flat_map(|number| self.cluster.store(number).held(stripe));
+        let held = running.flat_map(|number| self.cluster.store(number).shards_of(stripe));
         held.map(|held| held.index).collect::<BTreeSet<_>>().len()
     }
 

@@ -9,19 +9,19 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::session::Environment;
-use potluck_net::Limits;
+use potluck_net::EndpointLimits;
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::context::running_ms;
-use potluck_node::identity::RUNNING;
+use potluck_node::identity::RUNNING_TIME_FILE;
 use potluck_node::membership::gate::OperatorGate;
-use potluck_node::membership::join::{find_again, join};
+use potluck_node::membership::join::{join, rejoin};
 use potluck_node::node::Node;
 use potluck_node::parts::{Bind, OpenStore, Parts};
 use potluck_node::store::ShardKey;
 use potluck_node::store::segments::SegmentStore;
 use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::log::segment_name;
-use potluck_node::store::segments::table::Entry;
+use potluck_node::store::segments::table::ShardEntry;
 use potluck_node::{WallClock, identity};
 use potluck_proto::blocks::{BLOCK_LEN, block_count};
 use potluck_proto::human::{Address, ByteSize, Span};
@@ -117,7 +117,7 @@ pub struct SimCluster {
     folder: tempfile::TempDir,
     slots: Vec<Slot>,
     settings: Settings,
-    limits: Limits,
+    limits: EndpointLimits,
     hosts: u16,
     disks: u64,
     /// Counts node starts. Each gets its own seed, or a restarted founder would reuse invite secrets.
@@ -142,11 +142,16 @@ pub fn quick() -> Settings {
 impl SimCluster {
     /// Founds a cluster with one node.
     pub async fn found(network: Network, seed: u64, settings: Settings) -> anyhow::Result<Self> {
-        Self::found_within(network, seed, settings, Limits::node()).await
+        Self::found_within(network, seed, settings, EndpointLimits::node()).await
     }
 
     /// Like [`SimCluster::found`], with these limits for the nodes' endpoints.
-    pub async fn found_within(network: Network, seed: u64, settings: Settings, limits: Limits) -> anyhow::Result<Self> {
+    pub async fn found_within(
+        network: Network,
+        seed: u64,
+        settings: Settings,
+        limits: EndpointLimits,
+    ) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let mut cluster = Self {
             network,
@@ -235,7 +240,7 @@ impl SimCluster {
     pub async fn tell_where_all_are(&mut self, number: usize) -> anyhow::Result<()> {
         let token = self.invite(false).await?;
         let slot = &self.slots[number];
-        find_again(&slot.folder, &token, &self.bind(slot.ip)).await?;
+        rejoin(&slot.folder, &token, &self.bind(slot.ip)).await?;
         Ok(())
     }
 
@@ -450,7 +455,7 @@ impl SimCluster {
     /// Spoils every block of a shard on a node's disk, so that nothing of it can be salvaged. False if it is not there.
     pub fn damage(&self, number: usize, key: ShardKey) -> bool {
         let entry = self.store(number).with_table(|table| table.entry(&key));
-        entry.is_some_and(|entry| (0..block_count(entry.held.len.into())).all(|row| self.damage_row(number, key, row)))
+        entry.is_some_and(|entry| (0..block_count(entry.info.len.into())).all(|row| self.damage_row(number, key, row)))
     }
 
     /// Spoils a shard's block in one row. False if the shard is not there.
@@ -464,9 +469,9 @@ impl SimCluster {
         self.flip_byte(number, key, |entry| entry.extent() / 2)
     }
 
-    fn flip_byte(&self, number: usize, key: ShardKey, offset: impl FnOnce(&Entry) -> u64) -> bool {
+    fn flip_byte(&self, number: usize, key: ShardKey, offset: impl FnOnce(&ShardEntry) -> u64) -> bool {
         let Some(entry) = self.store(number).with_table(|table| table.entry(&key)) else { return false };
-        self.slots[number].disk.damage(&segment_name(entry.place.segment), entry.place.offset + offset(&entry))
+        self.slots[number].disk.damage(&segment_name(entry.location.segment), entry.location.offset + offset(&entry))
     }
 
     /// All running nodes.
@@ -498,7 +503,7 @@ impl SimCluster {
             self.stop(number).await;
             let folder = &self.slots[number].folder;
             let running = running_ms(folder)? + by.as_millis() as u64;
-            std::fs::write(folder.join(RUNNING), running.to_le_bytes())?;
+            std::fs::write(folder.join(RUNNING_TIME_FILE), running.to_le_bytes())?;
             self.start(number).await?;
         }
         self.settled(Duration::from_secs(300)).await
@@ -553,12 +558,12 @@ impl SimCluster {
     ) -> anyhow::Result<wire::AdminReply> {
         let founder = &self.slots[number];
         let cluster_key = std::fs::read(self.slots[holder].folder.join(PAPER)).unwrap_or_default().into();
-        let (key, cert) = identity::operator(&founder.folder)?;
+        let (key, cert) = identity::read_credentials(&founder.folder)?;
         let peer = Peer { key: cert.node().into(), addresses: vec![SocketAddr::new(founder.ip, PORT)] };
         let ip = self.new_ip();
         // An operator sits at the node's machine.
         self.network.set_way(ip, self.slots[number].ip, NetConfig::perfect());
-        let endpoint = (self.bind(ip))(&key, Arc::new(OperatorGate { cert }), Limits::client())?;
+        let endpoint = (self.bind(ip))(&key, Arc::new(OperatorGate { cert }), EndpointLimits::client())?;
         let call = request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key });
         let answer = endpoint.call(&peer, call, Vec::new(), Duration::from_secs(30)).await;
         endpoint.close(Duration::from_secs(1)).await;
@@ -615,7 +620,7 @@ impl SimCluster {
                 IpAddr::V6(_) => [0; 4],
             }));
             potluck_net::Endpoint::with_socket(socket, runtime, Some(seed_of(seed, number)), key, gate, limits)
-                .inspect(|endpoint| endpoint.knock_with(network.side_door(ip)))
+                .inspect(|endpoint| endpoint.set_knock_sender(network.side_door(ip)))
         })
     }
 
@@ -626,7 +631,7 @@ impl SimCluster {
         let ips: Vec<IpAddr> = (0..ADDRESSES).map(|_| self.new_ip()).collect();
         let binds: Vec<Bind> = ips.iter().map(|ip| self.bind(*ip)).collect();
         let next = Arc::new(AtomicUsize::new(0));
-        let bind: potluck_engine::session::Bind = Arc::new(move |key, gate, limits| {
+        let bind: potluck_engine::session::BindEndpoint = Arc::new(move |key, gate, limits| {
             let turn = next.fetch_add(1, Ordering::Relaxed);
             (binds[turn % ADDRESSES])(key, gate, limits)
         });

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use potluck_proto::admin_record::{Owner, Ruling};
-use potluck_proto::advertisement::{Advertisement, Way};
+use potluck_proto::admin_record::{RecordedDecision, VaultOwner};
+use potluck_proto::advertisement::{Advertisement, Reachability};
 use potluck_proto::cert::{MemberCert, VaultCert};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberRecord, MemberTable};
@@ -13,7 +13,7 @@ use crate::sim::seed_of;
 
 /// The entries of the members with these numbers, in their run with the number `life`. Each offers 100 GB.
 #[must_use]
-pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) -> wire::Table {
+pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, start_count: u64, left: bool) -> wire::Table {
     let mut all = wire::Table::default();
     for number in numbers {
         let [key, vault] = [1, 2].map(|kind| SecretKey::from_seed(&seed_of(u64::MAX - kind, number)));
@@ -22,8 +22,8 @@ pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) ->
         let zone = format!("member-{number}");
         let record = MemberRecord {
             cert: MemberCert::issue(cluster, node, &zone, 1 << 42, 0),
-            generation: life,
-            life,
+            generation: start_count,
+            start_count,
             addresses: vec![([192, 168, 1, 2], 4701).into(), ([203, 0, 113, number as u8], 4701).into()],
             capacity: 100_000_000_000,
             left,
@@ -33,7 +33,8 @@ pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) ->
             software: potluck_node::context::SOFTWARE.into(),
         };
         let mut one = MemberTable::new(cluster.public().into());
-        let said = Advertisement { way: Way::Punched, name: zone.parse().ok(), ..Advertisement::default() };
+        let said =
+            Advertisement { reachability: Reachability::Punched, name: zone.parse().ok(), ..Advertisement::default() };
         one.add_record(record.sign(&key));
         one.add_advertisement(said.sign(one.cluster(), 1, &key));
         one.add_vault(VaultCert::issue(cluster, vault, 0, 0));
@@ -43,7 +44,10 @@ pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) ->
         all.vaults.extend(vaults);
         all.admin_records.extend(
             one.admin_records()
-                .admin_record(cluster.into(), [Ruling::Belongs(vault, Owner { zone, node: Some(node) })])
+                .sign_decisions(
+                    cluster.into(),
+                    [RecordedDecision::AssignVault(vault, VaultOwner { zone, node: Some(node) })],
+                )
                 .admin_records,
         );
     }

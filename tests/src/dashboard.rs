@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use potluck_node::metrics::{Description, Kind};
-use potluck_proto::advertisement::Way;
-use potluck_proto::verdict::State;
+use potluck_proto::advertisement::Reachability;
+use potluck_proto::verdict::MemberState;
 use serde_json::Value;
 
 /// One query of a panel, a template variable or an alert.
@@ -81,8 +81,21 @@ fn rules(kind: &str) -> Result<Vec<Query>> {
 /// The gauges on a page of `/metrics/cluster`, and the recording rules, which may have any of their labels.
 pub fn cluster_gauges(page: &str) -> Result<Vec<Description>> {
     let gauge = |name: &str, labels| Description { name: name.into(), help: String::new(), kind: Kind::Gauge, labels };
-    let states = [State::Up, State::Away, State::Lost, State::Full, State::Excluded, State::Leaving];
-    let ways = [Way::Direct, Way::Mapped, Way::Punched, Way::Relayed, Way::Nobody];
+    let states = [
+        MemberState::Up,
+        MemberState::Away,
+        MemberState::Lost,
+        MemberState::Full,
+        MemberState::Excluded,
+        MemberState::Leaving,
+    ];
+    let ways = [
+        Reachability::Direct,
+        Reachability::Mapped,
+        Reachability::Punched,
+        Reachability::Relayed,
+        Reachability::Nobody,
+    ];
     let values = |label: &str| match label {
         "state" => states.map(|state| state.name().to_string()).to_vec(),
         "reached" => ways.map(|way| way.name().to_string()).to_vec(),

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::session::{Draft, Environment, Session};
+use potluck_engine::session::{Environment, Session, SnapshotDraft};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::pack;
 use potluck_engine::vault::snapshot::Snapshot;
@@ -35,7 +35,7 @@ use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk};
 use potluck_node::store::segments::format::SegmentHeader;
 use potluck_node::store::segments::log::{segment_name, segment_number};
-use potluck_node::store::segments::{Options, SegmentStore};
+use potluck_node::store::segments::{SegmentStore, StoreOptions};
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::stripe::Scheme;
@@ -158,7 +158,7 @@ impl Family {
         let key = sheet.secret.device("the archive's author");
         let cert = DeviceCert::issue(&sheet.secret.signing(), key.public().into(), Rights::ALL, 0, 0);
         let share = SAMPLE_BYTES / (archive::bytes_of(files) * scheme.n() as u64 / scheme.k() as u64) as f64;
-        let writer = pack::Writer { cert, key, born: 0 };
+        let writer = pack::StripeSigner { cert, key, born: 0 };
         let mut archive = Archive::new(sheet.secret.keys(), writer, scheme, lists, (share, week_ms));
         let roots = archive.write(&pictures, files, SNAPSHOTS).await?;
         let notes = archive.notes(files).await?;
@@ -196,7 +196,7 @@ impl Family {
                 complete: true,
                 ..Snapshot::default()
             };
-            writer.keep(&mut Draft::after(Some(&snapshot)), snapshot, None).await?;
+            writer.save_snapshot(&mut SnapshotDraft::based_on(Some(&snapshot)), snapshot, None).await?;
         }
         Ok(writer.commit().await.map(drop)?)
     }
@@ -240,7 +240,7 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
     let ring = cluster.node(0).unwrap().membership().view().ring.clone();
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for stripe in stripes {
-        let homes = ring.walk_stripe(&stripe.id, stripe.scheme()).take(stripe.scheme().n());
+        let homes = ring.stripe_preference_list(&stripe.id, stripe.scheme()).take(stripe.scheme().n());
         homes
             .into_iter()
             .enumerate()
@@ -265,10 +265,10 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
             (segment_name(number), Arc::new(Segment::of(store, number, shards)) as Arc<dyn DiskFile>)
         });
         let disk = Spinning { written, made_up: made_up.collect(), head: head.clone() };
-        let options = Options {
+        let options = StoreOptions {
             capacity: CAPACITY,
             segment_bytes: 64 << 20,
-            fresh: store,
+            new_id: store,
             trash_ms: 0,
             clock: Arc::new(|| 0),
             threaded: false,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use potluck_node::config::Settings;
 use potluck_node::identity;
-use potluck_node::membership::invites::{Invite, Mark};
+use potluck_node::membership::invites::{Invite, InviteHash};
 use potluck_node::membership::join::join;
 use potluck_node::node::Node;
 use potluck_node::parts::{Parts, bind_udp, system_clock};
@@ -82,7 +82,7 @@ impl LocalCluster {
         self.rng.fill_bytes(&mut secret);
         let node = self.nodes[0].as_ref().context("the founder does not run")?;
         let now_s = system_clock()() / 1000;
-        node.invites().add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + VALID_S)], now_s)?;
+        node.invites().add(&[Invite::new(InviteHash::of_secret(&secret), kind, "", 0, now_s + VALID_S)], now_s)?;
         Ok(InviteToken {
             kind,
             cluster: node.identity().cert.cluster(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use potluck_net::{Answer, Caller, Gate, Role, Service};
+use potluck_net::{Caller, Gate, PeerRole, Service, ServiceResponse};
 use potluck_proto::cert::MemberCert;
 use potluck_proto::key::{PublicKey, SecretKey};
 use potluck_proto::wire::{self, reply, request};
@@ -29,8 +29,8 @@ impl Gate for Open {
         wire::Hello { member_cert: cert.as_bytes().clone(), ..Default::default() }
     }
 
-    fn admit(&self, _: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
-        Ok(Role::Node(MemberCert::decode(&hello.member_cert)?))
+    fn admit(&self, _: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
+        Ok(PeerRole::Node(MemberCert::decode(&hello.member_cert)?))
     }
 }
 
@@ -46,16 +46,16 @@ impl Service for Obliging {
         _: Caller,
         request: request::Kind,
         _: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, wire::Error>> {
+    ) -> BoxFuture<'static, Result<ServiceResponse, wire::Error>> {
         Box::pin(async move {
             match request {
                 request::Kind::PutShard(put) => {
                     if put.index > 0 {
                         sleep(Duration::from_secs(put.index.into())).await;
                     }
-                    Ok(Answer::of(reply::Kind::PutShard(wire::PutShardReply::default())))
+                    Ok(ServiceResponse::without_payload(reply::Kind::PutShard(wire::PutShardReply::default())))
                 }
-                request::Kind::GetShard(get) => Ok(Answer {
+                request::Kind::GetShard(get) => Ok(ServiceResponse {
                     reply: reply::Kind::GetShard(wire::GetShardReply::default()),
                     payload: vec![BYTES.slice(..(get.length as usize).min(BYTES.len()))],
                 }),

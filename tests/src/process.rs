@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::identity::LISTENING;
+use potluck_node::identity::LISTENING_FILE;
 use potluck_proto::human::{ByteSize, Span};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -193,7 +193,7 @@ impl Processes {
     /// # Errors
     /// As [`Processes::start`].
     pub fn start_elsewhere(&mut self, number: usize) -> Result<()> {
-        std::fs::remove_file(self.slots[number].data.join(LISTENING))?;
+        std::fs::remove_file(self.slots[number].data.join(LISTENING_FILE))?;
         self.start(number)
     }
 
@@ -379,7 +379,7 @@ impl Processes {
     /// # Errors
     /// It never ran.
     pub fn address(&self, number: usize) -> Result<SocketAddr> {
-        Ok(std::fs::read_to_string(self.slots[number].data.join(LISTENING))?.trim().parse()?)
+        Ok(std::fs::read_to_string(self.slots[number].data.join(LISTENING_FILE))?.trim().parse()?)
     }
 
     /// A path in the cluster's temporary folder.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use potluck_engine::cluster::gate::ClientGate;
-use potluck_engine::cluster::{Cluster, Parts, join};
-use potluck_net::Limits;
+use potluck_engine::cluster::{Cluster, ClusterOptions, join};
+use potluck_net::EndpointLimits;
 use potluck_node::config::Settings;
 use potluck_node::metrics::Metrics;
 use potluck_node::store::{ShardKey, ShardState};
@@ -47,22 +47,22 @@ impl Writer {
         let mut rng = StdRng::seed_from_u64(seed);
         let vault_key = SecretKey::generate(&mut rng);
         let ip = sim.new_ip();
-        let gate = std::sync::Arc::new(ClientGate::stranger(token.cluster));
-        let endpoint = (sim.bind(ip))(&vault_key, gate, Limits::client())?;
+        let gate = std::sync::Arc::new(ClientGate::anonymous(token.cluster));
+        let endpoint = (sim.bind(ip))(&vault_key, gate, EndpointLimits::client())?;
         let (cert, table) = join::redeem_vault(&endpoint, &(&token).into(), (sim.clock())()).await?;
         endpoint.close(Duration::from_secs(1)).await;
         let device_key = SecretKey::generate(&mut rng);
         let device = DeviceCert::issue(&vault_key, device_key.public().into(), Rights::ALL, 0, 0);
         let ip = sim.new_ip();
         let gate = std::sync::Arc::new(ClientGate::device(token.cluster, device.clone(), cert));
-        let endpoint = (sim.bind(ip))(&device_key, gate, Limits::client())?;
-        let cluster = Cluster::new(Parts {
+        let endpoint = (sim.bind(ip))(&device_key, gate, EndpointLimits::client())?;
+        let cluster = Cluster::new(ClusterOptions {
             endpoint,
             executor: Executor::inline(),
             cluster: token.cluster,
             table,
             rng: StdRng::seed_from_u64(seed + 1),
-            download: None,
+            download_limit: None,
         });
         cluster.connect().await?;
         Ok(Self { cluster, device_key, device, rng, put: BTreeMap::new() })
@@ -96,7 +96,7 @@ impl Writer {
         &mut self,
         scheme: Scheme,
         len: usize,
-    ) -> anyhow::Result<(StripeId, potluck_engine::cluster::Placed)> {
+    ) -> anyhow::Result<(StripeId, potluck_engine::cluster::StripePlacement)> {
         let (header, shards, content) = self.stripe(scheme, len)?;
         let placed = self.cluster.writer().put_stripe(&header, shards, 0).await?;
         self.put.insert(header.id(), content);
@@ -144,7 +144,7 @@ pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usi
         writer.put(scheme, LEN).await?;
     }
     let doomed = 1..=lost;
-    let lacks = |stripe: &&StripeId| doomed.clone().any(|number| !sim.store(number).held(stripe).is_empty());
+    let lacks = |stripe: &&StripeId| doomed.clone().any(|number| !sim.store(number).shards_of(stripe).is_empty());
     let lacking = writer.put.keys().filter(lacks).count();
     for number in doomed.clone() {
         sim.destroy(number).await;
@@ -168,7 +168,7 @@ pub fn sound_indices(sim: &SimCluster, stripe: &StripeId) -> anyhow::Result<BTre
     let mut found: BTreeMap<usize, BTreeSet<NodeId>> = BTreeMap::new();
     for number in (0..sim.len()).filter(|number| sim.node(*number).is_some()) {
         let store = sim.store(number);
-        for held in store.held(stripe) {
+        for held in store.shards_of(stripe) {
             let key = ShardKey { stripe: *stripe, index: held.index };
             if held.state == ShardState::Live && store.verify(key).is_ok() {
                 found.entry(held.index).or_default().insert(sim.id(number));
@@ -182,7 +182,7 @@ pub fn sound_indices(sim: &SimCluster, stripe: &StripeId) -> anyhow::Result<BTre
 pub fn told_indices(sim: &SimCluster, stripe: &StripeId) -> BTreeMap<usize, BTreeSet<NodeId>> {
     let mut told: BTreeMap<usize, BTreeSet<NodeId>> = BTreeMap::new();
     for number in (0..sim.len()).filter(|number| sim.node(*number).is_some()) {
-        for held in sim.store(number).held(stripe).iter().filter(|held| held.state == ShardState::Live) {
+        for held in sim.store(number).shards_of(stripe).iter().filter(|held| held.state == ShardState::Live) {
             told.entry(held.index).or_default().insert(sim.id(number));
         }
     }

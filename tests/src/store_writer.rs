@@ -20,10 +20,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use potluck_node::store::segments::compaction::CompactError;
 use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
-use potluck_node::store::segments::format::{Kind, StoreId};
+use potluck_node::store::segments::format::{RecordKind, StoreId};
 use potluck_node::store::segments::log::AppendError;
-use potluck_node::store::segments::{Options, SegmentStore};
-use potluck_node::store::{Check, ShardKey, ShardState, StoreError};
+use potluck_node::store::segments::{SegmentStore, StoreOptions};
+use potluck_node::store::{ShardKey, ShardState, StoreError, VerifyBy};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -114,10 +114,10 @@ fn open_disk(folder: &Path, careless: bool) -> Result<Arc<dyn Disk>> {
 /// # Errors
 /// Its disk fails.
 pub fn open_store(disk: Arc<dyn Disk>, segment_bytes: u64, index: Option<PathBuf>) -> Result<SegmentStore, StoreError> {
-    let options = Options {
+    let options = StoreOptions {
         capacity: u64::MAX >> 1,
         segment_bytes,
-        fresh: StoreId([9; 16]),
+        new_id: StoreId([9; 16]),
         trash_ms: 0,
         clock: Arc::new(|| 1_700_000_000_000),
         threaded: true,
@@ -202,14 +202,14 @@ impl Writer<'_> {
             let value = self.rng.random();
             let payload = self.content.head(head, value);
             let key = self.content.head_key(head);
-            return self.change(Operation::Keep(head, value), || self.store.keep(Kind::Head, key, &payload));
+            return self.change(Operation::Keep(head, value), || self.store.put_fact(RecordKind::Head, key, &payload));
         }
         let stripe = self.rng.random_range(0..self.stripes.len());
         let index = self.rng.random_range(0..SHARDS);
         let name = ShardName { writer: self.writer, stripe: stripe as u32, index };
         let stripe = &self.stripes[stripe];
         let key = ShardKey { stripe: stripe.header.id(), index: index as usize };
-        let held = self.store.held(&key.stripe).into_iter().find(|held| held.index == key.index);
+        let held = self.store.shards_of(&key.stripe).into_iter().find(|held| held.index == key.index);
         match held.map(|held| held.state) {
             None => self.put(name, stripe),
             Some(ShardState::Live) => match self.rng.random_range(0..10) {
@@ -247,7 +247,7 @@ impl Writer<'_> {
     }
 
     fn read(&self, name: ShardName, key: ShardKey, stripe: &Stripe) -> Result<()> {
-        match self.store.read(key, 0..0, Check::Here) {
+        match self.store.read(key, 0..0, VerifyBy::Store) {
             Ok(read) if read.data[..] == stripe.shards[name.index as usize].0[..] => Ok(()),
             Ok(_) => self.wrong(format!("bytes of {name:?}")),
             Err(error) => self.wrong(format!("{name:?} cannot be read: {error}")),

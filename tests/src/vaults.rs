@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bytes::Bytes;
 use potluck_engine::session::maintenance::pruning;
-use potluck_engine::session::objects::{ObjectError, Objects, Uploaded};
+use potluck_engine::session::objects::{ObjectError, ObjectStore, UploadedObject};
 use potluck_engine::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
 use potluck_engine::vault::entry::Content;
 use potluck_engine::vault::keyfile::Protection;
@@ -159,7 +159,7 @@ pub async fn prune(session: &Session) -> u64 {
     let writer = session.writer().await.unwrap();
     let plan = session.maintenance().plan_prune(writer.base(), 0.3).await.unwrap();
     let pruned = pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
-    assert!(pruned.moved.why.is_none(), "{:?}", pruned.moved.why);
+    assert!(pruned.moved.error.is_none(), "{:?}", pruned.moved.error);
     pruned.live_set
 }
 
@@ -189,9 +189,9 @@ pub fn have_settled(cluster: &SimCluster) -> bool {
 ///
 /// # Errors
 /// It is not stored.
-pub async fn name(objects: &Objects, name: &str, file: Uploaded) -> Result<(), ObjectError> {
-    let mut change = objects.change().await?;
-    let entry = change.take(file).await?;
+pub async fn name(objects: &ObjectStore, name: &str, file: UploadedObject) -> Result<(), ObjectError> {
+    let mut change = objects.begin_transaction().await?;
+    let entry = change.store_file(file).await?;
     let put = change.put(name.to_owned().into(), entry).await;
     change.end(put).await
 }
@@ -202,7 +202,7 @@ pub async fn lose_file(cluster: &SimCluster, session: &Session, name: &str) {
     let Content::Chunks(chunks) = entry.content else { panic!("{name} is inline, or has a chunk list") };
     let stripe = chunks[0].pointer.sealed().unwrap().stripe;
     for node in 0..cluster.len() {
-        for held in cluster.store(node).held(&stripe) {
+        for held in cluster.store(node).shards_of(&stripe) {
             let shard = ShardKey { stripe, index: held.index };
             assert!(cluster.damage(node, shard) && cluster.store(node).verify(shard).is_err());
         }
@@ -213,13 +213,13 @@ pub async fn lose_file(cluster: &SimCluster, session: &Session, name: &str) {
 ///
 /// # Errors
 /// The upload or its commit fails.
-pub async fn put_object(objects: &Objects, key: Bytes, contents: &[u8]) -> Result<(), ObjectError> {
+pub async fn put_object(objects: &ObjectStore, key: Bytes, contents: &[u8]) -> Result<(), ObjectError> {
     let mut upload = objects.upload();
     upload.write(contents).await?;
     let uploaded = upload.finish().await?;
-    let mut change = objects.change().await?;
+    let mut change = objects.begin_transaction().await?;
     let result = async {
-        let entry = change.take(uploaded).await?;
+        let entry = change.store_file(uploaded).await?;
         change.put(key, entry).await
     }
     .await;

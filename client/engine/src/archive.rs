@@ -37,25 +37,26 @@ mod vanished;
 pub mod walk;
 
 pub(crate) use self::backup::hosts;
-pub use self::backup::{BackedUp, Backup, BackupOptions, BackupStats, Source, Started, readable_snapshots};
+pub use self::backup::{Backup, BackupOptions, BackupResult, BackupStats, Source, StartedBackup, readable_snapshots};
 pub use self::error::{FileError, RestoreError, StoreError};
 pub use self::filter::Excludes;
 pub(crate) use self::local_repository::LocalRepository;
 pub use self::patterns::{Pattern, PatternError, PatternWarnings, Patterns};
-pub use self::put::{Input, Put, PutStats};
+pub use self::put::{Put, PutInput, PutStats};
 pub use self::report::{Event, Phase, Reporter};
 pub use self::restore::{
-    Displaced, DisplacedFolder, Displacer, MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection, size_of,
+    DisplacedFiles, DisplacedFolder, Displacer, MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection,
+    size_of,
 };
-pub(crate) use self::restore::{OutdatedFiles, Wave};
-pub(crate) use self::secrets::SEARCHED;
-pub use self::secrets::{Secret, Secrets};
+pub(crate) use self::restore::{RecoveryWave, ReplaceableFiles};
+pub(crate) use self::secrets::SEARCHED_FILE_SIZES;
+pub use self::secrets::{SecretFinder, SecretKind};
 pub use self::simple::{
     BackupReport, LeftOut, LeftOutPath, LeftOutReason, RestoreReport, RestoreSnapshotError, RestoreWarning, back_up,
     restore,
 };
 pub(crate) use self::snapshot_id::find_by_id;
 pub use self::snapshot_id::{MIN_ID_DIGITS, SnapshotIdError};
-pub use self::unlisted::Unlisted;
+pub use self::unlisted::UnreadableParts;
 pub use self::upload::{OpenStream, check_quota, report_stall};
 pub use crate::known_paths::PathKind;

@@ -37,22 +37,22 @@ use cache::StripeCache;
 use calls::NodeCalls;
 use enrolling::PendingEnrollments;
 pub use error::ReadError;
-pub use fetch::{Proof, StripeBytes};
+pub(crate) use fetch::{StripeBytes, VerifyWhen};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
-pub use heads::{HeadsRead, Stale, WriteHeadError, Written};
-pub use members::{Disconnected, Members, View};
+pub use heads::{HeadWritten, HeadsRead, StaleReason, WriteHeadError};
+pub use members::{ClusterView, Disconnected, Members};
 use potluck_net::{CallError, Endpoint};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::wire;
 use potluck_sys::executor::Executor;
-pub use proving::Proved;
+pub(crate) use proving::StripeAudit;
 use rand::rngs::StdRng;
 pub use status::NodeStatus;
-pub use stripes::{Placed, PutError};
+pub use stripes::{PutError, StripePlacement};
 use tokio::time::Instant;
 
-pub(crate) use self::heads::vault_policies::{Round, Vote};
-pub(crate) use self::helpers::{Departure, Flow};
+pub(crate) use self::heads::vault_policies::{PolicyRound, PolicyVote};
+pub(crate) use self::helpers::{SentTo, UploadContext};
 
 /// Returns the current time in milliseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -67,7 +67,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The arguments of [`Cluster::new`].
-pub struct Parts {
+pub struct ClusterOptions {
     /// Makes the calls; its gate is a [`gate::ClientGate`].
     pub endpoint: Endpoint,
     /// Runs hashing and decoding.
@@ -79,7 +79,7 @@ pub struct Parts {
     /// For jitter and for picking the first nodes to ask.
     pub rng: StdRng,
     /// Most bytes per second that reads fetch.
-    pub download: Option<u64>,
+    pub download_limit: Option<u64>,
 }
 
 /// A client of one cluster. Clones share their state.
@@ -93,7 +93,7 @@ pub struct Cluster {
     cache: Arc<StripeCache>,
     scheduler: Arc<fetch::ReadScheduler>,
     pending_enrollments: Arc<PendingEnrollments>,
-    helpers: Arc<helpers::Helpers>,
+    helpers: Arc<helpers::SharedWriteSchedule>,
     local_sources: Arc<nearby::LocalSources>,
     /// The first zone found whose failure alone would make an uploaded stripe unreadable.
     vital_zone: Arc<OnceLock<String>>,
@@ -119,7 +119,7 @@ pub struct StripeWriter<'a> {
 
 /// Finds out where stripes are and whether they are intact, and announces which of them are still live.
 #[derive(Clone, Copy)]
-pub struct StripeAuditor<'a> {
+pub(crate) struct StripeAuditor<'a> {
     cluster: &'a Cluster,
 }
 
@@ -132,16 +132,16 @@ pub struct StatusClient<'a> {
 impl Cluster {
     /// Builds the client without sending anything. Call [`Cluster::connect`] next.
     #[must_use]
-    pub fn new(parts: Parts) -> Self {
+    pub fn new(parts: ClusterOptions) -> Self {
         let members = Members::new(parts.cluster, &parts.table);
-        members.guide(&parts.endpoint);
+        members.install_routes(&parts.endpoint);
         let calls = NodeCalls::new(parts.endpoint, members, parts.rng);
         let cache = StripeCache::new(MAX_CACHED_STRIPES);
         Self {
             calls: Arc::new(calls),
             executor: parts.executor,
             cache: Arc::new(cache),
-            scheduler: Arc::new(fetch::ReadScheduler::new(parts.download)),
+            scheduler: Arc::new(fetch::ReadScheduler::new(parts.download_limit)),
             pending_enrollments: Arc::default(),
             helpers: Arc::default(),
             local_sources: Arc::default(),
@@ -175,7 +175,7 @@ impl Cluster {
 
     /// Returns the handle for checking and locating stripes.
     #[must_use]
-    pub fn auditor(&self) -> StripeAuditor<'_> {
+    pub(crate) fn auditor(&self) -> StripeAuditor<'_> {
         StripeAuditor { cluster: self }
     }
 
@@ -195,7 +195,7 @@ impl Cluster {
         let nodes = view.holders().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
         stream::iter(nodes)
             .map(|node| {
-                let call = self.calls.ask(node, request.clone(), deadline);
+                let call = self.calls.call_unless_silent(node, request.clone(), deadline);
                 async move { call.await.ok().map(|(reply, _)| (node, reply)) }
             })
             .buffer_unordered(headers::MAX_CONCURRENT_SEARCHES)
@@ -205,80 +205,81 @@ impl Cluster {
     }
 
     /// Sends a request to all connected nodes, and waits until half of them have replied or failed.
-    pub(crate) async fn tell_some(&self, request: &wire::request::Kind, deadline: Duration) {
-        let nodes = Vec::from_iter(self.reached().into_iter().filter(|node| self.calls.is_connected(node)));
-        let calls =
-            FuturesUnordered::from_iter(nodes.iter().map(|node| self.calls.ask(*node, request.clone(), deadline)));
+    pub(crate) async fn notify_connected(&self, request: &wire::request::Kind, deadline: Duration) {
+        let nodes = Vec::from_iter(self.reachable_nodes().into_iter().filter(|node| self.calls.is_connected(node)));
+        let calls = FuturesUnordered::from_iter(
+            nodes.iter().map(|node| self.calls.call_unless_silent(*node, request.clone(), deadline)),
+        );
         calls.take(nodes.len().div_ceil(2)).count().await;
     }
 
     /// Sends a request to one node.
-    pub(crate) async fn ask_one(
+    pub(crate) async fn call_node(
         &self,
         node: NodeId,
         request: wire::request::Kind,
         deadline: Duration,
     ) -> Result<wire::reply::Kind, CallError> {
-        self.calls.ask(node, request, deadline).await.map(|(reply, _)| reply)
+        self.calls.call_unless_silent(node, request, deadline).await.map(|(reply, _)| reply)
     }
 
     /// Makes all later shard requests as the recipient of a gift, who may read the shards of other vaults.
-    pub(crate) fn read_gifts(&self) {
+    pub(crate) fn enable_gift_reads(&self) {
         self.calls.reads_gifts.store(true, Ordering::Relaxed);
     }
 
     /// While `spares` is set, a read asks no node that is known to be down and makes no second attempt, so it fails at
     /// once when offline. The caller must detect the nodes' return itself.
-    pub(crate) fn spare_absent_nodes(&self, spares: bool) {
-        self.calls.spares_absent.store(spares, Ordering::Relaxed);
+    pub(crate) fn skip_down_nodes(&self, spares: bool) {
+        self.calls.skips_down_nodes.store(spares, Ordering::Relaxed);
     }
 
     /// Waits briefly for background calls to responsive nodes: head writes beyond the quorum, and missing-shard alerts.
-    pub async fn settle(&self) {
-        self.calls.settle().await;
+    pub async fn finish_background_calls(&self) {
+        self.calls.finish_background_calls().await;
     }
 
     /// Reports a stall, and sleeps for roughly `about`. Call it before retrying an operation that lacked nodes.
-    pub async fn pause(&self, about: Duration) {
+    pub async fn back_off(&self, about: Duration) {
         self.calls.stalled.notify_waiters();
         tokio::time::sleep(self.calls.jitter(about)).await;
     }
 
     /// Waits until an operation stalls for lack of nodes, and returns the nodes that do not respond.
-    pub(crate) async fn stalled(&self) -> Vec<NodeId> {
+    pub(crate) async fn wait_for_stall(&self) -> Vec<NodeId> {
         self.calls.stalled.notified().await;
-        self.silent()
+        self.unresponsive_nodes()
     }
 
     /// Returns how many connections have been dialled so far, and how many connections have closed.
-    pub(crate) fn turnover(&self) -> (u64, u64) {
-        self.calls.turnover()
+    pub(crate) fn connection_counts(&self) -> (u64, u64) {
+        self.calls.connection_counts()
     }
 
     /// Whether a node is reported down, or has not been reached for a while.
     pub(crate) fn is_away(&self, node: &NodeId) -> bool {
-        self.members().is_down(node) || self.calls.is_unreached(node)
+        self.members().is_down(node) || self.calls.seems_unreachable(node)
     }
 
     /// Counts the ring's nodes that are believed to be reachable.
-    pub(crate) fn count_reached(&self) -> usize {
-        self.reached().len()
+    pub(crate) fn count_reachable(&self) -> usize {
+        self.reachable_nodes().len()
     }
 
     /// Counts the reachable nodes that accept new shards.
-    pub(crate) fn count_takers(&self) -> usize {
+    pub(crate) fn count_writable(&self) -> usize {
         let table = self.members().view().table;
-        self.reached().iter().filter(|node| table.takes_shards(node)).count()
+        self.reachable_nodes().iter().filter(|node| table.takes_shards(node)).count()
     }
 
     /// Dials nodes until `needed` are connected or the rest prove unreachable. Gossip alone takes some seconds to
     /// notice that a node has gone.
-    pub(crate) async fn look_for(&self, needed: usize) {
+    pub(crate) async fn probe_nodes(&self, needed: usize) {
         self.try_refresh().await;
         let deadline = Instant::now() + PROBE_TIMEOUT;
         while Instant::now() < deadline {
             let (connected, others): (Vec<_>, Vec<_>) =
-                self.reached().into_iter().partition(|node| self.calls.is_connected(node));
+                self.reachable_nodes().into_iter().partition(|node| self.calls.is_connected(node));
             // With this many untried nodes, assume that enough of them are up.
             if connected.len() >= needed || others.len() > 2 * needed {
                 return;
@@ -287,37 +288,43 @@ impl Cluster {
                 // Silence is measured against the slowest round trip, so a dead node may seem alive a moment later.
                 // Record the failures now.
                 for node in self.members().view().up {
-                    if self.calls.is_unreached(&node) {
-                        self.members().failed(node);
+                    if self.calls.seems_unreachable(&node) {
+                        self.members().record_failure(node);
                     }
                 }
                 return;
             }
 
             for peer in others.iter().filter_map(|node| self.members().peer(node)) {
-                self.calls.approach(&peer);
+                self.calls.dial(&peer);
             }
             tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the ring's nodes that are believed to be reachable.
-    fn reached(&self) -> Vec<NodeId> {
+    fn reachable_nodes(&self) -> Vec<NodeId> {
         let members = self.members();
         let is_reachable =
-            |node: &&NodeId| members.is_up(node) && !members.is_down(node) && !self.calls.is_unreached(node);
+            |node: &&NodeId| members.is_up(node) && !members.is_down(node) && !self.calls.seems_unreachable(node);
         members.ring().nodes().iter().filter(is_reachable).copied().collect()
     }
 
     /// Counts the ring's nodes that are neither down nor failed their last call.
-    pub(crate) fn count_not_silent(&self) -> usize {
-        self.members().ring().len().saturating_sub(self.silent().len())
+    pub(crate) fn count_responsive(&self) -> usize {
+        self.members().ring().len().saturating_sub(self.unresponsive_nodes().len())
     }
 
     /// Returns the ring's nodes that are down, or that failed their last call.
-    pub(crate) fn silent(&self) -> Vec<NodeId> {
+    pub(crate) fn unresponsive_nodes(&self) -> Vec<NodeId> {
         let members = self.members();
-        members.ring().nodes().iter().copied().filter(|node| members.is_down(node) || members.is_silent(node)).collect()
+        members
+            .ring()
+            .nodes()
+            .iter()
+            .copied()
+            .filter(|node| members.is_down(node) || members.last_call_failed(node))
+            .collect()
     }
 }
 

@@ -24,18 +24,19 @@ use potluck_proto::id::DeviceId;
 use potluck_proto::time_units::DAY_MS;
 
 use self::facts::{BackupFacts, series_of, signer_of};
-pub use self::losses::recent_losses;
-use self::notes::Notes;
-pub use self::notes::{AgentRule, LargeLoss, Note};
-pub use self::wish::{Consent, Keep, Wish};
+pub(crate) use self::losses::recent_losses;
+use self::notes::ComputerNotes;
+pub use self::notes::{AgentRule, ComputerNote, LargeLoss};
+pub(crate) use self::wish::RetentionConsent;
+pub use self::wish::{RetentionPeriods, RetentionPreference};
 use crate::session::{Device, ListedSnapshot, Session, SessionError, State, is_loss};
 
 /// How long a deleted file stays in the backups: 90 days, and one more for a clock that is slightly wrong.
-pub(crate) const VANISHED_MS: u64 = 91 * DAY_MS;
+pub(crate) const DELETED_FILE_RETENTION_MS: u64 = 91 * DAY_MS;
 
 /// A path counts as still being backed up unless its last backup is this much older than the computer's newest one.
 /// This allows for weekly backups.
-pub(crate) const CURRENT_MS: u64 = 8 * DAY_MS;
+pub(crate) const CURRENT_BACKUP_AGE_MS: u64 = 8 * DAY_MS;
 
 /// The maximum numbers of backups that are searched for a computer's last scheduled one: per series, and in total.
 const MAX_SEARCHED_PER_SERIES: usize = 4;
@@ -49,7 +50,7 @@ const NAME_LIMIT: usize = 64;
 
 /// Whether a computer is still in use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Service {
+pub(crate) enum ComputerStatus {
     /// It has not been replaced, retired or revoked.
     #[default]
     Active,
@@ -66,33 +67,33 @@ pub enum Service {
 
 /// One of the computers that back up into the vault.
 #[derive(Debug, Clone, Default)]
-pub struct ComputerRecord {
+pub(crate) struct ComputerRecord {
     /// The name under which it was added, or else its host name.
-    pub name: String,
+    pub(crate) name: String,
     /// Its own key, and its nightly key if the vault records that they belong together.
-    pub devices: BTreeSet<DeviceId>,
+    pub(crate) devices: BTreeSet<DeviceId>,
     /// The name that `potluck device revoke` takes.
-    pub device_name: Option<String>,
+    pub(crate) device_name: Option<String>,
     /// It is the computer that this code runs on.
-    pub is_this: bool,
+    pub(crate) is_this: bool,
     /// It was set up to back up on a schedule.
-    pub is_scheduled: bool,
+    pub(crate) is_scheduled: bool,
     /// When its last complete backup ended, in milliseconds since 1970.
-    pub backed_up_ms: Option<u64>,
+    pub(crate) backed_up_ms: Option<u64>,
     /// When its device was added to the vault, if the vault lists it.
-    pub admitted_ms: Option<u64>,
+    pub(crate) admitted_ms: Option<u64>,
     /// The paths of its last scheduled backup.
-    pub folders: Vec<Bytes>,
+    pub(crate) folders: Vec<Bytes>,
     /// Whether it is still in use.
-    pub service: Service,
+    pub(crate) status: ComputerStatus,
     /// Its agent has a key that may prune, and needs no passphrase for it.
-    pub may_prune: bool,
+    pub(crate) may_prune: bool,
     /// Its retention preference, as of its last run.
-    pub wish: Wish,
+    pub(crate) retention: RetentionPreference,
     /// The large losses of the last 90 days that are noted in the vault, oldest first.
-    pub losses: Vec<LargeLoss>,
+    pub(crate) losses: Vec<LargeLoss>,
     /// Its retention preference, if a key that may prune has signed that.
-    pub(crate) rule: Option<Wish>,
+    pub(crate) signed_retention: Option<RetentionPreference>,
     /// Its device that was made only for scheduled backups.
     pub(crate) nightly: Option<DeviceId>,
 }
@@ -100,19 +101,19 @@ pub struct ComputerRecord {
 impl ComputerRecord {
     /// Returns whether it is still in use.
     #[must_use]
-    pub fn is_active(&self) -> bool {
-        self.service == Service::Active
+    pub(crate) fn is_active(&self) -> bool {
+        self.status == ComputerStatus::Active
     }
 
     /// Returns whether its agent applies retention to the backups of all computers.
     #[must_use]
-    pub fn thins(&self) -> bool {
-        self.is_active() && self.may_prune && self.wish.thinning == Consent::Given
+    pub(crate) fn applies_retention(&self) -> bool {
+        self.is_active() && self.may_prune && self.retention.consent == RetentionConsent::Given
     }
 
     /// Returns since when its next backup has been expected, or `None` if it has no schedule or is out of use.
     #[must_use]
-    pub fn expected_since_ms(&self) -> Option<u64> {
+    pub(crate) fn expected_since_ms(&self) -> Option<u64> {
         if self.is_active() && self.is_scheduled { self.backed_up_ms.or(self.admitted_ms) } else { None }
     }
 
@@ -126,14 +127,14 @@ impl ComputerRecord {
         session: &Session,
         state: &State,
         snapshots: &[ListedSnapshot],
-        notes: &Notes,
+        notes: &ComputerNotes,
     ) -> Result<(), SessionError> {
         let now_ms = session.now_ms();
         // A backup with `--host` does not record its device, so only a note can assign it to a computer.
         let noted = notes.series(&self.devices);
         let is_noted = |it: &ListedSnapshot| signer_of(it).is_none() && noted.contains_key(&series_of(it));
         let mut backups = Vec::from_iter(snapshots.iter().filter(|it| self.has_signed(it) || is_noted(it)));
-        backups.retain(|it| !it.snapshot.is_of_present_files() && !it.snapshot.is_ahead(now_ms));
+        backups.retain(|it| !it.snapshot.is_of_live_files() && !it.snapshot.is_ahead(now_ms));
         let ends = backups.iter().filter(|it| it.snapshot.complete).map(|it| {
             let made_ms = it.snapshot.made_ms(now_ms);
             // A forged duration must not make a backup look recent indefinitely.
@@ -141,26 +142,26 @@ impl ComputerRecord {
         });
         self.backed_up_ms = ends.max();
         if let Some(name) = notes.name(&self.devices).or(backups.last().map(|it| it.snapshot.host.as_str())) {
-            self.name = plain_name(name);
+            self.name = sanitize_host_name(name);
         }
 
         let rule = notes.rule(&self.devices);
-        self.rule = rule.map(|rule| rule.wish);
+        self.signed_retention = rule.map(|rule| rule.retention);
         self.is_scheduled = rule.is_some_and(|rule| rule.backs_up);
         self.may_prune = rule.is_some();
         if let Some((last, facts)) = last_scheduled(session, state, &backups).await? {
             self.folders.clone_from(&last.snapshot.paths);
             self.is_scheduled |= rule.is_none();
-            self.wish = facts.wish;
-            self.rule = match self.rule {
+            self.retention = facts.retention;
+            self.signed_retention = match self.signed_retention {
                 // An agent that applies no retention notes neither its own periods nor its profile's rule.
-                Some(rule) if rule.thinning != Consent::Given => Some(rule.longer(facts.wish)),
-                rule => rule.or(last.by.is_none().then_some(facts.wish)),
+                Some(rule) if rule.consent != RetentionConsent::Given => Some(rule.longer(facts.retention)),
+                rule => rule.or(last.by.is_none().then_some(facts.retention)),
             };
             // A computer whose key was given a passphrase can no longer withdraw its note, so its backup decides.
-            self.may_prune = self.rule.is_some() && facts.prunes != Some(false);
+            self.may_prune = self.signed_retention.is_some() && facts.prunes != Some(false);
         }
-        self.wish = self.rule.unwrap_or(self.wish);
+        self.retention = self.signed_retention.unwrap_or(self.retention);
         Ok(())
     }
 
@@ -170,19 +171,24 @@ impl ComputerRecord {
         self.admitted_ms = self.admitted_ms.max(Some(device.cert.issued_ms()));
         if device.is_nightly() {
             self.nightly = Some(device.cert.device());
-            self.is_scheduled |= self.rule.is_none();
+            self.is_scheduled |= self.signed_retention.is_none();
         }
         // Prefer a guest's device name, which the owner chose. The guest itself can claim any host name.
         if self.name.is_empty() || (device.cert.guest_number().is_some() && !device.is_nightly()) {
             self.name.clone_from(&device.name);
         }
-        if device.cert.expired(now_ms) {
-            self.service = Service::Retired;
+        if device.cert.is_expired(now_ms) {
+            self.status = ComputerStatus::Retired;
         }
     }
 
     /// Determines whether the computer is still in use.
-    fn determine_status(&self, session: &Session, snapshots: &[ListedSnapshot], notes: &Notes) -> Service {
+    fn determine_status(
+        &self,
+        session: &Session,
+        snapshots: &[ListedSnapshot],
+        notes: &ComputerNotes,
+    ) -> ComputerStatus {
         let table = session.cluster().members().table();
         let is_revoked =
             self.devices.iter().any(|device| table.vault_states().has_revoked(session.vault_id(), *device));
@@ -191,34 +197,34 @@ impl ComputerRecord {
         match notes.successor(session, &self.devices) {
             // A replaced computer that continues to back up is in use after all.
             Some((by, since_ms)) if is_revoked || made_since(since_ms) <= MAX_BACKUPS_AFTER_REPLACEMENT => {
-                Service::Replaced { by }
+                ComputerStatus::Replaced { by }
             }
             _ if self.devices.iter().any(|device| table.vault_states().distrusts(session.vault_id(), *device)) => {
-                Service::Revoked
+                ComputerStatus::Revoked
             }
-            _ if is_revoked => Service::Retired,
-            _ => self.service,
+            _ if is_revoked => ComputerStatus::Retired,
+            _ => self.status,
         }
     }
 }
 
 /// Returns the vault's computers, this one first. `snapshots` must be those of `state`, sorted by time. Notes that
 /// cannot be read are skipped.
-pub async fn list(
+pub(crate) async fn list(
     session: &Session,
     state: &State,
     snapshots: &[ListedSnapshot],
 ) -> Result<Vec<ComputerRecord>, SessionError> {
-    let notes = Notes::readable(session, state).await?;
-    Box::pin(list_by(session, state, snapshots, &notes)).await
+    let notes = ComputerNotes::readable(session, state).await?;
+    Box::pin(list_with_notes(session, state, snapshots, &notes)).await
 }
 
 /// Like `list`, with notes that the caller has already read.
-pub(crate) async fn list_by(
+pub(crate) async fn list_with_notes(
     session: &Session,
     state: &State,
     snapshots: &[ListedSnapshot],
-    notes: &Notes,
+    notes: &ComputerNotes,
 ) -> Result<Vec<ComputerRecord>, SessionError> {
     let now_ms = session.now_ms();
     let admitted = session.devices().list(state).await?;
@@ -240,14 +246,14 @@ pub(crate) async fn list_by(
             }
         }
         if computer.name.is_empty() {
-            computer.name = if computer.is_this { plain_name(session.host()) } else { first.short() };
+            computer.name = if computer.is_this { sanitize_host_name(session.host()) } else { first.short() };
         }
         if computer.is_this {
-            computer.may_prune = session.folder().owners_or_own().prunes_unasked()?;
+            computer.may_prune = session.folder().shared_folder().can_prune_unattended()?;
         }
-        computer.service = computer.determine_status(session, snapshots, notes);
+        computer.status = computer.determine_status(session, snapshots, notes);
         computer.losses = notes.losses(&computer.devices);
-        computer.losses.retain(|loss| loss.is_promised(now_ms));
+        computer.losses.retain(|loss| loss.is_protected(now_ms));
         computers.push(computer);
     }
     Ok(computers)
@@ -255,11 +261,14 @@ pub(crate) async fn list_by(
 
 /// Notes in the vault that this computer replaces the one with the `old` devices. It revokes nothing.
 pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
-    let mut notes = Notes::read(session, &session.state().await?).await?;
+    let mut notes = ComputerNotes::read(session, &session.state().await?).await?;
     for device in old - &own_devices(session) {
         let noted = notes.successor(session, &[device].into());
         if noted.is_none_or(|(by, _)| by != session.device()) {
-            notes.set(device, Note::Successor { device: session.device().to_string(), since_ms: session.now_ms() });
+            notes.set(
+                device,
+                ComputerNote::Successor { device: session.device().to_string(), since_ms: session.now_ms() },
+            );
         }
     }
     Box::pin(notes.commit(session)).await
@@ -267,31 +276,32 @@ pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Resu
 
 /// Removes the note that [`note_successor`] has written.
 pub async fn withdraw_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
-    let mut notes = Notes::read(session, &session.state().await?).await?;
+    let mut notes = ComputerNotes::read(session, &session.state().await?).await?;
     let own = session.device().to_string();
-    notes
-        .remove(|about, note| old.contains(&about) && matches!(note, Note::Successor { device, .. } if *device == own));
+    notes.remove(|about, note| {
+        old.contains(&about) && matches!(note, ComputerNote::Successor { device, .. } if *device == own)
+    });
     Box::pin(notes.commit(session)).await
 }
 
 /// Returns the device that has replaced one of these, and since when, in milliseconds since 1970.
-pub async fn successor(
+pub(crate) async fn successor(
     session: &Session,
     state: &State,
     devices: &BTreeSet<DeviceId>,
 ) -> Result<Option<(DeviceId, u64)>, SessionError> {
-    Ok(Notes::readable(session, state).await?.successor(session, devices))
+    Ok(ComputerNotes::readable(session, state).await?.successor(session, devices))
 }
 
 /// Returns this computer's own key and its nightly key, whichever of them the session uses.
 pub(crate) fn own_devices(session: &Session) -> BTreeSet<DeviceId> {
-    let folder = session.folder().owners_or_own();
+    let folder = session.folder().shared_folder();
     let folders = folder.nightly_device().into_iter().chain([folder]);
     folders.flat_map(|folder| folder.device()).chain([session.device()]).collect()
 }
 
 /// Shortens a host name and removes its control characters, for use in notes and messages.
-pub(crate) fn plain_name(host: &str) -> String {
+pub(crate) fn sanitize_host_name(host: &str) -> String {
     potluck_proto::text::clip(host, NAME_LIMIT).replace(char::is_control, " ")
 }
 

@@ -12,10 +12,10 @@ mod state;
 pub use self::error::CopyError;
 pub use self::folder::CopyFolder;
 pub(crate) use self::folder::{BLOCKS, is_copy};
-pub use self::sources::Sources;
-pub(crate) use self::sources::Trust;
-pub use self::state::Saved;
-pub(crate) use self::state::of_vault;
+pub(crate) use self::sources::BlockTrust;
+pub use self::sources::FolderSources;
+pub use self::state::CopyState;
+pub(crate) use self::state::vault_entries;
 
 #[cfg(test)]
 mod tests;

@@ -144,9 +144,9 @@ fn split_digits<'a>(text: &'a str, others: &str) -> (&'a str, &'a str) {
 
 /// A calendar duration in restic's syntax, where `m` means months.
 #[derive(Debug, Clone, Copy)]
-pub struct Within(Span);
+pub struct CalendarDuration(Span);
 
-impl FromStr for Within {
+impl FromStr for CalendarDuration {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -157,7 +157,7 @@ impl FromStr for Within {
     }
 }
 
-impl Within {
+impl CalendarDuration {
     /// Subtracts the duration from a time in milliseconds since 1970, using the local calendar.
     #[must_use]
     pub fn before(self, time_ms: u64) -> u64 {
@@ -242,9 +242,13 @@ mod tests {
         for (text, then) in
             [("2m", "2026-01-30 04:00"), ("1y 5m 7d 2h", "2024-10-23 02:00"), ("14 days", "2026-03-16 04:00")]
         {
-            assert_eq!(Ok(text.parse::<Within>().unwrap().before_in(now, berlin())), in_berlin(then), "{text}");
+            assert_eq!(
+                Ok(text.parse::<CalendarDuration>().unwrap().before_in(now, berlin())),
+                in_berlin(then),
+                "{text}"
+            );
         }
-        assert_eq!("100y".parse::<Within>().unwrap().before(now), 0);
-        assert!("99999y".parse::<Within>().is_err());
+        assert_eq!("100y".parse::<CalendarDuration>().unwrap().before(now), 0);
+        assert!("99999y".parse::<CalendarDuration>().is_err());
     }
 }

@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::known::KnownDisks;
-pub use self::probe::ask_within;
+pub use self::probe::access_with_timeout;
 use crate::os::{Volume, simulated, volumes};
 pub(crate) use crate::vault::setup::FolderOnDisk;
 
@@ -41,7 +41,7 @@ pub(crate) enum DiskKind {
     /// A removable device.
     Removable,
     /// A network share or a FUSE program, which may stop responding.
-    Served,
+    Remote,
     /// Cloud storage, where reading a file downloads it.
     Cloud,
     /// The decrypted view of an encrypted folder.
@@ -56,8 +56,8 @@ impl DiskKind {
         match file_system.strip_prefix("fuse.").or(by_source) {
             Some(program) if CLOUD_PROGRAMS.contains(&program) => Self::Cloud,
             Some(program) if DECRYPTING_PROGRAMS.contains(&program) => Self::Decrypted,
-            Some(_) => Self::Served,
-            None if NETWORK_FILE_SYSTEMS.contains(&file_system) => Self::Served,
+            Some(_) => Self::Remote,
+            None if NETWORK_FILE_SYSTEMS.contains(&file_system) => Self::Remote,
             None if volume.is_removable => Self::Removable,
             None => Self::Fixed,
         }
@@ -68,7 +68,7 @@ impl DiskKind {
     }
 
     /// Returns whether a new setup backs such a mount up only if the user names it explicitly.
-    pub(crate) fn needs_choosing(self) -> bool {
+    pub(crate) fn is_opt_in(self) -> bool {
         matches!(self, Self::Cloud | Self::Decrypted)
     }
 }
@@ -103,12 +103,12 @@ impl MountedDisks {
 
     /// Returns whether a disk or a share is mounted at exactly this path. In-memory and kernel file systems do not
     /// count.
-    pub(crate) fn is_lasting_at(&self, path: &Path) -> bool {
+    pub(crate) fn is_persistent_at(&self, path: &Path) -> bool {
         self.volumes.get(path).is_some_and(|(kind, volume)| !kind.is_device() || is_on_drive(volume))
     }
 
     /// Returns the kind of the disk that an absolute path lies on.
-    pub(crate) fn kind_around(&self, path: &Path) -> Option<DiskKind> {
+    pub(crate) fn kind_containing(&self, path: &Path) -> Option<DiskKind> {
         path.ancestors().find_map(|above| self.kind_at(above))
     }
 
@@ -144,7 +144,7 @@ impl MountedDisks {
 
     /// Returns the mount points of the disks on which a user could store data, except the operating system's.
     #[must_use]
-    pub fn for_storage(&self) -> Vec<PathBuf> {
+    pub fn storage_mounts(&self) -> Vec<PathBuf> {
         let is_storage = |(kind, volume @ Volume { path, file_system, .. }): &&(DiskKind, Volume)| {
             kind.is_device()
                 && is_on_drive(volume)
@@ -157,8 +157,8 @@ impl MountedDisks {
     }
 
     /// Returns the mounts that are backed up only on explicit request.
-    pub(crate) fn to_choose(&self) -> impl Iterator<Item = &Path> {
-        self.volumes.iter().filter(|(_, (kind, _))| kind.needs_choosing()).map(|(path, _)| path.as_path())
+    pub(crate) fn opt_in_mounts(&self) -> impl Iterator<Item = &Path> {
+        self.volumes.iter().filter(|(_, (kind, _))| kind.is_opt_in()).map(|(path, _)| path.as_path())
     }
 
     fn remote_mounts(&self) -> impl Iterator<Item = &Path> {
@@ -167,9 +167,9 @@ impl MountedDisks {
 
     /// Returns the unresponsive mounts in or above these folders. It blocks for a minute on each newly hanging one.
     #[must_use]
-    pub fn hung(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
+    pub fn unresponsive_mounts(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
         let is_used = |point: &&Path| folders.iter().any(|it| it.starts_with(point) || point.starts_with(it));
-        self.remote_mounts().filter(is_used).filter(|point| !probe::answers(point)).map(PathBuf::from).collect()
+        self.remote_mounts().filter(is_used).filter(|point| !probe::is_responsive(point)).map(PathBuf::from).collect()
     }
 
     /// If accessing a path would hang, returns the path that it resolves to. Otherwise returns `None`.
@@ -186,7 +186,7 @@ impl MountedDisks {
                     std::path::Component::ParentDir => _ = reached.pop(),
                     name => reached.push(name),
                 }
-                if self.check_answers(&reached).is_err() {
+                if self.check_responsive(&reached).is_err() {
                     return Some(reached.components().chain(names).collect());
                 }
                 if let Ok(target) = reached.read_link() {
@@ -198,17 +198,17 @@ impl MountedDisks {
     }
 
     /// Fails if an unresponsive disk is mounted at exactly this path.
-    pub(crate) fn check_answers(&self, point: &Path) -> io::Result<()> {
-        if self.kind_at(point).is_none_or(DiskKind::is_device) || probe::answers(point) {
+    pub(crate) fn check_responsive(&self, point: &Path) -> io::Result<()> {
+        if self.kind_at(point).is_none_or(DiskKind::is_device) || probe::is_responsive(point) {
             Ok(())
         } else {
-            Err(silence())
+            Err(unresponsive_error())
         }
     }
 }
 
 /// Creates the error for an unresponsive disk.
-pub(crate) fn silence() -> io::Error {
+pub(crate) fn unresponsive_error() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "its disk or server does not answer")
 }
 
@@ -221,8 +221,8 @@ mod tests {
         for (file_system, source, kind) in [
             ("fuseblk", "/dev/sdb1", DiskKind::Fixed),
             ("ecryptfs", "/volume1/@photo@", DiskKind::Fixed),
-            ("cifs", "//nas/photo", DiskKind::Served),
-            ("fuse.sshfs", "rclone", DiskKind::Served),
+            ("cifs", "//nas/photo", DiskKind::Remote),
+            ("fuse.sshfs", "rclone", DiskKind::Remote),
             ("fuse.rclone", "drive:", DiskKind::Cloud),
             ("fuse", "pCloud.fs", DiskKind::Cloud),
             ("fuse.gocryptfs", "/srv/.safe", DiskKind::Decrypted),

@@ -22,14 +22,14 @@ use serde::Serialize;
 use self::contents::ErasedContents;
 pub use self::live_path::LivePath;
 pub(crate) use self::live_path::is_version_of;
-pub use self::other_places::OtherPlaces;
-use self::rewriting::{Extent, Target};
+pub use self::other_places::DuplicatePaths;
+use self::rewriting::{EraseExtent, EraseTarget};
 use crate::archive::{databases, hosts};
 use crate::computers::facts::signer_of;
 use crate::computers::own_devices;
 use crate::file_group::COMPANION_SUFFIXES;
 use crate::local::erasures::Erasures;
-use crate::nightly::{AgentFile, Journal};
+use crate::nightly::{AgentFile, AgentJournal};
 use crate::os::names;
 use crate::session::gifts::{GiftRecord, record};
 use crate::session::liveness::footprints;
@@ -44,7 +44,7 @@ const MAX_SEARCHED_PATH_SETS: usize = 8;
 
 /// A request to erase one path.
 pub struct Erasure {
-    target: Target,
+    target: EraseTarget,
     scope: EraseScope,
     /// The erasures of the other paths under which the same file is reachable through links.
     aliases: Vec<Self>,
@@ -66,13 +66,13 @@ enum EraseScope {
 
 /// An erasure whose snapshots are rewritten. Pass it to [`Erasure::finish`].
 #[must_use]
-pub struct Rewritten(Vec<ErasedContents>);
+pub struct RewrittenErasure(Vec<ErasedContents>);
 
 /// What an erasure would remove.
 #[derive(Debug, Default, Serialize)]
 pub struct ErasePreview {
     #[serde(skip)]
-    snapshots: Vec<(ListedSnapshot, Extent)>,
+    snapshots: Vec<(ListedSnapshot, EraseExtent)>,
     #[serde(skip)]
     contents: ErasedContents,
     /// The ids of the snapshots that lose the path or files in it, the oldest first.
@@ -89,7 +89,8 @@ pub struct ErasePreview {
     /// The suffixes of the database journals that are removed with it.
     pub companions: &'static [&'static str],
     /// Whether the live files have the path.
-    pub in_present_files: bool,
+    #[serde(rename = "in_present_files")]
+    pub in_live_files: bool,
     /// The keys of its conflict copies in the live files and their snapshots. They are removed too.
     #[serde(skip)]
     pub conflict_copies: BTreeSet<Bytes>,
@@ -105,7 +106,7 @@ pub struct ErasePreview {
 
 /// The result of an erasure.
 #[derive(Debug, Serialize)]
-pub struct Erased {
+pub struct EraseResult {
     /// The number of stripes that still contain erased data, because there was no space to repack them. Later prunes on
     /// this computer continue the work.
     pub blocks_left: u64,
@@ -124,12 +125,12 @@ impl ErasePreview {
     /// upload.
     #[must_use]
     pub fn concerns_mounts(&self) -> bool {
-        self.in_present_files || self.is_staged || !self.conflict_copies.is_empty()
+        self.in_live_files || self.is_staged || !self.conflict_copies.is_empty()
     }
 
     /// Returns whether the vault has the path itself.
     fn changes_vault(&self) -> bool {
-        !self.snapshots.is_empty() || self.in_present_files || !self.gifts.is_empty()
+        !self.snapshots.is_empty() || self.in_live_files || !self.gifts.is_empty()
     }
 
     /// Returns the times of the first and of the last affected snapshot.
@@ -156,7 +157,7 @@ impl ErasePreview {
         if self.companions.is_empty() {
             self.companions = other.companions;
         }
-        self.in_present_files |= other.in_present_files;
+        self.in_live_files |= other.in_live_files;
         self.conflict_copies.extend(other.conflict_copies);
         self.gifts.retain(|gift| !other.gifts.contains(gift));
         self.gifts.extend(other.gifts);
@@ -166,7 +167,7 @@ impl ErasePreview {
 
     /// Returns the snapshots that lose the whole path.
     fn entirely_erased(&self) -> impl Iterator<Item = &ListedSnapshot> {
-        self.snapshots.iter().filter(|(_, extent)| *extent == Extent::All).map(|(listed, _)| listed)
+        self.snapshots.iter().filter(|(_, extent)| *extent == EraseExtent::All).map(|(listed, _)| listed)
     }
 }
 
@@ -179,7 +180,7 @@ impl Erasure {
     /// backups.
     pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
         Ok(Self {
-            target: Target::of(path)?,
+            target: EraseTarget::of(path)?,
             scope: host.map_or(EraseScope::Everywhere, EraseScope::Host),
             aliases: Vec::new(),
             real: None,
@@ -191,12 +192,12 @@ impl Erasure {
     pub async fn following_links(mut self, session: &Session, state: &State) -> Result<Self, TaskError> {
         if let EraseScope::Host(host) = &self.scope
             && !same_name(host, session.host())
-            && !hosts::is_noted(session, host)
+            && !hosts::has_used_host_name(session, host)
         {
             return Ok(self);
         }
         let Some(typed) = names::local(self.target.file()) else { return Ok(self) };
-        let mut paths = aliases::of(&typed);
+        let mut paths = aliases::through_local_links(&typed);
         let real = paths.last().unwrap_or(&typed).clone();
 
         let devices = own_devices(session);
@@ -261,14 +262,14 @@ impl Erasure {
         match (&self.scope, signer_of(listed)) {
             (EraseScope::Host(host), _) => same_name(host, &snapshot.host),
             // The live files belong to all computers.
-            _ if snapshot.is_of_present_files() => true,
+            _ if snapshot.is_of_live_files() => true,
             (EraseScope::LiveFiles, _) => false,
             // Both the key and the name must match: two computers can have one name, and a clone has its original's
             // key.
             (EraseScope::Everywhere, Some(device)) => {
                 own_devices(session).contains(&device) && same_name(session.host(), &snapshot.host)
             }
-            (EraseScope::Everywhere, None) => hosts::is_noted(session, &snapshot.host),
+            (EraseScope::Everywhere, None) => hosts::has_used_host_name(session, &snapshot.host),
         }
     }
 
@@ -280,7 +281,7 @@ impl Erasure {
         contents: ErasedContents,
     ) -> Result<ErasePreview, TaskError> {
         let (all, unlisted) = session.snapshot_list().readable(state).await?;
-        if state.unread || unlisted.lost > 0 || !unlisted.unreadable.is_empty() {
+        if state.has_unmerged_owner || unlisted.lost > 0 || !unlisted.unreadable.is_empty() {
             return refuse(
                 "some backups cannot be read now, and may have that path. Try again when more machines are on",
             );
@@ -294,11 +295,11 @@ impl Erasure {
             && let Some(bytes) = self.target.bytes_in(&live).await?
         {
             preview.bytes = bytes;
-            preview.in_present_files = true;
+            preview.in_live_files = true;
         }
         if let Some(path) = self.live_path() {
             preview.conflict_copies = path.copies_in(&live).await?;
-            for listed in all.iter().filter(|listed| listed.snapshot.is_of_present_files()) {
+            for listed in all.iter().filter(|listed| listed.snapshot.is_of_live_files()) {
                 preview.conflict_copies.extend(path.copies_in(&tree_of(listed)).await?);
             }
         }
@@ -321,11 +322,11 @@ impl Erasure {
         }
 
         // How much each of those snapshots loses.
-        let is_ours = preview.in_present_files || affected.iter().any(|(.., is_entire)| *is_entire);
+        let is_ours = preview.in_live_files || affected.iter().any(|(.., is_entire)| *is_entire);
         let mut links = 0;
         for (listed, mut bytes, is_entire) in affected {
             let tree = tree_of(&listed);
-            let mut extent = Extent::All;
+            let mut extent = EraseExtent::All;
             if !is_entire {
                 let division = preview.contents.divide(session, &self.target, &tree).await?;
                 if division.kept > 0 || (division.erased.is_empty() && !is_ours) {
@@ -334,7 +335,7 @@ impl Erasure {
                     if division.erased.is_empty() {
                         continue;
                     }
-                    extent = Extent::SharedContents;
+                    extent = EraseExtent::SharedContents;
                     bytes = division.erased_bytes;
                 }
             }
@@ -342,7 +343,7 @@ impl Erasure {
             if preview.companions.is_empty() && self.target.is_database_in(&tree).await? {
                 preview.companions = &COMPANION_SUFFIXES;
             }
-            preview.emptied += u64::from(extent == Extent::All && self.target.is_all_of(&listed.snapshot));
+            preview.emptied += u64::from(extent == EraseExtent::All && self.target.is_all_of(&listed.snapshot));
             preview.bytes = preview.bytes.max(bytes);
             preview.hosts.insert(listed.snapshot.host.clone());
             preview.ids.push(listed.id.clone());
@@ -352,7 +353,7 @@ impl Erasure {
             return refuse("that is only a link. Name the file or folder that it leads to");
         }
 
-        for gift in GiftRecord::open(session, state).await? {
+        for gift in GiftRecord::list_open(session, state).await? {
             let list = if gift.touches(self.target.file()) { &mut preview.gifts } else { &mut preview.other_gifts };
             list.push(gift.label());
         }
@@ -368,25 +369,29 @@ impl Erasure {
         preview: &ErasePreview,
         session: &Session,
         state: &State,
-    ) -> Result<OtherPlaces, TaskError> {
+    ) -> Result<DuplicatePaths, TaskError> {
         let targets = Vec::from_iter(self.with_aliases().map(|erasure| &erasure.target));
         Ok(other_places::find(&targets, preview, session, state).await?)
     }
 
     /// Removes the path and its conflict copies from the snapshots and the live files.
-    pub async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<Rewritten, TaskError> {
+    pub async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<RewrittenErasure, TaskError> {
         session.may_remove()?;
         let mut contents = Vec::new();
         for erasure in self.with_aliases() {
             let preview = Box::pin(erasure.rewrite_path(session, observer)).await?;
             for copy in &preview.conflict_copies {
-                let copy =
-                    Self { target: Target::of(copy)?, scope: EraseScope::LiveFiles, aliases: Vec::new(), real: None };
+                let copy = Self {
+                    target: EraseTarget::of(copy)?,
+                    scope: EraseScope::LiveFiles,
+                    aliases: Vec::new(),
+                    real: None,
+                };
                 Box::pin(copy.rewrite_path(session, observer)).await?;
             }
             contents.push(preview.contents);
         }
-        Ok(Rewritten(contents))
+        Ok(RewrittenErasure(contents))
     }
 
     /// Removes the data from this computer's caches and from the cluster, and verifies the result.
@@ -396,12 +401,12 @@ impl Erasure {
     pub async fn finish(
         &self,
         session: &Session,
-        Rewritten(contents): Rewritten,
+        RewrittenErasure(contents): RewrittenErasure,
         now: bool,
         progress: &Progress,
         observer: &dyn Observer,
-    ) -> Result<Erased, TaskError> {
-        Box::pin(session.maintenance().forget_cached(&session.state().await?)).await?;
+    ) -> Result<EraseResult, TaskError> {
+        Box::pin(session.maintenance().evict_erased_contents(&session.state().await?)).await?;
         let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
@@ -411,13 +416,13 @@ impl Erasure {
                 return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
             }
         }
-        session.maintenance().forget_erased_names(&state).await?;
+        session.maintenance().evict_erased_names(&state).await?;
         let needed = session.liveness().needed_stripes(&state).await?;
         Erasures::change(session.folder(), |it| {
             it.stripes.retain(|id| id.parse().is_ok_and(|id| needed.contains(&id)))
         })?;
-        let delay_ms = session.access().guard().delay.as_millis() as u64;
-        Ok(Erased {
+        let delay_ms = session.access().lock_status().grace_period.as_millis() as u64;
+        Ok(EraseResult {
             blocks_left: Erasures::of(session.folder()).stripes.len() as u64,
             kept_until_ms: (delay_ms > 0 && !now).then(|| session.now_ms() + delay_ms),
         })
@@ -426,11 +431,11 @@ impl Erasure {
     /// Ends the gifts of the path, and the gifts that would keep alive a stripe that may contain its data.
     async fn end_gifts(&self, writer: &mut Writer, tainted: &[StripeId]) -> Result<Vec<GiftRecord>, TaskError> {
         let session = writer.session().clone();
-        let gifts = GiftRecord::open(&session, writer.base()).await?;
+        let gifts = GiftRecord::list_open(&session, writer.base()).await?;
         if gifts.is_empty() {
             return Ok(gifts);
         }
-        let mut clean = pruning::alive(writer, &Progress::default()).await?;
+        let mut clean = pruning::live_stripes(writer, &Progress::default()).await?;
         for stripe in tainted {
             clean.remove(stripe);
         }
@@ -448,27 +453,29 @@ impl Erasure {
     /// applied.
     async fn rewrite_path(&self, session: &Session, observer: &dyn Observer) -> Result<ErasePreview, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
-        let state = pruning::settle(&mut writer).await?.clone();
+        let state = pruning::commit_pending_merge(&mut writer).await?.clone();
         let preview = self.preview_after(session, &state, ErasedContents::default()).await?;
         if !preview.changes_vault() {
             return Ok(preview);
         }
 
         let vault = session.folder();
-        let mut journal = Journal::read(vault);
+        let mut journal = AgentJournal::read(vault);
         for (old, extent) in &preview.snapshots {
             let reader = session.reader(&state.at(&old.snapshot)).with_catalog();
             let only = match extent {
-                Extent::All => None,
-                Extent::SharedContents => Some(preview.contents.divide(session, &self.target, &reader).await?.erased),
+                EraseExtent::All => None,
+                EraseExtent::SharedContents => {
+                    Some(preview.contents.divide(session, &self.target, &reader).await?.erased)
+                }
             };
             let id = self.target.rewrite(&mut writer, &reader, old, only.as_deref()).await?;
             // The records of large losses refer to snapshots by id, so they must follow the rewritten version.
-            for loss in journal.chores.shrunk.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
+            for loss in journal.chores.large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
                 loss.before.clone_from(&id);
             }
         }
-        if preview.in_present_files {
+        if preview.in_live_files {
             self.remove_live(&mut writer, &session.reader(&state)).await?;
         }
 
@@ -485,12 +492,12 @@ impl Erasure {
         if self.scope != EraseScope::LiveFiles
             && let Some(newest) = preview.entirely_erased().max_by_key(|it| it.snapshot.complete)
         {
-            exclusions::note_erased(session, &self.target.name, newest)?;
+            exclusions::record_erased_backup(session, &self.target.name, newest)?;
         }
         for gift in &ended {
             observer.notice(Notice::GiftEnded(&gift.label()));
         }
-        if !journal.chores.shrunk.is_empty() {
+        if !journal.chores.large_losses.is_empty() {
             journal.write(vault).map_err(io::Error::other)?;
         }
         Ok(preview)
@@ -499,7 +506,7 @@ impl Erasure {
     /// Removes the path from the `live` files, with its journals if it is a database.
     async fn remove_live(&self, writer: &mut Writer, live: &Reader) -> Result<(), TaskError> {
         if self.target.is_database_in(live).await? {
-            for journal in COMPANION_SUFFIXES.map(|suffix| databases::key_of(self.target.file(), suffix)) {
+            for journal in COMPANION_SUFFIXES.map(|suffix| databases::key_with_suffix(self.target.file(), suffix)) {
                 if live.get(&journal).await?.is_some() {
                     writer.remove_entry(journal).await?;
                 }

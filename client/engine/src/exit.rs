@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use potluck_proto::verdict::{Answer, Verdict};
+use potluck_proto::verdict::{SafetyAnswer, Verdict};
 
 /// How a task or a command has ended. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +39,7 @@ pub enum ExitCode {
 
 impl ExitCode {
     /// All codes, in their order.
-    pub const ALL: &[Self] = &[
+    pub(crate) const ALL: &[Self] = &[
         Self::Success,
         Self::Fault,
         Self::Usage,
@@ -101,10 +101,10 @@ impl ExitCode {
     #[must_use]
     pub fn of_verdict(verdict: &Verdict) -> Self {
         match verdict.answer {
-            Answer::Unknown if !verdict.counting => Self::Unavailable,
-            Answer::Yes | Answer::Unknown => Self::Success,
-            Answer::Careful => Self::Careful,
-            Answer::No => Self::Unreadable,
+            SafetyAnswer::Unknown if !verdict.counting => Self::Unavailable,
+            SafetyAnswer::Yes | SafetyAnswer::Unknown => Self::Success,
+            SafetyAnswer::Careful => Self::Careful,
+            SafetyAnswer::No => Self::Unreadable,
         }
     }
 

@@ -1,10 +1,10 @@
 //! Decides what is wrong with a member's backups. `potluck status`, the web UI and the agent's notifications all use
 //! it.
 //!
-//! `facts` gathers what this computer, the nodes and the vault report into a `HealthStatus`. [`Status::problems`], in
-//! `rules`, is a pure function from those facts to a list of [`Problem`]s. The table in `policy` defines how each kind
-//! of problem affects the *answer* to "is the data safe?", and when it triggers a notification. `answer`, `web_ui` and
-//! `notifications` only present that list.
+//! `facts` gathers what this computer, the nodes and the vault report into a `HealthStatus`.
+//! [`HealthStatus::problems`], in `rules`, is a pure function from those facts to a list of [`Problem`]s. The table in
+//! `policy` defines how each kind of problem affects the *answer* to "is the data safe?", and when it triggers a
+//! notification. `answer`, `web_ui` and `notifications` only present that list.
 
 mod answer;
 mod dismissals;
@@ -21,9 +21,12 @@ mod tests;
 
 pub use self::answer::Concern;
 pub use self::dismissals::Dismissals;
-pub use self::facts::{Backups, Computer, Guarded, LocalFacts, Reports, ScheduledBackup, Status, doubts};
-pub use self::page::{FileRoom, PageStatus};
+pub use self::facts::{
+    ComputerBackups, HealthStatus, LatestBackups, LocalFacts, NodeReports, ScheduledBackup, TheftProtection,
+    staleness_warnings,
+};
+pub use self::page::{SpaceUsage, WebUiStatus};
 pub use self::policy::{Effect, Policy, ProblemKind};
 pub use self::problem::Problem;
-pub use self::telling::{Findings, Letter, Told};
+pub use self::telling::{HealthFindings, NotificationState, PendingNotification};
 pub use crate::message::Remedy;

@@ -6,8 +6,8 @@ use std::borrow::Cow;
 use std::path::Path;
 use std::time::Duration;
 
-use potluck_proto::human::harmless;
-pub use potluck_proto::human::{rough as size, shell_word};
+use potluck_proto::human::escape_controls;
+pub use potluck_proto::human::{format_size as size, shell_word};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::dates;
@@ -119,7 +119,7 @@ pub fn mode(kind: char, mode: u32) -> String {
 pub fn name(path: &[u8]) -> String {
     let mut text = String::new();
     for chunk in path.utf8_chunks() {
-        text += &harmless(chunk.valid());
+        text += &escape_controls(chunk.valid());
         text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }
     text

@@ -64,7 +64,7 @@ const KNOWN_PATHS: [(PathKind, &[&str]); 6] = [
 
 /// Where a name of the table must be located to count, for names that a user might also give to a folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Anchor {
+pub(crate) enum RequiredLocation {
     TopOfDisk,
     TopOfShare,
     /// Beside `Preferences` or `Application Support`, as in a Mac's home.
@@ -73,7 +73,7 @@ pub(crate) enum Anchor {
     AmongPrograms,
 }
 
-impl Anchor {
+impl RequiredLocation {
     pub(crate) fn of(name: &[u8]) -> Option<Self> {
         match name {
             b"lost+found" => Some(Self::TopOfDisk),
@@ -86,13 +86,13 @@ impl Anchor {
 }
 
 /// Returns whether a path is or lies in a hidden folder, or another folder in which programs keep their files.
-pub(crate) fn is_among_programs(path: &[u8]) -> bool {
+pub(crate) fn is_in_program_folder(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/')
         .any(|name| name.starts_with(b".") || matches!(name, b"AppData" | b"Library" | b"snap"))
 }
 
 /// Returns whether a key is a file that starts Potluck's agent or shows it in a menu. Each computer creates its own.
-pub(crate) fn starts_potluck(key: &[u8]) -> bool {
+pub(crate) fn is_agent_launcher(key: &[u8]) -> bool {
     const FOLDERS: [&str; 5] = ["applications", "autostart", "user", "default.target.wants", "LaunchAgents"];
     let mut names = key.rsplit(|byte| *byte == b'/');
     let is_ours = names.next().is_some_and(|name| name.starts_with(b"potluck-agent"));
@@ -100,14 +100,14 @@ pub(crate) fn starts_potluck(key: &[u8]) -> bool {
     is_ours
         && FOLDERS.iter().any(|known| known.as_bytes() == folder)
         && has_extension(key, "desktop service plist")
-        && is_among_programs(key)
+        && is_in_program_folder(key)
 }
 
 /// A folder of this name holds file system snapshots, but only if it is a subvolume or a mount. Test tools use it too.
-pub(crate) const SNAPPER: &str = ".snapshots";
+pub(crate) const SNAPPER_FOLDER: &str = ".snapshots";
 
 /// The folders below a home folder in which each program has a subfolder for its settings.
-pub(crate) const SHELVES: [&str; 11] = [
+pub(crate) const PROGRAM_PARENT_FOLDERS: [&str; 11] = [
     ".config",
     ".local",
     ".local/share",
@@ -122,7 +122,7 @@ pub(crate) const SHELVES: [&str; 11] = [
 ];
 
 /// The folders in a home folder whose contents can start programs, besides the hidden ones.
-pub(crate) const SETTINGS: [&str; 4] = ["AppData", "Library", "bin", "snap"];
+pub(crate) const STARTUP_FOLDERS: [&str; 4] = ["AppData", "Library", "bin", "snap"];
 
 /// The extensions of *precious* files: photos, videos and documents, which are rarely edited and cannot be recreated.
 const PRECIOUS_EXTENSIONS: &str = "jpg jpeg heic png tif tiff dng cr2 cr3 nef arw raf orf rw2 mp4 mov m4v avi mts mkv \
@@ -203,7 +203,7 @@ impl FromStr for PathKind {
 
 /// Returns whether a key is or lies in a well-known path below the backed-up folder `backed_up`. Such files appear and
 /// disappear routinely, and the user does not miss them.
-pub(crate) fn comes_and_goes(key: &[u8], backed_up: &[u8]) -> bool {
+pub(crate) fn is_expendable(key: &[u8], backed_up: &[u8]) -> bool {
     let mut ends = (backed_up.len()..key.len()).filter(|at| key[*at] == b'/' || at + 1 == key.len());
     ends.any(|end| PathKind::of(&key[..=end]).is_some())
 }
@@ -263,6 +263,6 @@ mod tests {
     fn files_in_an_explicitly_named_folder_are_not_expendable() {
         let key = b"a/.local/share/Trash/files/1.jpg";
         let backed_up = ["a/", "a/.local/share/", "a/.local/share/Trash/"];
-        assert_eq!(backed_up.map(|backed_up| comes_and_goes(key, backed_up.as_bytes())), [true, true, false]);
+        assert_eq!(backed_up.map(|backed_up| is_expendable(key, backed_up.as_bytes())), [true, true, false]);
     }
 }

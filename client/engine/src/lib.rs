@@ -42,12 +42,12 @@ pub mod vault;
 pub mod volume;
 
 #[doc(inline)]
-pub use self::dates::Within;
+pub use self::dates::CalendarDuration;
 pub use self::exit::ExitCode;
 pub use self::session::{Environment, ListedSnapshot, Reader, Session, SessionError, State, Writer};
 #[doc(inline)]
 pub use self::vault::{
-    entry::{Entry, Kind},
+    entry::{Entry, EntryKind},
     keyfile::Protection,
     snapshot::Snapshot,
 };

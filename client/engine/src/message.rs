@@ -8,7 +8,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::remedy::{Remedy, RemedyStep};
+pub use self::remedy::Remedy;
+pub(crate) use self::remedy::RemedyStep;
 
 /// A message for the user. A terminal shows `text`. The web UI shows `plain`, with `text` as expandable details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,13 +39,13 @@ impl Message {
 
     /// Creates a message from a log, a node or another program. The web UI only shows it as expandable details.
     #[must_use]
-    pub fn folded(text: impl Into<String>) -> Self {
+    pub fn details_only(text: impl Into<String>) -> Self {
         Self::new("", text)
     }
 
     /// Adds a button for `remedy` in the web UI. The message's `text` must give the same advice for the terminal.
     #[must_use]
-    pub fn offering(self, remedy: &Remedy) -> Self {
+    pub fn with_remedy(self, remedy: &Remedy) -> Self {
         Self { remedy: remedy.step(None).map(Box::new), ..self }
     }
 }

@@ -21,19 +21,21 @@ mod step;
 
 use potluck_proto::time_units::{HOUR_MS, MINUTE_MS};
 
-pub use self::cause::Cause;
+pub use self::cause::NotificationCause;
 pub use self::files::{AgentError, AgentFile};
-pub use self::journal::{Journal, Outcome, Run, StuckStep};
+pub(crate) use self::journal::StuckStep;
+pub use self::journal::{AgentJournal, JournalRun, RunOutcome};
 pub use self::metrics::add_gaps;
-pub use self::plan::{Skip, StepFacts};
-pub use self::profile::{Profile, ProfileError, Section, speed_limit};
-pub use self::record::{Failure, News, Record};
+pub use self::plan::{SkipReason, StepFacts};
+pub use self::profile::{Profile, ProfileError, ProfileSection, speed_limit};
+pub(crate) use self::record::RunFailure;
+pub use self::record::{ProfileEvent, ProfileRecord};
 pub use self::report::RunReport;
-pub use self::schedule::{Circumstances, Hold, Next};
+pub use self::schedule::{HoldReason, NextRun, RunConditions};
 pub use self::selection::SelectionLog;
-pub use self::settings::{Hours, Settings, masked};
-pub use self::spreading::{awaits_friends, nightly_vault, to_spread, waits_for_first_friend};
-pub use self::step::{Done, Ending, StepId, StepKind};
+pub use self::settings::{AgentSettings, WorkingHours, mask_password};
+pub use self::spreading::{lacks_redundancy, nightly_vault, vault_to_recode, waits_for_first_friend};
+pub use self::step::{FinishedStep, StepId, StepKind, StepResult};
 use crate::local::home::VaultFolder;
 use crate::session::SessionError;
 

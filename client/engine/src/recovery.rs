@@ -34,19 +34,19 @@ use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 pub use self::absent_disks::AbsentFolder;
-use self::attempt::Attempt;
-pub use self::computers::{LostComputer, setup_here};
-use self::disks::Disks;
+use self::attempt::RecoveryAttempt;
+pub use self::computers::{LostComputer, local_setup_record};
+use self::disks::TargetDisks;
 use self::handover::Handover;
-use self::ledger::Ledger;
-pub use self::places::Places;
-pub use self::plan::Plan;
-pub use self::shut_out::ShutOut;
+use self::ledger::RecoveryLedger;
+pub use self::places::RecoveryLocations;
+pub use self::plan::RecoveryPlan;
+pub use self::shut_out::PendingRevocation;
 use self::tally::PartResult;
-pub use self::tally::Tally;
+pub use self::tally::RecoveryTally;
 use crate::archive::{FileError, Reporter, RestoreError};
 use crate::human;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::local::home::{Home, VaultFolder};
 use crate::local::recovery;
 use crate::message::Message;
@@ -57,9 +57,9 @@ use crate::vault::gaps::Gaps;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Recovery {
     /// Which snapshots are restored, and where to.
-    pub plan: Plan,
+    pub plan: RecoveryPlan,
     /// The result of the last comparison with the local disk.
-    pub tally: Tally,
+    pub tally: RecoveryTally,
     /// When the recovery ended, and so stopped blocking the backups.
     pub ended_ms: Option<u64>,
     /// Folders that only a newer backup of the lost computer has added. The nightly backup should include them too.
@@ -88,7 +88,7 @@ pub struct Recovery {
 struct RecoveryProgress {
     /// Distinguishes this recovery's ledger file from that of an earlier one.
     ledger_id: Option<u64>,
-    disks: Disks,
+    disks: TargetDisks,
     /// The result for each part, by its index in the plan.
     parts: BTreeMap<usize, PartResult>,
     /// The parts whose first comparison is done. Only that one reads the contents of every local file.
@@ -106,13 +106,13 @@ struct RecoveryProgress {
 impl Recovery {
     /// Creates a recovery that has not begun.
     #[must_use]
-    pub fn new(plan: Plan) -> Self {
+    pub fn new(plan: RecoveryPlan) -> Self {
         Self {
             provisional_ms: plan.stale_ms.filter(|_| !plan.is_final()),
             handover: None,
             late_conflicts: 0,
             plan,
-            tally: Tally::default(),
+            tally: RecoveryTally::default(),
             ended_ms: None,
             new_folders: Vec::new(),
             gaps: Gaps::default(),
@@ -124,7 +124,7 @@ impl Recovery {
     /// Continues an `earlier` recovery with this plan, or creates a new one. The earlier one must be of the same
     /// computer, and into the same home folder.
     #[must_use]
-    pub fn continuing(earlier: Option<Self>, plan: Plan) -> Self {
+    pub fn continuing(earlier: Option<Self>, plan: RecoveryPlan) -> Self {
         let Some(mut recovery) = earlier else { return Self::new(plan) };
         recovery.switch_plan(plan);
         recovery
@@ -132,7 +132,7 @@ impl Recovery {
 
     /// Returns whether some files are waiting for offline nodes.
     #[must_use]
-    pub fn waits(&self) -> bool {
+    pub fn waits_for_nodes(&self) -> bool {
         !self.waited.is_empty() && !self.progress.waits_only_for_disk
     }
 
@@ -159,14 +159,14 @@ impl Recovery {
 
     /// Returns whether there are files left to restore. Those in an accepted gap do not count.
     #[must_use]
-    pub fn lacks_files(&self, vault: &VaultFolder) -> bool {
-        self.ended_ms.is_none() || Choices::of(vault).apply(&self.gaps).open().next().is_some()
+    pub fn has_missing_files(&self, vault: &VaultFolder) -> bool {
+        self.ended_ms.is_none() || UserChoices::of(vault).apply(&self.gaps).open().next().is_some()
     }
 
     /// Loads this computer's last recovery, if it may still restore more files.
     #[must_use]
     pub fn unfinished(vault: &VaultFolder) -> Option<Self> {
-        Self::read(vault).ok()?.filter(|recovery| recovery.is_provisional() || recovery.lacks_files(vault))
+        Self::read(vault).ok()?.filter(|recovery| recovery.is_provisional() || recovery.has_missing_files(vault))
     }
 
     /// Loads this computer's last recovery. An unreadable file is an error, because no backup may begin in that case.
@@ -195,7 +195,7 @@ impl Recovery {
     }
 
     /// Cancels the recovery and gives up the missing files, so that backups can begin.
-    pub fn call_off(vault: &VaultFolder) -> std::io::Result<()> {
+    pub fn cancel(vault: &VaultFolder) -> std::io::Result<()> {
         let is_open = Self::is_pending(vault) || Self::unfinished(vault).is_some();
         let file = recovery::recovery_file(vault);
         if is_open { std::fs::remove_file(&file).and_then(|()| durable::sync_name(&file)) } else { Ok(()) }
@@ -203,7 +203,7 @@ impl Recovery {
 
     /// Switches to a later plan for the same computer and home folder. The local paths stay the same. A file that is
     /// already restored is replaced by the later version, unless the user has changed it.
-    fn switch_plan(&mut self, plan: Plan) {
+    fn switch_plan(&mut self, plan: RecoveryPlan) {
         self.plan.is_stolen |= plan.is_stolen;
         self.plan.is_chosen |= plan.is_chosen;
         if plan.is_stolen {
@@ -212,7 +212,7 @@ impl Recovery {
         if plan.is_final() && self.handover.is_none() {
             self.provisional_ms = None;
         }
-        if self.plan.brings_the_same_as(&plan) {
+        if self.plan.restores_same_as(&plan) {
             self.plan.absent = plan.absent;
             return;
         }
@@ -223,7 +223,7 @@ impl Recovery {
             self.progress.ledger_id = None;
         }
         self.progress.has_leftovers = !plan.is_final();
-        self.plan.give_way_to(plan);
+        self.plan.replace_with(plan);
         self.ended_ms = None;
         self.waited.clear();
         self.progress.parts.clear();
@@ -234,22 +234,23 @@ impl Recovery {
     /// result. New folders keep their old paths if the user `may_write` there.
     pub async fn catch_up(&mut self, session: &Session, may_write: impl Fn(&Path) -> bool) -> Result<(), SessionError> {
         let Some(planned_ms) = self.provisional_ms else { return Ok(()) };
-        let state = session.history().state_onwards().await?;
+        let state = session.history().confirmed_state().await?;
         let mut snapshots = session.snapshots(&state).await?;
         // Ignore backups from after the planning: whoever finds the lost computer can still back up with it.
         snapshots.retain(|listed| self.handover.is_some() || !listed.snapshot.is_ahead(planned_ms));
         let computers = LostComputer::all(session, &state, &snapshots).await?;
         let is_planned = |computer: &&LostComputer| {
-            self.plan.is_of(computer) && computer.last().snapshot.time_ms >= self.plan.backup_ms
+            self.plan.is_for(computer) && computer.last_backup().snapshot.time_ms >= self.plan.backup_ms
         };
         let lost = computers.iter().find(is_planned);
 
         if let Some(lost) = lost
             && !self.plan.is_chosen
         {
-            let places = &self.plan.places;
-            let mut plan = Plan::of((session, &state), lost, (&places.home, places.is_doubted), may_write).await?;
-            plan.spare_as(&self.plan);
+            let places = &self.plan.locations;
+            let mut plan =
+                RecoveryPlan::of((session, &state), lost, (&places.home, places.is_untrusted), may_write).await?;
+            plan.adopt_surviving_disks(&self.plan);
             // After a large loss, the newer backup may be encrypted by ransomware. So finish the older one, and keep
             // it.
             let is_suspect = plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms);
@@ -257,10 +258,13 @@ impl Recovery {
                 return Ok(());
             }
             if is_suspect {
-                plan.note(Message::plain("The files from before stay here, and their newer versions are put aside."));
+                plan.add_note(Message::plain(
+                    "The files from before stay here, and their newer versions are put aside.",
+                ));
             }
-            let paths = lost.main().snapshot.paths.iter();
-            let new = Vec::from_iter(paths.filter(|path| !self.plan.covers(path) && !self.plan.spares(path)));
+            let paths = lost.main_backup().snapshot.paths.iter();
+            let new =
+                Vec::from_iter(paths.filter(|path| !self.plan.covers(path) && !self.plan.is_on_surviving_disk(path)));
             if self.ended_ms.is_some() {
                 self.progress.aside_before.get_or_insert(self.tally.put_aside);
             }
@@ -268,7 +272,7 @@ impl Recovery {
             if is_suspect {
                 self.plan.superseded.clear();
             }
-            self.new_folders.extend(new.into_iter().map(|path| self.plan.places.of(path)));
+            self.new_folders.extend(new.into_iter().map(|path| self.plan.locations.local_path(path)));
         }
 
         if state.freshness == Freshness::Current {
@@ -294,7 +298,7 @@ impl Recovery {
             if session.may_remove().is_ok() && !is_overdue {
                 return Ok(());
             }
-            self.plan.note(Message::new(
+            self.plan.add_note(Message::new(
                 format!("{name} is not shut out. Do that under Settings."),
                 format!("{name} is not shut out: see 'potluck device list', and revoke it."),
             ));
@@ -302,7 +306,7 @@ impl Recovery {
         if !has_ended {
             self.plan.is_partial = true;
             let date = human::date(self.plan.backup_ms);
-            self.plan.note(Message::plain(format!("What has changed on {name} since {date} is only there.")));
+            self.plan.add_note(Message::plain(format!("What has changed on {name} since {date} is only there.")));
         }
         self.handover = None;
         Ok(())
@@ -311,7 +315,7 @@ impl Recovery {
     /// Restores what is still missing, and saves the progress. After the recovery's end, this tries to fill its gaps.
     ///
     /// If files need offline nodes, it succeeds without ending the recovery. If they need an absent disk, it fails.
-    pub async fn carry_on(
+    pub async fn resume(
         &mut self,
         session: &Session,
         (home, vault): (&Home, &VaultFolder),
@@ -319,10 +323,10 @@ impl Recovery {
     ) -> Result<(), RestoreError> {
         let failed = |source| RestoreError { restored: 0, key: None, source };
         if self.progress.parts.is_empty() {
-            for (_, local_path) in self.plan.moves() {
-                self.progress.disks.note(&local_path);
+            for (_, local_path) in self.plan.path_mappings() {
+                self.progress.disks.record(&local_path);
             }
-            for local_path in self.plan.emptied.iter().map(|path| self.plan.places.of(path)) {
+            for local_path in self.plan.emptied.iter().map(|path| self.plan.locations.local_path(path)) {
                 // An error is ignored: the files are restored anyway, and the next backup reports the missing folder.
                 _ = durable::make_plain_folder(&local_path);
             }
@@ -330,8 +334,9 @@ impl Recovery {
 
         let ledger_id = *self.progress.ledger_id.get_or_insert(session.now_ms());
         self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(&vault), error)))?;
-        let ledger = Ledger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
-        let attempt = Attempt { recovery: self, session, home, vault, reporter, ledger, choices: Choices::of(vault) };
+        let ledger = RecoveryLedger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
+        let attempt =
+            RecoveryAttempt { recovery: self, session, home, vault, reporter, ledger, choices: UserChoices::of(vault) };
         let run: BoxFuture<'_, _> = Box::pin(attempt.run());
         run.await.map_err(failed)?;
 

@@ -64,77 +64,79 @@ use rand::rngs::StdRng;
 
 pub use self::access::devices::{Device, Devices};
 pub(crate) use self::access::sheet::outdated_sheet;
-pub use self::access::vault_policy::{Guard, VaultAccess};
-pub use self::capacity::{Capacity, room_on_nodes};
-pub(crate) use self::clock::OwnClock;
+pub use self::access::vault_policy::{LockStatus, VaultAccess};
+pub use self::capacity::Capacity;
+pub(crate) use self::capacity::free_on_nodes;
+pub(crate) use self::clock::ClockStatus;
 pub use self::copies::VaultCopies;
-pub use self::copies::open::Opener;
-pub use self::copies::update::{UpdateError, UpdateOptions, Updated};
+pub use self::copies::open::FolderCredentials;
+pub use self::copies::update::{CopyUpdateError, CopyUpdateOptions, CopyUpdateReport};
 use self::environment::host_name;
-pub use self::environment::{Bind, Environment, Speed};
-pub use self::error::{Ended, SessionError, is_loss};
-pub use self::history::History;
+pub use self::environment::{BindEndpoint, Environment, RateLimits};
+pub use self::error::{SessionError, VaultEnded, is_loss};
+pub use self::history::VaultHistory;
 pub use self::history::lost_state::LostState;
 use self::history::state;
 pub(crate) use self::history::state::CommitStamp;
 pub use self::history::state::{Freshness, Rollback, State};
 pub use self::liveness::Liveness;
 pub use self::maintenance::Maintenance;
-pub use self::maintenance::checking::{Checked, Lacking};
-pub use self::maintenance::losses::{Absent, Loss, Losses};
-pub(crate) use self::maintenance::mending::Mended;
-pub use self::maintenance::pruning::{Plan, Pruned};
-pub use self::maintenance::recoding::Weak;
-pub use self::maintenance::repack::Moved;
-pub use self::maintenance::undoing::{Undo, Undone};
+pub use self::maintenance::checking::{CheckReport, DegradedStripe};
+pub use self::maintenance::losses::{TreeLoss, UnavailableNodes, VaultLosses};
+pub(crate) use self::maintenance::mending::TreeRepairReport;
+pub use self::maintenance::pruning::{PrunePlan, PruneReport};
+pub use self::maintenance::recoding::WeakStripes;
+pub use self::maintenance::repack::RepackReport;
+pub use self::maintenance::undoing::{UndoOptions, UndoReport};
 pub use self::offline::Offline;
 pub(crate) use self::offline::pins::pin_bases;
-use self::outage::Outage;
-pub use self::outage::{Connection, OUTAGE};
-pub use self::past::{Moment, Past};
-pub use self::previews::Preview;
+use self::outage::OutagePolicy;
+pub use self::outage::{Connection, OUTAGE_TIMEOUT};
+pub use self::past::{CommitLog, PastCommit};
+pub use self::previews::PreviewSlot;
 pub use self::progress::Progress;
 pub use self::quota::Quota;
 use self::read::fetch::Fetcher;
 pub use self::read::file::{FileReader, FileStream};
-pub use self::read::holes::{Holes, is_zeros};
-pub use self::read::portion::Portion;
+pub(crate) use self::read::holes::SparseRead;
+pub use self::read::holes::is_zeros;
+pub use self::read::portion::StripeSample;
 pub use self::read::read_ahead::ReadAhead;
-pub use self::read::reader::{Differences, Listing, Reader, Scan};
-pub use self::read::traversal::{Broken, Whose};
-pub use self::setup::Recovered;
+pub use self::read::reader::{Differences, DirListing, EntryScan, Reader};
+pub use self::read::traversal::{TreeLabel, UnreadablePart};
+pub use self::setup::RecoveredVault;
 pub use self::setup::own_node::OwnNode;
-pub(crate) use self::write::chunks::Chunks;
-pub(crate) use self::write::copying::Copying;
+pub(crate) use self::write::chunks::FileChunks;
+pub(crate) use self::write::copying::StreamedFile;
 pub use self::write::objects;
-pub use self::write::outcome::{Committed, Meta, Stored};
+pub use self::write::outcome::{CommitResult, Meta, UploadStats};
 pub use self::write::scheme_choice::SchemeChoice;
-pub use self::write::snapshots::{Draft, ListedSnapshot, SnapshotList, Unlisted, latest};
-pub use self::write::splice::{Former, Span};
-pub(crate) use self::write::unfinished::Taken;
+pub use self::write::snapshots::{ListedSnapshot, SnapshotDraft, SnapshotList, UnreadableRecords, latest};
+pub(crate) use self::write::splice::{FileSpan, StoredVersion};
+pub(crate) use self::write::unfinished::PackedFile;
 pub(crate) use self::write::unpublished::UnpublishedUpload;
-pub(crate) use self::write::weighing::Weight;
+pub(crate) use self::write::weighing::SizeEstimate;
 use self::write::writer;
-pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
+pub use self::write::writer::{CHECKPOINT_INTERVAL, PendingSource, Writer};
 use crate::cluster::Cluster;
 use crate::local::catalog::fault::CatalogFault;
-use crate::local::catalog::journal::Journal;
+use crate::local::catalog::journal::JobJournal;
 use crate::local::home;
 use crate::local::home::{Home, VaultFolder};
 use crate::vault::entry::Entry;
-use crate::vault::keyfile::{Access, DeviceSecrets, Protection};
+use crate::vault::keyfile::{DeviceSecrets, KeyAccess, Protection};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::sheet::RecoverySheet;
 use crate::vault::token::DeviceToken;
 
 /// How long closing an endpoint waits for calls in flight.
-const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that all clones of a session share. Readers, uploads and merges receive only the parts that they need.
-struct Inner {
+struct SessionState {
     folder: VaultFolder,
     executor: Executor,
-    clock: Arc<clock::Clock>,
+    clock: Arc<clock::SessionClock>,
     endpoint: Endpoint,
     cluster: Cluster,
     secrets: DeviceSecrets,
@@ -144,25 +146,25 @@ struct Inner {
     locked: OnceLock<()>,
     cert: DeviceCert,
     fetcher: Arc<Fetcher>,
-    readers: Arc<read::Shared>,
-    former: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
-    outage: Arc<Outage>,
-    names: offline::NameKeeper,
+    readers: Arc<read::ReaderContext>,
+    former_heads: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
+    outage: Arc<OutagePolicy>,
+    names: offline::NameFetcher,
     /// The temporary directory that holds `folder`, in a session that reads only from copies.
     scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
     /// The warning to show if such a session reads an earlier state than the newest.
-    fallback: OnceLock<String>,
+    fallback_warning: OnceLock<String>,
     host: String,
     /// The ids that nightly devices can have, derived on first use.
-    nightlies: OnceLock<Vec<DeviceId>>,
+    nightly_ids: OnceLock<Vec<DeviceId>>,
     profile: Mutex<home::VaultSettings>,
     rng: Mutex<StdRng>,
 }
 
-impl Inner {
+impl SessionState {
     /// Returns the secrets that belong in the key file. After a lock, they exclude the vault's secret.
     fn stored_secrets(&self) -> DeviceSecrets {
-        let locked = self.locked.get().map(|()| Access::Keys(Box::new(self.keys.clone())));
+        let locked = self.locked.get().map(|()| KeyAccess::Keys(Box::new(self.keys.clone())));
         DeviceSecrets {
             device: self.secrets.device.clone(),
             vault: locked.unwrap_or_else(|| self.secrets.vault.clone()),
@@ -181,7 +183,7 @@ impl Inner {
 /// One device of a vault, connected to its cluster. Clones share the session.
 #[derive(Clone)]
 pub struct Session {
-    inner: Arc<Inner>,
+    inner: Arc<SessionState>,
 }
 
 /// This device and its settings.
@@ -211,7 +213,7 @@ impl Session {
     }
 
     /// Returns why the local catalog cannot be used, if it cannot. This costs one small write and contacts no node.
-    pub async fn catalog_fault(&self) -> Option<CatalogFault> {
+    pub(crate) async fn catalog_fault(&self) -> Option<CatalogFault> {
         if self.copies().has_only_folders() {
             return None;
         }
@@ -247,7 +249,7 @@ impl Session {
     /// Returns the scheme for new stripes: the user's choice, or else the one planned for the cluster's nodes.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
-        self.scheme_choice().chosen().unwrap_or_else(|| self.cluster().members().planned())
+        self.scheme_choice().chosen().unwrap_or_else(|| self.cluster().members().planned_scheme())
     }
 
     /// Changes the vault's settings in memory and, once setup is complete, on disk.
@@ -284,7 +286,7 @@ impl Session {
 
     /// Fails unless this device may remove snapshots and prune.
     pub fn may_remove(&self) -> Result<(), SessionError> {
-        let may = self.rights().contains(Rights::LIVE_SET);
+        let may = self.rights().contains(Rights::PRUNE);
         if may { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
@@ -296,15 +298,15 @@ impl Session {
 
     /// Returns the vault's secret, which only the owner's devices have.
     fn secret(&self) -> Result<&VaultSecret, SessionError> {
-        self.inner.keyring.words.get().ok_or(SessionError::NotOwner)
+        self.inner.keyring.secret.get().ok_or(SessionError::NotOwner)
     }
 
     /// Completes the offline state after a commit, saves the member table and closes all connections.
     pub async fn close(self) {
         self.offline().finish_names().await;
-        self.connection().keep_members();
-        self.inner.cluster.settle().await;
-        self.inner.fetcher.settle().await;
+        self.connection().save_members();
+        self.inner.cluster.finish_background_calls().await;
+        self.inner.fetcher.flush_disk_cache().await;
         // Do not wait for calls still in flight.
         self.inner.endpoint.close(Duration::ZERO).await;
         self.inner.scratch.lock().take();
@@ -339,7 +341,7 @@ impl Session {
         folder: VaultFolder,
         sheet: &RecoverySheet,
         protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
+    ) -> Result<(Session, RecoveredVault), SessionError> {
         setup::recover(env, folder, sheet, protection).await
     }
 
@@ -350,7 +352,7 @@ impl Session {
         folder: VaultFolder,
         secret: VaultSecret,
         protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
+    ) -> Result<(Session, RecoveredVault), SessionError> {
         setup::recover_at(env, folder, secret, protection).await
     }
 
@@ -361,7 +363,7 @@ impl Session {
         folder: VaultFolder,
         token: &DeviceToken,
         protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
+    ) -> Result<(Session, RecoveredVault), SessionError> {
         setup::join_vault(env, folder, token, protection).await
     }
 
@@ -376,24 +378,24 @@ impl Session {
 
     /// Like [`Session::open`], but if no node answers or admits this device, returns the session together with that
     /// error. The session then reads only local data until the cluster is reachable again.
-    pub async fn open_anyway(
+    pub async fn open_allowing_offline(
         env: &Environment,
         folder: VaultFolder,
         passphrase: Option<&str>,
     ) -> Result<(Session, Option<SessionError>), SessionError> {
-        setup::open_anyway(env, folder, passphrase).await
+        setup::open_allowing_offline(env, folder, passphrase).await
     }
 
     /// Like [`Session::join_vault`], but replaces the device of a folder that is already set up. Fails with
     /// `HomeError::AlreadyExists` if the folder belongs to another vault, or if nodes still admit its device. The old
     /// passphrase is not needed.
-    pub async fn succeed(
+    pub async fn replace_device(
         env: &Environment,
         folder: VaultFolder,
         token: &DeviceToken,
         protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
-        setup::succession::succeed(env, folder, token, protection).await
+    ) -> Result<(Session, RecoveredVault), SessionError> {
+        setup::succession::replace_device(env, folder, token, protection).await
     }
 }
 
@@ -424,7 +426,7 @@ impl Session {
 
     /// Returns the notice if the cluster's operator has ended the vault, which makes it read-only.
     #[must_use]
-    pub fn ended(&self) -> Option<Ended> {
+    pub fn ended(&self) -> Option<VaultEnded> {
         ending::ended(self)
     }
 }
@@ -432,9 +434,9 @@ impl Session {
 /// Helpers for long jobs.
 impl Session {
     /// Opens the journal of the job that `job` identifies, with the records of its interrupted runs.
-    pub(crate) fn journal(&self, job: &[&[u8]]) -> Journal {
+    pub(crate) fn journal(&self, job: &[&[u8]]) -> JobJournal {
         let clock = self.inner.clock.clone();
-        Journal::open(self.inner.fetcher.catalog().clone(), Arc::new(move || clock.now_ms()), job)
+        JobJournal::open(self.inner.fetcher.catalog().clone(), Arc::new(move || clock.now_ms()), job)
     }
 
     /// Runs blocking work on the session's executor.

@@ -33,4 +33,4 @@ pub mod undelete;
 
 pub use self::error::TaskError;
 pub(crate) use self::observer::NEWEST_STATE;
-pub use self::observer::{Notice, Observer, PATIENCE, Unobserved, waiting};
+pub use self::observer::{Notice, Observer, SLOW_WAIT_THRESHOLD, Unobserved, waiting};

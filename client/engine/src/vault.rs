@@ -39,7 +39,7 @@ use potluck_proto::id::ChunkId;
 
 use self::entry::ChunkRef;
 use self::keys::VaultKeys;
-use self::pointer::{PendingPointer, Place, StripeRef, Unsealed};
+use self::pointer::{EncodingTarget, PendingPointer, StripeRef, Unsealed};
 
 /// Why something in a vault could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +100,7 @@ pub trait StoredObject: Sync {
 
     /// Encodes the object for `place`. Fails with [`Unsealed`] if it points into another stripe that has no id yet:
     /// wait for that stripe and retry.
-    fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed>;
+    fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed>;
 
     /// Checks that the output of [`StoredObject::encode`] decodes in the stripe `container`.
     fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError>;
@@ -137,7 +137,7 @@ pub trait NodeStore: Sync {
 }
 
 /// A store that moves the contents of some stripes to others, as a prune does. `tree::relocate` drives it.
-pub trait Relocate: NodeStore {
+pub(crate) trait Relocate: NodeStore {
     /// Whether the data chunk at `pointer` must move.
     fn leaves(&self, pointer: &PendingPointer) -> bool;
 
@@ -163,7 +163,7 @@ pub trait Relocate: NodeStore {
 }
 
 /// Returns a function that wraps an error from decoding `what`.
-pub fn unreadable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
+pub(crate) fn unreadable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
     move |source| VaultError::Decode { what, source }
 }
 

@@ -39,19 +39,19 @@ pub use self::commit::UploadError;
 use self::conflicts::new_conflicts;
 pub use self::erasing::UploadPause;
 pub use self::error::VolumeError;
-pub use self::events::Event;
-use self::events::Notifier;
-use self::line::may_be_absence;
+use self::events::EventNotifier;
+pub use self::events::VolumeEvent;
+use self::line::may_be_outage;
 use self::offline::PinnedBases;
-use self::reading::Reading;
+use self::reading::HandleReader;
 use self::rebase::IfUnreadable;
-use self::room::Space;
+use self::room::SpaceEstimate;
 pub use self::room::VolumeTotals;
-pub use self::settings::{Settings, Shows};
-pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
-use self::uploads::Uploads;
-use self::view::{Base, Line, Listing, Nodes, Stop, Versions, View, nanoseconds};
-use crate::cluster::Stale;
+pub use self::settings::{VolumeContent, VolumeSettings};
+pub use self::staging::{PendingChanges, PendingPath, Staging, StagingError};
+use self::uploads::UploadStatus;
+use self::view::{BaseState, DirEntry, FileHistory, Interruption, ListRequest, TreeNodes, View, nanoseconds};
+use crate::cluster::StaleReason;
 use crate::local::home::is_full;
 use crate::os::simulated;
 use crate::session::{Session, SessionError, State, is_loss};
@@ -63,32 +63,32 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 pub struct Volume {
     session: Session,
     /// The settings that the volume was opened with.
-    pub settings: Settings,
+    pub settings: VolumeSettings,
     view: Arc<Mutex<View>>,
     /// The read-ahead state of each open file, by file handle.
-    readings: Mutex<HashMap<u64, Reading>>,
-    notifier: Notifier,
-    line: line::Line,
+    readers: Mutex<HashMap<u64, HandleReader>>,
+    notifier: EventNotifier,
+    connectivity: line::Connectivity,
     /// The newest state of the vault that has been read from the cluster.
     newest: watch::Sender<State>,
     pinned: Mutex<PinnedBases>,
-    space: Mutex<Space>,
+    space: Mutex<SpaceEstimate>,
     shortage: shortage::ShortageAdvisor,
-    uploads: Mutex<Uploads>,
+    uploads: Mutex<UploadStatus>,
     /// Held during an upload, so that only one runs. All changes before this journal position are committed.
     committed: tokio::sync::Mutex<u64>,
     /// Held while the base is compared with a newer state and replaced.
-    rebasing: tokio::sync::Mutex<()>,
+    rebase_lock: tokio::sync::Mutex<()>,
     /// Held while the staging's `state` or `sent` file is replaced.
-    recording: Arc<tokio::sync::Mutex<()>>,
+    state_file_lock: Arc<tokio::sync::Mutex<()>>,
     /// Requests an immediate upload, because the staging is filling up or holds a large amount of data.
-    pressed: Notify,
+    upload_requested: Notify,
     /// Signals that a write is about to be staged.
-    growing: Notify,
+    write_admitted: Notify,
 }
 
 /// Runs blocking disk I/O on the blocking pool, or inline in a simulation.
-async fn off_thread<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn run_blocking<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     if simulated::is_on() {
         return job();
     }
@@ -100,37 +100,37 @@ impl Volume {
     pub async fn open(
         session: &Session,
         state: &State,
-        settings: Settings,
+        settings: VolumeSettings,
         mut staging: Option<Staging>,
-        events: mpsc::Sender<Event>,
+        events: mpsc::Sender<VolumeEvent>,
     ) -> Arc<Self> {
         if let Some(staging) = &mut staging {
-            staging.limit_to(settings.staging_limit);
+            staging.set_limit(settings.staging_limit);
         }
-        session.cluster().spare_absent_nodes(state.is_recalled());
-        let (base, space) = tokio::join!(Base::of(session, state.clone(), None), Space::first(session));
+        session.cluster().skip_down_nodes(state.is_cached());
+        let (base, space) = tokio::join!(BaseState::of(session, state.clone(), None), SpaceEstimate::initial(session));
         let volume = Arc::new(Self {
             session: session.clone(),
             view: Arc::new(Mutex::new(View::new(base, staging, settings.clone(), session.host().into()))),
             settings,
-            readings: Mutex::default(),
-            notifier: Notifier::new(session.clone(), events),
-            line: line::Line::new(session.clone(), !state.is_recalled()),
+            readers: Mutex::default(),
+            notifier: EventNotifier::new(session.clone(), events),
+            connectivity: line::Connectivity::new(session.clone(), !state.is_cached()),
             newest: watch::Sender::new(state.clone()),
             pinned: Mutex::default(),
             space: Mutex::new(space),
             shortage: shortage::ShortageAdvisor::default(),
             uploads: Mutex::default(),
             committed: tokio::sync::Mutex::default(),
-            rebasing: tokio::sync::Mutex::default(),
-            recording: Arc::default(),
-            pressed: Notify::new(),
-            growing: Notify::new(),
+            rebase_lock: tokio::sync::Mutex::default(),
+            state_file_lock: Arc::default(),
+            upload_requested: Notify::new(),
+            write_admitted: Notify::new(),
         });
         volume.pin_base(state);
         Box::pin(volume.rebaser().resume_staging()).await;
         // If this fails, the files stay staged and unpublished. The attempt is repeated when the mount ends.
-        let _ = Box::pin(volume.end_unfinished()).await;
+        let _ = Box::pin(volume.resolve_unfinished()).await;
         volume
     }
 
@@ -142,17 +142,17 @@ impl Volume {
             scheduler.keep_uploading(),
             scheduler.write_behind(),
             space.watch_space(),
-            self.follow(),
-            self.keep_names()
+            self.follow_vault(),
+            self.keep_tree_cached()
         );
     }
 
     /// Polls the vault for other devices' commits, and reports when the cluster becomes unreachable or returns.
-    async fn follow(&self) {
-        let cut_off = || self.session.cluster().members().cut_off();
+    async fn follow_vault(&self) {
+        let cut_off = || self.session.cluster().members().disconnection();
         let mut was_revoked = cut_off().map(|reason| reason.revoked);
         loop {
-            tokio::time::sleep(self.settings.poll()).await;
+            tokio::time::sleep(self.settings.poll_interval()).await;
             let refreshed = self.refresh().await;
             if let Err(error) = &refreshed {
                 tracing::debug!(%error, "the mount keeps the state that it has");
@@ -166,7 +166,8 @@ impl Volume {
             let is_revoked = current.as_ref().map(|reason| reason.revoked);
             if is_revoked != was_revoked {
                 was_revoked = is_revoked;
-                self.notifier.send(current.map_or(Event::Online, |reason| Event::Offline(reason.to_string())));
+                self.notifier
+                    .send(current.map_or(VolumeEvent::Online, |reason| VolumeEvent::Offline(reason.to_string())));
             }
         }
     }
@@ -176,27 +177,27 @@ impl Volume {
         self.view.lock()
     }
 
-    fn base(&self) -> Arc<Base> {
+    fn base(&self) -> Arc<BaseState> {
         self.view().overlay.base.clone()
     }
 
     /// Replaces the base with the vault's newest state.
     async fn refresh(&self) -> Result<(), UploadError> {
         let before = self.base();
-        let base = self.base_after(&before).await?;
+        let base = self.fetch_next_base(&before).await?;
         // If the base has changed meanwhile, an upload has installed a newer one, or the next poll catches up.
         Box::pin(self.rebaser().switch_base(&before, base, IfUnreadable::Fail)).await
     }
 
     /// Reads the vault's newest state as the successor of the base `before`, and reports new conflict copies.
-    async fn base_after(&self, before: &Base) -> Result<Base, SessionError> {
-        let state = self.session.history().state_onwards().await;
-        self.line.note_contact(!matches!(state, Err(SessionError::NoQuorum(Stale::TooFew { .. }))));
+    async fn fetch_next_base(&self, before: &BaseState) -> Result<BaseState, SessionError> {
+        let state = self.session.history().confirmed_state().await;
+        self.connectivity.record_contact(!matches!(state, Err(SessionError::NoQuorum(StaleReason::TooFew { .. }))));
         let state = state?;
         self.newest.send_replace(state.clone());
         self.pin_base(&state);
-        let mut base = Base::of(&self.session, state, Some(before)).await;
-        if self.settings.shows != Shows::Files {
+        let mut base = BaseState::of(&self.session, state, Some(before)).await;
+        if self.settings.content != VolumeContent::Files {
             base.keep_files_of(before);
             return Ok(base);
         }
@@ -218,11 +219,11 @@ impl Volume {
     }
 
     /// Runs an operation once, without waiting. If it is interrupted, returns the cause and the base that it ran on.
-    pub fn attempt<T>(
+    pub fn try_with_view<T>(
         &self,
-        nodes: &mut Nodes,
-        operation: impl FnOnce(&mut View) -> Result<T, Stop>,
-    ) -> Result<T, (Stop, Arc<Base>)> {
+        nodes: &mut TreeNodes,
+        operation: impl FnOnce(&mut View) -> Result<T, Interruption>,
+    ) -> Result<T, (Interruption, Arc<BaseState>)> {
         let mut view = self.view();
         let simulated_ns = simulated::is_on().then(|| self.session.now_ms() as i64 * 1_000_000);
         view.overlay.nodes = std::mem::take(nodes);
@@ -237,50 +238,65 @@ impl Volume {
     }
 
     /// Runs an operation on the view. Whenever it needs a tree node, fetches that node and runs the operation again.
-    pub async fn with<T>(&self, mut operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, VolumeError> {
-        let mut nodes = Nodes::default();
+    pub async fn with_view<T>(
+        &self,
+        mut operation: impl FnMut(&mut View) -> Result<T, Interruption>,
+    ) -> Result<T, VolumeError> {
+        let mut nodes = TreeNodes::default();
         loop {
-            match self.attempt(&mut nodes, &mut operation) {
+            match self.try_with_view(&mut nodes, &mut operation) {
                 Ok(done) => return Ok(done),
-                Err((Stop::Refused(refusal), _)) => return Err(refusal),
-                Err((stop, base)) => Box::pin(self.in_time(self.clear(stop, &base, &mut nodes))).await?,
+                Err((Interruption::Refused(refusal), _)) => return Err(refusal),
+                Err((stop, base)) => {
+                    Box::pin(self.with_fetch_timeout(self.resolve_interruption(stop, &base, &mut nodes))).await?
+                }
             }
         }
     }
 
     /// Passes a folder's entries to `add` until it returns `true`, which means that the reply is full.
-    pub async fn list(&self, mut listing: Listing, mut add: impl FnMut(Line<'_>) -> bool) -> Result<(), VolumeError> {
-        let ended = self.with(|view| view.list(&mut listing, &mut add)).await;
+    pub async fn list(
+        &self,
+        mut listing: ListRequest,
+        mut add: impl FnMut(DirEntry<'_>) -> bool,
+    ) -> Result<(), VolumeError> {
+        let ended = self.with_view(|view| view.list(&mut listing, &mut add)).await;
         // Entries that were added must reach the kernel. The next request runs into the same error and reports it.
         if listing.has_names() { Ok(()) } else { ended }
     }
 
     /// Fetches what an interrupted operation needs. Returns `Ok` if the operation should be retried.
-    async fn clear(&self, stop: Stop, base: &Base, nodes: &mut Nodes) -> Result<(), VolumeError> {
+    async fn resolve_interruption(
+        &self,
+        stop: Interruption,
+        base: &BaseState,
+        nodes: &mut TreeNodes,
+    ) -> Result<(), VolumeError> {
         let loaded = match stop {
-            Stop::Refused(refusal) => return Err(refusal),
-            Stop::Disk(error) => return Err(self.notifier.disk_failed(&error)),
-            Stop::Lost(_) => return Err(VolumeError::Failed),
-            Stop::Needs(node) => base.load(nodes, *node).await,
-            Stop::NeedsVersions => return Box::pin(self.load_versions(base, nodes)).await,
+            Interruption::Refused(refusal) => return Err(refusal),
+            Interruption::Disk(error) => return Err(self.notifier.disk_failed(&error)),
+            Interruption::LostTreeNode(_) => return Err(VolumeError::Failed),
+            Interruption::NeedsTreeNode(node) => base.load(nodes, *node).await,
+            Interruption::NeedsVersions => return Box::pin(self.load_versions(base, nodes)).await,
         };
         let Err(error) = loaded else { return Ok(()) };
-        if may_be_absence(&error) && (self.line.awaits_cluster().await || self.fall_back().await) {
-            *nodes = Nodes::default();
+        if may_be_outage(&error) && (self.connectivity.wait_for_retry().await || self.fall_back_to_cached_state().await)
+        {
+            *nodes = TreeNodes::default();
             return Ok(());
         }
         // The operation may still succeed without a tree node that is lost.
         let is_lost = is_loss(&error);
-        let refusal = self.fail(self.cause(error));
+        let refusal = self.fail(self.explain_revocation(error));
         if is_lost { Ok(()) } else { Err(refusal) }
     }
 
     /// Loads the list for `.snapshots/history`. If the cluster is unreachable, an earlier list stays in use.
-    async fn load_versions(&self, base: &Base, nodes: &mut Nodes) -> Result<(), VolumeError> {
-        let loaded = if self.line.is_given_up() {
+    async fn load_versions(&self, base: &BaseState, nodes: &mut TreeNodes) -> Result<(), VolumeError> {
+        let loaded = if self.connectivity.is_offline() {
             Err(SessionError::NoHistory(None))
         } else {
-            Versions::load(&self.session, &base.state).await
+            FileHistory::load(&self.session, &base.state).await
         };
         match loaded {
             Ok(versions) => {
@@ -288,18 +304,21 @@ impl Volume {
                 view.overlay.base = Arc::new(view.overlay.base.with_versions(versions));
             }
             Err(_) if base.knows_versions() => {}
-            Err(error) if may_be_absence(&error) && self.line.awaits_cluster().await => return Ok(()),
-            Err(_) if self.line.is_given_up() => {
+            Err(error) if may_be_outage(&error) && self.connectivity.wait_for_retry().await => return Ok(()),
+            Err(_) if self.connectivity.is_offline() => {
                 return Err(self.fail("the history cannot be listed without the cluster"));
             }
-            Err(error) => return Err(self.fail(self.cause(error))),
+            Err(error) => return Err(self.fail(self.explain_revocation(error))),
         }
         nodes.has_versions = true;
         Ok(())
     }
 
     /// Limits a fetch to `FETCH_TIMEOUT`.
-    async fn in_time<T>(&self, fetch: impl Future<Output = Result<T, VolumeError>>) -> Result<T, VolumeError> {
+    async fn with_fetch_timeout<T>(
+        &self,
+        fetch: impl Future<Output = Result<T, VolumeError>>,
+    ) -> Result<T, VolumeError> {
         let late = |_| Err(self.fail(format!("a read took longer than {} minutes", FETCH_TIMEOUT.as_secs() / 60)));
         tokio::time::timeout(FETCH_TIMEOUT, fetch).await.unwrap_or_else(late)
     }

@@ -1,8 +1,8 @@
 //! Authorization. A `Caller` is the vault as one access key sees it: confined to the key's folder, and limited by its
 //! rights. All three protocols make their changes through it.
 //!
-//! In this crate, a byte string called `key` is a path in the vault's tree; a folder's ends in a slash. A `Change` is
-//! the engine's transaction on that tree.
+//! In this crate, a byte string called `key` is a path in the vault's tree; a folder's ends in a slash. A
+//! `ObjectTransaction` is the engine's transaction on that tree.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use potluck_engine::session::objects::{Change, Incoming, Objects, Uploaded};
+use potluck_engine::session::objects::{ObjectStore, ObjectTransaction, ObjectUpload, UploadedObject};
 use potluck_engine::vault::path;
-use potluck_engine::{Entry, Kind, Reader};
+use potluck_engine::{Entry, EntryKind, Reader};
 use tokio::sync::Semaphore;
 
 use crate::body::ByteStream;
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::{Key, RESERVED, Rights};
+use crate::keys::{AccessKey, AccessRights, RESERVED};
 
 /// A read-ahead window that a limited number of downloads may use at once.
 struct DownloadWindow {
@@ -30,12 +30,12 @@ const SMALL_WINDOW: usize = 512 << 10;
 
 /// The vault's files and the download windows, shared by all callers.
 pub(crate) struct VaultStore {
-    pub(crate) objects: Objects,
+    pub(crate) objects: ObjectStore,
     windows: [DownloadWindow; 2],
 }
 
 impl VaultStore {
-    pub(crate) fn new(objects: Objects) -> Arc<Self> {
+    pub(crate) fn new(objects: ObjectStore) -> Arc<Self> {
         let window = |downloads, bytes| DownloadWindow { bytes, permits: Arc::new(Semaphore::new(downloads)) };
         // Only a window of two stripes saturates the uplinks of all holders.
         Arc::new(Self { objects, windows: [window(1, 40 << 20), window(4, 8 << 20)] })
@@ -50,7 +50,7 @@ impl VaultStore {
         } else {
             None
         };
-        let file = view.open(entry).stream(range).within(wide.as_ref().map_or(SMALL_WINDOW, |(_, bytes)| *bytes));
+        let file = view.open(entry).stream(range).with_window(wide.as_ref().map_or(SMALL_WINDOW, |(_, bytes)| *bytes));
         // The stream holds the window's permit until it is dropped.
         stream::unfold((file, wide), |(mut file, wide)| async {
             Some((file.next().await?.map_err(GatewayError::from), (file, wide)))
@@ -64,7 +64,7 @@ impl VaultStore {
 
     /// Gives an entry the current time and the default mode.
     pub(crate) fn with_current_time(&self, entry: Entry) -> Entry {
-        let mode = if entry.kind == Kind::Dir { 0o755 } else { 0o644 };
+        let mode = if entry.kind == EntryKind::Dir { 0o755 } else { 0o644 };
         Entry { mode, mtime_ns: self.now_ns(), other: Vec::new(), ..entry }
     }
 }
@@ -89,11 +89,11 @@ fn is_restic_file(path: &[u8], kind: &str) -> bool {
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) store: Arc<VaultStore>,
-    pub(crate) key: Key,
+    pub(crate) key: AccessKey,
 }
 
 impl Caller {
-    pub(crate) fn objects(&self) -> &Objects {
+    pub(crate) fn objects(&self) -> &ObjectStore {
         &self.store.objects
     }
 
@@ -106,51 +106,56 @@ impl Caller {
     }
 
     /// Fails unless the access key has at least these rights.
-    pub(crate) fn require(&self, rights: Rights) -> GatewayResult {
+    pub(crate) fn require(&self, rights: AccessRights) -> GatewayResult {
         match self.key.rights {
             own if own >= rights => Ok(()),
-            Rights::ReadOnly => Err(GatewayError::denied("this key may only read")),
+            AccessRights::ReadOnly => Err(GatewayError::denied("this key may only read")),
             _ => Err(GatewayError::denied("this key may only add files, and not change or remove any")),
         }
     }
 
     /// Starts an upload, after checking that the quota has space for `size` bytes.
-    pub(crate) async fn upload(&self, path: &[u8], size: Option<u64>) -> GatewayResult<Incoming> {
-        self.require(Rights::AppendOnly)?;
+    pub(crate) async fn upload(&self, path: &[u8], size: Option<u64>) -> GatewayResult<ObjectUpload> {
+        self.require(AccessRights::AppendOnly)?;
         // restic must write these before it can prune, so they may exceed the quota a little.
         if is_restic_file(path, "locks") || is_restic_file(path, "index") {
             return Ok(self.objects().upload_with_grace());
         }
-        self.objects().make_sure_of(size.unwrap_or(0)).await?;
+        self.objects().reserve_quota(size.unwrap_or(0)).await?;
         Ok(self.objects().upload())
     }
 
     /// Starts a transaction. Fails for a read-only key.
-    pub(crate) async fn change(&self) -> GatewayResult<Change> {
-        self.require(Rights::AppendOnly)?;
-        Ok(self.objects().change().await?)
+    pub(crate) async fn change(&self) -> GatewayResult<ObjectTransaction> {
+        self.require(AccessRights::AppendOnly)?;
+        Ok(self.objects().begin_transaction().await?)
     }
 
     /// Adds an uploaded file's data to the transaction, and returns its entry.
-    pub(crate) async fn take(&self, change: &mut Change, path: &[u8], file: Uploaded) -> GatewayResult<Entry> {
+    pub(crate) async fn take(
+        &self,
+        change: &mut ObjectTransaction,
+        path: &[u8],
+        file: UploadedObject,
+    ) -> GatewayResult<Entry> {
         // Even a restic restore writes a lock, so locks are stored inline: that works in a completely full vault.
         if let Some(entry) = file.inline()
             && is_restic_file(path, "locks")
         {
             return Ok(entry);
         }
-        Ok(change.take(file).await?)
+        Ok(change.store_file(file).await?)
     }
 
     /// Fails unless the access key may remove `path`. An append-only key may remove restic's locks.
     pub(crate) fn may_remove(&self, path: &[u8]) -> GatewayResult {
-        self.require(if is_restic_file(path, "locks") { Rights::AppendOnly } else { Rights::ReadWrite })
+        self.require(if is_restic_file(path, "locks") { AccessRights::AppendOnly } else { AccessRights::ReadWrite })
     }
 
     /// Writes an entry. An append-only key may overwrite only an empty file, which Finder creates first. It may also
     /// send the same bytes again, which changes nothing unless the cluster has lost them.
-    pub(crate) async fn put(&self, change: &mut Change, key: Bytes, entry: Entry) -> GatewayResult {
-        if let Err(refusal) = self.require(Rights::ReadWrite) {
+    pub(crate) async fn put(&self, change: &mut ObjectTransaction, key: Bytes, entry: Entry) -> GatewayResult {
+        if let Err(refusal) = self.require(AccessRights::ReadWrite) {
             match change.get(&key).await? {
                 Some(old) if self.objects().session().snapshot_list().same_content(&old, &entry) => {
                     return Ok(change.repair(key, entry).await?);
@@ -162,13 +167,13 @@ impl Caller {
         Ok(change.put(key, entry).await?)
     }
 
-    pub(crate) fn remove(&self, change: &mut Change, key: Bytes) -> GatewayResult {
+    pub(crate) fn remove(&self, change: &mut ObjectTransaction, key: Bytes) -> GatewayResult {
         self.may_remove(&key)?;
         Ok(change.remove(key)?)
     }
 
     /// Gives a folder an entry of its own, so that it continues to exist when it is empty.
-    pub(crate) async fn ensure_folder(&self, change: &mut Change, key: &[u8]) -> GatewayResult {
+    pub(crate) async fn ensure_folder(&self, change: &mut ObjectTransaction, key: &[u8]) -> GatewayResult {
         if !key.is_empty() && change.get(key).await?.is_none() {
             change.put(Bytes::copy_from_slice(key), self.store.with_current_time(Entry::dir())).await?;
         }

@@ -10,7 +10,7 @@ use potluck_engine::SessionError;
 use potluck_engine::session::objects::ObjectError;
 use s3s::{S3Error, S3ErrorCode};
 
-use crate::settings::SetupError;
+use crate::settings::GatewaySetupError;
 
 /// An HTTP status, with an S3 error code and a message for the client.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -89,7 +89,7 @@ impl From<ObjectError> for GatewayError {
             },
             ObjectError::NoRoom { .. } => full(),
             ObjectError::Busy => Self::s3(S3ErrorCode::SlowDown, &error),
-            ObjectError::TooMuch(_) => Self::bad(&error),
+            ObjectError::LimitExceeded(_) => Self::bad(&error),
             _ => Self::unavailable(&error),
         };
         if converted.status.is_server_error() {
@@ -105,8 +105,8 @@ impl From<SessionError> for GatewayError {
     }
 }
 
-impl From<SetupError> for GatewayError {
-    fn from(error: SetupError) -> Self {
+impl From<GatewaySetupError> for GatewayError {
+    fn from(error: GatewaySetupError) -> Self {
         log_rate_limited(&error);
         Self::unavailable("the gateway cannot read its keys")
     }

@@ -13,7 +13,7 @@ use potluck_sys::durable;
 use rand::TryRng;
 use serde::{Deserialize, Serialize};
 
-use crate::settings::{self, SetupError, at};
+use crate::settings::{self, GatewaySetupError, file_error};
 
 /// The name of the folder in which the gateway stores its own data, such as multipart uploads. Clients cannot access
 /// it.
@@ -31,7 +31,7 @@ const FOLDER_LIMIT: usize = 255;
 /// What an access key may do. Each level includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Rights {
+pub enum AccessRights {
     /// Read and list.
     ReadOnly,
     /// Add files.
@@ -43,7 +43,7 @@ pub enum Rights {
 /// One program's credentials.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Key {
+pub struct AccessKey {
     /// A label that the user has chosen.
     pub name: String,
     /// The user name, or S3's access key.
@@ -51,7 +51,7 @@ pub struct Key {
     /// The password. S3's signatures need it in the clear.
     pub secret: String,
     /// What the key may do.
-    pub rights: Rights,
+    pub rights: AccessRights,
     /// The folder to which the key is confined, with a trailing slash; empty for the whole vault.
     pub folder: String,
     /// Whether the key can also read all backups over WebDAV, in the folder `.snapshots`.
@@ -59,7 +59,7 @@ pub struct Key {
     pub snapshots: bool,
 }
 
-impl Key {
+impl AccessKey {
     pub(crate) fn root(&self) -> Bytes {
         self.folder.clone().into()
     }
@@ -81,14 +81,14 @@ pub(crate) fn random(len: usize) -> std::io::Result<String> {
 #[derive(Default, Serialize, Deserialize)]
 struct KeyFile {
     #[serde(rename = "potluck_gateway_keys")]
-    all: Vec<Key>,
+    all: Vec<AccessKey>,
 }
 
 /// The file with one vault's access keys on this machine.
 #[derive(Clone)]
-pub struct Keys(PathBuf);
+pub struct AccessKeyStore(PathBuf);
 
-impl Keys {
+impl AccessKeyStore {
     /// Returns the key store of this vault.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
@@ -96,7 +96,7 @@ impl Keys {
     }
 
     /// Returns all keys, the oldest first.
-    pub fn list(&self) -> Result<Vec<Key>, SetupError> {
+    pub fn list(&self) -> Result<Vec<AccessKey>, GatewaySetupError> {
         let KeyFile { mut all } = settings::read(&self.0)?.unwrap_or_default();
         for key in &mut all {
             key.folder = folder(&key.folder)?;
@@ -104,26 +104,32 @@ impl Keys {
         Ok(all)
     }
 
-    pub(crate) fn find(&self, id: &str) -> Result<Option<Key>, SetupError> {
+    pub(crate) fn find(&self, id: &str) -> Result<Option<AccessKey>, GatewaySetupError> {
         Ok(self.list()?.into_iter().find(|key| is_same(&key.id, id)))
     }
 
     /// Creates a key that is confined to the folder `path`.
-    pub fn add(&self, name: &str, rights: Rights, path: &str) -> Result<Key, SetupError> {
+    pub fn add(&self, name: &str, rights: AccessRights, path: &str) -> Result<AccessKey, GatewaySetupError> {
         self.insert(name, rights, path, false)
     }
 
     /// Creates a key for the whole vault that can also read its backups.
-    pub fn add_with_snapshots(&self, name: &str, rights: Rights) -> Result<Key, SetupError> {
+    pub fn add_with_snapshots(&self, name: &str, rights: AccessRights) -> Result<AccessKey, GatewaySetupError> {
         self.insert(name, rights, "/", true)
     }
 
-    fn insert(&self, name: &str, rights: Rights, path: &str, snapshots: bool) -> Result<Key, SetupError> {
+    fn insert(
+        &self,
+        name: &str,
+        rights: AccessRights,
+        path: &str,
+        snapshots: bool,
+    ) -> Result<AccessKey, GatewaySetupError> {
         let name = text::trimmed(name);
         let folder = folder(path)?;
         let _lock = self.lock()?;
         let mut all = self.list()?;
-        let refuse = |why: String| Err(SetupError::Usage(why));
+        let refuse = |why: String| Err(GatewaySetupError::Usage(why));
         if !(1..=NAME_LIMIT).contains(&name.len()) || name.contains(char::is_control) {
             return refuse(format!("a key's name is one line of 1 to {NAME_LIMIT} bytes"));
         }
@@ -133,15 +139,15 @@ impl Keys {
         if all.len() >= MAX_KEYS {
             return refuse(format!("there are {MAX_KEYS} keys already: remove one"));
         }
-        let id = format!("PL{}", random(9).map_err(at(&self.0))?.to_uppercase());
-        let secret = random(20).map_err(at(&self.0))?[..SECRET_LEN].into();
-        let key = Key { name: name.into(), id, secret, rights, folder, snapshots };
+        let id = format!("PL{}", random(9).map_err(file_error(&self.0))?.to_uppercase());
+        let secret = random(20).map_err(file_error(&self.0))?[..SECRET_LEN].into();
+        let key = AccessKey { name: name.into(), id, secret, rights, folder, snapshots };
         all.push(key.clone());
         settings::write(&self.0, &KeyFile { all }).map(|()| key)
     }
 
     /// Removes the key with this name or id; `None` if there is none.
-    pub fn remove(&self, name: &str) -> Result<Option<Key>, SetupError> {
+    pub fn remove(&self, name: &str) -> Result<Option<AccessKey>, GatewaySetupError> {
         let name = text::trimmed(name);
         let _lock = self.lock()?;
         let mut all = self.list()?;
@@ -150,24 +156,24 @@ impl Keys {
     }
 
     /// Locks the key file against other commands, waiting up to five seconds. Dropping the result unlocks it.
-    fn lock(&self) -> Result<std::fs::File, SetupError> {
+    fn lock(&self) -> Result<std::fs::File, GatewaySetupError> {
         let path = self.0.with_extension("lock");
-        let file = durable::open_empty(&path).map_err(at(&path))?;
+        let file = durable::open_empty(&path).map_err(file_error(&path))?;
         for _ in 0..500 {
             match file.try_lock() {
                 Ok(()) => return Ok(file),
                 Err(_) => std::thread::sleep(Duration::from_millis(10)),
             }
         }
-        Err(at(&path)("it cannot be locked. No key was changed"))
+        Err(file_error(&path)("it cannot be locked. No key was changed"))
     }
 }
 
 /// Normalises and validates the folder of an access key.
-fn folder(path: &str) -> Result<String, SetupError> {
-    let key = path::dir(path).map_err(|why| SetupError::Usage(why.to_string()))?;
+fn folder(path: &str) -> Result<String, GatewaySetupError> {
+    let key = path::dir(path).map_err(|why| GatewaySetupError::Usage(why.to_string()))?;
     if key.len() > FOLDER_LIMIT || key.starts_with(RESERVED.as_bytes()) {
-        return Err(SetupError::Usage(format!(
+        return Err(GatewaySetupError::Usage(format!(
             "a key's folder has at most {FOLDER_LIMIT} bytes, and is not {RESERVED}"
         )));
     }

@@ -2,7 +2,7 @@
 //! protocol.
 //!
 //! `server` accepts connections, `keys` authenticates clients, and `caller` enforces each access key's rights. `s3`,
-//! `webdav` and `restic` only translate requests. Consistency and storage are left to the engine's `Objects`, and a
+//! `webdav` and `restic` only translate requests. Consistency and storage are left to the engine's `ObjectStore`, and a
 //! write is acknowledged only after its commit.
 
 mod body;
@@ -18,10 +18,10 @@ mod settings;
 mod tls;
 mod webdav;
 
-pub use self::keys::{Key, Keys, Rights};
-pub use self::server::{Doors, serve};
-pub use self::settings::{Protocol, Settings, SetupError};
-pub use self::tls::Certificate;
+pub use self::keys::{AccessKey, AccessKeyStore, AccessRights};
+pub use self::server::{Listeners, serve};
+pub use self::settings::{GatewayProtocol, GatewaySettings, GatewaySetupError};
+pub use self::tls::SelfIssuedCertificate;
 
 /// Feeds bytes to every parser of this crate, for the fuzzer. Panics if a parser violates an invariant.
 pub fn parse_all(bytes: &[u8]) {

@@ -2,7 +2,7 @@
 
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts, Registry, TextEncoder};
 
-use crate::settings::Protocol;
+use crate::settings::GatewayProtocol;
 
 const OUTCOMES: [&str; 5] = ["done", "refused", "denied", "unavailable", "full"];
 
@@ -14,7 +14,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn new(protocols: impl Iterator<Item = Protocol>) -> prometheus::Result<Self> {
+    pub(crate) fn new(protocols: impl Iterator<Item = GatewayProtocol>) -> prometheus::Result<Self> {
         let requests = Opts::new("potluck_gateway_requests_total", "Requests that were answered");
         let requests = IntCounterVec::new(requests, &["protocol", "outcome"])?;
         let bytes = Opts::new("potluck_gateway_bytes_total", "Bytes in the bodies of requests and answers");
@@ -26,7 +26,7 @@ impl Metrics {
         registry.register(Box::new(bytes.clone()))?;
         registry.register(Box::new(seconds.clone()))?;
         // Create every series at zero. One that appeared at its first failure would show no increase.
-        for name in protocols.map(Protocol::name) {
+        for name in protocols.map(GatewayProtocol::name) {
             for outcome in OUTCOMES {
                 requests.with_label_values(&[name, outcome]).reset();
             }
@@ -34,7 +34,7 @@ impl Metrics {
         Ok(Self { registry, requests, seconds, bytes })
     }
 
-    pub(crate) fn count(&self, protocol: Protocol, status: u16, seconds: f64) {
+    pub(crate) fn count(&self, protocol: GatewayProtocol, status: u16, seconds: f64) {
         let [done, refused, denied, unavailable, full] = OUTCOMES;
         let outcome = match status {
             ..=399 | 404 => done,

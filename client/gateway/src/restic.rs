@@ -11,7 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use percent_encoding::percent_decode_str;
 use potluck_engine::human::hex;
 use potluck_engine::vault::path;
-use potluck_engine::{Kind, Reader};
+use potluck_engine::{EntryKind, Reader};
 
 use crate::body;
 use crate::body::{LISTING_BUFFER_LEN, buffer_head, incomplete_body};
@@ -139,7 +139,7 @@ async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &H
 
 async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap) -> GatewayResult<Response> {
     let view = caller.objects().view().await?;
-    let entry = view.get(key).await?.filter(|entry| entry.kind == Kind::File).ok_or_else(GatewayError::missing)?;
+    let entry = view.get(key).await?.filter(|entry| entry.kind == EntryKind::File).ok_or_else(GatewayError::missing)?;
     let part = body::range(headers, entry.size)?;
     let mut response = Response::builder();
     if let Some(part) = &part {
@@ -182,7 +182,7 @@ async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> GatewayResult
             while let Some((key, entry)) = scan.next().await? {
                 // Skip the files of another repository that lies below this one.
                 let name = path::name(&key);
-                if entry.kind != Kind::File || !is_hash(name) || key.len() - folder.len() != path_len {
+                if entry.kind != EntryKind::File || !is_hash(name) || key.len() - folder.len() != path_len {
                     continue;
                 }
                 if text.len() >= LIST_BUFFER_LEN {

@@ -31,19 +31,19 @@ use self::checksums::UnsizedBody;
 pub(crate) use self::multipart::clear_abandoned;
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::{Key, Keys};
+use crate::keys::{AccessKey, AccessKeyStore};
 
 /// Most bytes of XML in a request: a list of 10,000 parts.
 const XML_LIMIT: usize = 2 << 20;
 
 /// A callback that marks the request as authenticated with this access key, and returns its `Caller`.
-pub(crate) type Admit = Arc<dyn Fn(Key) -> Caller + Send + Sync>;
+pub(crate) type Admit = Arc<dyn Fn(AccessKey) -> Caller + Send + Sync>;
 
 /// The S3 front end.
 pub(crate) struct Service(S3Service);
 
 impl Service {
-    pub(crate) fn new(keys: Keys) -> Self {
+    pub(crate) fn new(keys: AccessKeyStore) -> Self {
         let mut builder = S3ServiceBuilder::new(operations::Operations);
         let mut config = S3Config::default();
         config.xml_max_body_size = XML_LIMIT;
@@ -87,10 +87,10 @@ impl Service {
 }
 
 /// Gives `s3s` the secret for verifying a signature, and afterwards attaches the `Caller` to the request.
-struct Authenticator(Keys);
+struct Authenticator(AccessKeyStore);
 
 impl Authenticator {
-    fn key(&self, id: &str) -> GatewayResult<Key> {
+    fn key(&self, id: &str) -> GatewayResult<AccessKey> {
         self.0
             .find(id)?
             .ok_or_else(|| GatewayError::s3(S3ErrorCode::InvalidAccessKeyId, "see 'potluck serve key list'"))

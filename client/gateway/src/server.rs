@@ -21,8 +21,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use potluck_engine::Session;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::session::objects::Objects;
-use potluck_web::{Bounded, Limits, Line};
+use potluck_engine::session::objects::ObjectStore;
+use potluck_web::{BoundedListener, ConnectionInfo, ListenerLimits};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -30,17 +30,17 @@ use crate::body::{self, ReadAhead, RequestBody};
 use crate::caller::{Caller, VaultStore};
 use crate::error::{GatewayError, GatewayResult};
 use crate::interim::InterimSignal;
-use crate::keys::{Key, Keys, Rights, is_same};
+use crate::keys::{AccessKey, AccessKeyStore, AccessRights, is_same};
 use crate::metrics::Metrics;
-use crate::settings::{Protocol, Settings, SetupError, url};
-use crate::tls::{self, Certificate};
+use crate::settings::{GatewayProtocol, GatewaySettings, GatewaySetupError, url};
+use crate::tls::{self, SelfIssuedCertificate};
 use crate::{restic, s3, webdav};
 
 /// The limits for each protocol's port. A download may take days.
-const LIMITS: Limits = Limits {
+const LIMITS: ListenerLimits = ListenerLimits {
     connections: 256,
-    request_time: Duration::from_secs(10),
-    connection_time: Duration::from_secs(30 * 86_400),
+    request_timeout: Duration::from_secs(10),
+    connection_timeout: Duration::from_secs(30 * 86_400),
 };
 
 /// How long a connection may be idle between requests, and how long a write may wait for the client to read.
@@ -58,40 +58,41 @@ const SANDBOX: &str = "sandbox; default-src 'none'; img-src 'self' data:; media-
 /// One bound port.
 #[derive(Clone, Copy)]
 struct Port {
-    protocol: Protocol,
+    protocol: GatewayProtocol,
     address: SocketAddr,
     has_tls: bool,
 }
 
 /// The bound ports of a gateway that does not serve yet.
-pub struct Doors {
-    open: Vec<(Port, Bounded)>,
+pub struct Listeners {
+    open: Vec<(Port, BoundedListener)>,
     /// The rights of every access key are capped at this.
-    max_rights: Rights,
+    max_rights: AccessRights,
     /// The gateway's self-issued certificate, if it uses one.
-    pub certificate: Option<Certificate>,
+    pub certificate: Option<SelfIssuedCertificate>,
 }
 
-impl Doors {
+impl Listeners {
     /// Binds the addresses in `settings`. A newly issued certificate also covers this machine's `host` name.
-    pub async fn open(vault: &VaultFolder, settings: &Settings, host: &str) -> Result<Self, SetupError> {
+    pub async fn open(vault: &VaultFolder, settings: &GatewaySettings, host: &str) -> Result<Self, GatewaySetupError> {
         let mut bound = Vec::new();
         for &(protocol, address) in &settings.listen {
-            let failed = |error| SetupError::Listen(address, error);
+            let failed = |error| GatewaySetupError::Listen(address, error);
             let listener = TcpListener::bind(address).await.map_err(failed)?;
             let address = listener.local_addr().map_err(failed)?;
             bound.push((Port { protocol, address, has_tls: settings.needs_tls(address) }, listener));
         }
         let tls = bound.iter().any(|(port, _)| port.has_tls).then(|| tls::acceptor(vault, settings, host));
         let (tls, certificate) = tls.transpose()?.unzip();
-        let open = bound.into_iter().map(|(port, listener)| (port, Bounded::new(listener, tls.clone(), LIMITS)));
-        let max_rights = if settings.append_only { Rights::AppendOnly } else { Rights::ReadWrite };
+        let open =
+            bound.into_iter().map(|(port, listener)| (port, BoundedListener::new(listener, tls.clone(), LIMITS)));
+        let max_rights = if settings.append_only { AccessRights::AppendOnly } else { AccessRights::ReadWrite };
         Ok(Self { open: open.collect(), max_rights, certificate: certificate.flatten() })
     }
 
     /// Returns each protocol's URL, for clients.
     #[must_use]
-    pub fn urls(&self) -> Vec<(Protocol, String)> {
+    pub fn urls(&self) -> Vec<(GatewayProtocol, String)> {
         self.open.iter().map(|(port, _)| (port.protocol, url(port.has_tls, port.address))).collect()
     }
 }
@@ -99,8 +100,8 @@ impl Doors {
 /// The state that all requests share.
 struct Gateway {
     store: Arc<VaultStore>,
-    keys: Keys,
-    max_rights: Rights,
+    keys: AccessKeyStore,
+    max_rights: AccessRights,
     metrics: Metrics,
     s3: s3::Service,
     webdav: Arc<webdav::WebdavState>,
@@ -108,9 +109,9 @@ struct Gateway {
 }
 
 /// Serves until the future is dropped. That is safe at any time, as nothing is acknowledged before it is stored.
-pub async fn serve(session: Session, listeners: Doors) -> Result<Infallible, prometheus::Error> {
-    let keys = Keys::of(session.folder());
-    let store = VaultStore::new(Objects::new(session));
+pub async fn serve(session: Session, listeners: Listeners) -> Result<Infallible, prometheus::Error> {
+    let keys = AccessKeyStore::of(session.folder());
+    let store = VaultStore::new(ObjectStore::new(session));
     let metrics = Metrics::new(listeners.open.iter().map(|(port, _)| port.protocol))?;
     let s3 = s3::Service::new(keys.clone());
     let gateway = Arc::new(Gateway {
@@ -127,16 +128,16 @@ pub async fn serve(session: Session, listeners: Doors) -> Result<Infallible, pro
 }
 
 impl Gateway {
-    async fn listen(self: &Arc<Self>, port: Port, mut listener: Bounded) {
+    async fn listen(self: &Arc<Self>, port: Port, mut listener: BoundedListener) {
         let mut http = http1::Builder::new();
         let mut connections = JoinSet::new();
         http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_LIMIT);
         loop {
             let (connection, address) = listener.accept().await;
             let gateway = self.clone();
-            let line = connection.line(address);
+            let line = connection.info(address);
             let interim = InterimSignal::default();
-            let stream = TokioIo::new(interim.on(connection.with_patience(WRITE_TIMEOUT)));
+            let stream = TokioIo::new(interim.on(connection.with_write_timeout(WRITE_TIMEOUT)));
             let service = service_fn(move |request: Request<_>| {
                 Box::pin(gateway.clone().answer(port, line.clone(), interim.clone(), request.map(Body::new)))
             });
@@ -149,12 +150,12 @@ impl Gateway {
     async fn answer(
         self: Arc<Self>,
         port: Port,
-        line: Line,
+        line: ConnectionInfo,
         interim: InterimSignal,
         request: Request,
     ) -> Result<Response, Infallible> {
         let begun = Instant::now();
-        let work = line.work();
+        let work = line.mark_busy();
         let (head, body) = request.into_parts();
         let [received, sent] =
             ["in", "out"].map(|direction| self.metrics.bytes.with_label_values(&[port.protocol.name(), direction]));
@@ -170,10 +171,10 @@ impl Gateway {
         let admitted = is_admitted.clone();
         let store = self.store.clone();
         let max_rights = self.max_rights;
-        let admit = Arc::new(move |key: Key| {
-            line.hold();
+        let admit = Arc::new(move |key: AccessKey| {
+            line.extend_deadline();
             admitted.store(true, Ordering::Relaxed);
-            Caller { store: store.clone(), key: Key { rights: key.rights.min(max_rights), ..key } }
+            Caller { store: store.clone(), key: AccessKey { rights: key.rights.min(max_rights), ..key } }
         });
 
         let answering = async {
@@ -220,9 +221,9 @@ impl Gateway {
 
     /// Passes a request to its protocol's handler. S3 verifies its own signatures; everything else uses HTTP basic
     /// authentication.
-    async fn route(&self, protocol: Protocol, request: Request, admit: s3::Admit) -> GatewayResult<Response> {
+    async fn route(&self, protocol: GatewayProtocol, request: Request, admit: s3::Admit) -> GatewayResult<Response> {
         let wants_metrics = request.uri().path() == METRICS_PATH;
-        if protocol == Protocol::S3 && !wants_metrics {
+        if protocol == GatewayProtocol::S3 && !wants_metrics {
             return Box::pin(self.s3.answer(request, admit)).await;
         }
         let unknown =
@@ -233,7 +234,7 @@ impl Gateway {
         let caller = admit(key.ok_or_else(unknown("no key has this id and secret"))?);
         match protocol {
             _ if wants_metrics => Ok(self.metrics.text().map_err(GatewayError::unavailable)?.into_response()),
-            Protocol::Restic => Box::pin(restic::answer(caller, request)).await,
+            GatewayProtocol::Restic => Box::pin(restic::answer(caller, request)).await,
             _ => Box::pin(webdav::answer(self.webdav.clone(), caller, request)).await,
         }
     }

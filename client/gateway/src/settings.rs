@@ -14,13 +14,13 @@ const FILE: &str = "gateway.json";
 
 /// Why a gateway or a key cannot be set up.
 #[derive(Debug, thiserror::Error)]
-pub enum SetupError {
+pub enum GatewaySetupError {
     /// A file cannot be read or written.
     #[error("{}: {}", human::path(.0), .1)]
     File(PathBuf, String),
     /// The certificate or its key cannot be used.
     #[error(transparent)]
-    Tls(#[from] potluck_web::FileError),
+    Tls(#[from] potluck_web::CredentialFileError),
     /// The address is in use, or does not belong to this machine.
     #[error("cannot listen on {0} ({1}): if no other gateway runs there, name another address with --listen")]
     Listen(SocketAddr, std::io::Error),
@@ -30,24 +30,28 @@ pub enum SetupError {
 }
 
 /// Returns a function that turns an error into one about the file `path`.
-pub(crate) fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> SetupError {
-    move |why| SetupError::File(path.into(), why.to_string())
+pub(crate) fn file_error<E: ToString>(path: &Path) -> impl FnOnce(E) -> GatewaySetupError {
+    move |why| GatewaySetupError::File(path.into(), why.to_string())
 }
 
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, SetupError> {
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, GatewaySetupError> {
     // The parser's own message could quote a secret.
-    let damaged = |why: serde_json::Error| at(path)(format!("line {} is damaged: mend or delete the file", why.line()));
-    durable::read(path).map_err(at(path))?.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
+    let damaged =
+        |why: serde_json::Error| file_error(path)(format!("line {} is damaged: mend or delete the file", why.line()));
+    durable::read(path)
+        .map_err(file_error(path))?
+        .map(|bytes| serde_json::from_slice(&bytes).map_err(damaged))
+        .transpose()
 }
 
-pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), SetupError> {
-    durable::replace(path, &serde_json::to_vec_pretty(value).map_err(at(path))?).map_err(at(path))
+pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), GatewaySetupError> {
+    durable::replace(path, &serde_json::to_vec_pretty(value).map_err(file_error(path))?).map_err(file_error(path))
 }
 
 /// A protocol that the gateway can serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Protocol {
+pub enum GatewayProtocol {
     /// restic's REST protocol.
     Restic,
     /// WebDAV, with locks.
@@ -56,7 +60,7 @@ pub enum Protocol {
     S3,
 }
 
-impl Protocol {
+impl GatewayProtocol {
     /// All protocols.
     pub const ALL: [Self; 3] = [Self::Restic, Self::Webdav, Self::S3];
 
@@ -83,9 +87,9 @@ impl Protocol {
 
 /// A gateway's settings. The default serves nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct GatewaySettings {
     /// Each protocol with its address.
-    pub listen: Vec<(Protocol, SocketAddr)>,
+    pub listen: Vec<(GatewayProtocol, SocketAddr)>,
     /// No key may change or remove a file.
     pub append_only: bool,
     /// Whether to use TLS on loopback addresses too.
@@ -96,22 +100,22 @@ pub struct Settings {
     pub names: Vec<String>,
 }
 
-impl Settings {
+impl GatewaySettings {
     /// Reads the saved settings of a vault; `None` if the agent has nothing to serve for it.
-    pub fn read(vault: &VaultFolder) -> Result<Option<Self>, SetupError> {
+    pub fn read(vault: &VaultFolder) -> Result<Option<Self>, GatewaySetupError> {
         Ok(read::<Self>(&vault.path().join(FILE))?.filter(|it| !it.listen.is_empty()))
     }
 
     /// Saves the settings for the agent.
-    pub fn write(&self, vault: &VaultFolder) -> Result<(), SetupError> {
+    pub fn write(&self, vault: &VaultFolder) -> Result<(), GatewaySetupError> {
         write(&vault.path().join(FILE), self)
     }
 
     /// Adds the protocols that only the `earlier` settings have. Fails if that would change TLS or `append_only` for
     /// those protocols, or if access keys would gain the right to remove files.
-    pub fn keep(&mut self, earlier: &Self) -> Result<(), SetupError> {
+    pub fn merge_earlier(&mut self, earlier: &Self) -> Result<(), GatewaySetupError> {
         if earlier.append_only && !self.append_only {
-            return Err(SetupError::Usage(
+            return Err(GatewaySetupError::Usage(
                 "the agent serves with --append-only. Nothing was changed: give that flag again, or lift it with \
                  'potluck serve stop'"
                     .into(),
@@ -121,7 +125,7 @@ impl Settings {
         others.retain(|(other, _)| self.listen.iter().all(|(protocol, _)| protocol != other));
         let terms = |of: &Self, address| (of.append_only, of.needs_tls(address), of.certificate.clone());
         if let Some((other, _)) = others.iter().find(|(_, at)| terms(self, *at) != terms(earlier, *at)) {
-            return Err(SetupError::Usage(format!(
+            return Err(GatewaySetupError::Usage(format!(
                 "the agent also serves {}, with another --append-only or TLS. Nothing was changed: give the same \
                  flags, name all protocols, or run 'potluck serve stop' first",
                 other.name()

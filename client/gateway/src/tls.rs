@@ -18,10 +18,10 @@ use rustls::sign::CertifiedKey;
 use tokio_rustls::TlsAcceptor;
 
 use self::authority::{CertificateAuthority, IssuedCertificate};
-use crate::settings::{Settings, SetupError, at};
+use crate::settings::{GatewaySettings, GatewaySetupError, file_error};
 
 /// Describes the gateway's self-issued certificate, so that the user can make clients trust it.
-pub struct Certificate {
+pub struct SelfIssuedCertificate {
     /// The file that clients are to trust.
     pub file: PathBuf,
     /// The SHA-256 fingerprint of the server certificate, in OpenSSL's format.
@@ -37,15 +37,15 @@ pub struct Certificate {
 /// Builds the TLS acceptor. Also returns the self-issued certificate, unless the settings name another.
 pub(crate) fn acceptor(
     vault: &VaultFolder,
-    settings: &Settings,
+    settings: &GatewaySettings,
     host: &str,
-) -> Result<(TlsAcceptor, Option<Certificate>), SetupError> {
+) -> Result<(TlsAcceptor, Option<SelfIssuedCertificate>), GatewaySetupError> {
     if let Some((chain, key)) = &settings.certificate {
         return Ok((Arc::new(config(chain, key)?).into(), None));
     }
     let is_name = |name: &String| ServerName::try_from(name.as_str()).is_ok();
     if let Some(name) = settings.names.iter().find(|name| !is_name(name)) {
-        return Err(SetupError::Usage(format!(
+        return Err(GatewaySetupError::Usage(format!(
             "{name:?} is no host name or address: give one without scheme and port"
         )));
     }
@@ -56,7 +56,7 @@ pub(crate) fn acceptor(
         CertificateAuthority::new(vault.path(), wanted, machine_names.into_iter().filter(is_name).collect());
     let issued = authority.issue()?;
     let file = authority.trusted();
-    let certificate = Certificate {
+    let certificate = SelfIssuedCertificate {
         fingerprint: fingerprint(&issued.chain)?,
         authority: (issued.chain != file).then(|| fingerprint(&file)).transpose()?,
         file,
@@ -69,12 +69,12 @@ pub(crate) fn acceptor(
     Ok((Arc::new(config).into(), Some(certificate)))
 }
 
-fn config(chain: &Path, key: &Path) -> Result<ServerConfig, SetupError> {
-    potluck_web::tls_from(chain, key)?.ok_or_else(|| at(chain)("it is missing"))
+fn config(chain: &Path, key: &Path) -> Result<ServerConfig, GatewaySetupError> {
+    potluck_web::load_tls_config(chain, key)?.ok_or_else(|| file_error(chain)("it is missing"))
 }
 
-fn fingerprint(file: &Path) -> Result<String, SetupError> {
-    let hash = digest(&SHA256, &CertificateDer::from_pem_file(file).map_err(at(file))?);
+fn fingerprint(file: &Path) -> Result<String, GatewaySetupError> {
+    let hash = digest(&SHA256, &CertificateDer::from_pem_file(file).map_err(file_error(file))?);
     Ok(Vec::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02X}"))).join(":"))
 }
 
@@ -92,7 +92,7 @@ struct CurrentCertificate {
 }
 
 impl RenewingResolver {
-    fn renew(&self) -> Result<CurrentCertificate, SetupError> {
+    fn renew(&self) -> Result<CurrentCertificate, GatewaySetupError> {
         let issued = self.authority.issue()?;
         let resolver = config(&issued.chain, &issued.key)?.cert_resolver;
         Ok(CurrentCertificate { issued, resolver })

@@ -34,7 +34,7 @@ use self::snapshots::SnapshotCache;
 use crate::body::{self, LISTING_BUFFER_LEN, buffer_head};
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::Rights;
+use crate::keys::AccessRights;
 
 /// Most bytes and tags in a request's XML. The parser recurses for each level of nesting.
 const MAX_XML_LEN: usize = 64 << 10;
@@ -74,9 +74,10 @@ pub(crate) struct WebdavState {
 impl WebdavState {
     /// Returns a view of the vault's files for a request about `key`. It is up to date, except for reads of missing
     /// `._` files.
-    async fn files(&self, caller: &Caller, key: &[u8], rights: Rights) -> GatewayResult<Reader> {
+    async fn files(&self, caller: &Caller, key: &[u8], rights: AccessRights) -> GatewayResult<Reader> {
         let ViewCache { view, changed_at: changed } = self.recent.lock().clone();
-        let is_finder_probe = rights == Rights::ReadOnly && potluck_engine::vault::path::name(key).starts_with(b"._");
+        let is_finder_probe =
+            rights == AccessRights::ReadOnly && potluck_engine::vault::path::name(key).starts_with(b"._");
         if is_finder_probe
             && let Some((at, files)) = view
             && at.elapsed() < MAX_CACHED_MISS_AGE
@@ -98,7 +99,7 @@ pub(crate) async fn answer(shared: Arc<WebdavState>, caller: Caller, request: Re
     let rights = rights_for(&request)?;
     caller.require(rights)?;
     let key = key_of(&caller, &DavPath::new(request.uri().path()).map_err(GatewayError::bad)?)?;
-    if rights > Rights::ReadOnly && snapshots::holds(&caller, &key) {
+    if rights > AccessRights::ReadOnly && snapshots::holds(&caller, &key) {
         return Err(GatewayError::denied("backups cannot be changed"));
     }
     if method == "DELETE" {
@@ -136,7 +137,7 @@ async fn handle(
     shared: &WebdavState,
     caller: Caller,
     key: Bytes,
-    rights: Rights,
+    rights: AccessRights,
     request: Request,
     update: &mut Option<OverwriteGuard<'_>>,
 ) -> GatewayResult<Response> {
@@ -179,7 +180,7 @@ async fn handle(
 
     let end = sanitize_headers(&mut head, before.as_ref().map(|entry| entry.size))?;
     let purpose = match rights {
-        Rights::ReadOnly => RequestPurpose::Read(end),
+        AccessRights::ReadOnly => RequestPurpose::Read(end),
         _ if method == "COPY" => RequestPurpose::Copy(key.clone()),
         _ => RequestPurpose::Change,
     };
@@ -206,7 +207,7 @@ async fn handle(
     }
 
     let mut plan = view.take_plan();
-    if method == "PROPPATCH" && mtime_ns.is_some() && caller.require(Rights::ReadWrite).is_ok() {
+    if method == "PROPPATCH" && mtime_ns.is_some() && caller.require(AccessRights::ReadWrite).is_ok() {
         plan.steps.push(PlanStep::SetProperties(key, Vec::new()));
     }
     if head.status.is_success() && !plan.steps.is_empty() {
@@ -223,19 +224,19 @@ async fn handle(
     Ok(Response::from_parts(head, body))
 }
 
-fn rights_for(request: &Request) -> GatewayResult<Rights> {
+fn rights_for(request: &Request) -> GatewayResult<AccessRights> {
     Ok(match request.method().as_str() {
-        "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => Rights::ReadOnly,
+        "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => AccessRights::ReadOnly,
         "PUT" if request.headers().contains_key(header::CONTENT_RANGE) => {
             return Err(GatewayError::bad("send the whole file"));
         }
-        "PUT" | "MKCOL" | "COPY" | "LOCK" | "UNLOCK" | "PROPPATCH" | "DELETE" => Rights::AppendOnly,
-        "MOVE" => Rights::ReadWrite,
+        "PUT" | "MKCOL" | "COPY" | "LOCK" | "UNLOCK" | "PROPPATCH" | "DELETE" => AccessRights::AppendOnly,
+        "MOVE" => AccessRights::ReadWrite,
         _ => return Err(GatewayError::unsupported("such method")),
     })
 }
 
-/// Rewrites the `Range` and `Depth` headers so that `dav-server` does only bounded work. `size` is that of the
+/// Rewrites the `Range` and `CheckDepth` headers so that `dav-server` does only bounded work. `size` is that of the
 /// requested file, if it is one. Returns the end of the requested range.
 fn sanitize_headers(head: &mut Parts, size: Option<u64>) -> GatewayResult<Option<u64>> {
     let headers = &mut head.headers;

@@ -30,7 +30,8 @@ impl HungShareDetector {
         if is_stuck && self.search.is_none() && self.searched.is_none_or(|at| at.elapsed() >= STALL_THRESHOLD) {
             self.searched = Some(Instant::now());
             let folders = Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default();
-            self.search = std::thread::Builder::new().spawn(move || MountedDisks::now().hung(&folders)).ok();
+            self.search =
+                std::thread::Builder::new().spawn(move || MountedDisks::now().unresponsive_mounts(&folders)).ok();
         }
         let hung = self.search.take_if(|search| search.is_finished()).and_then(|search| search.join().ok());
         if !is_stuck {

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use jiff::tz::TimeZone;
-use potluck_engine::health::Told;
+use potluck_engine::health::NotificationState;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::nightly::{
-    AgentFile, Circumstances, Hold, Journal, Next, Outcome, SelectionLog, Settings, awaits_friends,
+    AgentFile, AgentJournal, AgentSettings, HoldReason, NextRun, RunConditions, RunOutcome, SelectionLog,
+    lacks_redundancy,
 };
 use potluck_engine::recovery::Recovery;
 use potluck_sys::durable;
@@ -21,9 +22,9 @@ use tokio::task::JoinHandle;
 
 use super::hung_shares::HungShareDetector;
 use super::worker::{Worker, WorkerExit};
-use crate::page::Page;
+use crate::page::WebUiServer;
 use crate::system::agent_folder::AgentFolder;
-use crate::system::agent_report::{Activity, Report};
+use crate::system::agent_report::{AgentActivity, AgentReport};
 use crate::system::{copies, metered, migrate, now_ms, power};
 
 /// The time between two ticks while idle, and while a worker runs or the web UI is open.
@@ -66,13 +67,13 @@ const MEMBER_CHECK_INTERVAL_MS: u64 = 120_000;
 pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = ()>) -> io::Result<bool> {
     let folder = AgentFolder::of(&home);
     let mut supervisors = BTreeMap::<String, VaultSupervisor>::new();
-    let page = Page::serve(home.clone(), program.into()).await?;
+    let page = WebUiServer::serve(home.clone(), program.into()).await?;
     // Poll `stop` once, so that the signal handler is installed before a command can find this process.
     let mut stop = std::pin::pin!(stop);
     if tokio::time::timeout(Duration::ZERO, &mut stop).await.is_ok() {
         return Ok(true);
     }
-    let Some(claim) = folder.claim(page.port).await? else { return Ok(false) };
+    let Some(claim) = folder.lock_agent(page.port).await? else { return Ok(false) };
     let serves_lan = page.announce();
     // Detect an upgrade by the file's identity, because some systems give every executable the same modification time.
     let version = || crate::os::identity(program);
@@ -132,8 +133,8 @@ fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
 struct VaultSupervisor {
     vault: VaultFolder,
     /// The last settings that could be read. A typo in a file must not stop the backups or the gateway.
-    settings: Option<Settings>,
-    gateway_settings: Option<potluck_gateway::Settings>,
+    settings: Option<AgentSettings>,
+    gateway_settings: Option<potluck_gateway::GatewaySettings>,
     backup: Worker,
     health_check: Worker,
     copy: Worker,
@@ -148,8 +149,8 @@ struct VaultSupervisor {
     /// When the need to check for new members was last evaluated.
     member_check_ms: u64,
     /// The last readings of the connection and the battery, with their time.
-    cached_circumstances: Option<(Instant, Circumstances)>,
-    published_activity: Option<Activity>,
+    cached_circumstances: Option<(Instant, RunConditions)>,
+    published_activity: Option<AgentActivity>,
     published_metrics: String,
 }
 
@@ -190,7 +191,7 @@ impl VaultSupervisor {
             self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT);
         }
 
-        self.settings = match Settings::read(&self.vault) {
+        self.settings = match AgentSettings::read(&self.vault) {
             Ok(settings) => settings.filter(|it| it.enabled),
             Err(_) => Some(self.settings.take().unwrap_or_default()),
         };
@@ -201,21 +202,21 @@ impl VaultSupervisor {
             return;
         };
 
-        let journal = Journal::read(&self.vault);
-        let told = Told::read(&self.vault);
+        let journal = AgentJournal::read(&self.vault);
+        let told = NotificationState::read(&self.vault);
         let now_ms = now_ms();
         let is_recovering = Recovery::is_pending(&self.vault);
         let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
-        let next = |mut circumstances: Circumstances| {
+        let next = |mut circumstances: RunConditions| {
             circumstances.is_recovering = is_recovering;
             circumstances.spreadable_ms = told.spreadable_ms;
             circumstances.selection_changed_ms = selection_changed_ms;
-            Next::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances)
+            NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances)
         };
-        let is_due = next(Circumstances::default()).due_ms <= now_ms && self.backup.has_backoff_elapsed();
+        let is_due = next(RunConditions::default()).due_ms <= now_ms && self.backup.has_backoff_elapsed();
         let is_copy_due = self.is_copy_due(now_ms);
         let needs_network = is_due || is_copy_due || self.backup.runs() || self.copy.runs();
-        let mut circumstances = if needs_network { self.circumstances().await } else { Circumstances::default() };
+        let mut circumstances = if needs_network { self.circumstances().await } else { RunConditions::default() };
         circumstances.paused_until_ms = folder.paused_until_ms();
         let hold = next(circumstances).hold;
 
@@ -224,12 +225,14 @@ impl VaultSupervisor {
             self.backup.is_backing_off &= self.requested_during_pause.is_none();
         }
         match (hold, self.requested_during_pause) {
-            (Some(Hold::Paused), asked) if asked != Some(circumstances.paused_until_ms) => {
+            (Some(HoldReason::Paused), asked) if asked != Some(circumstances.paused_until_ms) => {
                 self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT)
             }
-            (Some(hold), None) => {
-                self.backup.stop(if hold == Hold::Metered { SHORT_BACKUP_STOP_TIMEOUT } else { BACKUP_STOP_TIMEOUT })
-            }
+            (Some(hold), None) => self.backup.stop(if hold == HoldReason::Metered {
+                SHORT_BACKUP_STOP_TIMEOUT
+            } else {
+                BACKUP_STOP_TIMEOUT
+            }),
             (_, asked) if is_due || asked.is_some() => self.backup.start(program, &self.vault),
             _ => {}
         }
@@ -245,13 +248,13 @@ impl VaultSupervisor {
         let working = self.backup.runs();
         let progress = self.backup.progress().filter(|_| working);
         let activity =
-            Activity { working, begun_ms: self.backup.begun_ms, progress, waits_for: hold.filter(|_| is_due) };
+            AgentActivity { working, begun_ms: self.backup.begun_ms, progress, waits_for: hold.filter(|_| is_due) };
         self.publish(folder, &settings, activity);
 
-        let mut is_look_due = told.is_look_due(&journal, now_ms);
+        let mut is_look_due = told.is_check_due(&journal, now_ms);
         if now_ms.abs_diff(self.member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
             self.member_check_ms = now_ms;
-            is_look_due |= told.spreadable_ms.is_none() && awaits_friends(&self.vault);
+            is_look_due |= told.spreadable_ms.is_none() && lacks_redundancy(&self.vault);
         }
         if is_look_due {
             self.health_check.start(program, &self.vault);
@@ -259,7 +262,8 @@ impl VaultSupervisor {
     }
 
     async fn tick_gateway(&mut self, program: &Path, must_end: bool) {
-        let wanted = potluck_gateway::Settings::read(&self.vault).unwrap_or_else(|_| self.gateway_settings.clone());
+        let wanted =
+            potluck_gateway::GatewaySettings::read(&self.vault).unwrap_or_else(|_| self.gateway_settings.clone());
         if must_end || wanted != self.gateway_settings {
             self.gateway.stop(STOP_TIMEOUT);
             self.gateway.is_backing_off = false;
@@ -284,13 +288,13 @@ impl VaultSupervisor {
     }
 
     /// Returns whether the connection is metered and the battery is low, from a cache if that is recent.
-    async fn circumstances(&mut self) -> Circumstances {
+    async fn circumstances(&mut self) -> RunConditions {
         if let Some((_, circumstances)) =
             self.cached_circumstances.filter(|(at, _)| at.elapsed() < CIRCUMSTANCES_INTERVAL)
         {
             return circumstances;
         }
-        let mut circumstances = Circumstances::default();
+        let mut circumstances = RunConditions::default();
         circumstances.is_metered = metered::is_metered().await;
         circumstances.is_battery_low = power::is_battery_low();
         self.cached_circumstances.insert((Instant::now(), circumstances)).1
@@ -298,35 +302,35 @@ impl VaultSupervisor {
 
     /// Completes the journal entry of a backup that has exited. Returns whether the journal can schedule the next run.
     fn record_exit(&self, WorkerExit { status, was_stopped }: WorkerExit) -> bool {
-        let mut journal = Journal::read(&self.vault);
+        let mut journal = AgentJournal::read(&self.vault);
         if journal.runs.last().is_none_or(|run| run.begun_ms < self.backup.begun_ms) {
             return was_stopped;
         }
         if let Some(progress) = self.backup.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
-            journal.chores.note_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
+            journal.chores.record_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
         }
-        journal.end(if was_stopped { Outcome::PutOff } else { Outcome::Failed }, 0, now_ms());
+        journal.end(if was_stopped { RunOutcome::Postponed } else { RunOutcome::Failed }, 0, now_ms());
         let signal = status.code().is_none().then(|| format!("It was ended by {status}."));
-        journal.detail(self.backup.messages.iter().cloned().chain(signal).filter(|_| !was_stopped));
+        journal.add_details(self.backup.messages.iter().cloned().chain(signal).filter(|_| !was_stopped));
         let written = journal.write(&self.vault).inspect_err(|error| tracing::error!(%error, "a run cannot be noted"));
         // A run that another process has interrupted would be due again immediately.
-        written.is_ok() && (was_stopped || journal.runs.last().is_some_and(|run| run.outcome != Outcome::PutOff))
+        written.is_ok() && (was_stopped || journal.runs.last().is_some_and(|run| run.outcome != RunOutcome::Postponed))
     }
 
     /// Writes the activity file and the metrics file, if their contents have changed.
-    fn publish(&mut self, folder: &AgentFolder, settings: &Settings, activity: Activity) {
+    fn publish(&mut self, folder: &AgentFolder, settings: &AgentSettings, activity: AgentActivity) {
         if self.published_activity.as_ref() != Some(&activity)
-            && folder.write(&Activity::file(&self.vault), &activity).is_ok()
+            && folder.write(&AgentActivity::file(&self.vault), &activity).is_ok()
         {
             self.published_activity = Some(activity);
         }
         if !settings.metrics.as_os_str().is_empty()
-            && let Ok(Some(report)) = Report::of(&self.vault, now_ms())
+            && let Ok(Some(report)) = AgentReport::of(&self.vault, now_ms())
         {
             let text = report.metrics(&self.vault);
             let is_new = text != self.published_metrics;
             if (is_new || !settings.metrics.exists())
-                && let Err(error) = durable::publish(&settings.metrics, text.as_bytes())
+                && let Err(error) = durable::replace_public(&settings.metrics, text.as_bytes())
                 && is_new
             {
                 tracing::warn!(%error, "the metrics cannot be written");

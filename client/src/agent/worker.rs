@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::child::{ChildEvent, for_each_event};
 use crate::os::Group;
-use crate::system::agent::{options, usable};
+use crate::system::agent::{child_options, executable_path};
 use crate::system::now_ms;
 
 /// The maximum number of warnings and errors kept from one run, and the maximum length of a line in bytes.
@@ -90,8 +90,8 @@ impl Worker {
     }
 
     fn spawn(&self, program: &Path, vault: &VaultFolder) -> io::Result<Process> {
-        let mut group = Group::start(&usable(program), |command| {
-            command.args(options(vault)).args(["agent", self.verb]);
+        let mut group = Group::start(&executable_path(program), |command| {
+            command.args(child_options(vault)).args(["agent", self.verb]);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         })?;
         let pipe = group.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;

@@ -18,16 +18,16 @@ use potluck_proto::human::Span;
 use serde_json::json;
 
 pub(super) use self::set::{Notify, notify};
-use super::context::Context;
-use super::failure::{Missing, Usage};
+use super::context::CommandContext;
+use super::failure::{NotFoundError, UsageError};
 use super::open::{start, start_with_node};
-use super::options::Options;
+use super::options::CommonOptions;
 use super::{signalled, status};
 use crate::agent::supervisor;
 use crate::page::thumbnail;
 use crate::system::agent::LocalAgent;
 use crate::system::agent_folder::AgentFolder;
-use crate::system::agent_report::Report;
+use crate::system::agent_report::AgentReport;
 use crate::system::job::program;
 
 /// A longer pause is probably a typo.
@@ -39,20 +39,20 @@ pub(super) struct Agent {
     #[command(subcommand)]
     command: Option<AgentCommand>,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Subcommand)]
 enum AgentCommand {
     /// Start the agent in the background, and a node that is no service, unless they run
-    Start(Options),
+    Start(CommonOptions),
     /// Stop it until the next start or login
-    Stop(Options),
+    Stop(CommonOptions),
     /// Have it back up now, whatever it waits for
-    Now(Options),
+    Now(CommonOptions),
     /// Show what it does, and its last runs
     #[command(alias = "status")]
-    Log(Options),
+    Log(CommonOptions),
     /// Show or change when it works and what it keeps
     Set(set::Set),
     /// Back up and keep house once
@@ -111,15 +111,15 @@ pub(super) struct Pause {
     #[arg(value_name = "TIME", default_value = "2h")]
     pub(super) time: Span,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 impl Agent {
-    pub(super) fn options(&self) -> Options {
+    pub(super) fn options(&self) -> CommonOptions {
         use AgentCommand::{Log, Now, Set, Start, Stop};
         match &self.command {
             Some(Start(own) | Stop(own) | Now(own) | Log(own) | Set(set::Set { options: own, .. })) => {
-                own.over(&self.options)
+                own.with_defaults(&self.options)
             }
             _ => self.options.clone(),
         }
@@ -135,7 +135,7 @@ impl Agent {
     }
 }
 
-pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext<'_>, args: Agent) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     match args.command {
         None => {
@@ -156,20 +156,20 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
                 .remark("The agent is stopped: no backup starts, and no gateway runs, until 'potluck agent start'.")?;
         }
         Some(AgentCommand::Now(_)) => {
-            AgentFolder::of(&context.home).request(&report(context)?.0)?;
+            AgentFolder::of(&context.home).request_backup(&report(context)?.0)?;
             start(context)?;
             screen.remark("The backup begins: 'potluck agent log' says how it goes.")?;
         }
         Some(AgentCommand::Log(_)) => log(context, &report(context)?.1)?,
         Some(AgentCommand::Set(args)) => set::set(context, args)?,
         Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
-        Some(AgentCommand::Look) => Box::pin(health_check::look(context)).await?,
-        Some(AgentCommand::Copy) => Box::pin(super::upkeep::copy::update_chosen(context)).await?,
-        Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
+        Some(AgentCommand::Look) => Box::pin(health_check::run_health_check(context)).await?,
+        Some(AgentCommand::Copy) => Box::pin(super::upkeep::copy::update_due_copies(context)).await?,
+        Some(AgentCommand::Serve) => Box::pin(super::serve::run_with_saved_settings(context)).await?,
         Some(AgentCommand::Verdict) => {
             let status = Box::pin(status::unattended(context, None)).await?;
             let mut object = json!(status);
-            object["page"] = json!(status.for_page());
+            object["page"] = json!(status.for_web_ui());
             screen.object(&object)?
         }
         Some(AgentCommand::AddDevice { name }) => Box::pin(devices::add(context, &name)).await?,
@@ -182,15 +182,18 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
     Ok(ExitCode::Success)
 }
 
-fn report(context: &Context<'_>) -> anyhow::Result<(VaultFolder, Report)> {
+fn report(context: &CommandContext<'_>) -> anyhow::Result<(VaultFolder, AgentReport)> {
     let vault = context.folder()?;
-    let report = Report::of(&vault, (context.environment.clock)())?;
-    Ok((vault, report.ok_or(Missing("the agent does not look after this vault: 'potluck join' sets it up".into()))?))
+    let report = AgentReport::of(&vault, (context.environment.clock)())?;
+    Ok((
+        vault,
+        report.ok_or(NotFoundError("the agent does not look after this vault: 'potluck join' sets it up".into()))?,
+    ))
 }
 
-fn log(Context { screen, .. }: &Context<'_>, report: &Report) -> std::io::Result<()> {
+fn log(CommandContext { screen, .. }: &CommandContext<'_>, report: &AgentReport) -> std::io::Result<()> {
     if screen.json {
-        return screen.object(&report.object());
+        return screen.object(&report.to_json());
     }
     for (ms, _, sentences) in Vec::from_iter(report.history()).into_iter().rev() {
         let lines = Vec::from_iter(sentences.iter().map(|text| human::name(text.as_bytes())));
@@ -199,15 +202,17 @@ fn log(Context { screen, .. }: &Context<'_>, report: &Report) -> std::io::Result
     for why in report.undelivered() {
         screen.warn(format!("a notice is not delivered yet by {why}"));
     }
-    screen.line(format!("The agent {}.", report.text()))
+    screen.line(format!("The agent {}.", report.describe()))
 }
 
 /// Pauses backups and repairs for `time`. Zero resumes them.
-pub(super) fn pause(context: &Context<'_>, time: Duration) -> anyhow::Result<ExitCode> {
+pub(super) fn pause(context: &CommandContext<'_>, time: Duration) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let folder = AgentFolder::of(&context.home);
     if time > MAX_PAUSE {
-        return Err(Usage("a pause lasts at most 90 days. 'potluck join --no-folders' ends the backups".into()).into());
+        return Err(
+            UsageError("a pause lasts at most 90 days. 'potluck join --no-folders' ends the backups".into()).into()
+        );
     }
     if !context.home.path().exists() {
         context.folder()?;

@@ -14,26 +14,26 @@ pub(crate) mod verdict;
 
 use clap::Subcommand;
 use potluck_engine::ExitCode;
-use potluck_engine::health::Reports;
+use potluck_engine::health::NodeReports;
 
-use self::plan::Plan;
+use self::plan::PlanArgs;
 use self::reports::{StatusOptions, through_node};
-use self::simulate::Simulate;
-use super::context::Context;
-use super::options::Options;
+use self::simulate::SimulateArgs;
+use super::context::CommandContext;
+use super::options::CommonOptions;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
     /// Show whether the data is safe, and every node. With --json, the verdict does not set the exit code
     Status(StatusOptions),
     /// Work out which schemes keep a file readable
-    Plan(Plan),
+    Plan(PlanArgs),
     /// Simulate years of a cluster in seconds, to see losses and repair traffic
-    Simulate(Simulate),
+    Simulate(SimulateArgs),
 }
 
 impl ClusterCommand {
-    pub(super) fn options(&self) -> &Options {
+    pub(super) fn options(&self) -> &CommonOptions {
         match self {
             Self::Status(status) => &status.options,
             Self::Plan(plan) => &plan.options,
@@ -42,7 +42,7 @@ impl ClusterCommand {
     }
 }
 
-pub(super) async fn run(context: &Context<'_>, command: ClusterCommand) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext<'_>, command: ClusterCommand) -> anyhow::Result<ExitCode> {
     match command {
         ClusterCommand::Status(args) => status(context, &args).await,
         ClusterCommand::Plan(plan) => plan::plan(context, plan).await,
@@ -50,13 +50,13 @@ pub(super) async fn run(context: &Context<'_>, command: ClusterCommand) -> anyho
     }
 }
 
-async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
+async fn status(context: &CommandContext<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let (reports, coding_doubt) = if let Some(data) = args.node_folder(context)? {
         (through_node(screen, &data).await?, None)
     } else {
         let session = context.open().await?;
-        let found = (Reports::through_vault(screen, &session).await?, session.scheme_choice().coding_doubt());
+        let found = (NodeReports::query(screen, &session).await?, session.scheme_choice().weak_scheme_warning());
         session.close().await;
         found
     };

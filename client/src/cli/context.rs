@@ -1,6 +1,6 @@
 //! The first steps of every vault command: find the vault, open a session, read its state and warn about problems.
 //!
-//! `cli::run` builds one `Context` from the common options and passes it to the command.
+//! `cli::run` builds one `CommandContext` from the common options and passes it to the command.
 
 pub(super) mod from;
 
@@ -9,13 +9,13 @@ use std::sync::OnceLock;
 
 use potluck_engine::archive::readable_snapshots;
 use potluck_engine::cluster::address::NodeAddress;
-use potluck_engine::health::doubts;
+use potluck_engine::health::staleness_warnings;
 use potluck_engine::human;
 use potluck_engine::human::short;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::session::{
-    Committed, Environment, ListedSnapshot, Session, SessionError, Speed, State, Writer, latest,
+    CommitResult, Environment, ListedSnapshot, RateLimits, Session, SessionError, State, Writer, latest,
 };
 use potluck_engine::tasks::selection::pick_for;
 use potluck_engine::tasks::{Notice, Observer, waiting};
@@ -24,17 +24,17 @@ use potluck_engine::vault::merge::Conflict;
 use potluck_proto::clocks;
 use zeroize::Zeroizing;
 
-use self::from::Folders;
-use super::failure::NotCertain;
-use super::options::{Options, VAULT_VARIABLE, Which};
+use self::from::SourceFolders;
+use super::failure::UncertainError;
+use super::options::{CommonOptions, StateSelector, VAULT_VARIABLE};
 use super::process::Hosted;
 use super::terminal::passphrase;
 use super::terminal::screen::Screen;
-use super::terminal::words::read_words;
+use super::terminal::words::read_secret;
 
 /// What a command needs in order to open the selected vault and to report to the user.
-pub(super) struct Context<'a> {
-    pub(super) options: Options,
+pub(super) struct CommandContext<'a> {
+    pub(super) options: CommonOptions,
     pub(super) screen: &'a Screen,
     /// The folder in which this computer keeps the keys and caches of its vaults.
     pub(super) home: Home,
@@ -43,13 +43,13 @@ pub(super) struct Context<'a> {
     /// The vault that the user has named, if any.
     pub(super) vault: Option<String>,
     /// The vault's recovery phrase, once the user has given it. It is asked for at most once.
-    pub(super) words: OnceLock<VaultSecret>,
+    pub(super) cached_phrase: OnceLock<VaultSecret>,
 }
 
-impl<'a> Context<'a> {
-    pub(super) fn new(options: Options, screen: &'a Screen) -> Result<Self, SessionError> {
+impl<'a> CommandContext<'a> {
+    pub(super) fn new(options: CommonOptions, screen: &'a Screen) -> Result<Self, SessionError> {
         let home = Home::find(options.home.clone())?;
-        let speed = Speed {
+        let speed = RateLimits {
             upload: options.limit_upload.map(|size| size.0),
             download: options.limit_download.map(|size| size.0),
         };
@@ -65,22 +65,22 @@ impl<'a> Context<'a> {
             screen,
             home,
             environment,
-            words: OnceLock::new(),
+            cached_phrase: OnceLock::new(),
         })
     }
 
     /// Tunes the network settings for a command that transfers little data.
-    pub(super) fn brief(self) -> Self {
+    pub(super) fn for_small_transfers(self) -> Self {
         Self { environment: Environment { brief: true, ..self.environment }, ..self }
     }
 
     /// Returns a copy that contacts `node` first, unless `--node` names another.
-    pub(super) fn at(&self, node: Option<NodeAddress>) -> Self {
+    pub(super) fn via_node(&self, node: Option<NodeAddress>) -> Self {
         let environment = Environment { node: self.environment.node.clone().or(node), ..self.environment.clone() };
         let options = self.options.clone();
         let home = self.home.clone();
         let vault = self.vault.clone();
-        Self { options, screen: self.screen, home, environment, vault, words: self.words.clone() }
+        Self { options, screen: self.screen, home, environment, vault, cached_phrase: self.cached_phrase.clone() }
     }
 
     /// Returns the local folder of the selected vault.
@@ -102,23 +102,23 @@ impl<'a> Context<'a> {
 
     /// Gives an open session the owner's rights, asking for the recovery phrase if necessary.
     pub(super) fn unlock(&self, session: &Session) -> anyhow::Result<()> {
-        if session.is_owner() { Ok(()) } else { Ok(session.access().unlock(self.ask_words()?)?) }
+        if session.is_owner() { Ok(()) } else { Ok(session.access().unlock(self.recovery_phrase()?)?) }
     }
 
     /// Returns the recovery phrase, read from `--words` or from the terminal.
-    pub(super) fn ask_words(&self) -> anyhow::Result<VaultSecret> {
-        if let Some(words) = self.words.get() {
+    pub(super) fn recovery_phrase(&self) -> anyhow::Result<VaultSecret> {
+        if let Some(words) = self.cached_phrase.get() {
             return Ok(words.clone());
         }
-        let words = read_words(self.options.words.as_deref())?;
-        Ok(self.words.get_or_init(|| words).clone())
+        let words = read_secret(self.options.words.as_deref())?;
+        Ok(self.cached_phrase.get_or_init(|| words).clone())
     }
 
     /// Asks for the selected vault's passphrase, if it has one.
     pub(super) fn passphrase(&self) -> anyhow::Result<Option<Zeroizing<String>>> {
         let folder = match &self.options.sources[..] {
             [] => Some(self.folder()?),
-            _ => Folders::of(self)?.vault_here(self),
+            _ => SourceFolders::of(self)?.local_vault(self),
         };
         let Some(folder) = folder else { return Ok(None) };
         if folder.needs_passphrase()? != Some(true) {
@@ -130,25 +130,25 @@ impl<'a> Context<'a> {
     /// Opens the selected vault with a passphrase that is already known.
     pub(super) async fn open_with(&self, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Session> {
         if !self.options.sources.is_empty() {
-            return Box::pin(Folders::of(self)?.open(self, passphrase, true)).await;
+            return Box::pin(SourceFolders::of(self)?.open(self, passphrase, true)).await;
         }
         let folder = self.folder()?;
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let open = Session::open(&self.environment, folder, passphrase);
         let session = waiting(self.screen, "any node of the cluster to answer", open).await?;
-        self.screen.watch(session.cluster().members().absentees());
-        self.tell_of_end(&session);
-        self.tell_of_clock(&session);
+        self.screen.track_offline_nodes(session.cluster().members().absent_members());
+        self.warn_if_ended(&session);
+        self.warn_of_clock_skew(&session);
         Ok(session)
     }
 
     /// Warns if the cluster's operator has ended the vault.
-    pub(super) fn tell_of_end(&self, session: &Session) {
+    pub(super) fn warn_if_ended(&self, session: &Session) {
         if let Some(ended) = session.ended() {
             let until = human::date(ended.kept_until_ms());
             let plain =
                 format!("The founder has ended your backups. They can only be read, and are deleted after {until}.");
-            self.screen.tell(Message::new(plain, format!(
+            self.screen.warn_message(Message::new(plain, format!(
                 "the cluster's operator has ended this vault on {}. It can only be read, and nodes begin to delete it \
                  after {}. Get your files out before then, with 'potluck restore --target FOLDER' and 'potluck get -r \
                  / FOLDER', or ask the operator to undo this",
@@ -159,10 +159,10 @@ impl<'a> Context<'a> {
     }
 
     /// Warns if this machine's clock disagrees with the nodes' clocks.
-    pub(super) fn tell_of_clock(&self, session: &Session) {
-        if let Some(offset) = clocks::wrong(session.cluster().clock_ahead_ms((self.environment.clock)())) {
+    pub(super) fn warn_of_clock_skew(&self, session: &Session) {
+        if let Some(offset) = clocks::describe_skew(session.cluster().clock_ahead_ms((self.environment.clock)())) {
             let plain = "This computer's clock differs from the club's. Set it, or backups get wrong times.";
-            self.screen.tell(Message::new(
+            self.screen.warn_message(Message::new(
                 plain,
                 format!(
                     "this machine's clock is {offset} of the nodes' clocks: correct it. Until then, new snapshots and \
@@ -180,12 +180,12 @@ impl<'a> Context<'a> {
     /// Reads the newest state and warns if it may be stale. With `certain`, that is an error.
     pub(super) async fn state(&self, session: &Session, certain: bool) -> anyhow::Result<State> {
         let state = waiting(self.screen, "the vault's newest state", session.state()).await?;
-        let doubts = doubts(&state);
+        let doubts = staleness_warnings(&state);
         if certain && !doubts.is_empty() {
-            return Err(NotCertain(format!("{}: try again later, or without --certain", doubts.join("; "))).into());
+            return Err(UncertainError(format!("{}: try again later, or without --certain", doubts.join("; "))).into());
         }
         if certain && session.copies().fallback_warning().is_some() {
-            return Err(NotCertain("this is not the copy's newest state: try it without --certain".into()).into());
+            return Err(UncertainError("this is not the copy's newest state: try it without --certain".into()).into());
         }
         for warning in doubts {
             self.screen.warn(warning);
@@ -196,11 +196,11 @@ impl<'a> Context<'a> {
                 human::date(session.copies().last_commit_ms().await?)
             ));
         }
-        self.tell_conflicts(&state.conflicts);
+        self.warn_of_conflicts(&state.conflicts);
         Ok(state)
     }
 
-    /// Reads the state as of `at`, in Unix milliseconds, or else the newest state.
+    /// Reads the state as of `via_node`, in Unix milliseconds, or else the newest state.
     pub(super) async fn state_at(&self, session: &Session, at: Option<u64>, certain: bool) -> anyhow::Result<State> {
         let Some(at) = at else { return self.state(session, certain).await };
         let state =
@@ -213,14 +213,14 @@ impl<'a> Context<'a> {
     }
 
     /// Commits, and warns about conflicts with other devices' changes.
-    pub(super) async fn commit(&self, writer: Writer) -> Result<Committed, SessionError> {
+    pub(super) async fn commit(&self, writer: Writer) -> Result<CommitResult, SessionError> {
         let committed = writer.commit().await?;
-        self.tell_conflicts(&committed.conflicts);
+        self.warn_of_conflicts(&committed.conflicts);
         Ok(committed)
     }
 
     /// Warns about files that two devices changed concurrently, and names their conflict copies.
-    pub(super) fn tell_conflicts(&self, conflicts: &[Conflict]) {
+    pub(super) fn warn_of_conflicts(&self, conflicts: &[Conflict]) {
         self.screen.notice(Notice::Conflicts(conflicts));
     }
 
@@ -234,11 +234,11 @@ impl<'a> Context<'a> {
     }
 
     /// Prints a hint if a command reads the live files and the vault has only snapshots.
-    pub(super) async fn point_to_snapshots(
+    pub(super) async fn hint_at_snapshots(
         &self,
         session: &Session,
         state: &State,
-        which: &Which,
+        which: &StateSelector,
     ) -> anyhow::Result<()> {
         if which.snapshot.is_some() || state.files > 0 {
             return Ok(());
@@ -259,7 +259,12 @@ impl<'a> Context<'a> {
 
     /// Returns the state that `which` selects: the live files or a snapshot. The name 'latest' prefers snapshots that
     /// contain `paths`.
-    pub(super) async fn view_of(&self, session: &Session, which: &Which, paths: &[OsString]) -> anyhow::Result<State> {
+    pub(super) async fn selected_state(
+        &self,
+        session: &Session,
+        which: &StateSelector,
+        paths: &[OsString],
+    ) -> anyhow::Result<State> {
         let state = self.state_at(session, which.at, which.certain).await?;
         match &which.snapshot {
             None => Ok(state),

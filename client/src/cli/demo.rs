@@ -26,11 +26,11 @@ use potluck_proto::id::NodeId;
 use potluck_proto::invite::InviteKind;
 use potluck_proto::stripe::Scheme;
 
-use self::check::Census;
-use self::goods::{Compared, Goods};
-use self::nodes::Nodes;
-use self::story::{Summary, Teller};
-use super::terminal::meter::Meter;
+use self::check::ShardCensus;
+use self::goods::{DemoFiles, ReadBackStats};
+use self::nodes::DemoCluster;
+use self::story::{DemoSummary, Narrator};
+use super::terminal::meter::ProgressMeter;
 use super::terminal::screen::Screen;
 
 const NODES: usize = 12;
@@ -54,7 +54,7 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const VAULT: &str = "demo";
 
 #[derive(Debug, Args)]
-pub(super) struct Demo {
+pub(super) struct DemoArgs {
     /// Folder to store. Default: Potluck's source tree, if it is there, and a file of 256 MiB
     #[arg(value_name = "DIR")]
     folder: Option<PathBuf>,
@@ -63,12 +63,12 @@ pub(super) struct Demo {
     keep: bool,
 }
 
-pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(demo: DemoArgs, screen: &Screen) -> anyhow::Result<ExitCode> {
     let goods = match &demo.folder {
-        Some(folder) => Goods::folder(folder)?,
-        None => Goods::default_goods(),
+        Some(folder) => DemoFiles::folder(folder)?,
+        None => DemoFiles::source_tree_and_generated(),
     };
-    let mut nodes = Nodes::in_temporary_folder(demo.keep)?;
+    let mut nodes = DemoCluster::in_temporary_folder(demo.keep)?;
     if demo.keep && !screen.json {
         nodes.size_for(goods.bytes());
     }
@@ -77,11 +77,11 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode>
         run_steps(&mut nodes, goods, screen).await?;
         if demo.keep {
             nodes.revive().await?;
-            let home = home(&nodes, LAST);
+            let home = home(&nodes, LAST_CLIENT);
             if !screen.json {
                 watching::prepare(&mut nodes, &home, screen).await?;
             }
-            story::how_to_go_on(screen, &mut nodes, &home)?;
+            story::print_next_steps(screen, &mut nodes, &home)?;
         }
         Ok(ExitCode::Success)
     });
@@ -93,37 +93,37 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode>
             Err(why) = watching::watch(&mut nodes, screen), if !screen.json => screen.note(format!("{why:#}")),
         }
         crate::cli::signalled().await;
-        watching::unmount(&nodes, &home(&nodes, LAST), screen).await;
+        watching::unmount(&nodes, &home(&nodes, LAST_CLIENT), screen).await;
     }
     nodes.end().await;
     code
 }
 
 /// The name of the client that reads last. `--keep` leaves its vault for the user.
-const LAST: &str = "client-3";
+const LAST_CLIENT: &str = "client-3";
 
-fn home(nodes: &Nodes, client: &str) -> Home {
+fn home(nodes: &DemoCluster, client: &str) -> Home {
     Home::at(nodes.folder().join(client))
 }
 
 /// Runs the demo's steps in order, printing each.
-async fn run_steps(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Result<()> {
+async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -> anyhow::Result<()> {
     let scheme = Scheme::new(SCHEME.0, SCHEME.1).context("the demo's scheme")?;
     let start_time = Instant::now();
-    let mut narrator = Teller::new(screen);
+    let mut narrator = Narrator::new(screen);
     narrator.title(&format!(
         "Potluck demo: {NODES} nodes in {} zones, every stripe coded {scheme}: any {} nodes may be lost",
         ZONES.len(),
         scheme.m()
     ))?;
 
-    let meter = Meter::things(screen, "cluster", NODES as u64);
+    let meter = ProgressMeter::items(screen, "cluster", NODES as u64);
     nodes.found_and_join(&meter).await?;
     drop(meter);
     narrator.step("cluster", &format!("{NODES} nodes, each with its own key, disk folder and QUIC port"))?;
 
     let environment = Environment::real()?;
-    let meter = Meter::things(screen, "vault", 0);
+    let meter = ProgressMeter::items(screen, "vault", 0);
     let token = nodes.invite(InviteKind::Vault)?;
     let folder = home(nodes, "client-1").vault(VAULT)?;
     let (session, sheet) = Session::create(&environment, folder, &token, Protection::Bare, Some(scheme)).await?;
@@ -131,7 +131,7 @@ async fn run_steps(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::
     narrator.step("vault", "made with an invite token; its recovery sheet has 24 words and three addresses")?;
 
     let (stored, put_time) = put(&goods, session, screen).await?;
-    let mut census = Census::take(nodes).await?;
+    let mut census = ShardCensus::take(nodes).await?;
     narrator.step(
         "put",
         &format!(
@@ -150,7 +150,7 @@ async fn run_steps(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::
             human::count(stored.left_out, "file")
         ));
     }
-    let victims = choice::first(&nodes.zones(), nodes.founder(), &sheet_nodes(&sheet), scheme.m());
+    let victims = choice::first_victims(&nodes.zones(), nodes.founder(), &sheet_nodes(&sheet), scheme.m());
     narrator.holdings(nodes, &census, &victims)?;
     narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
 
@@ -179,13 +179,13 @@ async fn run_steps(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::
     narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
 
     let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut narrator, screen).await?;
-    let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut narrator, screen).await?;
+    let (last, state) = read_back(nodes, &environment, &sheet, LAST_CLIENT, &stored, &mut narrator, screen).await?;
     if let Freshness::PossiblyStale(why) = &state.freshness {
         narrator
             .note(&format!("with half of the cluster down, the client warns that there may be a newer state: {why}"))?;
     }
 
-    narrator.summary(&Summary {
+    narrator.summary(&DemoSummary {
         scheme,
         files: stored.files(),
         bytes: stored.bytes(),
@@ -201,9 +201,9 @@ async fn run_steps(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::
 }
 
 /// Stores the files and closes the session. Also returns how long storing took.
-async fn put(goods: &Goods, session: Session, screen: &Screen) -> anyhow::Result<(goods::Stored, Duration)> {
+async fn put(goods: &DemoFiles, session: Session, screen: &Screen) -> anyhow::Result<(goods::StoredFiles, Duration)> {
     let progress = std::sync::Arc::new(Progress::default());
-    let mut meter = Meter::bytes(screen, "put", goods.bytes());
+    let mut meter = ProgressMeter::bytes(screen, "put", goods.bytes());
     meter.follow(&progress, &session);
     let put = Instant::now();
     let stored = goods.store(&session, &progress).await?;
@@ -214,20 +214,20 @@ async fn put(goods: &Goods, session: Session, screen: &Screen) -> anyhow::Result
 }
 
 /// Waits until every stripe is whole. Returns the bytes of shards that were read to prove it.
-async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> anyhow::Result<u64> {
-    let meter = Meter::things(screen, "repair", census.stripes() as u64);
+async fn await_repair(nodes: &DemoCluster, census: &mut ShardCensus, screen: &Screen) -> anyhow::Result<u64> {
+    let meter = ProgressMeter::items(screen, "repair", census.stripes() as u64);
     let mut most_whole = 0;
     let mut last_progress = Instant::now();
     loop {
-        census.renew(nodes).await?;
-        let whole = census.whole(nodes);
+        census.refresh(nodes).await?;
+        let whole = census.whole_stripes(nodes);
         meter.set(whole as u64);
         if whole > most_whole {
             most_whole = whole;
             last_progress = Instant::now();
         }
         if whole == census.stripes() {
-            meter.say("reading and hashing every shard");
+            meter.set_activity("reading and hashing every shard");
             match check::read_all(nodes, census).await {
                 Ok(bytes) => return Ok(bytes),
                 // Keep waiting: repair should fix this too.
@@ -247,16 +247,16 @@ async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> an
 
 /// Kills more of the original holders, so that reads need rebuilt shards. Returns how many nodes were killed.
 async fn second_loss(
-    nodes: &mut Nodes,
-    original: &Census,
-    census: &Census,
+    nodes: &mut DemoCluster,
+    original: &ShardCensus,
+    census: &ShardCensus,
     sheet: &RecoverySheet,
     scheme: Scheme,
-    narrator: &mut Teller<'_>,
+    narrator: &mut Narrator<'_>,
     screen: &Screen,
 ) -> anyhow::Result<usize> {
     let views = census.views(original, nodes);
-    let Some(second) = choice::second(&nodes.alive(), &views, scheme.m(), &sheet_nodes(sheet)) else {
+    let Some(second) = choice::second_victims(&nodes.alive(), &views, scheme.m(), &sheet_nodes(sheet)) else {
         bail!(
             "no {} of the nodes can be lost without losing more than {} holders of some stripe",
             scheme.m(),
@@ -281,19 +281,19 @@ async fn second_loss(
 
 /// Recovers the vault as a new client that has only the recovery sheet, then reads and compares every file.
 async fn read_back(
-    nodes: &Nodes,
+    nodes: &DemoCluster,
     environment: &Environment,
     sheet: &RecoverySheet,
     client: &str,
-    stored: &goods::Stored,
-    narrator: &mut Teller<'_>,
+    stored: &goods::StoredFiles,
+    narrator: &mut Narrator<'_>,
     screen: &Screen,
-) -> anyhow::Result<(Compared, State)> {
-    let meter = Meter::bytes(screen, "get", stored.bytes());
-    meter.say("recovering the vault from the sheet");
+) -> anyhow::Result<(ReadBackStats, State)> {
+    let meter = ProgressMeter::bytes(screen, "get", stored.bytes());
+    meter.set_activity("recovering the vault from the sheet");
     let folder = home(nodes, client).vault(VAULT)?;
     let (session, recovered) = Session::recover(environment, folder, sheet, Protection::Bare).await?;
-    meter.say("");
+    meter.set_activity("");
     let compared = stored.compare(&session, &recovered.state, &meter).await?;
     drop(meter);
     session.close().await;
@@ -316,7 +316,7 @@ fn sheet_nodes(sheet: &RecoverySheet) -> Vec<NodeId> {
 }
 
 /// Lists nodes by name, as in "a, b and c".
-fn names(nodes: &Nodes, which: &[NodeId]) -> String {
+fn names(nodes: &DemoCluster, which: &[NodeId]) -> String {
     let names: Vec<String> = which
         .iter()
         .map(|node| format!("{}{}", nodes.label(*node), if *node == nodes.founder() { " (the founder)" } else { "" }))

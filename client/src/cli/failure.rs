@@ -11,39 +11,39 @@ use potluck_engine::copy::CopyError;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::ProfileError;
 use potluck_engine::session::gifts::GiftError;
-use potluck_engine::session::{SessionError, UpdateError};
+use potluck_engine::session::{CopyUpdateError, SessionError};
 use potluck_engine::tasks::TaskError;
 use potluck_engine::vault::VaultError;
-use potluck_gateway::SetupError;
+use potluck_gateway::GatewaySetupError;
 
 use super::advice;
 use crate::explain;
-use crate::system::MachineError;
+use crate::system::SystemError;
 
 /// The arguments are invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Usage(pub(super) String);
+pub(super) struct UsageError(pub(super) String);
 
 /// A token or recovery phrase is missing or invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct NoKey(pub(super) String);
+pub(super) struct KeyError(pub(super) String);
 
 /// No usable passphrase was given.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct NoPassphrase(pub(super) String);
+pub(super) struct PassphraseError(pub(super) String);
 
 /// Something that the user named does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Missing(pub(super) String);
+pub(super) struct NotFoundError(pub(super) String);
 
 /// The command needs a definite answer from the cluster and did not get one.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct NotCertain(pub(super) String);
+pub(super) struct UncertainError(pub(super) String);
 
 /// A prompt was interrupted by a signal or by the end of the input.
 #[derive(Debug, thiserror::Error)]
@@ -63,36 +63,36 @@ fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
     }
     // An invalid vault path is a usage error, wherever it was noticed.
     if matches!(cause.downcast_ref(), Some(SessionError::Vault(VaultError::Path(_))))
-        || cause.is::<Usage>()
+        || cause.is::<UsageError>()
         || cause.is::<PatternError>()
         || matches!(cause.downcast_ref(), Some(ProfileError::Invalid(..)))
-        || matches!(cause.downcast_ref(), Some(SetupError::Usage(_)))
+        || matches!(cause.downcast_ref(), Some(GatewaySetupError::Usage(_)))
     {
         return Some(ExitCode::Usage);
     }
-    if cause.is::<NoPassphrase>() || cause.is::<NoKey>() {
+    if cause.is::<PassphraseError>() || cause.is::<KeyError>() {
         return Some(ExitCode::Keys);
     }
     if cause.is::<Interrupted>() {
         return Some(ExitCode::Interrupted);
     }
-    if cause.is::<Missing>() || cause.downcast_ref().map(std::io::Error::kind) == Some(ErrorKind::NotFound) {
+    if cause.is::<NotFoundError>() || cause.downcast_ref().map(std::io::Error::kind) == Some(ErrorKind::NotFound) {
         return Some(ExitCode::Missing);
     }
-    if cause.is::<NotCertain>() {
+    if cause.is::<UncertainError>() {
         return Some(ExitCode::Unavailable);
     }
     let code = cause.downcast_ref().map(SessionError::exit);
     code.or_else(|| cause.downcast_ref().map(TaskError::exit))
-        .or_else(|| cause.downcast_ref().map(UpdateError::exit))
+        .or_else(|| cause.downcast_ref().map(CopyUpdateError::exit))
         .or_else(|| cause.downcast_ref().map(CopyError::exit))
         .or_else(|| cause.downcast_ref().map(GiftError::exit))
-        .or_else(|| cause.downcast_ref().and_then(MachineError::exit))
+        .or_else(|| cause.downcast_ref().and_then(SystemError::exit))
 }
 
 /// Formats an error with its causes, followed by advice. Skips a cause that the message already includes.
 pub(super) fn text(error: &anyhow::Error) -> String {
-    explain::text(error.as_ref()) + &advice::after(error)
+    explain::text(error.as_ref()) + &advice::for_error(error)
 }
 
 /// Like `text`, but also with the plain wording that the web UI shows.
@@ -104,9 +104,9 @@ pub(super) fn message(error: &anyhow::Error) -> Message {
     message
 }
 
-/// Returns a [`Usage`] error whose text is also suitable for the web UI.
-pub(super) fn refusal(text: &str) -> anyhow::Error {
-    anyhow::Error::new(Usage(text.into())).context(Message::plain(text))
+/// Returns a [`UsageError`] error whose text is also suitable for the web UI.
+pub(super) fn plain_usage_error(text: &str) -> anyhow::Error {
+    anyhow::Error::new(UsageError(text.into())).context(Message::plain(text))
 }
 
 #[cfg(test)]
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn the_cause_decides_the_code() {
         let code = |error: anyhow::Error| exit_code(&error).number();
-        assert_eq!(code(Usage("no".into()).into()), 2);
+        assert_eq!(code(UsageError("no".into()).into()), 2);
         assert_eq!(code(anyhow::anyhow!("no")), 1);
         let missing: Result<(), _> = Err(SessionError::NotFound("x".into()));
         assert_eq!(code(missing.context("while reading").unwrap_err()), 3);
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(code(path.unwrap_err().into()), 2);
         let no_file: Result<(), _> = Err(std::io::Error::from(ErrorKind::NotFound));
         assert_eq!(code(no_file.context("cannot read x").unwrap_err()), 3);
-        assert_eq!(code(NoKey("garbled".into()).into()), 4);
+        assert_eq!(code(KeyError("garbled".into()).into()), 4);
         // Writing to standard output never returns this error, so it comes from the pipe of a child process.
         assert_eq!(code(std::io::Error::from(ErrorKind::BrokenPipe).into()), 1);
     }

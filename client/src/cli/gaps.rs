@@ -9,8 +9,8 @@ use anyhow::Context as _;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use potluck_engine::archive::paths::{absolute, as_stored};
-use potluck_engine::health::{Computer, LocalFacts};
-use potluck_engine::local::choices::Choices;
+use potluck_engine::health::{ComputerBackups, LocalFacts};
+use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::nightly::unattended;
 use potluck_engine::session::Session;
@@ -19,11 +19,11 @@ use potluck_engine::vault::path;
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use super::context::Context;
-use super::failure::{Missing, Usage};
-use super::options::Options;
+use super::context::CommandContext;
+use super::failure::{NotFoundError, UsageError};
+use super::options::CommonOptions;
 use super::terminal::screen::Screen;
-use crate::operations::selection::{keep_targets, on_disk};
+use crate::operations::selection::{add_link_targets, to_local_path};
 use crate::system::agent_folder::AgentFolder;
 
 const SAVE_FAILED: &str = "nothing has changed, as the choice cannot be saved";
@@ -33,7 +33,7 @@ const SAVE_FAILED: &str = "nothing has changed, as the choice cannot be saved";
     after_help = "A gap is something that a backup lacks, or holds in doubt. While one is open, 'potluck status' \
 does not say Yes, and this command ends with code 3. Your choices count only on this computer."
 )]
-pub(super) struct Gaps {
+pub(super) struct GapsArgs {
     /// Accept the gaps at or below this path. Backups still try to store those files
     #[arg(long, value_name = "PATH")]
     accept: Vec<PathBuf>,
@@ -50,7 +50,7 @@ pub(super) struct Gaps {
     #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     restores_only: Option<bool>,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 /// Converts a path that the user typed to the form in which gaps store it. A final symbolic link is not resolved.
@@ -66,13 +66,13 @@ fn stored_path(typed: &Path) -> String {
 
 /// Records that another program rotates its own backups in this folder of the live files.
 pub(super) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result<()> {
-    let key = path::dir(folder.replace(std::path::MAIN_SEPARATOR, "/")).map_err(|why| Usage(why.to_string()))?;
-    anyhow::ensure!(!key.is_empty(), Usage("only a folder can rotate, not the whole vault".into()));
-    Choices::change(vault, |it| _ = it.rotating.insert(String::from_utf8_lossy(&key).into())).context(SAVE_FAILED)
+    let key = path::dir(folder.replace(std::path::MAIN_SEPARATOR, "/")).map_err(|why| UsageError(why.to_string()))?;
+    anyhow::ensure!(!key.is_empty(), UsageError("only a folder can rotate, not the whole vault".into()));
+    UserChoices::change(vault, |it| _ = it.rotating.insert(String::from_utf8_lossy(&key).into())).context(SAVE_FAILED)
 }
 
 /// Runs `potluck gaps`: saves the choices among the arguments, or else lists the gaps.
-pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<ExitCode> {
+pub(super) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.folder()?;
     for folder in &args.rotates {
@@ -83,18 +83,18 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
         screen.remark(format!("Your choice for {} is taken back.", human::path(path)))?;
     }
     if let Some(is_on) = args.restores_only {
-        Choices::change(&vault, |it| it.restores_only = is_on).context(SAVE_FAILED)?;
+        UserChoices::change(&vault, |it| it.restores_only = is_on).context(SAVE_FAILED)?;
     }
     for link in &args.keep {
-        for target in keep_targets(&vault, stored_path(link).as_ref())? {
+        for target in add_link_targets(&vault, stored_path(link).as_ref())? {
             screen.remark(format!("From the next backup on, {} is kept too.", human::path(&target)))?;
         }
-        AgentFolder::of(&context.home).request(&vault)?;
+        AgentFolder::of(&context.home).request_backup(&vault)?;
     }
     let has_chosen =
         args.restores_only.is_some() || !args.rotates.is_empty() || !args.reopen.is_empty() || !args.keep.is_empty();
     if has_chosen && args.accept.is_empty() {
-        print_choices(screen, &Choices::of(&vault))?;
+        print_choices(screen, &UserChoices::of(&vault))?;
         return Ok(ExitCode::Success);
     }
 
@@ -102,7 +102,7 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
     for path in &args.accept {
         accept(screen, &vault, &computer, stored_path(path))?;
     }
-    let choices = Choices::of(&vault);
+    let choices = UserChoices::of(&vault);
     computer.gaps = choices.apply(&computer.gaps);
     print_gaps(screen, &computer, &choices)?;
     if !screen.json {
@@ -115,17 +115,17 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
 }
 
 /// Accepts the gaps of `computer` at or below `path`. Fails if there are none.
-fn accept(screen: &Screen, vault: &VaultFolder, computer: &Computer, path: String) -> anyhow::Result<()> {
+fn accept(screen: &Screen, vault: &VaultFolder, computer: &ComputerBackups, path: String) -> anyhow::Result<()> {
     let found = Vec::from_iter(computer.gaps.all().iter().filter(|gap| gap.touches(&path)));
     anyhow::ensure!(
         !found.is_empty(),
-        Missing(format!("there is no gap at {}: 'potluck gaps' lists them", human::name(path.as_bytes())))
+        NotFoundError(format!("there is no gap at {}: 'potluck gaps' lists them", human::name(path.as_bytes())))
     );
 
     // Accept the narrower of the two paths, so that a gap that appears beside it later is still reported.
     let narrowest =
         found.iter().map(|gap| (gap.kind, if gap.path.len() > path.len() { &gap.path } else { &path }.clone()));
-    Choices::change(vault, |it| it.accepted.extend(narrowest)).context(SAVE_FAILED)?;
+    UserChoices::change(vault, |it| it.accepted.extend(narrowest)).context(SAVE_FAILED)?;
 
     for folder in found.iter().filter(|gap| gap.count > 1 && gap.path.len() >= path.len()) {
         let name = human::name(folder.path.as_bytes());
@@ -141,33 +141,34 @@ fn accept(screen: &Screen, vault: &VaultFolder, computer: &Computer, path: Strin
 
 /// Undoes `--accept` at or below a path, and `--rotates` for it. Fails if that changes nothing.
 fn reopen(vault: &VaultFolder, typed: &Path) -> anyhow::Result<()> {
-    let before = Choices::of(vault);
+    let before = UserChoices::of(vault);
     let path = stored_path(typed);
     let folder = path::dir(typed.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
-    Choices::change(vault, |choices| {
+    UserChoices::change(vault, |choices| {
         choices.accepted.retain(|(_, accepted)| !Path::new(accepted).starts_with(&path));
         choices.rotating.retain(|rotating| *rotating != folder);
     })
     .context(SAVE_FAILED)?;
     let none = format!("nothing was accepted for {}: 'potluck gaps' lists your choices", human::path(typed));
-    if Choices::of(vault) == before { Err(Missing(none).into()) } else { Ok(()) }
+    if UserChoices::of(vault) == before { Err(NotFoundError(none).into()) } else { Ok(()) }
 }
 
 /// Reads the state of this computer's backups, as the device that makes the nightly backup.
-async fn read_backups(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Computer> {
+async fn read_backups(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<ComputerBackups> {
     let session = match unattended(vault)? {
         own if own == *vault => context.open().await?,
         nightly => Session::open(&context.environment, nightly, None).await?,
     };
     let state = context.state(&session, false).await?;
-    let computer = Computer::among(&session, &state, &context.snapshots(&session, &state).await?).await;
+    let computer = ComputerBackups::among(&session, &state, &context.snapshots(&session, &state).await?).await;
     session.close().await;
     Ok(computer)
 }
 
 /// Formats a gap as its local path and its cause.
-pub(super) fn line(gap: &Gap) -> String {
-    let path = on_disk(gap.path.as_ref()).map_or_else(|| human::name(gap.path.as_bytes()), |path| human::path(&path));
+pub(super) fn format_gap(gap: &Gap) -> String {
+    let path =
+        to_local_path(gap.path.as_ref()).map_or_else(|| human::name(gap.path.as_bytes()), |path| human::path(&path));
     format!("{path}: {}", gap.text())
 }
 
@@ -214,16 +215,16 @@ fn remedy(kind: GapKind) -> &'static str {
 }
 
 /// Prints the open gaps, grouped by kind, each group with its remedy.
-fn print_gaps(screen: &Screen, computer: &Computer, choices: &Choices) -> std::io::Result<()> {
+fn print_gaps(screen: &Screen, computer: &ComputerBackups, choices: &UserChoices) -> std::io::Result<()> {
     if screen.json {
         return computer.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
     }
     let open = Vec::from_iter(computer.gaps.open());
-    let remarks = choices.apply(&computer.gaps.remarks());
+    let remarks = choices.apply(&computer.gaps.auto_accepted());
     let shown = Vec::from_iter(computer.gaps.open().chain(remarks.open()));
     for group in shown.chunk_by(|one, other| one.kind == other.kind) {
         for gap in group {
-            screen.line(line(gap))?;
+            screen.line(format_gap(gap))?;
         }
         screen.remark(format!("    To mend: {}.", remedy(group[0].kind)))?;
     }
@@ -234,7 +235,7 @@ fn print_gaps(screen: &Screen, computer: &Computer, choices: &Choices) -> std::i
     })
 }
 
-fn print_choices(screen: &Screen, choices: &Choices) -> std::io::Result<()> {
+fn print_choices(screen: &Screen, choices: &UserChoices) -> std::io::Result<()> {
     if screen.json {
         return screen.object(&json!(choices));
     }

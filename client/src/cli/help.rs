@@ -42,7 +42,7 @@ const COMMAND_GROUPS: [(&str, &str); 8] = [
 ];
 
 /// The heading of the options that [`super::options::Options`] gives to every command.
-pub(super) const COMMON: &str = "Options of all commands";
+pub(super) const COMMON_HEADING: &str = "Options of all commands";
 
 const SEE_COMMON: &str = "'potluck --help all' lists the options that all commands take.";
 
@@ -54,7 +54,7 @@ pub(super) fn with_footer(command: Command) -> Command {
 }
 
 /// Renders `--help all`.
-pub(super) fn all(command: Command) -> String {
+pub(super) fn render_all(command: Command) -> String {
     let mut page =
         format!("{}\n\nUsage: potluck [OPTIONS] <COMMAND>\n\n", command.get_about().cloned().unwrap_or_default());
     for (heading, names) in COMMAND_GROUPS {
@@ -69,7 +69,7 @@ pub(super) fn all(command: Command) -> String {
 }
 
 /// Replaces the top-level help by the one-screen version. The arguments are parsed with the result.
-pub(super) fn brief(command: Command) -> Command {
+pub(super) fn with_short_help(command: Command) -> Command {
     let mut page = "Potluck: backups on your friends' machines, encrypted and self-repairing\n\n".to_string();
     page.push_str("Usage: potluck [OPTIONS] <COMMAND>\n\n");
     for (name, what) in EVERYDAY_COMMANDS.iter().filter(|(name, _)| command.find_subcommand(name).is_some()) {
@@ -83,7 +83,7 @@ pub(super) fn brief(command: Command) -> Command {
 
 /// Hides the common options in the help of `command` or of its subcommands, and refers to `--help all` instead.
 fn hide_common_options(command: Command) -> Command {
-    let is_common = |argument: &clap::Arg| argument.get_help_heading() == Some(COMMON);
+    let is_common = |argument: &clap::Arg| argument.get_help_heading() == Some(COMMON_HEADING);
     if !command.get_arguments().any(is_common) {
         return command.mut_subcommands(hide_common_options);
     }
@@ -104,7 +104,7 @@ const SYNONYMS: [(&str, &str); 8] = [
 ];
 
 /// Adds suggestions to the error for an unknown command: the name in lower case, a synonym, or a nested subcommand.
-pub(super) fn with_tip(mut error: clap::Error, command: &Command) -> clap::Error {
+pub(super) fn with_suggestions(mut error: clap::Error, command: &Command) -> clap::Error {
     let Some(typed) = error.get(ContextKind::InvalidSubcommand).map(|typed| typed.to_string().to_lowercase()) else {
         return error;
     };
@@ -139,7 +139,7 @@ pub(super) fn wants_all(arguments: &[OsString]) -> bool {
 }
 
 /// Writes a manual page for each command.
-pub(super) fn write_pages(command: Command, folder: &Path) -> anyhow::Result<()> {
+pub(super) fn write_man_pages(command: Command, folder: &Path) -> anyhow::Result<()> {
     let written = std::fs::create_dir_all(folder).and_then(|()| clap_mangen::generate_to(with_footer(command), folder));
     written.with_context(|| format!("cannot write the manual pages into {}", folder.display()))
 }

@@ -19,14 +19,14 @@ use serde_json::json;
 
 pub(super) use self::flush::{Umount, umount};
 use self::options::MountOptions;
-use self::reporter::Teller;
+use self::reporter::MountReporter;
 use self::start::Opened;
-use super::context::Context;
-use super::failure::{self, Usage};
-use super::options::Options;
+use super::context::CommandContext;
+use super::failure::{self, UsageError};
+use super::options::CommonOptions;
 use super::os;
 use super::terminal::screen::Screen;
-use crate::mount::{self, MountError, News, Shows};
+use crate::mount::{self, MountError, MountEvent, VolumeContent};
 
 /// The flags that make the mountpoint optional. On macOS it is never required.
 const WITHOUT_MOUNTPOINT: &[&str] = if os::IS_LINUX { &["status", "flush"] } else { &[] };
@@ -57,12 +57,12 @@ pub(super) struct Mount {
     #[command(flatten)]
     mounting: MountOptions,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 impl Mount {
     /// Returns the arguments of `potluck mount --flush`.
-    pub(super) fn flush(options: Options) -> Self {
+    pub(super) fn flush(options: CommonOptions) -> Self {
         Self {
             mountpoint: None,
             status: false,
@@ -80,18 +80,18 @@ impl Mount {
     }
 }
 
-pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
+pub(super) async fn mount(args: Mount, options: &CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
     if args.mounts() && !os::IS_LINUX {
         let is_plain = args.listed.is_empty() && args.mounting == MountOptions::default();
-        anyhow::ensure!(is_plain, Usage("the options for mounting work only on Linux".into()));
-        let context = Context::new(options.clone(), screen)?;
+        anyhow::ensure!(is_plain, UsageError("the options for mounting work only on Linux".into()));
+        let context = CommandContext::new(options.clone(), screen)?;
         return Box::pin(super::serve::drive::mount(&context, args.mountpoint.as_deref())).await;
     }
     let (mounting, options) = args.mounting.clone().with_list(&args.listed, options)?;
-    let context = Context::new(options, screen)?;
+    let context = CommandContext::new(options, screen)?;
     match args.mountpoint.as_deref() {
-        Some(path) if args.mounts() && daemon::is_this() => {
-            let (context, path, opened) = daemon::settle(context, path).await?;
+        Some(path) if args.mounts() && daemon::is_daemon() => {
+            let (context, path, opened) = daemon::open_in_daemon(context, path).await?;
             serve(&context, opened, &path, &mounting).await
         }
         Some(path) if args.mounts() && mounting.daemon => {
@@ -101,7 +101,7 @@ pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> an
             serve(&context, start::open(&context, context.passphrase()?).await?, path, &mounting).await
         }
         _ if mounting != MountOptions::default() => {
-            Err(Usage("--status and --flush mount nothing: leave out the options for mounting".into()).into())
+            Err(UsageError("--status and --flush mount nothing: leave out the options for mounting".into()).into())
         }
         path if args.status => staged::status(&context, path).await,
         path => flush::flush(&context, path, args.accept_loss).await,
@@ -110,7 +110,7 @@ pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> an
 
 /// Mounts the vault and serves it until it is unmounted.
 async fn serve(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     (session, cut_off): Opened,
     path: &Path,
     mounting: &MountOptions,
@@ -128,7 +128,7 @@ async fn serve(
         screen.warn(format!("{reason}, so the mount is read-only"));
         flags.read_only = true;
     }
-    if matches!(settings.shows, Shows::Files) && state.files == 0 && state.snapshots.is_some() {
+    if matches!(settings.content, VolumeContent::Files) && state.files == 0 && state.snapshots.is_some() {
         // The tree of snapshots also holds other records, so it may exist without any snapshot.
         if session.snapshots(&state).await.is_ok_and(|snapshots| !snapshots.is_empty()) {
             let newest = path.join(".snapshots/latest");
@@ -136,19 +136,21 @@ async fn serve(
         }
     }
 
-    let ready = daemon::Ready {
+    let ready = daemon::MountInfo {
         files: state.files,
         read_only: flags.read_only,
-        offline: state.is_recalled(),
+        offline: state.is_cached(),
         pid: std::process::id(),
         log: None,
     };
-    let mut reporter = Teller::new(screen, path);
+    let mut reporter = MountReporter::new(screen, path);
     let mut announced = Ok(());
     let tell = |news| match news {
-        News::Mounted if daemon::is_this() => reporter.log = Some(daemon::detach(session.folder(), path, &ready)),
-        News::Mounted => announced = announce(screen, path, &ready),
-        news => reporter.tell(news),
+        MountEvent::Mounted if daemon::is_daemon() => {
+            reporter.log = Some(daemon::detach(session.folder(), path, &ready))
+        }
+        MountEvent::Mounted => announced = announce(screen, path, &ready),
+        news => reporter.report(news),
     };
     let done = match mount::run(&session, &state, path, (settings, flags), tell).await {
         Err(MountError::Yielded) => {
@@ -167,7 +169,7 @@ async fn serve(
 }
 
 /// Prints that the vault is mounted.
-fn announce(screen: &Screen, path: &Path, ready: &daemon::Ready) -> std::io::Result<()> {
+fn announce(screen: &Screen, path: &Path, ready: &daemon::MountInfo) -> std::io::Result<()> {
     if screen.json {
         let mut object = json!(ready);
         object["mounted"] = path.to_string_lossy().into();

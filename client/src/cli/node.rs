@@ -35,8 +35,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use potluck_node::admin::error::error_line;
-use potluck_node::admin::operator::Operator;
-use potluck_node::admin::which::Which;
+use potluck_node::admin::operator::AdminClient;
+use potluck_node::admin::which::NodeSelector;
 use potluck_node::identity;
 use potluck_process::output;
 use potluck_proto::id::NodeId;
@@ -49,7 +49,7 @@ pub(crate) use self::reports::reports;
 const INPUT_LIMIT: u64 = 64 << 10;
 
 /// The exit code for success.
-const DONE: u8 = 0;
+const EXIT_OK: u8 = 0;
 
 /// Returns the number of runtime threads for a node: half the cores. Hashing and disk I/O have their own threads, and
 /// idle threads wake constantly. On two cores, a second thread was measured to cost a seventh more CPU time.
@@ -62,7 +62,7 @@ pub(crate) fn connection_threads() -> usize {
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
     /// Create a new cluster with this node as its first member
-    Init(setup::Start),
+    Init(setup::NodeSetupArgs),
     /// Create an invite token for a node or a vault (on the founding node or a delegate, while it runs)
     Invite(invite::InviteArgs),
     /// Let another member invite too, or take that right back (on the founding node)
@@ -86,9 +86,9 @@ pub(crate) enum NodeCommand {
     /// Vouch for new machines, so that the others rely on them before their 30 days are over (on the founding node)
     Confirm(trust::ConfirmArgs),
     /// Remove a node from the cluster permanently, and list those that it has admitted (on the founding node)
-    Evict(StateArgs),
+    Evict(TargetNodeArgs),
     /// Declare a node and its data lost (on the founding node, or on the other machine of two)
-    Lost(StateArgs),
+    Lost(TargetNodeArgs),
     /// List the cluster's vaults with their quotas and their usage on this node, or end a vault
     Vaults(vaults::VaultsArgs),
     /// Change how much a vault may store (on the founding node)
@@ -100,9 +100,9 @@ pub(crate) enum NodeCommand {
     /// Send a notice when a member's backups have stopped, as a dead machine cannot
     Watch(watch::WatchArgs),
     /// Show the 24 words of the cluster key (on the founding node)
-    ShowKey(Own),
+    ShowKey(DataDirArgs),
     /// Take the cluster key off this machine. The node goes on inviting, and all else asks for the key's 24 words
-    LockKey(Own),
+    LockKey(DataDirArgs),
     /// Let this node invite, with the 24 words of the cluster key. Only a stopped node keeps it on disk
     RestoreKey(RestoreArgs),
     /// Check every byte in the store of a stopped node. Changes nothing without --repair
@@ -117,12 +117,12 @@ pub(crate) enum NodeCommand {
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
 }
 
 /// Selects the local node.
 #[derive(Debug, Args)]
-pub(crate) struct Own {
+pub(crate) struct DataDirArgs {
     /// The node's data folder
     #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     data: PathBuf,
@@ -132,7 +132,7 @@ pub(crate) struct Own {
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -140,11 +140,11 @@ pub(crate) struct StatusArgs {
 
 /// Options of `evict` and `lost`.
 #[derive(Debug, Args)]
-pub(crate) struct StateArgs {
+pub(crate) struct TargetNodeArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// The other machine's name, or the first digits of its id (at least 4), as 'potluck cluster status' shows them
-    node: Which,
+    node: NodeSelector,
 }
 
 /// Runs a command and returns its exit code. An error is a single line without repeated causes.
@@ -165,7 +165,7 @@ async fn dispatch(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Set(flags) => setup::set(&flags.into()),
         NodeCommand::Disks(args) => disks::run(args),
         NodeCommand::LockKey(own) => key::lock(&own.data).await,
-        NodeCommand::ShowKey(own) => key::show(&potluck_node::admin::key::on_disk(&own.data)?).map(|()| DONE),
+        NodeCommand::ShowKey(own) => key::show(&potluck_node::admin::key::read_from_disk(&own.data)?).map(|()| EXIT_OK),
         NodeCommand::Join(args) => setup::join(args).await,
         NodeCommand::Run(flags) => daemon::run(flags.into()).await,
         NodeCommand::Status(args) => status::status(args).await,
@@ -189,19 +189,19 @@ async fn dispatch(command: NodeCommand) -> anyhow::Result<u8> {
 }
 
 /// Connects to the running node. The client prompts for the cluster key's recovery phrase if a call needs it.
-fn connect(data: &Path) -> anyhow::Result<Operator> {
-    let mut operator = Operator::connect(data)?;
+fn connect(data: &Path) -> anyhow::Result<AdminClient> {
+    let mut operator = AdminClient::connect(data)?;
     // Any node accepts the phrase. On a node that never had the key, a script's input is left alone: the node refuses.
-    let prompts = identity::is_key_locked(data) || (!identity::governs(data) && io::stdin().is_terminal());
+    let prompts = identity::is_key_locked(data) || (!identity::has_cluster_key(data) && io::stdin().is_terminal());
     if prompts {
-        operator.ask_key = Some(|cluster| Ok(key::ask(cluster)?));
+        operator.key_prompt = Some(|cluster| Ok(key::ask(cluster)?));
     }
     Ok(operator)
 }
 
 /// Resolves a name or an id prefix to a node.
-async fn find_node(operator: &Operator, which: &Which) -> anyhow::Result<NodeId> {
-    if let Some(node) = which.whole() {
+async fn find_node(operator: &AdminClient, which: &NodeSelector) -> anyhow::Result<NodeId> {
+    if let Some(node) = which.full_id() {
         return Ok(node);
     }
     Ok(which.find(&operator.members().await?)?)

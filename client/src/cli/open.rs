@@ -7,12 +7,12 @@ use potluck_engine::nightly::unattended;
 use potluck_engine::session::SessionError;
 use serde_json::json;
 
-use super::context::Context;
-use super::failure::Usage;
-use super::options::Options;
+use super::context::CommandContext;
+use super::failure::UsageError;
+use super::options::CommonOptions;
 use super::os;
 use crate::system::agent::LocalAgent;
-use crate::system::agent_folder::{AgentFolder, Running};
+use crate::system::agent_folder::{AgentFolder, RunningAgent};
 use crate::system::job::program;
 
 #[derive(Debug, Args)]
@@ -21,10 +21,10 @@ pub(super) struct Open {
     #[arg(long)]
     print: bool,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
-pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCode> {
+pub(super) fn open(context: &CommandContext<'_>, args: &Open) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let address = page_address(context)?;
     if screen.json {
@@ -39,7 +39,7 @@ pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCod
 }
 
 /// Starts the node and the agent if necessary, and returns a URL with a one-time login code for the web UI.
-pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
+pub(super) fn page_address(context: &CommandContext<'_>) -> anyhow::Result<String> {
     let vault = match context.folder() {
         // There is no vault yet, so the web UI will run the setup wizard.
         Err(SessionError::Home(HomeError::NoVault(_))) if context.vault.is_none() => {
@@ -55,17 +55,17 @@ pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
 /// Fails if the agent would need a passphrase to open `vault`.
 pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
     let why = "the agent has no key to this vault, as it keeps no passphrase: 'potluck join --folder DIR' gives it one";
-    if unattended(vault)?.needs_passphrase()? == Some(true) { Err(Usage(why.into()).into()) } else { Ok(()) }
+    if unattended(vault)?.needs_passphrase()? == Some(true) { Err(UsageError(why.into()).into()) } else { Ok(()) }
 }
 
 /// Starts whatever has not started by itself after a reboot. The node comes first, because a backup may be due at once.
-pub(super) fn start_with_node(context: &Context<'_>) -> anyhow::Result<Running> {
+pub(super) fn start_with_node(context: &CommandContext<'_>) -> anyhow::Result<RunningAgent> {
     super::machine::resume_node(context);
     start(context)
 }
 
 /// Starts the agent unless it is running.
-pub(super) fn start(context: &Context<'_>) -> anyhow::Result<Running> {
+pub(super) fn start(context: &CommandContext<'_>) -> anyhow::Result<RunningAgent> {
     let (running, service_error) = LocalAgent::of(&context.home)?.start(&program()?)?;
     if let Some(why) = service_error {
         context.screen.warn(format!("the agent runs in the background, not as a service: {why}"));

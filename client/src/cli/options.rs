@@ -1,13 +1,14 @@
 //! The options that all vault commands share, and those that select which state of the vault a command reads.
 //!
-//! The common options may stand before or after the command's name, or in a profile. `Options::over` merges them.
+//! The common options may stand before or after the command's name, or in a profile. `CommonOptions::with_defaults`
+//! merges them.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::local::home::{HOME_VARIABLE, expanded};
-use potluck_engine::nightly::{ProfileError, Section, speed_limit};
+use potluck_engine::nightly::{ProfileError, ProfileSection, speed_limit};
 use potluck_proto::human::ByteSize;
 
 /// Environment variable that names the vault.
@@ -15,8 +16,8 @@ pub(super) const VAULT_VARIABLE: &str = "POTLUCK_VAULT";
 
 /// Selects the vault and the form of the output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-#[command(next_help_heading = super::help::COMMON)]
-pub(crate) struct Options {
+#[command(next_help_heading = super::help::COMMON_HEADING)]
+pub(crate) struct CommonOptions {
     /// Vault to use, if this machine has several (or POTLUCK_VAULT)
     #[arg(long, value_name = "NAME")]
     pub(crate) vault: Option<String>,
@@ -54,7 +55,7 @@ pub(crate) struct Options {
 
 /// Which state of the vault a command reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-pub(super) struct Which {
+pub(super) struct StateSelector {
     /// Read a snapshot instead of the present files: the first digits of its id, or 'latest'
     #[arg(long, value_name = "ID")]
     pub(super) snapshot: Option<String>,
@@ -66,18 +67,18 @@ pub(super) struct Which {
     pub(super) certain: bool,
 }
 
-impl Options {
+impl CommonOptions {
     /// Reads the options from a section of a profile.
-    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+    pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("passphrase-file", &["passphrase-command"])?;
         Ok(Self {
             vault: section.one("vault", str::parse)?,
-            home: section.one("home", Section::path)?,
+            home: section.one("home", ProfileSection::path)?,
             node: section.one("node", str::parse)?,
-            passphrase_file: section.one("passphrase-file", Section::path)?,
+            passphrase_file: section.one("passphrase-file", ProfileSection::path)?,
             passphrase_command: section.one("passphrase-command", str::parse)?,
-            words: section.one("words", Section::path)?,
-            sources: section.all("from", Section::path)?,
+            words: section.one("words", ProfileSection::path)?,
+            sources: section.all("from", ProfileSection::path)?,
             limit_upload: section.one("limit-upload", speed_limit)?,
             limit_download: section.one("limit-download", speed_limit)?,
             json: section.switch("json")?,
@@ -87,7 +88,7 @@ impl Options {
 
     /// Returns the names and values of the options that a scheduled command needs to open the same vault, including
     /// those from the environment.
-    pub(super) fn lasting(&self) -> std::io::Result<Vec<(&'static str, String)>> {
+    pub(super) fn for_scheduled_run(&self) -> std::io::Result<Vec<(&'static str, String)>> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let home = self.home.clone().or_else(|| variable(HOME_VARIABLE).map(PathBuf::from));
         let path = |path: Option<PathBuf>| -> std::io::Result<Option<String>> {
@@ -103,7 +104,7 @@ impl Options {
     }
 
     /// Returns these options, with unset ones taken from `defaults`.
-    pub(crate) fn over(&self, defaults: &Self) -> Self {
+    pub(crate) fn with_defaults(&self, defaults: &Self) -> Self {
         let has_passphrase_source = self.passphrase_file.is_some() || self.passphrase_command.is_some();
         // The two sources of a passphrase exclude each other, so both come from the same side.
         let passphrase_from = if has_passphrase_source { self } else { defaults };

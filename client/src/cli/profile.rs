@@ -16,22 +16,24 @@ use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::dates::time_of_day;
 use potluck_engine::local::home::{Home, expanded};
-use potluck_engine::nightly::{AgentFile, Done, Journal, News, Profile, Record, StepKind, lacks_key, nightly_vault};
+use potluck_engine::nightly::{
+    AgentFile, AgentJournal, FinishedStep, Profile, ProfileEvent, ProfileRecord, StepKind, lacks_key, nightly_vault,
+};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 
 pub(super) use self::running::ProfileRun;
-use self::step::{Step, backup_vaults};
-use super::context::Context;
+use self::step::{ProfileStep, backup_vaults};
+use super::context::CommandContext;
 use super::failure;
-use super::options::Options;
+use super::options::CommonOptions;
 use super::terminal::screen::Screen;
-use crate::system::job::{Job, program};
+use crate::system::job::{ScheduledJob, program};
 use crate::system::now_ms;
 use crate::system::power::on_battery;
 
 /// The file name of the default profile.
-const FILE: &str = "potluck.toml";
+const DEFAULT_PROFILE: &str = "potluck.toml";
 
 const EXAMPLE: &str = r#"# What 'potluck run' does, in this order. Each section is a command, each key one of its options:
 # see 'potluck backup --help'.
@@ -68,7 +70,7 @@ read-data-subset = "1%"
     after_help = "'potluck run --example' prints an example profile. Snapshots are forgotten only after a successful \
 backup."
 )]
-pub(super) struct Run {
+pub(super) struct RunArgs {
     /// Profile; by default potluck.toml in the folder of this machine's vaults
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
@@ -85,11 +87,11 @@ pub(super) struct Run {
     #[arg(long, value_name = "PATH")]
     disk_gone: Vec<PathBuf>,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Schedule {
+pub(super) struct ScheduleArgs {
     /// Profile; by default potluck.toml in the folder of this machine's vaults
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
@@ -109,23 +111,23 @@ pub(super) struct Schedule {
     #[arg(long)]
     install: bool,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 /// Returns the absolute path of the named profile, or of the default one.
-fn file(named: Option<PathBuf>, options: &Options) -> anyhow::Result<PathBuf> {
+fn profile_path(named: Option<PathBuf>, options: &CommonOptions) -> anyhow::Result<PathBuf> {
     let path = match named {
         Some(path) => expanded(path),
-        None => Home::find(options.home.clone())?.path().join(FILE),
+        None => Home::find(options.home.clone())?.path().join(DEFAULT_PROFILE),
     };
     std::path::absolute(&path).with_context(|| path.display().to_string())
 }
 
 /// Describes a step's result, for the run's last line.
-fn describe_step(Done { step, ending, took }: &Done) -> String {
+fn describe_step(FinishedStep { step, ending, took }: &FinishedStep) -> String {
     match ending.code {
         ExitCode::Success => format!("{step} {}", human::span(*took)),
-        _ if ending.lacks_room() => format!("{step} done except for what has no room"),
+        _ if ending.is_out_of_space() => format!("{step} done except for what has no room"),
         _ if ending.is_finished && ending.left_out > 0 => {
             format!("{step} done except for {}", human::count(ending.left_out, "unreadable path"))
         }
@@ -134,7 +136,7 @@ fn describe_step(Done { step, ending, took }: &Done) -> String {
     }
 }
 
-pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
+pub(super) async fn run_profile(args: RunArgs, options: &CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
     if args.example {
         screen.raw(EXAMPLE.as_bytes())?;
         return Ok(ExitCode::Success);
@@ -143,26 +145,26 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         screen.remark("nothing done: the machine runs on battery")?;
         return Ok(ExitCode::Success);
     }
-    run_by_hand(&file(args.file, options)?, args.retry.0, &args.disk_gone, options, screen).await
+    run_outside_agent(&profile_path(args.file, options)?, args.retry.0, &args.disk_gone, options, screen).await
 }
 
 /// Runs a profile outside the agent. For a nightly profile, the result is also entered in the agent's journal.
-pub(super) async fn run_by_hand(
+pub(super) async fn run_outside_agent(
     path: &Path,
     retry: Duration,
     disk_gone: &[PathBuf],
-    options: &Options,
+    options: &CommonOptions,
     screen: &Screen,
 ) -> anyhow::Result<ExitCode> {
-    let context = &Context::new(options.clone(), screen)?;
-    let mut report = ProfileRun { context, path, is_agents: false, retry, disk_gone }.run().await;
+    let context = &CommandContext::new(options.clone(), screen)?;
+    let mut report = ProfileRun { context, path, is_agent_run: false, retry, disk_gone }.run().await;
     if let Some((_, vault)) = nightly_vault(path) {
         // Only the agent runs the maintenance step. A good run with a usable key shows that it would succeed.
         if report.outcome().is_good() && !lacks_key(&vault) {
-            report.note(StepKind::Housekeeping, ExitCode::Success);
+            report.record_step_health(StepKind::Housekeeping, ExitCode::Success);
         }
-        let mut journal = Journal::read(&vault);
-        if report.enter_findings(&mut journal, (context.environment.clock)())
+        let mut journal = AgentJournal::read(&vault);
+        if report.record_findings(&mut journal, (context.environment.clock)())
             && let Err(why) = journal.write(&vault)
         {
             screen.warn(why);
@@ -174,33 +176,40 @@ pub(super) async fn run_by_hand(
     Ok(report.exit())
 }
 
-fn steps(profile: &Path, options: &Options) -> anyhow::Result<Vec<Step>> {
-    Ok(Step::all(&Profile::load(profile)?, options)?)
+fn steps(profile: &Path, options: &CommonOptions) -> anyhow::Result<Vec<ProfileStep>> {
+    Ok(ProfileStep::all(&Profile::load(profile)?, options)?)
 }
 
 /// Returns the reason why a profile cannot be run, if there is one.
-pub(super) fn flaw(profile: &Path) -> Option<String> {
-    steps(profile, &Options::default()).err().map(|error| failure::text(&error))
+pub(super) fn validation_error(profile: &Path) -> Option<String> {
+    steps(profile, &CommonOptions::default()).err().map(|error| failure::text(&error))
 }
 
 /// Runs `potluck schedule`: prints or installs the definition of a daily job for systemd, cron or launchd.
-pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
+pub(super) fn schedule(args: ScheduleArgs, options: &CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
     if !crate::os::HAS_TIMERS {
         let why = "on Windows the agent makes the nightly backup ('potluck join'). For another, give 'potluck run \
                    PROFILE' to the Task Scheduler";
-        return Err(failure::Usage(why.into()).into());
+        return Err(failure::UsageError(why.into()).into());
     }
-    let path = file(args.file, options)?;
+    let path = profile_path(args.file, options)?;
     let program = program()?;
     // The scheduled run inherits neither this command's options nor its environment.
-    let lasting = options.lasting()?;
+    let extra_options = options.for_scheduled_run()?;
     let warn = |error: &_| screen.warn(format!("the profile is not usable: {}", failure::text(error)));
     let steps = steps(&path, options).inspect_err(warn).unwrap_or_default();
     if steps.iter().any(|step| asks_for_passphrase(step, screen)) {
         let what = "nobody will be there to type the vault's passphrase: name a file or a command for it";
         screen.warn(format!("{what} in {}, as in 'potluck run --example'", path.display()));
     }
-    let job = Job { name: job(&path, &lasting), program, profile: path, lasting, at: args.at, on_mains: args.on_mains };
+    let job = ScheduledJob {
+        name: job_name(&path, &extra_options),
+        program,
+        profile: path,
+        extra_options,
+        at: args.at,
+        on_mains: args.on_mains,
+    };
     let name = &job.name;
     if args.launchd {
         screen.line(job.property_list()?)?;
@@ -215,7 +224,8 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
     }
     if args.install {
         job.install()?;
-        let failures = Record::update_all(&job.profile, &backup_vaults(&steps, screen), News::Installed, now_ms());
+        let failures =
+            ProfileRecord::update_all(&job.profile, &backup_vaults(&steps, screen), ProfileEvent::Installed, now_ms());
         for why in &failures {
             screen.warn(why);
         }
@@ -234,9 +244,9 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
 }
 
 /// Returns a job name that is unique for each profile and vault.
-fn job(profile: &Path, lasting: &[(&str, String)]) -> String {
+fn job_name(profile: &Path, lasting: &[(&str, String)]) -> String {
     let vault: Vec<_> = lasting.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
-    if profile.file_name() == Some(FILE.as_ref()) && vault.is_empty() {
+    if profile.file_name() == Some(DEFAULT_PROFILE.as_ref()) && vault.is_empty() {
         return "potluck".into();
     }
     let plain = |letter: &char| letter.is_ascii_alphanumeric();
@@ -247,7 +257,7 @@ fn job(profile: &Path, lasting: &[(&str, String)]) -> String {
 }
 
 /// Returns whether the step would stop at a passphrase prompt, or `false` if there is no vault yet.
-fn asks_for_passphrase(step: &Step, screen: &Screen) -> bool {
+fn asks_for_passphrase(step: &ProfileStep, screen: &Screen) -> bool {
     let is_given = step.options.passphrase_file.is_some() || step.options.passphrase_command.is_some();
     !is_given && step.vault(screen).is_some_and(|vault| matches!(vault.needs_passphrase(), Ok(Some(true))))
 }

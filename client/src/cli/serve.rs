@@ -14,15 +14,15 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::{ExitCode, human};
-use potluck_gateway::{Certificate, Doors, Keys, Protocol, Settings};
+use potluck_gateway::{AccessKeyStore, GatewayProtocol, GatewaySettings, Listeners, SelfIssuedCertificate};
 use potluck_proto::text;
 use serde_json::json;
 
-use super::context::Context;
-use super::failure::Usage;
-use super::options::Options;
+use super::context::CommandContext;
+use super::failure::UsageError;
+use super::options::CommonOptions;
 use super::{open, signalled};
-use crate::system::gateway::Presence;
+use crate::system::gateway::GatewayLock;
 
 /// How long the agent may take to start or stop the gateway.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,12 +35,12 @@ const OLD_CERTIFICATE: &str = "as below. For one that phones can install, delete
     subcommand_negates_reqs = true,
     after_help = "Every program needs a key: 'potluck serve key add NAME'. Beyond loopback the gateway speaks only TLS."
 )]
-pub(super) struct Serve {
+pub(super) struct ServeArgs {
     #[command(subcommand)]
     command: Option<ServeCommand>,
     /// What to speak. Each gets a port: 4851, 4852 and 4853
     #[arg(required = true, value_name = "PROTOCOL", ignore_case = true, value_delimiter = ',', value_parser = protocols())]
-    protocols: Vec<Protocol>,
+    protocols: Vec<GatewayProtocol>,
     /// IP or IP:PORT, once or for each protocol. After a single port, the next protocols get the next ones
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = address)]
     listen: Vec<(IpAddr, Option<u16>)>,
@@ -63,7 +63,7 @@ pub(super) struct Serve {
     #[arg(long)]
     agent: bool,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Subcommand)]
@@ -72,13 +72,14 @@ enum ServeCommand {
     #[command(subcommand)]
     Key(key::KeyCommand),
     /// End the gateway that the agent runs
-    Stop(Options),
+    Stop(CommonOptions),
 }
 
-fn protocols() -> impl TypedValueParser<Value = Protocol> {
-    let named =
-        |name: String| Protocol::ALL.into_iter().find(|it| name.eq_ignore_ascii_case(it.name())).ok_or("unknown");
-    PossibleValuesParser::new(Protocol::ALL.map(Protocol::name)).try_map(named)
+fn protocols() -> impl TypedValueParser<Value = GatewayProtocol> {
+    let named = |name: String| {
+        GatewayProtocol::ALL.into_iter().find(|it| name.eq_ignore_ascii_case(it.name())).ok_or("unknown")
+    };
+    PossibleValuesParser::new(GatewayProtocol::ALL.map(GatewayProtocol::name)).try_map(named)
 }
 
 /// Parses `IP`, `IP:PORT`, or a port on localhost.
@@ -91,8 +92,8 @@ fn address(typed: &str) -> Result<(IpAddr, Option<u16>), &'static str> {
         .map_err(|_| "write it like 127.0.0.1:9000, or 0.0.0.0 for all of this machine's addresses")
 }
 
-impl Serve {
-    pub(super) fn options(&self) -> &Options {
+impl ServeArgs {
+    pub(super) fn options(&self) -> &CommonOptions {
         match &self.command {
             Some(ServeCommand::Key(command)) => command.options(),
             Some(ServeCommand::Stop(options)) => options,
@@ -101,13 +102,13 @@ impl Serve {
     }
 
     /// Converts the arguments to the gateway's settings, giving each protocol its address.
-    fn settings(self) -> anyhow::Result<Settings> {
-        let mut settings = Settings::default();
+    fn settings(self) -> anyhow::Result<GatewaySettings> {
+        let mut settings = GatewaySettings::default();
         for (protocol, index) in self.protocols.iter().zip(0u16..) {
             let (ip, port) = match self.listen[..] {
                 [(ip, port)] => (ip, port.map(|port| if port == 0 { 0 } else { port.saturating_add(index) })),
                 _ if self.listen.len() == self.protocols.len() => self.listen[usize::from(index)],
-                _ => return Err(Usage("give --listen once, or once for each protocol".into()).into()),
+                _ => return Err(UsageError("give --listen once, or once for each protocol".into()).into()),
             };
             settings.listen.push((*protocol, (ip, port.unwrap_or(protocol.port())).into()));
         }
@@ -118,18 +119,18 @@ impl Serve {
         settings.certificate = chain?.zip(key?);
         settings.names = self.tls_name;
         if !settings.names.is_empty() && !settings.listen.iter().any(|(_, at)| settings.needs_tls(*at)) {
-            return Err(Usage("--tls-name needs --tls, or --listen with an address beyond loopback".into()).into());
+            return Err(UsageError("--tls-name needs --tls, or --listen with an address beyond loopback".into()).into());
         }
         Ok(settings)
     }
 }
 
-pub(super) async fn run(context: &Context<'_>, mut args: Serve) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext<'_>, mut args: ServeArgs) -> anyhow::Result<ExitCode> {
     let vault = context.folder()?;
     match args.command.take() {
         Some(ServeCommand::Key(command)) => key::run(context.screen, &vault, command)?,
         Some(ServeCommand::Stop(_)) => {
-            let had_none = matches!(Settings::read(&vault), Ok(None));
+            let had_none = matches!(GatewaySettings::read(&vault), Ok(None));
             stop_agent_gateway(&vault).await?;
             context.screen.remark(if had_none {
                 "The agent had no gateway. One that runs in a terminal ends with Ctrl-C."
@@ -144,20 +145,21 @@ pub(super) async fn run(context: &Context<'_>, mut args: Serve) -> anyhow::Resul
 }
 
 /// Runs the gateway with the saved settings. The agent starts this in a child process.
-pub(super) async fn as_saved(context: &Context<'_>) -> anyhow::Result<()> {
+pub(super) async fn run_with_saved_settings(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
-    let presence = Presence::of(&vault)?;
-    serve(context, &Settings::read(&vault)?.context("the agent has no gateway to run")?, || presence.show()).await
+    let presence = GatewayLock::of(&vault)?;
+    serve(context, &GatewaySettings::read(&vault)?.context("the agent has no gateway to run")?, || presence.hold())
+        .await
 }
 
 /// Serves until a signal arrives. Calls `ready` once the ports are open.
 async fn serve(
-    context: &Context<'_>,
-    settings: &Settings,
+    context: &CommandContext<'_>,
+    settings: &GatewaySettings,
     ready: impl Fn() -> std::io::Result<()>,
 ) -> anyhow::Result<()> {
     let session = Box::pin(context.open()).await?;
-    let listeners = Doors::open(session.folder(), settings, session.host()).await?;
+    let listeners = Listeners::open(session.folder(), settings, session.host()).await?;
     if session.may_change().is_err() {
         context.screen.warn("this device may not change the present files, so programs can only read");
     }
@@ -172,12 +174,12 @@ async fn serve(
 
 /// Prints the gateway's URLs, and the details of its self-issued certificate if it has one.
 fn announce(
-    context: &Context<'_>,
-    urls: &[(Protocol, String)],
-    self_issued: Option<&Certificate>,
+    context: &CommandContext<'_>,
+    urls: &[(GatewayProtocol, String)],
+    self_issued: Option<&SelfIssuedCertificate>,
 ) -> anyhow::Result<()> {
     let screen = context.screen;
-    if Keys::of(&context.folder()?).list()?.is_empty() {
+    if AccessKeyStore::of(&context.folder()?).list()?.is_empty() {
         screen.warn("no program can call it yet: make a key with 'potluck serve key add NAME'");
     }
     if self_issued.is_some_and(|self_issued| self_issued.is_replaced) {
@@ -208,13 +210,17 @@ fn announce(
 
 /// Clears the saved settings, and waits until the agent has stopped its gateway.
 async fn stop_agent_gateway(vault: &VaultFolder) -> anyhow::Result<()> {
-    Settings::default().write(vault)?;
+    GatewaySettings::default().write(vault)?;
     wait_for_gateway(vault, false).await.context("the agent's gateway does not end: 'potluck agent stop' ends both")
 }
 
 /// Runs `serve --agent`: tests the settings, saves them, and waits until the agent has started the gateway.
-async fn hand_over_to_agent(context: &Context<'_>, vault: &VaultFolder, mut settings: Settings) -> anyhow::Result<()> {
-    let refuse = |why: &str| Err(Usage(format!("{why}. Nothing was changed")).into());
+async fn hand_over_to_agent(
+    context: &CommandContext<'_>,
+    vault: &VaultFolder,
+    mut settings: GatewaySettings,
+) -> anyhow::Result<()> {
+    let refuse = |why: &str| Err(UsageError(format!("{why}. Nothing was changed")).into());
     if vault.needs_passphrase()? == Some(true) {
         return refuse("the agent keeps no passphrase: see 'potluck vault lock', or serve without --agent");
     }
@@ -230,11 +236,11 @@ async fn hand_over_to_agent(context: &Context<'_>, vault: &VaultFolder, mut sett
     {
         return Err(anyhow::anyhow!("{} is no address of this machine. Nothing was changed", address.ip()));
     }
-    let previous = Settings::read(vault)?.unwrap_or_default();
-    settings.keep(&previous)?;
+    let previous = GatewaySettings::read(vault)?.unwrap_or_default();
+    settings.merge_earlier(&previous)?;
     stop_agent_gateway(vault).await?;
     // Open the ports once as a test. If that fails, restore the previous settings.
-    let tried = Doors::open(vault, &settings, &potluck_sys::os::host_name().to_string_lossy()).await;
+    let tried = Listeners::open(vault, &settings, &potluck_sys::os::host_name().to_string_lossy()).await;
     let tried = tried.map(|listeners| (listeners.urls(), listeners.certificate));
     if tried.is_ok() { &settings } else { &previous }.write(vault)?;
     if tried.is_err() && !previous.listen.is_empty() {
@@ -252,7 +258,7 @@ async fn hand_over_to_agent(context: &Context<'_>, vault: &VaultFolder, mut sett
 /// Waits until the agent's gateway is running, or has stopped.
 async fn wait_for_gateway(vault: &VaultFolder, is_running: bool) -> anyhow::Result<()> {
     let poll = async {
-        while Presence::of(vault)?.glance() != is_running {
+        while GatewayLock::of(vault)?.is_held() != is_running {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())

@@ -21,9 +21,9 @@ use clap::Args;
 use potluck_engine::dates::time_of_day;
 use potluck_engine::human::short;
 use potluck_engine::local::home::{VaultFolder, expanded};
-use potluck_engine::nightly::{Settings, waits_for_first_friend};
+use potluck_engine::nightly::{AgentSettings, waits_for_first_friend};
 use potluck_engine::{ExitCode, human};
-use potluck_node::admin::{About, Setting};
+use potluck_node::admin::{NodeInfo, Setting};
 use potluck_node::config::Switch;
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
@@ -36,24 +36,24 @@ pub(super) use self::recover::{Recover, recover};
 pub(super) use self::service::Service;
 use self::terminal_prompter::TerminalPrompter;
 pub(super) use self::web_prompter::{reach, run_wizard};
-use super::context::Context;
-use super::failure::{NoPassphrase, Usage};
-use super::machine::host;
+use super::context::CommandContext;
+use super::failure::{PassphraseError, UsageError};
+use super::machine::host_context;
 use super::open;
-use super::options::Options;
-use super::profile::run_by_hand;
+use super::options::CommonOptions;
+use super::profile::run_outside_agent;
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
-use super::terminal::words::whole_sheet;
+use super::terminal::words::read_sheet;
 use super::terminal::{passphrase, prompt};
-use super::vault::tell_of_theft;
+use super::vault::print_lockout;
 use crate::operations::setup;
 use crate::operations::setup::{SetupMode, SetupOptions, SetupOutcome};
 use crate::system::host::Passphrase;
-use crate::system::node::usual_folder;
+use crate::system::node::default_data_dir;
 
 #[derive(Debug, Args)]
-pub(super) struct Join {
+pub(super) struct JoinArgs {
     /// The token from 'potluck invite', or the code from 'potluck device add' on another computer of yours; - reads it
     /// from standard input. Without one, you are asked
     token: Vec<String>,
@@ -65,13 +65,13 @@ pub(super) struct Join {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["token", "new_key"])]
     cluster_key: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) setup: Setup,
+    pub(super) setup: SetupArgs,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "Only the node's service needs an administrator, and sudo or Windows asks for that. You can \
 stop at any point, and run the same command again.")]
-pub(super) struct Setup {
+pub(super) struct SetupArgs {
     /// Disk space to give, e.g. 500GB, or none. Default: a quarter of what is free
     #[arg(long, value_name = "SIZE", value_parser = space)]
     space: Option<ByteSize>,
@@ -134,7 +134,7 @@ pub(super) struct Setup {
     #[arg(long, value_name = "ADDR")]
     http: Option<String>,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 /// Makes the local node's data directory the default for all `potluck node` commands, except those that create a node.
@@ -149,7 +149,7 @@ pub(super) fn with_own_node(command: clap::Command) -> clap::Command {
             |argument| if is_data(&argument) { argument.required(false).default_value(data) } else { argument },
         )
     }
-    match usual_folder() {
+    match default_data_dir() {
         // clap keeps its defaults for the life of the process.
         Some(data) => command.mut_subcommand("node", |node| with(node, Box::leak(data.into_boxed_path()).as_os_str())),
         None => command,
@@ -169,26 +169,26 @@ fn switch(text: &str) -> Result<bool, String> {
     text.parse::<Switch>().map(|switch| switch == Switch::On).map_err(|why| why.to_string())
 }
 
-fn needs_terminal(yes: bool) -> Result<(), Usage> {
+fn needs_terminal(yes: bool) -> Result<(), UsageError> {
     let why = "there is no terminal for the questions: add --yes and --sheet FILE. Nothing was changed";
-    if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(Usage(why.into())) }
+    if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(UsageError(why.into())) }
 }
 
 /// Reads the file that `--cluster-key` names.
 fn read_cluster_key(file: Option<&Path>) -> anyhow::Result<Option<Zeroizing<String>>> {
     let Some(file) = file else { return Ok(None) };
-    let text = if file == Path::new("-") { prompt::paste("the cluster's key")? } else { whole_sheet(Some(file))? };
+    let text = if file == Path::new("-") { prompt::paste("the cluster's key")? } else { read_sheet(Some(file))? };
     Ok(Some(text))
 }
 
-pub(super) async fn join(context: &Context<'_>, args: Join) -> anyhow::Result<ExitCode> {
-    let Join { token, new_key, cluster_key, setup } = args;
+pub(super) async fn join(context: &CommandContext<'_>, args: JoinArgs) -> anyhow::Result<ExitCode> {
+    let JoinArgs { token, new_key, cluster_key, setup } = args;
     let way = if !token.is_empty() {
         SetupMode::of_token(&prompt::token(&token)?)?
     } else if new_key {
         SetupMode::NewKey
     } else {
-        SetupMode::Unsaid
+        SetupMode::Auto
     };
     let setup_options = SetupOptions {
         cluster_key: read_cluster_key(cluster_key.as_deref())?,
@@ -197,13 +197,13 @@ pub(super) async fn join(context: &Context<'_>, args: Join) -> anyhow::Result<Ex
     Box::pin(set_up(context, &setup, way, &setup_options)).await
 }
 
-pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result<ExitCode> {
-    Box::pin(set_up(context, &setup, SetupMode::Found, &setup.setup_options(&context.options))).await
+pub(super) async fn found(context: &CommandContext<'_>, setup: SetupArgs) -> anyhow::Result<ExitCode> {
+    Box::pin(set_up(context, &setup, SetupMode::FoundCluster, &setup.setup_options(&context.options))).await
 }
 
 async fn set_up(
-    context: &Context<'_>,
-    args: &Setup,
+    context: &CommandContext<'_>,
+    args: &SetupArgs,
     way: SetupMode,
     setup_options: &SetupOptions,
 ) -> anyhow::Result<ExitCode> {
@@ -213,7 +213,7 @@ async fn set_up(
     let writes_key = args.lock || (args.yes && !args.no_lock);
     let prompter =
         TerminalPrompter { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
-    let outcome = Box::pin(setup::set_up(host(context), &prompter, way, setup_options)).await?;
+    let outcome = Box::pin(setup::set_up(host_context(context), &prompter, way, setup_options)).await?;
     if let Some(file) = sheet
         && !file.exists()
     {
@@ -222,7 +222,7 @@ async fn set_up(
             human::path(file)
         ));
     }
-    let code = arrive(context, &outcome, !args.no_backup).await?;
+    let code = finish_setup(context, &outcome, !args.no_backup).await?;
     if !args.yes
         && let Ok(address) = open::page_address(context)
     {
@@ -232,7 +232,11 @@ async fn set_up(
 }
 
 /// Prints the summary of a setup. If `waits` is set, also runs the first backup or follows the recovery.
-async fn arrive(context: &Context<'_>, outcome: &SetupOutcome<'_>, waits: bool) -> anyhow::Result<ExitCode> {
+async fn finish_setup(
+    context: &CommandContext<'_>,
+    outcome: &SetupOutcome<'_>,
+    waits: bool,
+) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let SetupOutcome { join, joined, recovers, began_ms, locked_out, .. } = outcome;
     let mut code = ExitCode::Success;
@@ -243,7 +247,8 @@ async fn arrive(context: &Context<'_>, outcome: &SetupOutcome<'_>, waits: bool) 
         && let Some(profile) = &joined.profile
     {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
-        code = Box::pin(run_by_hand(profile, std::time::Duration::ZERO, &[], &Options::default(), screen)).await?;
+        code = Box::pin(run_outside_agent(profile, std::time::Duration::ZERO, &[], &CommonOptions::default(), screen))
+            .await?;
     }
     print_summary(screen, outcome)?;
     if let Some(advice) = crate::os::lacks_disk_access() {
@@ -266,21 +271,21 @@ async fn arrive(context: &Context<'_>, outcome: &SetupOutcome<'_>, waits: bool) 
         screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
     }
     if let Some(out) = locked_out {
-        code = code.max(tell_of_theft(screen, &join.vault, out)?);
+        code = code.max(print_lockout(screen, &join.vault, out)?);
     }
     Ok(if *recovers && waits { code.max(recover::watch(context, &join.vault, *began_ms).await?) } else { code })
 }
 
 /// Asks for a vault's passphrase. Returns `None` if there is no way to ask.
-fn passphrase_if_any(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Passphrase> {
+fn passphrase_if_any(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<Passphrase> {
     match passphrase::ask(&context.options, vault) {
-        Err(error) if error.is::<NoPassphrase>() => Ok(None),
+        Err(error) if error.is::<PassphraseError>() => Ok(None),
         answer => answer.map(Some),
     }
 }
 
-impl Setup {
-    fn setup_options(&self, options: &Options) -> SetupOptions {
+impl SetupArgs {
+    fn setup_options(&self, options: &CommonOptions) -> SetupOptions {
         let Self { name, advertise, port_mapping, dht, listen, http, .. } = self;
         let limit = &options.limit_upload.map(|limit| limit.to_string());
         let settings = [
@@ -296,25 +301,25 @@ impl Setup {
             is_interactive: !self.yes,
             space: self.space,
             disks: self.disk.clone(),
-            moves: self.moves,
+            moves_shards: self.moves,
             folders: (self.no_folders || !self.folder.is_empty()).then(|| self.folder.clone()),
             time: self.time,
             settings: settings.into_iter().filter_map(|(flag, value)| Some((flag, value.clone()?))).collect(),
-            secrets: self.sheet.iter().cloned().chain(options.passphrase_file.clone().map(expanded)).collect(),
+            secret_files: self.sheet.iter().cloned().chain(options.passphrase_file.clone().map(expanded)).collect(),
             data: self.data.clone(),
             no_service: self.no_service,
             lock: (self.lock || self.no_lock).then_some(self.lock),
             searches_dht: dht.as_deref().and_then(|typed| switch(typed).ok()),
-            has_words: options.words.is_some(),
+            has_phrase: options.words.is_some(),
             writes_sheet: self.sheet.is_some(),
-            loss: Default::default(),
+            recovery: Default::default(),
             cluster_key: None,
         }
     }
 }
 
 /// Returns the URL of the node's status page, if it has one.
-fn status_page_url(about: &About) -> Option<String> {
+fn status_page_url(about: &NodeInfo) -> Option<String> {
     let local = |at: SocketAddr| if at.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, at.port()).into() } else { at };
     about.http.map(|address| format!("http://{}/", local(address)))
 }
@@ -327,7 +332,7 @@ fn print_summary(
     let vault = &join.vault;
     let about = joined.about.as_ref();
     let has_passphrase = vault.needs_passphrase()? == Some(true);
-    let Settings { time: (hour, minute), every, thin, .. } = joined.settings;
+    let AgentSettings { time: (hour, minute), every, thin, .. } = joined.settings;
     let time = joined.profile.as_ref().map(|_| format!("{hour:02}:{minute:02}"));
     if screen.json {
         return Ok(screen.object(&json!({
@@ -343,44 +348,48 @@ fn print_summary(
     let stays = node.is_service() || node.is_in_container();
     let life = if stays { "starts with the machine" } else { "runs only until the machine stops" };
     match about {
-        Some(_) => table.fact("node", format!("gives {}, and {life}", answers.space)),
-        None => {
-            table.fact("space", "this computer gives none. To give some, run 'potluck join TOKEN' with an invitation")
-        }
+        Some(_) => table.labelled_row("node", format!("gives {}, and {life}", answers.space)),
+        None => table.labelled_row(
+            "space",
+            "this computer gives none. To give some, run 'potluck join TOKEN' with an invitation",
+        ),
     }
     let key_state = if has_passphrase {
         "with a passphrase"
-    } else if vault.has_one_key()? {
+    } else if vault.is_locked_without_passphrase()? {
         "locked: its words are on your paper alone"
     } else if vault.backs_up_itself()? {
         "by a code: its words are not on this computer"
     } else {
         "without a passphrase, and not locked ('potluck vault lock')"
     };
-    table.fact("vault", format!("{}, {key_state}", vault.name()));
-    table.fact(
+    table.labelled_row("vault", format!("{}, {key_state}", vault.name()));
+    table.labelled_row(
         "backup",
         match time {
             None => "none at night".into(),
-            _ if every != Settings::default().every => format!("{folders}, every {}", Span(every)),
+            _ if every != AgentSettings::default().every => format!("{folders}, every {}", Span(every)),
             Some(time) => format!("{folders}, every night at {time}"),
         },
     );
     let retention = if has_passphrase {
         "all stay, as the night's key may not delete"
-    } else if !vault.prunes_unasked()? {
+    } else if !vault.can_prune_unattended()? {
         "all stay until another of your computers gives notice, as this one's key may not delete"
     } else if thin {
         "are thinned out ('potluck agent set')"
     } else {
         "all stay, until 'potluck agent set --thin on' or a notice"
     };
-    table.fact("old backups", retention);
+    table.labelled_row("old backups", retention);
     if let Some(url) = about.and_then(status_page_url) {
-        table.fact("node's page", url);
+        table.labelled_row("node's page", url);
     }
     screen.remark(format!("\n{}\n", table.render(screen)))?;
-    let next =
-        if about.is_some_and(About::is_founders) { "'potluck invite NAME' makes a token for a friend. " } else { "" };
+    let next = if about.is_some_and(NodeInfo::is_founding_node) {
+        "'potluck invite NAME' makes a token for a friend. "
+    } else {
+        ""
+    };
     Ok(screen.remark(format!("{next}'potluck status' says whether your data is safe.\n'potluck open' shows your own page, and 'potluck notify' sets up how you hear of trouble."))?)
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::session::{Recovered, Session, SessionError};
+use potluck_engine::session::{RecoveredVault, Session, SessionError};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
@@ -15,10 +15,10 @@ use potluck_engine::vault::sheet::{RecoverySheet, SheetError};
 use potluck_sys::durable;
 use zeroize::Zeroizing;
 
-use crate::cli::context::Context;
-use crate::cli::failure::{NoKey, Usage};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{KeyError, UsageError};
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::words::{whole_sheet, words_or_sheet};
+use crate::cli::terminal::words::{read_phrase_or_sheet, read_sheet};
 use crate::cli::terminal::{prompt, qr};
 
 /// How many attempts the user gets to type a word back.
@@ -30,18 +30,18 @@ fn words(sheet: &RecoverySheet) -> Zeroizing<String> {
 
 /// Prints the sheet. Its QR code comes first, so that the words stay on the screen.
 pub(crate) fn show(screen: &Screen, sheet: &RecoverySheet) -> std::io::Result<()> {
-    screen.code(&words(sheet))?;
+    screen.qr_code(&words(sheet))?;
     screen.line(sheet.to_string().trim_end())
 }
 
 /// Asks the user to write the phrase down and type one word back, since nothing reminds them later. Returns whether
 /// they did.
-pub(crate) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::Result<bool> {
+pub(crate) fn confirm_written_down(screen: &Screen, sheet: &RecoverySheet) -> anyhow::Result<bool> {
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         return Ok(false);
     }
     eprintln!("\nWrite the words down now: without them nobody gets your files back when this machine is gone.");
-    let is_on_paper = is_on_paper(screen, &sheet.secret)?;
+    let is_on_paper = quiz_word(screen, &sheet.secret)?;
     if !is_on_paper {
         screen.warn("'potluck vault sheet' shows the words again, but only while you have this machine");
     }
@@ -49,7 +49,7 @@ pub(crate) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::
 }
 
 /// Asks for a random word of the phrase, and returns whether the user typed it correctly.
-pub(crate) fn is_on_paper(screen: &Screen, secret: &VaultSecret) -> anyhow::Result<bool> {
+pub(crate) fn quiz_word(screen: &Screen, secret: &VaultSecret) -> anyhow::Result<bool> {
     let index = rand::random_range(0..WORD_COUNT);
     let question = format!("Then type word {} from your paper, or press Enter to do it later: ", index + 1);
     for _ in 0..MAX_ATTEMPTS {
@@ -65,53 +65,53 @@ pub(crate) fn is_on_paper(screen: &Screen, secret: &VaultSecret) -> anyhow::Resu
 }
 
 /// Asks for the recovery phrase even if this computer has it, to prove that the user does before the vault is locked.
-pub(crate) fn ask_for_paper(context: &Context<'_>) -> anyhow::Result<VaultSecret> {
+pub(crate) fn require_phrase(context: &CommandContext<'_>) -> anyhow::Result<VaultSecret> {
     if context.options.words.is_none() && !std::io::stdin().is_terminal() {
         let why = "locking leaves the words on your paper alone, so show them with --words FILE. Nothing was changed";
-        return Err(NoKey(why.into()).into());
+        return Err(KeyError(why.into()).into());
     }
-    context.ask_words()
+    context.recovery_phrase()
 }
 
 /// What the user has entered: a whole recovery sheet, or only its phrase.
-pub(crate) enum Paper {
+pub(crate) enum SheetInput {
     Whole(RecoverySheet),
     /// The phrase is enough if the address of a member is known.
     Words(VaultSecret),
 }
 
-impl Paper {
+impl SheetInput {
     /// Reads `file`, or standard input if it is `None` or `-`.
-    pub(crate) fn read(context: &Context<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
+    pub(crate) fn read(context: &CommandContext<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
         let has_address = context.environment.node.is_some();
-        let text = if has_address { words_or_sheet(file) } else { whole_sheet(file) }?;
+        let text = if has_address { read_phrase_or_sheet(file) } else { read_sheet(file) }?;
         let words = VaultSecret::from_words(&text);
         let advice = "give the address of any member with --at ADDRESS";
         match (text.parse::<RecoverySheet>(), words) {
             (Ok(sheet), _) if sheet.nodes.is_empty() && !has_address => {
-                Err(Usage(format!("the recovery sheet names no nodes, so the cluster cannot be found: {advice}"))
+                Err(UsageError(format!("the recovery sheet names no nodes, so the cluster cannot be found: {advice}"))
                     .into())
             }
             (Ok(sheet), _) => Ok(Self::Whole(sheet)),
             (Err(_), Ok(secret)) if has_address => Ok(Self::Words(secret)),
             (Err(SheetError::NoCluster), Err(error)) if has_address => {
-                Err(NoKey(format!("the words cannot be read: {error}")).into())
+                Err(KeyError(format!("the words cannot be read: {error}")).into())
             }
-            (Err(error @ (SheetError::NoCluster | SheetError::Cluster(_))), Ok(_)) => {
-                Err(NoKey(format!("the recovery sheet cannot be read: {error}. The words are enough if you {advice}"))
-                    .into())
-            }
-            (Err(error), _) => Err(NoKey(format!("the recovery sheet cannot be read: {error}")).into()),
+            (Err(error @ (SheetError::NoCluster | SheetError::Cluster(_))), Ok(_)) => Err(KeyError(format!(
+                "the recovery sheet cannot be read: {error}. The words are enough if you {advice}"
+            ))
+            .into()),
+            (Err(error), _) => Err(KeyError(format!("the recovery sheet cannot be read: {error}")).into()),
         }
     }
 
     /// Sets `folder` up as a new device of the vault.
     pub(crate) async fn recover(
         self,
-        context: &Context<'_>,
+        context: &CommandContext<'_>,
         folder: VaultFolder,
         protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
+    ) -> Result<(Session, RecoveredVault), SessionError> {
         let found = Box::pin(async {
             match self {
                 Self::Whole(sheet) => Session::recover(&context.environment, folder, &sheet, protection).await,
@@ -126,13 +126,13 @@ impl Paper {
 ///
 /// It is created before the vault, so that an unwritable path does not waste an invite.
 #[derive(Debug)]
-pub(crate) struct NewSheet {
+pub(crate) struct NewSheetFile {
     pub(crate) path: PathBuf,
     file: std::fs::File,
     written: bool,
 }
 
-impl NewSheet {
+impl NewSheetFile {
     pub(crate) fn at(path: &Path) -> anyhow::Result<Self> {
         let made = potluck_sys::os::private_file().write(true).create_new(true).open(path);
         match made {
@@ -144,7 +144,7 @@ impl NewSheet {
             }
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
                 let why = format!("{} exists already: name a new file for the recovery sheet", path.display());
-                Err(Usage(why).into())
+                Err(UsageError(why).into())
             }
             Err(error) => {
                 Err(error).with_context(|| format!("the recovery sheet cannot be written to {}", path.display()))
@@ -170,7 +170,7 @@ impl NewSheet {
     }
 }
 
-impl Drop for NewSheet {
+impl Drop for NewSheetFile {
     fn drop(&mut self) {
         if !self.written {
             // Remove the empty or partial file, so that the next attempt can create it.
@@ -197,12 +197,12 @@ mod tests {
             cluster: potluck_proto::id::ClusterId([1; 32]),
             nodes: Vec::new(),
         };
-        drop(NewSheet::at(&path).unwrap());
+        drop(NewSheetFile::at(&path).unwrap());
         assert!(!path.exists(), "nothing is left where no vault was made");
-        NewSheet::at(&path).unwrap().write(&sheet).unwrap();
-        assert_eq!(exit_code(&NewSheet::at(&path).unwrap_err()), ExitCode::Usage);
-        assert_eq!(exit_code(&NewSheet::at(&path.join("below")).unwrap_err()), ExitCode::Fault);
-        assert_eq!(exit_code(&NewSheet::at(&folder.path().join("none/sheet")).unwrap_err()), ExitCode::Missing);
+        NewSheetFile::at(&path).unwrap().write(&sheet).unwrap();
+        assert_eq!(exit_code(&NewSheetFile::at(&path).unwrap_err()), ExitCode::Usage);
+        assert_eq!(exit_code(&NewSheetFile::at(&path.join("below")).unwrap_err()), ExitCode::Fault);
+        assert_eq!(exit_code(&NewSheetFile::at(&folder.path().join("none/sheet")).unwrap_err()), ExitCode::Missing);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_to_string(&path).unwrap().parse(), Ok(sheet));
     }

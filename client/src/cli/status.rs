@@ -12,21 +12,21 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use clap::Args;
-use potluck_engine::health::{Effect, LocalFacts, ProblemKind, Reports, Status, Told};
+use potluck_engine::health::{Effect, HealthStatus, LocalFacts, NodeReports, NotificationState, ProblemKind};
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::nightly::{self, AgentFile, Settings};
+use potluck_engine::nightly::{self, AgentFile, AgentSettings};
 use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
-use potluck_proto::shares::Account;
+use potluck_proto::shares::MemberAccount;
 use serde_json::json;
 
 use super::cluster::reports::{StatusOptions, through_node};
 use super::cluster::verdict;
-use super::context::Context;
+use super::context::CommandContext;
 use super::failure;
 use super::terminal::table::{Cell, Table};
-use crate::system::agent_report::Report;
-use crate::system::gateway::Serving;
+use crate::system::agent_report::AgentReport;
+use crate::system::gateway::GatewayStatus;
 use crate::system::{copies, scheduled};
 
 /// The most members in the table of shares. JSON has all.
@@ -37,7 +37,7 @@ const MAX_SHOWN_GAPS: usize = 4;
 
 #[derive(Debug, Args)]
 #[command(after_help = verdict::EXIT_CODES)]
-pub(super) struct StatusCommand {
+pub(super) struct StatusArgs {
     /// Also show the odds, the guard against theft and the members' shares. Default if the output is no terminal
     #[arg(long, short)]
     all: bool,
@@ -45,29 +45,29 @@ pub(super) struct StatusCommand {
     pub(super) source: StatusOptions,
 }
 
-pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyhow::Result<ExitCode> {
+pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let mut status = Status::default();
+    let mut status = HealthStatus::default();
     let query_result = if let Some(data) = args.source.node_folder(context)? {
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
-        status = at_home(context, &context.folder()?).await;
+        status = local_status(context, &context.folder()?).await;
         status.local.has_asked = true;
-        ask(context, context.open(), &mut status).await
+        query_cluster(context, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
     check_local_node(context, &mut status);
     let error = query_result.as_ref().err().map(failure::text);
-    let agent = status.vault.as_ref().and_then(|vault| Report::of(vault, status.now_ms).ok()?);
+    let agent = status.vault.as_ref().and_then(|vault| AgentReport::of(vault, status.now_ms).ok()?);
     if screen.json {
         let mut object = json!(status);
-        object["agent"] = json!(agent.as_ref().map(Report::object));
-        object["gateway"] = json!(status.vault.as_ref().and_then(Serving::of));
+        object["agent"] = json!(agent.as_ref().map(AgentReport::to_json));
+        object["gateway"] = json!(status.vault.as_ref().and_then(GatewayStatus::of));
         object["copies"] = json!(status.vault.as_ref().map(|vault| copies::objects(vault, status.now_ms)));
         object["moved_aside"] = json!(status.vault.as_ref().map(displaced::objects));
         object["error"] = json!(error);
         screen.object(&object)?;
-    } else if screen.is_watched() && !args.all && status.vault.is_some() {
+    } else if screen.is_interactive() && !args.all && status.vault.is_some() {
         verdict::print(screen, &status.answer(), &[brief::table(&status, agent.as_ref())])?;
     } else {
         let mut tables = vec![table(&status, agent.as_ref())];
@@ -83,94 +83,101 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyho
 }
 
 /// Collects what this computer knows about a vault without contacting the cluster.
-pub(super) async fn at_home(context: &Context<'_>, vault: &VaultFolder) -> Status {
+pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFolder) -> HealthStatus {
     let now_ms = (context.environment.clock)();
-    let mut status = Status::at_home(LocalFacts::of(vault), now_ms);
-    status.local.first_seen_ms = Told::read(vault).first_seen_ms();
-    let activity = Report::of(vault, now_ms).ok().flatten().and_then(|report| report.activity).unwrap_or_default();
+    let mut status = HealthStatus::from_local_facts(LocalFacts::of(vault), now_ms);
+    status.local.first_seen_ms = NotificationState::read(vault).first_seen_ms();
+    let activity = AgentReport::of(vault, now_ms).ok().flatten().and_then(|report| report.activity).unwrap_or_default();
     status.local.hold = activity.waits_for;
     status.local.is_working = activity.working;
     let staged = super::mount::staged::waits(context.screen, vault).await;
     status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
-    status.waits = staged.into_iter().map(|(line, _)| line).collect();
-    status.is_gateway_down = Serving::of(vault).is_some_and(|serving| serving.is_down());
-    let applies_retention = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin);
-    status.is_thinned = applies_retention && vault.needs_passphrase().ok() == Some(Some(false));
-    status.scheduled = scheduled::of(vault, &context.environment, super::profile::flaw, &mut status.waits).await;
+    status.pending_work = staged.into_iter().map(|(line, _)| line).collect();
+    status.is_gateway_down = GatewayStatus::of(vault).is_some_and(|serving| serving.is_down());
+    let applies_retention = AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin);
+    status.applies_retention = applies_retention && vault.needs_passphrase().ok() == Some(Some(false));
+    status.scheduled =
+        scheduled::of(vault, &context.environment, super::profile::validation_error, &mut status.pending_work).await;
     status.vault = Some(vault.clone());
     status
 }
 
 /// Opens a session, and adds the state of the cluster and the vault to `status`.
-async fn ask(
-    context: &Context<'_>,
+async fn query_cluster(
+    context: &CommandContext<'_>,
     open: impl Future<Output = anyhow::Result<Session>>,
-    status: &mut Status,
+    status: &mut HealthStatus,
 ) -> anyhow::Result<()> {
     let session = open.await?;
-    let query_result = status.ask(&session, context.screen).await;
+    let query_result = status.gather(&session, context.screen).await;
     session.close().await;
     Ok(query_result?)
 }
 
 /// Collects the status for the agent, without prompting. If a part cannot be determined, the verdict says so.
-pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>) -> anyhow::Result<Status> {
+pub(super) async fn unattended(
+    context: &CommandContext<'_>,
+    patience: Option<Duration>,
+) -> anyhow::Result<HealthStatus> {
     let vault = context.folder()?;
-    let mut status = at_home(context, &vault).await;
-    status.patience = patience;
+    let mut status = local_status(context, &vault).await;
+    status.theft_search_timeout = patience;
     status.local.has_asked = !nightly::lacks_key(&vault);
     let open = async { Ok(Session::open(&context.environment, nightly::unattended(&vault)?, None).await?) };
-    if let Err(why) = ask(context, open, &mut status).await {
+    if let Err(why) = query_cluster(context, open, &mut status).await {
         context.screen.warn(failure::text(&why));
     }
     check_local_node(context, &mut status);
     Ok(status)
 }
 
-fn check_local_node(context: &Context<'_>, status: &mut Status) {
+fn check_local_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
     if status.may_miss_a_node() {
         super::machine::note_absent_node(context, status);
     }
 }
 
 /// Returns the full table, for `--all` and for output that is no terminal.
-fn table(status: &Status, agent: Option<&Report>) -> Table {
+fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
     let now_ms = status.now_ms;
     let mut table = Table::new(0, &[]);
-    table.fact("vault", status.vault.as_ref().map_or("none: this is the view of a node", VaultFolder::name));
+    table.labelled_row("vault", status.vault.as_ref().map_or("none: this is the view of a node", VaultFolder::name));
     if let Some(backups) = &status.backups {
         backups::add_to(backups, &mut table, now_ms);
     } else if status.vault.is_some() {
-        table.fact("last backup", "not known just now: try 'potluck snapshots'");
+        table.labelled_row("last backup", "not known just now: try 'potluck snapshots'");
     }
     if let Some(ms) = status.changed_ms().filter(|_| status.last_backup().is_none()) {
-        table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
+        table.labelled_row(
+            "last change",
+            format!("{}, as far as this device has seen", backups::time_with_age(ms, now_ms)),
+        );
     }
     let open = Vec::from_iter(status.computer.iter().flat_map(|computer| computer.gaps.open()));
     for gap in open.iter().take(MAX_SHOWN_GAPS) {
-        table.fact("gap", super::gaps::line(gap));
+        table.labelled_row("gap", super::gaps::format_gap(gap));
     }
     if open.len() > MAX_SHOWN_GAPS {
-        table.fact("", format!("and {} more: 'potluck gaps' lists all", open.len() - MAX_SHOWN_GAPS));
+        table.labelled_row("", format!("and {} more: 'potluck gaps' lists all", open.len() - MAX_SHOWN_GAPS));
     }
     let accepted = status.computer.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
     for gap in accepted.take(MAX_SHOWN_GAPS) {
-        table.fact("accepted gap", super::gaps::line(gap));
+        table.labelled_row("accepted gap", super::gaps::format_gap(gap));
     }
     if let Some(agent) = agent {
         let last =
             agent.history().next().map(|(_, outcome, _)| format!(". Last: {} ('potluck agent log')", outcome.text()));
-        table.fact("agent", agent.text() + &last.unwrap_or_default());
+        table.labelled_row("agent", agent.describe() + &last.unwrap_or_default());
         for why in agent.undelivered().iter() {
-            table.fact("", format!("a notice is not delivered yet by {why}"));
+            table.labelled_row("", format!("a notice is not delivered yet by {why}"));
         }
     }
-    if let Some(serving) = status.vault.as_ref().and_then(Serving::of) {
-        table.fact("gateway", serving.text());
+    if let Some(serving) = status.vault.as_ref().and_then(GatewayStatus::of) {
+        table.labelled_row("gateway", serving.text());
     }
     let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(now_ms));
     for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, now_ms)) {
-        table.fact("copy", line);
+        table.labelled_row("copy", line);
     }
     displaced::add_to(status, &mut table);
     add_history(status, &mut table);
@@ -179,37 +186,42 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
         add_cluster(status, &mut table, reports);
     }
     for wait in status.unfinished_work() {
-        table.fact("waiting", human::name(wait.as_bytes()));
+        table.labelled_row("waiting", human::name(wait.as_bytes()));
     }
     table
 }
 
 /// Adds the rows on theft protection and on recently forgotten snapshots.
-fn add_history(status: &Status, table: &mut Table) {
+fn add_history(status: &HealthStatus, table: &mut Table) {
     if let Some(guard) = &status.guard {
-        table.fact("theft", human::name(guard.text().as_bytes()));
+        table.labelled_row("theft", human::name(guard.text().as_bytes()));
         if !guard.searched && guard.delay_seconds > 0 && status.backups.is_some() {
             let what =
                 if guard.unchecked.is_empty() { "large deletions".into() } else { guard.unchecked.join(" and ") };
-            table.fact("history", format!("not searched for {what} in time: 'potluck check' does that"));
+            table.labelled_row("history", format!("not searched for {what} in time: 'potluck check' does that"));
         }
     }
     match status.forgotten {
         Some(0) => {}
         Some(count) => {
             let snapshots = human::count(count, "snapshot");
-            table.fact("deleted", format!("{snapshots} in the last days: 'potluck undelete' may bring them back"));
+            table.labelled_row(
+                "deleted",
+                format!("{snapshots} in the last days: 'potluck undelete' may bring them back"),
+            );
         }
-        None if status.backups.is_some() => table.fact("deleted", "not known: 'potluck undelete' searches longer"),
+        None if status.backups.is_some() => {
+            table.labelled_row("deleted", "not known: 'potluck undelete' searches longer")
+        }
         None => {}
     }
 }
 
 /// Adds a row for each problem except the leading one, which the verdict above the table already states.
-fn add_problems(status: &Status, table: &mut Table) {
+fn add_problems(status: &HealthStatus, table: &mut Table) {
     let answer = status.answer();
     let problems = status.problems();
-    let leading = status.leading(&problems);
+    let leading = status.leading_problem(&problems);
     for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
         let label = match problem.kind {
             // The row "stored data" covers these.
@@ -220,20 +232,20 @@ fn add_problems(status: &Status, table: &mut Table) {
             _ if problem.effect == Effect::None => "note",
             _ => "careful",
         };
-        table.fact(label, human::name(problem.line().as_bytes()));
+        table.labelled_row(label, human::name(problem.line().as_bytes()));
     }
     if problems.iter().all(|problem| problem.kind != ProblemKind::Joined) {
         for text in status.new_machines() {
-            table.fact("new machines", text);
+            table.labelled_row("new machines", text);
         }
     }
     let stored = status.answer_on_stored();
     let cluster_verdict = status.verdict_on_stored();
     if answer != stored {
-        table.fact("stored data", status.line_on_stored());
+        table.labelled_row("stored data", status.line_on_stored());
     }
     if cluster_verdict.answer != stored.answer {
-        table.fact(
+        table.labelled_row(
             "others' data",
             Vec::from_iter([cluster_verdict.text].into_iter().chain(cluster_verdict.advice)).join(" "),
         );
@@ -241,27 +253,31 @@ fn add_problems(status: &Status, table: &mut Table) {
 }
 
 /// Names the nodes that publish their address on the DHT.
-fn add_dht(status: &Status, table: &mut Table) {
+fn add_dht(status: &HealthStatus, table: &mut Table) {
     let machines = Vec::from_iter(status.machines_on_dht()).join(", ");
     if !machines.is_empty() {
-        table.fact("published", format!("the address of {machines}, on BitTorrent's DHT"));
+        table.labelled_row("published", format!("the address of {machines}, on BitTorrent's DHT"));
     }
 }
 
 /// Adds the rows on the nodes, the free space, and the estimated availability and durability.
-fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
+fn add_cluster(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
     let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
-    table.fact("machines", format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")));
+    table.labelled_row(
+        "machines",
+        format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")),
+    );
     if let [only] = reports.inviters[..]
         && reports.nodes.len() > 2
     {
         let only = reports.label(only);
-        table.fact("deputy", format!("none, so only {only} can invite ('potluck node doctor' there names one)"));
+        table
+            .labelled_row("deputy", format!("none, so only {only} can invite ('potluck node doctor' there names one)"));
     }
     add_dht(status, table);
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
     let borrows = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
-    let (room, limit) = match status.room_by_quota().filter(|room| *room <= reports.room()) {
+    let (room, limit) = match status.free_quota().filter(|room| *room <= reports.room()) {
         Some(room) if borrows => (room, ", by your share and what you can borrow now".into()),
         Some(room) => (room, if has_share { ", by your share" } else { ", by this vault's quota" }.into()),
         None => {
@@ -269,13 +285,13 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
             (reports.room(), format!(" on the cluster{}", limit.unwrap_or_default()))
         }
     };
-    table.fact("room for files", format!("about {}{limit}", human::size(room)));
+    table.labelled_row("room for files", format!("about {}{limit}", human::size(room)));
     if let Some(reclaimable) = status.reclaimable {
-        table.fact("", reclaimable.text());
+        table.labelled_row("", reclaimable.text());
     }
     let readable = human::percent(reports.odds.readable.min(0.9999));
     let loss = human::chance(reports.odds.yearly_loss);
-    table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
+    table.labelled_row("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
     let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");
     let mut rebuilt = format!("a lost machine is rebuilt within {}", days(reports.odds.rebuild_ms));
     if reports.odds.replacement_ms > 0 {
@@ -283,19 +299,19 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     }
     let reread = reports.odds.scrub_ms.map(|ms| format!("; each disk is reread within {}", days(ms)));
     if reports.overview.members.len() > 1 {
-        table.fact("they assume", rebuilt + &reread.unwrap_or_default());
+        table.labelled_row("they assume", rebuilt + &reread.unwrap_or_default());
     }
 }
 
 /// Returns the table of how much space each member gives and uses, parity included, or `None` if there are no shares.
 /// The user's own account comes first, then the largest.
-fn shares(status: &Status) -> Option<Table> {
-    let mut all: Vec<&Account> = status.reports.as_ref()?.shares.accounts().iter().collect();
+fn shares(status: &HealthStatus) -> Option<Table> {
+    let mut all: Vec<&MemberAccount> = status.reports.as_ref()?.shares.accounts().iter().collect();
     all.iter().find(|account| account.share_bytes.is_some())?;
     let own = status.account();
     all.sort_by_key(|account| (Some(*account) != own, Reverse(account.taken_bytes)));
     let mut table = Table::new(0, &[1, 2, 3, 4]);
-    table.head(&["member", "gives", "takes", "share", "allowed now"]);
+    table.header(&["member", "gives", "takes", "share", "allowed now"]);
     for account in all.iter().take(MAX_SHOWN_ACCOUNTS) {
         let name = human::name(account.name.as_bytes()) + if Some(*account) == own { " (you)" } else { "" };
         let sizes = [Some(account.given_bytes), Some(account.taken_bytes), account.share_bytes];

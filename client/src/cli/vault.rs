@@ -17,78 +17,78 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use owo_colors::Style;
-use potluck_engine::health::doubts;
+use potluck_engine::health::staleness_warnings;
 use potluck_engine::local::home::{DEFAULT_VAULT, HomeError, VaultFolder};
-use potluck_engine::nightly::Record;
+use potluck_engine::nightly::ProfileRecord;
 use potluck_engine::session::{Session, SessionError, State, setup};
-use potluck_engine::tasks::rollback::Comparison;
+use potluck_engine::tasks::rollback::RollbackCheck;
 use potluck_engine::tasks::waiting;
-use potluck_engine::vault::keyfile::{Cost, Protection};
+use potluck_engine::vault::keyfile::{KdfCost, Protection};
 use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::cert::Rights;
-use potluck_proto::invite::{Invitation, Opens, ShortToken, TokenError};
+use potluck_proto::invite::{Invitation, ShortToken, TokenError, TokenScope};
 use potluck_proto::stripe::Scheme;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use self::contents::Holds;
-pub(super) use self::recover::{tell_of_theft, theft_advice};
+use self::contents::VaultContents;
+pub(super) use self::recover::{print_lockout, theft_advice};
 use self::redundancy::{planner_for, readability_facts, scheme_object, scheme_text, warn_of_no_parity};
-use super::context::Context;
-use super::failure::{NoKey, Usage};
-use super::options::Options;
-use super::sheet::{self, NewSheet};
+use super::context::CommandContext;
+use super::failure::{KeyError, UsageError};
+use super::options::CommonOptions;
+use super::sheet::{self, NewSheetFile};
 use super::terminal::passphrase;
-use super::terminal::prompt::{self, agree};
+use super::terminal::prompt::{self, confirm};
 use super::terminal::table::{Cell, Table};
-use super::upkeep::recode::{self, Recode};
+use super::upkeep::recode::{self, RecodeArgs};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VaultCommand {
     /// Create a vault from an invite token, and show its recovery sheet
-    Create(Create),
+    Create(CreateArgs),
     /// Check the passphrase and that the vault can be reached
-    Open(Plain),
+    Open(PlainArgs),
     /// Recover a vault on this machine from its recovery sheet, or from its words and an address
-    Recover(recover::Recover),
+    Recover(recover::VaultRecoverArgs),
     /// Use a vault with the device token that its owner made with 'potluck device add'
     ///
     /// If this machine has the vault already, and its device was revoked or has run out, the new device takes over the
     /// vault's folder, with the changes that wait there.
-    Join(Join),
+    Join(VaultJoinArgs),
     /// Take the vault's words off this machine, so that a thief can be locked out
-    Lock(lock::Lock),
+    Lock(lock::LockArgs),
     /// Show or change how long the nodes keep what a device deletes
-    Delay(lock::Delay),
+    Delay(lock::DelayArgs),
     /// Copy everything into a vault with new words, compare it, and delete this one
-    Move(moving::MoveVault),
+    Move(moving::MoveArgs),
     /// Change or remove this device's passphrase
-    Passphrase(Passphrase),
+    Passphrase(PassphraseArgs),
     /// Show the vault's files, age, scheme and availability
-    Status(Plain),
+    Status(PlainArgs),
     /// Show the recovery sheet again, with nodes that are up now
-    Sheet(Sheet),
+    Sheet(SheetArgs),
     /// Show or choose how new data is coded
-    Scheme(SchemeOptions),
+    Scheme(SchemeArgs),
     /// Recode data stored while the cluster was smaller, so that it survives as many losses as new data
-    Recode(Recode),
+    Recode(RecodeArgs),
     /// Delete all files and snapshots in the vault, and free its space
-    Delete(delete::Delete),
+    Delete(delete::DeleteArgs),
     /// Continue from the cluster's older state, if a newer one that this device has seen is lost
-    AcceptRollback(AcceptRollback),
+    AcceptRollback(AcceptRollbackArgs),
 }
 
 /// Options of commands that need nothing else.
 #[derive(Debug, Args)]
-pub(super) struct Plain {
+pub(super) struct PlainArgs {
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 /// How this device's key is kept.
 #[derive(Debug, Args)]
-struct Keeping {
+struct KeyFileFlags {
     /// Name of the vault on this machine
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -100,7 +100,7 @@ struct Keeping {
 /// A token, given as an argument or with `--token`.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Token {
+struct TokenArg {
     /// The token (potluck1..., potvault1... or potdevice1...); - reads it from standard input, which hides it from
     /// other users of this machine
     #[arg(value_name = "TOKEN")]
@@ -111,9 +111,9 @@ struct Token {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Create {
+pub(super) struct CreateArgs {
     #[command(flatten)]
-    token: Token,
+    token: TokenArg,
     /// Spread data over K+M nodes, of which any M may be lost. Default: by the machines' disks and uptime
     #[arg(long, value_name = "K+M")]
     scheme: Option<Scheme>,
@@ -121,23 +121,23 @@ pub(super) struct Create {
     #[arg(long, value_name = "FILE")]
     sheet: Option<PathBuf>,
     #[command(flatten)]
-    keeping: Keeping,
+    keeping: KeyFileFlags,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Join {
+pub(super) struct VaultJoinArgs {
     #[command(flatten)]
-    token: Token,
+    token: TokenArg,
     #[command(flatten)]
-    keeping: Keeping,
+    keeping: KeyFileFlags,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Passphrase {
+pub(super) struct PassphraseArgs {
     /// File whose first line is the new passphrase; without it you are asked
     #[arg(long, value_name = "FILE")]
     new_passphrase_file: Option<PathBuf>,
@@ -145,7 +145,7 @@ pub(super) struct Passphrase {
     #[arg(long, conflicts_with = "new_passphrase_file")]
     no_passphrase: bool,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
@@ -153,7 +153,7 @@ pub(super) struct Passphrase {
     after_help = "If the paper is lost: a machine that is not locked prints a new one. From a locked one, create \
 a new vault and copy everything into it with 'potluck vault move --to NAME --keep'."
 )]
-pub(super) struct Sheet {
+pub(super) struct SheetArgs {
     /// Write it to a new file instead of standard output
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -161,29 +161,29 @@ pub(super) struct Sheet {
     #[arg(long, conflicts_with = "output")]
     check: bool,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct SchemeOptions {
+pub(super) struct SchemeArgs {
     /// k+m for new data, or "auto" to follow the cluster's size; omit it to show the scheme
     #[arg(value_name = "K+M")]
     scheme: Option<String>,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct AcceptRollback {
+pub(super) struct AcceptRollbackArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 impl VaultCommand {
-    pub(super) fn options(&self) -> &Options {
+    pub(super) fn options(&self) -> &CommonOptions {
         match self {
             Self::Create(create) => &create.options,
             Self::Recover(recover) => &recover.options,
@@ -202,11 +202,13 @@ impl VaultCommand {
     }
 }
 
-pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext<'_>, command: VaultCommand) -> anyhow::Result<ExitCode> {
     match command {
         VaultCommand::Create(create) => self::create(context, create).await,
         VaultCommand::Open(_) => open(context).await,
-        VaultCommand::Recover(recover) => Box::pin(recover::recover(&context.at(recover.at.clone()), recover)).await,
+        VaultCommand::Recover(recover) => {
+            Box::pin(recover::recover(&context.via_node(recover.at.clone()), recover)).await
+        }
         VaultCommand::Lock(args) => lock::lock(context, args).await,
         VaultCommand::Delay(args) => lock::delay(context, args).await,
         VaultCommand::Move(args) => Box::pin(moving::run(context, args)).await,
@@ -222,40 +224,43 @@ pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow:
 }
 
 /// Returns the local folder for a vault that is to be set up. Fails if it is in use.
-fn new_folder(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<VaultFolder> {
+fn new_folder(context: &CommandContext<'_>, keeping: &KeyFileFlags) -> anyhow::Result<VaultFolder> {
     let folder = named_folder(context, keeping)?;
     if folder.is_set_up() {
-        return Err(SessionError::from(HomeError::Taken(folder.name().into())).into());
+        return Err(SessionError::from(HomeError::AlreadyExists(folder.name().into())).into());
     }
     Ok(folder)
 }
 
 /// Returns the local folder that `--name` or `--vault` selects, or the default one.
-fn named_folder(context: &Context<'_>, keeping: &Keeping) -> Result<VaultFolder, SessionError> {
+fn named_folder(context: &CommandContext<'_>, keeping: &KeyFileFlags) -> Result<VaultFolder, SessionError> {
     let name = keeping.name.clone().or_else(|| context.vault.clone()).unwrap_or_else(|| DEFAULT_VAULT.into());
     Ok(context.home.vault(&name)?)
 }
 
 /// Asks for the passphrase of a new key file, unless `--no-passphrase` is given.
-fn choose(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<Option<Zeroizing<String>>> {
+fn choose_passphrase(
+    context: &CommandContext<'_>,
+    keeping: &KeyFileFlags,
+) -> anyhow::Result<Option<Zeroizing<String>>> {
     if keeping.no_passphrase { Ok(None) } else { passphrase::choose(&context.options).map(Some) }
 }
 
 /// Returns how a key file is protected, given its optional passphrase.
 pub(super) fn protection(passphrase: &Option<Zeroizing<String>>) -> Protection<'_> {
     match passphrase {
-        Some(text) => Protection::Passphrase(text, Cost::DEFAULT),
+        Some(text) => Protection::Passphrase(text, KdfCost::DEFAULT),
         None => Protection::Bare,
     }
 }
 
-async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCode> {
+async fn create(context: &CommandContext<'_>, create: CreateArgs) -> anyhow::Result<ExitCode> {
     let folder = new_folder(context, &create.keeping)?;
-    let create_sheet_file = || create.sheet.as_deref().map(NewSheet::at).transpose();
+    let create_sheet_file = || create.sheet.as_deref().map(NewSheetFile::at).transpose();
     // Only test that the file can be created: Ctrl-C at the prompt would leave it behind.
     drop(create_sheet_file()?);
     let token: Invitation = create.token.text()?.parse().map_err(invalid_token)?;
-    let passphrase = choose(context, &create.keeping)?;
+    let passphrase = choose_passphrase(context, &create.keeping)?;
     let file = create_sheet_file()?;
     let name = folder.name().to_string();
     let created = Session::create(&context.environment, folder, token, protection(&passphrase), create.scheme);
@@ -294,7 +299,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCod
             screen.remark(format!("The recovery sheet is in {}: print it, and delete the file.", path.display()))?;
         }
         if !written {
-            sheet::ask_for_a_word(screen, &sheet)?;
+            sheet::confirm_written_down(screen, &sheet)?;
         }
         screen.remark("Next: potluck backup FOLDER, or potluck put -r FOLDER NAME")?;
     }
@@ -303,14 +308,14 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCod
     Ok(ExitCode::Success)
 }
 
-impl Token {
+impl TokenArg {
     fn text(&self) -> anyhow::Result<Zeroizing<String>> {
         prompt::token(if self.bare.is_empty() { &self.token } else { &self.bare })
     }
 }
 
-fn invalid_token(error: impl Display) -> NoKey {
-    NoKey(error.to_string())
+fn invalid_token(error: impl Display) -> KeyError {
+    KeyError(error.to_string())
 }
 
 /// A device token as the user has given it.
@@ -320,30 +325,30 @@ enum GivenToken {
     /// The device's keys have to be fetched from a node.
     Short(ShortToken),
 }
-async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
+async fn join(context: &CommandContext<'_>, join: VaultJoinArgs) -> anyhow::Result<ExitCode> {
     let folder = named_folder(context, &join.keeping)?;
     let text = join.token.text()?;
     let given = match (text.parse::<DeviceToken>(), text.parse::<ShortToken>()) {
         (Ok(long), _) => GivenToken::Long(Box::new(long)),
-        (_, Ok(short)) if short.opens == Opens::Device => GivenToken::Short(short),
+        (_, Ok(short)) if short.scope == TokenScope::Device => GivenToken::Short(short),
         (_, Ok(_)) => return Err(invalid_token("this token is an invite: give it to 'potluck join'").into()),
         (Err(DeviceTokenError::Prefix), Err(error)) if error != TokenError::Prefix => {
             return Err(invalid_token(error).into());
         }
         (Err(error), _) => return Err(invalid_token(error).into()),
     };
-    let passphrase = choose(context, &join.keeping)?;
+    let passphrase = choose_passphrase(context, &join.keeping)?;
     let token = match given {
         GivenToken::Long(long) => *long,
         GivenToken::Short(short) => {
-            waiting(context.screen, "the device's keys", setup::lengthen(&context.environment, short)).await?
+            waiting(context.screen, "the device's keys", setup::fetch_device_token(&context.environment, short)).await?
         }
     };
     let is_guest = token.cert.guest_number().is_some();
     if is_guest && folder.is_set_up() && !super::mount::staged::waits(context.screen, &folder).await.is_empty() {
         let why = "changes of a mount wait in this vault's folder, and this token may not upload them: ask for one with \
                    '--may everything', or choose another --name. Nothing was changed";
-        return Err(Usage(why.into()).into());
+        return Err(UsageError(why.into()).into());
     }
     let env = &context.environment;
     let protection = protection(&passphrase);
@@ -351,7 +356,7 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     let replaces_device = folder.is_set_up();
     let found = async {
         if replaces_device {
-            Box::pin(Session::succeed(env, folder, &token, protection)).await
+            Box::pin(Session::replace_device(env, folder, &token, protection)).await
         } else {
             Session::join_vault(env, folder, &token, protection).await
         }
@@ -359,17 +364,17 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     let (session, joined) = waiting(context.screen, "a node to show the vault", found).await?;
     super::mount::staged::tell_of_inherited(context.screen, session.folder()).await;
     super::mount::staged::rescue_stranded(context, &session).await;
-    show_found(context, &session, &joined.state).await?;
+    print_vault_summary(context, &session, &joined.state).await?;
     session.close().await;
     Ok(ExitCode::Success)
 }
 
 /// Describes the vault that this device has just recovered or joined.
-async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> anyhow::Result<()> {
+async fn print_vault_summary(context: &CommandContext<'_>, session: &Session, state: &State) -> anyhow::Result<()> {
     let screen = context.screen;
     let name = session.folder().name();
-    let may = device::may(session.rights());
-    let contents = Holds::of(context, session, state).await?;
+    let may = device::role_name(session.rights());
+    let contents = VaultContents::of(context, session, state).await?;
     if screen.json {
         let mut value = contents.object();
         value["name"] = name.into();
@@ -395,23 +400,26 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
         }
         screen.remark(format!("Next: {}", contents.advice().unwrap_or("potluck ls, or potluck snapshots")))?;
     }
-    context.tell_of_end(session);
-    for warning in doubts(state) {
+    context.warn_if_ended(session);
+    for warning in staleness_warnings(state) {
         screen.warn(warning);
     }
     Ok(())
 }
 
-async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::Result<ExitCode> {
+async fn change_passphrase(context: &CommandContext<'_>, args: PassphraseArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    if !args.no_passphrase && Record::exists(session.folder(), &session.folder().nightly_profile()) {
+    if !args.no_passphrase && ProfileRecord::exists(session.folder(), &session.folder().nightly_profile()) {
         let why = "the nightly backup uses this key, and nobody types a passphrase at night. Note your folders, and run \
                    'potluck join --no-folders' first. Afterwards 'potluck join --folder DIR' starts the backups again, \
                    for which it needs your 24 words. Nothing was changed";
-        return Err(Usage(why.into()).into());
+        return Err(UsageError(why.into()).into());
     }
-    let chosen =
-        if args.no_passphrase { None } else { Some(passphrase::choose_another(args.new_passphrase_file.as_deref())?) };
+    let chosen = if args.no_passphrase {
+        None
+    } else {
+        Some(passphrase::choose_replacement(args.new_passphrase_file.as_deref())?)
+    };
     session.access().protect(protection(&chosen)).await?;
     let screen = context.screen;
     let name = session.folder().name();
@@ -425,7 +433,7 @@ async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::R
     Ok(ExitCode::Success)
 }
 
-async fn open(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+async fn open(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let screen = context.screen;
@@ -443,7 +451,7 @@ async fn open(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::Success)
 }
 
-async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+async fn status(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state", session.state()).await?;
     session.scheme_choice().follow(&state).await?;
@@ -453,7 +461,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let up = view.up.len();
     let admitted = view.ring.len();
     let quota = session.capacity().quota().await;
-    let contents = Holds::of(context, &session, &state).await?;
+    let contents = VaultContents::of(context, &session, &state).await?;
     if screen.json {
         let mut value = contents.object();
         value["name"] = session.folder().name().into();
@@ -462,63 +470,66 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         value["folder"] = session.folder().path().to_string_lossy().into();
         value["scheme"] = scheme_object(scheme, &planner_for(&session));
         value["nodes"] = json!({ "up": up, "admitted": admitted });
-        value["may"] = device::may(session.rights()).into();
+        value["may"] = device::role_name(session.rights()).into();
         value["quota"] = quota.map(|quota| json!({ "limit": quota.limit, "used": quota.used })).into();
         screen.object(&value)?;
         session.close().await;
         return Ok(ExitCode::Success);
     }
     let mut table = Table::new(0, &[]);
-    table.fact("vault", Cell::styled(session.folder().name(), Style::new().bold()));
-    table.fact("id", session.vault_id().to_string());
-    table.fact("cluster", session.cluster_id().to_string());
-    table.fact("nodes", format!("{up} up of {admitted}"));
-    table.fact("this device may", device::may(session.rights()));
-    table.fact("folder", session.folder().path().display().to_string());
-    table.fact("holds", contents.text());
+    table.labelled_row("vault", Cell::styled(session.folder().name(), Style::new().bold()));
+    table.labelled_row("id", session.vault_id().to_string());
+    table.labelled_row("cluster", session.cluster_id().to_string());
+    table.labelled_row("nodes", format!("{up} up of {admitted}"));
+    table.labelled_row("this device may", device::role_name(session.rights()));
+    table.labelled_row("folder", session.folder().path().display().to_string());
+    table.labelled_row("holds", contents.text());
     if let Some(newest) = contents.newest() {
-        table.fact("last snapshot", newest);
+        table.labelled_row("last snapshot", newest);
     }
     if let Some(advice) = contents.advice() {
-        table.fact("to fetch it", advice);
+        table.labelled_row("to fetch it", advice);
     }
     if let Some(quota) = quota {
         let used = human::size(quota.used);
         let limit = human::size(quota.limit);
-        table.fact(
+        table.labelled_row(
             "quota",
-            format!("{used} of {limit} used, parity included: room for {} of files", human::size(quota.room(scheme))),
+            format!(
+                "{used} of {limit} used, parity included: room for {} of files",
+                human::size(quota.free_bytes(scheme))
+            ),
         );
     }
-    table.fact("state of", committed_text(&state));
-    let doubts = doubts(&state);
+    table.labelled_row("state of", committed_text(&state));
+    let doubts = staleness_warnings(&state);
     if doubts.is_empty() {
-        table.fact("newest", Cell::styled("yes: enough nodes agree", Style::new().green()));
+        table.labelled_row("newest", Cell::styled("yes: enough nodes agree", Style::new().green()));
     }
     for warning in doubts {
-        table.fact("newest", Cell::styled(warning, Style::new().yellow()));
+        table.labelled_row("newest", Cell::styled(warning, Style::new().yellow()));
     }
     let chosen = if session.scheme_choice().chosen().is_some() { "chosen" } else { "by the cluster's size" };
-    table.fact("scheme", format!("{scheme}, {chosen}"));
+    table.labelled_row("scheme", format!("{scheme}, {chosen}"));
     for (name, text) in readability_facts(scheme, &planner_for(&session)) {
-        table.fact(name, text);
+        table.labelled_row(name, text);
     }
     if contents.advice().is_some() && session.folder().profile()?.coded.is_none() {
-        table.fact("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
+        table.labelled_row("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
     }
     screen.line(table.render(screen))?;
-    for warning in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
+    for warning in session.access().sheet_warning().into_iter().chain(session.scheme_choice().weak_scheme_warning()) {
         screen.warn(warning);
     }
     session.close().await;
     Ok(ExitCode::Success)
 }
 
-async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> {
+async fn sheet(context: &CommandContext<'_>, sheet: SheetArgs) -> anyhow::Result<ExitCode> {
     if sheet.check {
-        return lock::check_paper(context);
+        return lock::check_phrase(context);
     }
-    let create_sheet_file = || sheet.output.as_deref().map(NewSheet::at).transpose();
+    let create_sheet_file = || sheet.output.as_deref().map(NewSheetFile::at).transpose();
     // Test that the file can be created before asking for the recovery phrase.
     drop(create_sheet_file()?);
     let session = context.open_as_owner().await?;
@@ -539,12 +550,12 @@ async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> 
     Ok(ExitCode::Success)
 }
 
-async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<ExitCode> {
+async fn scheme(context: &CommandContext<'_>, chosen: SchemeArgs) -> anyhow::Result<ExitCode> {
     // The outer `None` means "only show the scheme", and the inner one means "auto".
     let wanted = match chosen.scheme.as_deref() {
         None => None,
         Some("auto") => Some(None),
-        Some(text) => Some(Some(text.parse::<Scheme>().map_err(|error| Usage(error.to_string()))?)),
+        Some(text) => Some(Some(text.parse::<Scheme>().map_err(|error| UsageError(error.to_string()))?)),
     };
     let session = context.open().await?;
     if let Some(wanted) = wanted {
@@ -577,10 +588,10 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
 }
 
 /// Runs `vault accept-rollback`. A *rollback* is a state in the cluster that is older than one this device has seen.
-async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyhow::Result<ExitCode> {
+async fn accept_rollback(context: &CommandContext<'_>, accept: AcceptRollbackArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let screen = context.screen;
-    let comparison = Comparison::make(&session, context.screen).await?;
+    let comparison = RollbackCheck::run(&session, context.screen).await?;
     let state = comparison.shown();
     let Some(rollback) = comparison.rollback() else {
         if screen.json {
@@ -603,7 +614,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
     let shown = committed_text(state);
     let seen = human::date(rollback.seen_ms);
     if !accept.yes {
-        agree(&format!(
+        confirm(&format!(
             "The cluster shows the vault's state of {shown}.\nThis device has seen a newer one, of {seen}: nodes have \
              lost it or hide it.\nIf you continue from the older one, what was stored between the two is missing, \
              unless the newer one comes back:\nthen both are merged. Nodes that are away may have it: bring them back \
@@ -635,7 +646,7 @@ fn state_object(state: &State) -> serde_json::Value {
         "bytes": state.bytes,
         "committed_ms": state.committed_ms,
         "host": state.host,
-        "certain": doubts(state).is_empty(),
-        "doubts": doubts(state),
+        "certain": staleness_warnings(state).is_empty(),
+        "doubts": staleness_warnings(state),
     })
 }

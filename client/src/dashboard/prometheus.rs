@@ -30,7 +30,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The scrape configuration for the one node that is monitored.
-pub(crate) struct Scrape {
+pub(crate) struct ScrapeConfig {
     /// The address of the node's HTTP server.
     pub(crate) page: SocketAddr,
     /// The file with the node's token, which is required except on loopback.
@@ -38,7 +38,7 @@ pub(crate) struct Scrape {
     pub(crate) interval: Duration,
 }
 
-impl Scrape {
+impl ScrapeConfig {
     /// Writes the configuration and the alert rules into `folder`, and returns the configuration's path.
     pub(crate) fn write(&self, folder: &Path) -> anyhow::Result<PathBuf> {
         let job = |name: &str, path: &str| {

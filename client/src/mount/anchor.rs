@@ -17,7 +17,7 @@ const ANCHOR: &str = "anchor";
 const MARKER: &str = "staging.elsewhere";
 
 /// Returns the folder of all stagings in a vault's local folder. Fails if it is on a disk that is not connected.
-pub(super) fn present(vault: &Path) -> Result<PathBuf, MountError> {
+pub(super) fn staging_root(vault: &Path) -> Result<PathBuf, MountError> {
     let folder = vault.join(STAGING);
     let marker = vault.join(MARKER);
     let absent =
@@ -36,7 +36,7 @@ pub(super) fn present(vault: &Path) -> Result<PathBuf, MountError> {
 }
 
 /// Creates the anchor and the marker, if the folder of all stagings is a symlink or is on another file system.
-pub(super) fn cast(vault: &Path) -> io::Result<()> {
+pub(super) fn create_if_needed(vault: &Path) -> io::Result<()> {
     let folder = vault.join(STAGING);
     let marker = vault.join(MARKER);
     if !marker.exists() && (folder.is_symlink() || fs::metadata(&folder)?.dev() != fs::metadata(vault)?.dev()) {

@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use potluck_engine::volume::staging::Waiting;
+use potluck_engine::volume::staging::PendingChanges;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 pub(super) const SOCKET: &str = "socket";
 
 /// The interval between two progress reports.
-pub(super) const PACE: Duration = Duration::from_millis(200);
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The timeout for sending or receiving one message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ const MESSAGE_LIMIT: u64 = 4 << 20;
 
 /// A request to the process that holds a staging folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+pub(crate) enum ControlRequest {
     /// Only send a report.
     Status,
     /// Upload everything that is staged now.
@@ -49,23 +49,23 @@ pub enum Request {
 
 /// The state of a staging folder.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Report {
+pub(crate) struct StagingReport {
     /// The process that holds the folder.
-    pub pid: Option<u32>,
+    pub(crate) pid: Option<u32>,
     /// The path at which the folder's volume is currently mounted, if it is.
-    pub mounted: Option<OsString>,
+    pub(crate) mounted: Option<OsString>,
     /// The changes that are not committed yet.
-    pub waiting: Waiting,
+    pub(crate) waiting: PendingChanges,
     /// The number of bytes that were just dropped from the journal, because a crash had left them incomplete.
-    pub torn: u64,
+    pub(crate) torn: u64,
     /// Why the process cannot reach the cluster, if it cannot.
     #[serde(default)]
-    pub offline: Option<String>,
+    pub(crate) offline: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Reply {
-    Report(Report),
+pub(super) enum ControlReply {
+    Report(StagingReport),
     /// The final result. A failure has a message and an exit code.
     Done(Result<(), (String, u8)>),
 }
@@ -87,14 +87,14 @@ pub(super) fn listen(folder: &Path) -> io::Result<UnixListener> {
 }
 
 /// One end of a connection to the socket.
-pub(super) struct Line(BufReader<UnixStream>);
+pub(super) struct ControlConnection(BufReader<UnixStream>);
 
-impl Line {
+impl ControlConnection {
     pub(super) fn new(stream: UnixStream) -> Self {
         Self(BufReader::new(stream))
     }
 
-    pub(super) async fn dial(folder: &Path) -> io::Result<Self> {
+    pub(super) async fn connect(folder: &Path) -> io::Result<Self> {
         let folder = File::open(folder)?;
         UnixStream::connect(short_path(&folder)).await.map(Self::new)
     }

@@ -11,14 +11,14 @@ use potluck_engine::volume::Volume;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::control::{Line, PACE};
+use super::control::{ControlConnection, REPORT_INTERVAL};
 
 /// The longest time that a mount's uploads stay paused, in case the erasing process is suspended.
 const MAX_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
 /// A request that follows `Erase`. After `Pause`, uploads stay paused until the caller removes a path or disconnects.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Step {
+pub(super) enum EraseRequest {
     /// Report whether a change to this path is staged.
     Find(Vec<u8>),
     /// Wait for a running upload, and start no other.
@@ -29,7 +29,7 @@ pub(super) enum Step {
 
 /// The reply to a request.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Outcome {
+pub(super) enum EraseReply {
     /// A keep-alive message: the request is still being processed.
     Working,
     Found {
@@ -50,54 +50,56 @@ pub(super) struct Removal {
 }
 
 /// Serves the requests of one caller, until it disconnects.
-pub(super) async fn serve(mut connection: Line, volume: &Volume) -> io::Result<()> {
+pub(super) async fn serve(mut connection: ControlConnection, volume: &Volume) -> io::Result<()> {
     let mut pause = None;
     loop {
         let step = connection.receive_within(MAX_PAUSE).await?;
         let work = async {
             Ok(match step {
-                Step::Find(path) => Outcome::Found { has_changes: volume.has_changes_to(&LivePath::new(&path)?) },
-                Step::Pause => {
+                EraseRequest::Find(path) => {
+                    EraseReply::Found { has_changes: volume.has_changes_to(&LivePath::new(&path)?) }
+                }
+                EraseRequest::Pause => {
                     // Release an earlier pause first, or this would wait for itself.
                     pause = None;
                     pause = Some(volume.pause_uploads().await);
-                    Outcome::Paused
+                    EraseReply::Paused
                 }
-                Step::Remove(path) => {
-                    let had_changes = volume.waiting().changes > 0;
+                EraseRequest::Remove(path) => {
+                    let had_changes = volume.pending_changes().changes > 0;
                     volume.remove_erased(&LivePath::new(&path)?).await?;
                     pause = None;
                     let upload_failure = volume.purge_journal().await.err().map(|error| error.to_string());
-                    Outcome::Removed(Removal { had_changes, upload_failure })
+                    EraseReply::Removed(Removal { had_changes, upload_failure })
                 }
             })
         };
         let outcome = with_keep_alive(&mut connection, work).await;
         connection
-            .send(&outcome.unwrap_or_else(|error: Box<dyn Error + Send + Sync>| Outcome::Failed(error.to_string())))
+            .send(&outcome.unwrap_or_else(|error: Box<dyn Error + Send + Sync>| EraseReply::Failed(error.to_string())))
             .await?;
     }
 }
 
 /// Runs `work` and sends keep-alive messages meanwhile. The work continues if the caller has disconnected.
-async fn with_keep_alive<T>(connection: &mut Line, work: impl Future<Output = T>) -> T {
+async fn with_keep_alive<T>(connection: &mut ControlConnection, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
-        match timeout(PACE, &mut work).await {
+        match timeout(REPORT_INTERVAL, &mut work).await {
             Ok(done) => return done,
-            Err(_) if connection.send(&Outcome::Working).await.is_err() => return work.await,
+            Err(_) if connection.send(&EraseReply::Working).await.is_err() => return work.await,
             Err(_) => {}
         }
     }
 }
 
 /// Sends a request and waits for its reply.
-pub(super) async fn call(connection: &mut Line, step: &Step) -> io::Result<Outcome> {
+pub(super) async fn call(connection: &mut ControlConnection, step: &EraseRequest) -> io::Result<EraseReply> {
     connection.send(step).await?;
     loop {
         match connection.receive().await? {
-            Outcome::Working => {}
-            Outcome::Failed(why) => return Err(io::Error::other(why)),
+            EraseReply::Working => {}
+            EraseReply::Failed(why) => return Err(io::Error::other(why)),
             outcome => return Ok(outcome),
         }
     }

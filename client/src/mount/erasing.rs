@@ -9,16 +9,16 @@ use std::io;
 use potluck_engine::erase::LivePath;
 use potluck_engine::human;
 use potluck_engine::session::Session;
-use potluck_engine::volume::settings::Settings;
-use potluck_engine::volume::staging::{Scope, Staging};
+use potluck_engine::volume::settings::VolumeSettings;
+use potluck_engine::volume::staging::{Staging, UploadScope};
 use tokio::sync::mpsc;
 
-use super::control::{Line, Request};
-use super::erase_protocol::{Outcome, Removal, Step, call};
+use super::control::{ControlConnection, ControlRequest};
+use super::erase_protocol::{EraseReply, EraseRequest, Removal, call};
 use super::error::MountError;
-use super::keeper::Keeper;
+use super::keeper::StagingServer;
 use super::news::EVENTS_LIMIT;
-use super::place::{Claim, Place};
+use super::place::{Claim, StagingFolder};
 
 /// How often a staging is tried. The process that holds it may be about to exit.
 const MAX_ATTEMPTS: usize = 3;
@@ -35,20 +35,20 @@ pub(crate) struct StagingsErased {
 /// Who holds a staging's lock.
 enum Holder {
     /// Another process, with the connection to it and its reply to the first request.
-    Process(Line, Outcome),
+    Process(ControlConnection, EraseReply),
     ThisProcess(Box<Staging>),
 }
 
 /// Sends a first request to the process that holds a staging. If there is none, locks the staging.
-async fn reach(place: &Place, step: &Step) -> Result<Holder, MountError> {
+async fn reach(place: &StagingFolder, step: &EraseRequest) -> Result<Holder, MountError> {
     let mut pid = 0;
     for _ in 0..MAX_ATTEMPTS {
-        match place.claim(Request::Status, |_| {}).await? {
+        match place.claim(ControlRequest::Status, |_| {}).await? {
             Claim::Held(staging) => return Ok(Holder::ThisProcess(staging)),
             Claim::Answered(report) => pid = report.pid.unwrap_or_default(),
         }
-        if let Ok(mut connection) = Line::dial(place.folder()).await
-            && connection.send(&Request::Erase).await.is_ok()
+        if let Ok(mut connection) = ControlConnection::connect(place.folder()).await
+            && connection.send(&ControlRequest::Erase).await.is_ok()
             && let Ok(outcome) = call(&mut connection, step).await
         {
             return Ok(Holder::Process(connection, outcome));
@@ -58,8 +58,8 @@ async fn reach(place: &Place, step: &Step) -> Result<Holder, MountError> {
     Err(MountError::Served(place.mountpoint().into(), pid))
 }
 
-fn places(session: &Session) -> Result<Vec<Place>, MountError> {
-    let mut places = Place::all(session.folder())?;
+fn places(session: &Session) -> Result<Vec<StagingFolder>, MountError> {
+    let mut places = StagingFolder::all(session.folder())?;
     places.retain(|place| place.is_for(session.vault_id()));
     Ok(places)
 }
@@ -67,8 +67,8 @@ fn places(session: &Session) -> Result<Vec<Place>, MountError> {
 /// Whether any staging has a change to this path.
 pub(crate) async fn is_staged(session: &Session, path: &LivePath) -> Result<bool, MountError> {
     for place in places(session)? {
-        let has_changes = match reach(&place, &Step::Find(path.key().into())).await? {
-            Holder::Process(_, outcome) => matches!(outcome, Outcome::Found { has_changes: true }),
+        let has_changes = match reach(&place, &EraseRequest::Find(path.key().into())).await? {
+            Holder::Process(_, outcome) => matches!(outcome, EraseReply::Found { has_changes: true }),
             Holder::ThisProcess(staging) => staging.has_changes_to(path),
         };
         if has_changes {
@@ -79,14 +79,14 @@ pub(crate) async fn is_staged(session: &Session, path: &LivePath) -> Result<bool
 }
 
 /// The stagings of a vault. None of them uploads anything until this is dropped.
-pub(crate) struct PausedStagings(Vec<(Place, Holder)>);
+pub(crate) struct PausedStagings(Vec<(StagingFolder, Holder)>);
 
 impl PausedStagings {
     /// Pauses all stagings, and waits for their running uploads to end.
     pub(crate) async fn pause(session: &Session) -> Result<Self, MountError> {
         let mut paused = Vec::new();
         for place in places(session)? {
-            let holder = reach(&place, &Step::Pause).await?;
+            let holder = reach(&place, &EraseRequest::Pause).await?;
             paused.push((place, holder));
         }
         Ok(Self(paused))
@@ -94,7 +94,7 @@ impl PausedStagings {
 
     /// Removes a path that has been erased from the vault. A failure in one staging does not stop the others.
     pub(crate) async fn remove(self, session: &Session, path: &LivePath) -> Result<StagingsErased, MountError> {
-        let remove = async |(place, holder): (Place, Holder)| {
+        let remove = async |(place, holder): (StagingFolder, Holder)| {
             let removal = match holder {
                 Holder::Process(connection, _) => {
                     remove_through(connection, path).await.map_err(MountError::at(place.folder()))
@@ -113,7 +113,7 @@ impl PausedStagings {
 human::path(place.mountpoint())
 ));
             }
-            if place.remains().is_some() {
+            if place.remains_warning().is_some() {
                 let folder = human::path(place.folder());
                 erased.warnings.push(format!("Its bytes may also be in {folder}/*.kept, which only you may remove."));
             }
@@ -122,9 +122,9 @@ human::path(place.mountpoint())
     }
 }
 
-async fn remove_through(mut connection: Line, path: &LivePath) -> io::Result<Removal> {
-    match call(&mut connection, &Step::Remove(path.key().into())).await? {
-        Outcome::Removed(removal) => Ok(removal),
+async fn remove_through(mut connection: ControlConnection, path: &LivePath) -> io::Result<Removal> {
+    match call(&mut connection, &EraseRequest::Remove(path.key().into())).await? {
+        EraseReply::Removed(removal) => Ok(removal),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
@@ -132,12 +132,12 @@ async fn remove_through(mut connection: Line, path: &LivePath) -> io::Result<Rem
 /// Removes a path from a staging that a mount has left behind.
 async fn remove_from_leftover(
     session: &Session,
-    place: &Place,
+    place: &StagingFolder,
     staging: Staging,
     path: &LivePath,
 ) -> Result<Removal, MountError> {
     // Without changes, opening the staging has already deleted the journal.
-    if staging.waiting().changes == 0 {
+    if staging.pending_changes().changes == 0 {
         return Ok(Removal { had_changes: false, upload_failure: None });
     }
     if let Err(error) = session.offline().reopen_cache() {
@@ -145,10 +145,11 @@ async fn remove_from_leftover(
     }
     let state = session.state().await?;
     let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);
-    let keeper = Keeper::start((session, &state), Settings::default(), place, staging, sender, &mut drop).await?;
+    let keeper =
+        StagingServer::start((session, &state), VolumeSettings::default(), place, staging, sender, &mut drop).await?;
     let removed = keeper.volume().remove_erased(path).await;
     removed.map_err(|error| MountError::Io(place.folder().into(), io::Error::other(error)))?;
-    let uploaded = keeper.drain(Scope::All, &mut events, &mut drop).await;
+    let uploaded = keeper.drain(UploadScope::All, &mut events, &mut drop).await;
     let upload_failure = uploaded.as_ref().err().map(ToString::to_string);
     // Any remaining changes stay staged, and the caller's warning says so.
     let _ = keeper.finish(uploaded).await;

@@ -36,13 +36,13 @@ pub enum MountError {
     System(io::Error),
     /// The folder could not be unmounted, for this reason.
     #[error("{} stays mounted: {}", human::path(.0), .1)]
-    Stays(PathBuf, String),
+    CannotUnmount(PathBuf, String),
     /// The process with this ID still serves the mountpoint.
     #[error("process {} still serves a mount at {}: end it with 'potluck umount'", .1, human::path(.0))]
     Served(PathBuf, u32),
     /// A process holds the staging folder of this mountpoint and does not answer.
     #[error("the process that has the changes made in {} does not answer: is it suspended?", human::path(.0))]
-    Silent(PathBuf),
+    Unresponsive(PathBuf),
     /// This staging folder was moved here from another vault.
     #[error("{} holds changes to another vault: move it into that vault's folder", human::path(.0))]
     Foreign(PathBuf),
@@ -94,7 +94,7 @@ pub enum MountError {
         "{why}. This machine keeps {what} made in {}: 'potluck mount --flush' uploads what is left, and so does any mount",
         human::path(path)
     )]
-    Left {
+    NotUploaded {
         /// The mountpoint.
         path: PathBuf,
         /// A description of how much is left.
@@ -104,26 +104,28 @@ pub enum MountError {
     },
     /// A mount's process has replied with this message and exit code.
     #[error("{0}")]
-    Told(String, u8),
+    Remote(String, u8),
 }
 
 impl MountError {
     /// Returns the number of [`Self::exit`].
     #[must_use]
-    pub fn exit_code(&self) -> u8 {
+    pub(crate) fn exit_code(&self) -> u8 {
         self.exit().number()
     }
 
     /// Returns the exit code for this error.
     #[must_use]
-    pub fn exit(&self) -> ExitCode {
+    pub(crate) fn exit(&self) -> ExitCode {
         match self {
             Self::Mountpoint { .. } | Self::Remains(_) => ExitCode::Usage,
             Self::Absent { .. } => ExitCode::Missing,
             Self::Terminated => ExitCode::Unavailable,
             Self::Upload(UploadError::Pruned { .. } | UploadError::Damaged { .. }) => ExitCode::Damaged,
             Self::Foreign(_) | Self::Staging(StagingError::Damaged { .. }) => ExitCode::Damaged,
-            Self::Served(..) | Self::Silent(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => ExitCode::Busy,
+            Self::Served(..) | Self::Unresponsive(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => {
+                ExitCode::Busy
+            }
             Self::Interrupted => ExitCode::Interrupted,
             Self::Session(error) => error.exit(),
             Self::Upload(
@@ -133,12 +135,12 @@ impl MountError {
                 | UploadError::Unreadable { source, .. },
             ) => source.exit(),
             Self::Takeover(error) => error.exit(),
-            Self::Left { why, .. } => why.exit(),
-            Self::Told(_, code) => ExitCode::of_number(*code),
+            Self::NotUploaded { why, .. } => why.exit(),
+            Self::Remote(_, code) => ExitCode::of_number(*code),
             Self::NoFuse(_)
             | Self::Refused { .. }
             | Self::System(_)
-            | Self::Stays(..)
+            | Self::CannotUnmount(..)
             | Self::Io(..)
             | Self::Staging(_)
             | Self::Upload(_) => ExitCode::Fault,
@@ -151,7 +153,9 @@ impl MountError {
 }
 
 /// Runs work that may block for long on a new thread. The runtime has few threads, and file operations need them.
-pub(super) async fn own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, MountError> {
+pub(super) async fn run_on_new_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, MountError> {
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().spawn(move || _ = done.send(work())).map_err(MountError::System)?;
     result.await.map_err(|_| MountError::System(io::Error::other("a thread has panicked")))

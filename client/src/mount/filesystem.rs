@@ -18,9 +18,10 @@ use fuser::{
     Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
     ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, SetAttr, WriteFlags, XattrFlags,
 };
-use potluck_engine::vault::entry::{Entry, Kind, TARGET_LIMIT};
+use potluck_engine::vault::entry::{Entry, EntryKind, TARGET_LIMIT};
 use potluck_engine::volume::view::{
-    Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule,
+    Caller, DirEntry, Interruption, ListRequest, NAME_MAX, NewEntry, OpenMode, SetStat, Stat, TreeNodes, View,
+    XattrRule,
 };
 use potluck_engine::volume::{Volume, VolumeError, VolumeTotals};
 use potluck_proto::sync::Mutex;
@@ -31,7 +32,7 @@ use tokio::sync::{Semaphore, oneshot};
 use super::page_cache::PageCache;
 use super::suspend::SuspendWatch;
 use super::translate::{attributes, file_type, requested};
-use super::waiter::Waiter;
+use super::waiter::CallingThread;
 use super::writers::OpenWriters;
 
 /// The maximum number of requests that wait concurrently.
@@ -55,7 +56,7 @@ const DIRECT_HANDLE: u64 = 1 << 63;
 const COHERENT_LINUX: [u32; 2] = [6, 19];
 
 /// The FUSE file system for a volume.
-pub(super) struct Mounted {
+pub(super) struct FuseFilesystem {
     volume: Arc<Volume>,
     runtime: Handle,
     permits: Arc<Semaphore>,
@@ -74,10 +75,10 @@ pub(super) struct Mounted {
 /// Runs `$work` on behalf of `$waiter`. On success it evaluates `$send`, and otherwise replies with the error.
 macro_rules! answer {
     ($mounted:ident, $waiter:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
-        let ($volume, waiter) = ($mounted.volume.clone(), Waiter::from($waiter));
+        let ($volume, waiter) = ($mounted.volume.clone(), CallingThread::from($waiter));
         let suspend = $mounted.suspend.clone();
         $mounted.dispatch(async move {
-            let done = waiter.unless_stopped(&suspend, $work).await;
+            let done = waiter.run_cancellable(&suspend, $work).await;
             match done {
                 Ok($value) => $send,
                 Err(errno) => $reply.error(errno),
@@ -97,9 +98,14 @@ fn caller(request: &Request) -> Caller {
     Caller { uid: request.uid().unwrap_or(u32::MAX), gid: request.gid().unwrap_or(u32::MAX) }
 }
 
-fn new(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) -> New {
+fn new(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) -> NewEntry {
     let caller = Caller { uid: owner.uid, gid: owner.gid };
-    New { parent: parent.0, name: name.as_bytes().into(), entry: Entry { mode: mode.bits().into(), ..entry }, caller }
+    NewEntry {
+        parent: parent.0,
+        name: name.as_bytes().into(),
+        entry: Entry { mode: mode.bits().into(), ..entry },
+        caller,
+    }
 }
 
 /// Sets `DIRECT_HANDLE` in a handle if `flags` ask for direct I/O.
@@ -107,8 +113,8 @@ fn tag_handle(handle: FileHandle, flags: FopenFlags) -> FileHandle {
     FileHandle(if flags.contains(FopenFlags::FOPEN_DIRECT_IO) { handle.0 | DIRECT_HANDLE } else { handle.0 })
 }
 
-fn access_of(flags: OpenFlags) -> Access {
-    if flags.acc_mode() == OpenAccMode::O_RDONLY { Access::Reads } else { Access::Writes }
+fn access_of(flags: OpenFlags) -> OpenMode {
+    if flags.acc_mode() == OpenAccMode::O_RDONLY { OpenMode::Read } else { OpenMode::Write }
 }
 
 fn owned(name: &OsStr) -> Bytes {
@@ -119,24 +125,24 @@ fn owned(name: &OsStr) -> Bytes {
 async fn run_with_space<T>(
     volume: &Volume,
     len: usize,
-    operation: impl FnMut(&mut View) -> Result<T, Stop>,
+    operation: impl FnMut(&mut View) -> Result<T, Interruption>,
 ) -> Result<T, VolumeError> {
-    volume.make_room(len as u64).await?;
-    volume.with(operation).await
+    volume.wait_for_space(len as u64).await?;
+    volume.with_view(operation).await
 }
 
 /// Runs an operation that stages no data.
 async fn run_with_memory<T>(
     volume: &Volume,
-    operation: impl FnMut(&mut View) -> Result<T, Stop>,
+    operation: impl FnMut(&mut View) -> Result<T, Interruption>,
 ) -> Result<T, VolumeError> {
-    volume.make_memory().await;
-    volume.with(operation).await
+    volume.wait_for_memory().await;
+    volume.with_view(operation).await
 }
 
 async fn set_stat(volume: &Volume, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, VolumeError> {
     if set.size == Some(0) {
-        volume.make_room_to_save(ino).await?;
+        volume.wait_for_space_to_rewrite(ino).await?;
     }
     run_with_memory(volume, |view| view.set_stat(ino, set, caller)).await
 }
@@ -150,7 +156,7 @@ fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
     }
 }
 
-impl Mounted {
+impl FuseFilesystem {
     /// `ended` is dropped when the file system is no longer mounted.
     pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_WAITING_REQUESTS));
@@ -191,11 +197,11 @@ impl Mounted {
     }
 
     /// Returns a function that registers a new handle with `OpenWriters`, if it can write.
-    fn writer_registration(&self, request: &Request, access: Access) -> impl FnOnce(u64, FileHandle) + use<> {
+    fn writer_registration(&self, request: &Request, access: OpenMode) -> impl FnOnce(u64, FileHandle) + use<> {
         let writers = self.writers.clone();
         let request = request.request_id();
         move |ino, handle| {
-            if access != Access::Reads {
+            if access != OpenMode::Read {
                 writers.opened(ino, handle, request);
             }
         }
@@ -205,9 +211,9 @@ impl Mounted {
         FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn create_entry(&self, request: &Request, new: New, reply: ReplyEntry) {
+    fn create_entry(&self, request: &Request, new: NewEntry, reply: ReplyEntry) {
         answer!(self, request, reply, |volume| run_with_space(&volume, 0, |view| view.create(&new)), |stat| {
-            reply.entry(&volume.settings.valid(), &attributes(stat), Generation(0))
+            reply.entry(&volume.settings.kernel_cache_ttl(), &attributes(stat), Generation(0))
         });
     }
 
@@ -215,13 +221,13 @@ impl Mounted {
         &self,
         request: &Request,
         reply: ReplyEmpty,
-        operation: impl FnMut(&mut View) -> Result<(), Stop> + Send + 'static,
+        operation: impl FnMut(&mut View) -> Result<(), Interruption> + Send + 'static,
     ) {
         answer!(self, request, reply, |volume| run_with_memory(&volume, operation), |()| reply.ok());
     }
 }
 
-impl Filesystem for Mounted {
+impl Filesystem for FuseFilesystem {
     // The mount works only on Linux, and other systems lack these flags.
     #[cfg(target_os = "linux")]
     fn init(&mut self, _: &Request, config: &mut fuser::KernelConfig) -> std::io::Result<()> {
@@ -250,8 +256,8 @@ impl Filesystem for Mounted {
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = owned(name);
-        answer!(self, request, reply, |volume| volume.with(|view| view.lookup(parent.0, &name)), |stat| {
-            reply.entry(&volume.settings.valid(), &attributes(stat), Generation(0))
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.lookup(parent.0, &name)), |stat| {
+            reply.entry(&volume.settings.kernel_cache_ttl(), &attributes(stat), Generation(0))
         });
     }
 
@@ -260,8 +266,8 @@ impl Filesystem for Mounted {
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let valid = self.volume.settings.valid();
-        answer!(self, request, reply, |volume| volume.with(|view| view.stat(ino.0)), |stat| reply
+        let valid = self.volume.settings.kernel_cache_ttl();
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.stat(ino.0)), |stat| reply
             .attr(&valid, &attributes(stat)));
     }
 
@@ -278,7 +284,7 @@ impl Filesystem for Mounted {
         }
         let caller = caller(request);
         answer!(self, request, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
-            reply.attr(&volume.settings.valid(), &attributes(stat))
+            reply.attr(&volume.settings.kernel_cache_ttl(), &attributes(stat))
         });
     }
 
@@ -301,9 +307,9 @@ impl Filesystem for Mounted {
         reply: ReplyEntry,
     ) {
         let kind = match kind {
-            FileType::RegularFile => Kind::File,
-            FileType::NamedPipe => Kind::Fifo,
-            FileType::Socket => Kind::Socket,
+            FileType::RegularFile => EntryKind::File,
+            FileType::NamedPipe => EntryKind::Fifo,
+            FileType::Socket => EntryKind::Socket,
             _ => return reply.error(Errno::EPERM),
         };
         self.create_entry(request, new(owner, parent, name, Entry::inline(kind, ""), mode), reply);
@@ -350,19 +356,25 @@ impl Filesystem for Mounted {
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let new = new(owner, parent, name, Entry::inline(Kind::File, ""), mode);
+        let new = new(owner, parent, name, Entry::inline(EntryKind::File, ""), mode);
         let handle = self.handle();
         // A file that is opened for appending, such as a log, may have readers while it grows.
         let fills = self.streams_writes
             && OFlags::from_bits_retain(how.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
-        let access = if fills { Access::Fills } else { access_of(how) };
+        let access = if fills { OpenMode::CreateWriteOnly } else { access_of(how) };
         let stream_flags = self.stream_flags;
         let create = move |view: &mut View| view.create_open(&new, access);
         let register_writer = self.writer_registration(request, access);
         answer!(self, request, reply, |volume| run_with_space(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { stream_flags } else { CACHED_OPEN_FLAGS };
             register_writer(stat.ino, tag_handle(handle, flags));
-            reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), tag_handle(handle, flags), flags)
+            reply.created(
+                &volume.settings.kernel_cache_ttl(),
+                &attributes(stat),
+                Generation(0),
+                tag_handle(handle, flags),
+                flags,
+            )
         });
     }
 
@@ -406,7 +418,7 @@ impl Filesystem for Mounted {
         let handle = self.handle();
         let stream_flags = self.stream_flags;
         let register_writer = self.writer_registration(request, access);
-        answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.open(ino.0, access)), |is_stream| {
             let flags = if is_stream { stream_flags } else { CACHED_OPEN_FLAGS };
             register_writer(ino.0, tag_handle(handle, flags));
             reply.opened(tag_handle(handle, flags), flags)
@@ -425,9 +437,13 @@ impl Filesystem for Mounted {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
-        answer!(self, Waiter::of_read(request), reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| {
-            reply.data(&bytes)
-        });
+        answer!(
+            self,
+            CallingThread::of_read(request),
+            reply,
+            |volume| volume.read(ino.0, Some(handle.0), range),
+            |bytes| { reply.data(&bytes) }
+        );
     }
 
     fn write(
@@ -458,8 +474,8 @@ impl Filesystem for Mounted {
 
         // The fast path. Only a write that must wait needs a copy of its bytes.
         if !must_sync
-            && volume.has_room(len as u64)
-            && volume.attempt(&mut Nodes::default(), |view| write(view, bytes)).is_ok()
+            && volume.has_space(len as u64)
+            && volume.try_with_view(&mut TreeNodes::default(), |view| write(view, bytes)).is_ok()
         {
             return reply.written(len as u32);
         }
@@ -470,11 +486,11 @@ impl Filesystem for Mounted {
             run_with_space(&volume, len, |view| write(view, &bytes)).await?;
             if must_sync { volume.fsync(ino.0).await } else { Ok(()) }
         };
-        let waiter = Waiter::from(request);
+        let waiter = CallingThread::from(request);
         let suspend = self.suspend.clone();
         let page_cache = self.page_cache();
         self.dispatch(async move {
-            match waiter.unless_stopped(&suspend, work).await {
+            match waiter.run_cancellable(&suspend, work).await {
                 Ok(()) => reply.written(len as u32),
                 Err(errno) if is_direct => reply.error(errno),
                 Err(errno) => page_cache.discard(ino, offset..offset + len as u64, move || reply.error(errno)).await,
@@ -538,8 +554,8 @@ impl Filesystem for Mounted {
     }
 
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let listing = Listing::new(ino.0, handle.0, offset, false);
-        let add = |reply: &mut ReplyDirectory, Line { offset, name, stat }: Line<'_>| {
+        let listing = ListRequest::new(ino.0, handle.0, offset, false);
+        let add = |reply: &mut ReplyDirectory, DirEntry { offset, name, stat }: DirEntry<'_>| {
             reply.add(INodeNo(stat.ino), offset, file_type(stat.kind), OsStr::from_bytes(name))
         };
         answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
@@ -553,9 +569,9 @@ impl Filesystem for Mounted {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let listing = Listing::new(ino.0, handle.0, offset, true);
-        let valid = self.volume.settings.valid();
-        let add = move |reply: &mut ReplyDirectoryPlus, Line { offset, name, stat }: Line<'_>| {
+        let listing = ListRequest::new(ino.0, handle.0, offset, true);
+        let valid = self.volume.settings.kernel_cache_ttl();
+        let add = move |reply: &mut ReplyDirectoryPlus, DirEntry { offset, name, stat }: DirEntry<'_>| {
             reply.add(offset, OsStr::from_bytes(name), &valid, &attributes(stat), Generation(0))
         };
         answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
@@ -576,13 +592,13 @@ impl Filesystem for Mounted {
 
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = owned(name);
-        answer!(self, request, reply, |volume| volume.with(|view| view.xattr(ino.0, &name)), |got| send_xattr(
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.xattr(ino.0, &name)), |got| send_xattr(
             reply, size, &got
         ));
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        answer!(self, request, reply, |volume| volume.with(|view| view.xattr_names(ino.0)), |got| send_xattr(
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.xattr_names(ino.0)), |got| send_xattr(
             reply, size, &got
         ));
     }

@@ -8,20 +8,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_engine::session::{Session, State};
-use potluck_engine::volume::settings::Settings;
-use potluck_engine::volume::staging::{Scope, Staging};
-use potluck_engine::volume::{Event, Volume};
+use potluck_engine::volume::settings::VolumeSettings;
+use potluck_engine::volume::staging::{Staging, UploadScope};
+use potluck_engine::volume::{Volume, VolumeEvent};
 use tokio::net::UnixListener;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::control::{Line, PACE, Reply, Report, Request};
+use super::control::{ControlConnection, ControlReply, ControlRequest, REPORT_INTERVAL, StagingReport};
 use super::erase_protocol;
 use super::error::MountError;
-use super::kernel::Attachment;
-use super::news::{News, amount};
-use super::place::Place;
+use super::kernel::KernelMount;
+use super::news::{MountEvent, describe_amount};
+use super::place::StagingFolder;
 
 /// The maximum number of callers that are served concurrently. Others wait in the listen backlog.
 const MAX_CALLERS: usize = 64;
@@ -38,43 +38,43 @@ type CallResult = Option<Result<(), (String, u8)>>;
 #[derive(Clone)]
 enum ServerPhase {
     Starting,
-    Mounted(Attachment),
+    Mounted(KernelMount),
     /// The folder is unmounted, and the final upload is running.
     Unmounted,
     Finished(CallResult),
 }
 
 /// Holds a staging folder and serves its socket. Dropping it releases the folder.
-pub(super) struct Keeper {
+pub(super) struct StagingServer {
     shared: Arc<ServerState>,
     server: JoinSet<()>,
 }
 
 struct ServerState {
-    place: Place,
+    place: StagingFolder,
     volume: Arc<Volume>,
     phase: watch::Sender<ServerPhase>,
     /// Signals that a new mount wants the folder.
     wanted: Notify,
 }
 
-impl Keeper {
+impl StagingServer {
     /// Opens a volume on `staging`, and starts listening on the folder's socket.
     pub(super) async fn start(
         (session, state): (&Session, &State),
-        settings: Settings,
-        place: &Place,
+        settings: VolumeSettings,
+        place: &StagingFolder,
         staging: Staging,
-        events: mpsc::Sender<Event>,
-        notify: &mut impl FnMut(News),
+        events: mpsc::Sender<VolumeEvent>,
+        notify: &mut impl FnMut(MountEvent),
     ) -> Result<Self, MountError> {
         if !place.is_for(session.vault_id()) {
             return Err(MountError::Foreign(place.folder().into()));
         }
-        notify(News::Torn(place.clone(), staging.torn()));
-        let waiting = staging.waiting();
+        notify(MountEvent::Torn(place.clone(), staging.torn()));
+        let waiting = staging.pending_changes();
         if waiting.changes > 0 {
-            notify(News::Resumed(place.mountpoint().into(), waiting));
+            notify(MountEvent::Resumed(place.mountpoint().into(), waiting));
         }
         let volume = Volume::open(session, state, settings, Some(staging), events).await;
         let phase = watch::Sender::new(ServerPhase::Starting);
@@ -89,7 +89,7 @@ impl Keeper {
         self.shared.volume.clone()
     }
 
-    pub(super) fn attached(&self, attachment: Attachment) {
+    pub(super) fn attached(&self, attachment: KernelMount) {
         self.shared.phase.send_replace(ServerPhase::Mounted(attachment));
     }
 
@@ -101,9 +101,9 @@ impl Keeper {
     /// Uploads until nothing is staged, an attempt fails, or a new mount wants the folder.
     pub(super) async fn drain(
         &self,
-        scope: Scope,
-        events: &mut mpsc::Receiver<Event>,
-        notify: &mut impl FnMut(News),
+        scope: UploadScope,
+        events: &mut mpsc::Receiver<VolumeEvent>,
+        notify: &mut impl FnMut(MountEvent),
     ) -> Result<(), MountError> {
         let ServerState { volume, phase, wanted, .. } = &*self.shared;
         phase.send_replace(ServerPhase::Unmounted);
@@ -112,19 +112,21 @@ impl Keeper {
             let _ = volume.sync().await;
             // Programs can still write to the open files of a detached mount.
             volume.await_closes().await;
-            while volume.waiting().changes > 0 {
-                volume.end_unfinished().await.map_err(|error| MountError::System(io::Error::other(error)))?;
-                volume.flush_as(scope).await?;
+            while volume.pending_changes().changes > 0 {
+                volume.resolve_unfinished().await.map_err(|error| MountError::System(io::Error::other(error)))?;
+                volume.flush_scope(scope).await?;
             }
             Ok(())
         });
         // Events about the upload's failure or recovery are dropped, because the result reports that.
-        let news = |event| matches!(event, Event::Conflict(_) | Event::Zeroed(..)).then_some(News::Event(event));
+        let news = |event| {
+            matches!(event, VolumeEvent::Conflict(_) | VolumeEvent::Zeroed(..)).then_some(MountEvent::Event(event))
+        };
         let done = loop {
             tokio::select! {
                             done = &mut upload => break done,
                             () = wanted.notified() => break Err(MountError::Yielded),
-                            () = sleep(PACE) => notify(News::Progress(volume.waiting())),
+                            () = sleep(REPORT_INTERVAL) => notify(MountEvent::Progress(volume.pending_changes())),
             Some(event) = events.recv() => {
             if let Some(news) = news(event) {
             notify(news);
@@ -145,7 +147,7 @@ impl Keeper {
         let synced = self.shared.volume.sync().await;
         self.shared.volume.unpin_bases();
         let done = match (uploaded, synced) {
-            _ if self.shared.volume.waiting().changes == 0 => Ok(()),
+            _ if self.shared.volume.pending_changes().changes == 0 => Ok(()),
             (_, Err(error)) => Err(MountError::Io(self.shared.place.folder().into(), error)),
             (Err(MountError::Yielded), _) => Err(MountError::Yielded),
             (uploaded, _) => Err(self.shared.left(uploaded.err().unwrap_or(MountError::Terminated))),
@@ -168,8 +170,8 @@ impl ServerState {
     /// Wraps an error with a description of the changes that remain staged.
     fn left(&self, why: MountError) -> MountError {
         let path = self.place.mountpoint().into();
-        let what = amount(&self.volume.waiting());
-        MountError::Left { path, what, why: Box::new(why) }
+        let what = describe_amount(&self.volume.pending_changes());
+        MountError::NotUploaded { path, what, why: Box::new(why) }
     }
 
     async fn wait_for_phase(&self, wanted: impl FnMut(&ServerPhase) -> bool) -> ServerPhase {
@@ -197,9 +199,9 @@ impl ServerState {
                 _ = self.finished_result() => break,
                 Some(_) = callers.join_next() => {}
                 accepted = listener.accept(), if callers.len() < MAX_CALLERS => match accepted {
-                    Ok((stream, _)) => _ = callers.spawn(self.clone().serve_caller(Line::new(stream))),
+                    Ok((stream, _)) => _ = callers.spawn(self.clone().serve_caller(ControlConnection::new(stream))),
                     // The process has too many open files.
-                    Err(_) => sleep(PACE).await,
+                    Err(_) => sleep(REPORT_INTERVAL).await,
                 },
             }
         }
@@ -207,9 +209,9 @@ impl ServerState {
         while callers.join_next().await.is_some() {}
     }
 
-    async fn serve_caller(self: Arc<Self>, mut connection: Line) -> Option<()> {
+    async fn serve_caller(self: Arc<Self>, mut connection: ControlConnection) -> Option<()> {
         let request = connection.receive().await.ok()?;
-        if request == Request::Erase {
+        if request == ControlRequest::Erase {
             return erase_protocol::serve(connection, &self.volume).await.ok();
         }
         let finished = Notify::new();
@@ -219,7 +221,7 @@ impl ServerState {
             answer
         };
         let reports = async {
-            while timeout(PACE, finished.notified()).await.is_err() {
+            while timeout(REPORT_INTERVAL, finished.notified()).await.is_err() {
                 connection.send(&self.report()).await?;
             }
             connection.send(&self.report()).await
@@ -227,35 +229,35 @@ impl ServerState {
         // A caller that disconnects or stops reading does not block the upload.
         let (answer, reported) = tokio::join!(work, reports);
         reported.ok()?;
-        connection.send(&Reply::Done(answer?)).await.ok()
+        connection.send(&ControlReply::Done(answer?)).await.ok()
     }
 
-    fn attachment(&self) -> Option<Attachment> {
+    fn attachment(&self) -> Option<KernelMount> {
         let ServerPhase::Mounted(attachment) = self.phase.borrow().clone() else { return None };
         Some(attachment)
     }
 
-    fn report(&self) -> Reply {
+    fn report(&self) -> ControlReply {
         let mounted = self.attachment().and_then(|attachment| attachment.path()).map(Into::into);
-        let waiting = self.volume.waiting();
-        let offline = self.volume.offline();
-        Reply::Report(Report { pid: Some(std::process::id()), mounted, waiting, torn: 0, offline })
+        let waiting = self.volume.pending_changes();
+        let offline = self.volume.offline_reason();
+        ControlReply::Report(StagingReport { pid: Some(std::process::id()), mounted, waiting, torn: 0, offline })
     }
 
-    async fn flush(&self, scope: Scope) -> CallResult {
+    async fn flush(&self, scope: UploadScope) -> CallResult {
         self.volume.await_closes().await;
         tokio::select! {
-            done = self.volume.flush_as(scope) => answer(&done.map_err(|why| self.left(why.into()))),
+            done = self.volume.flush_scope(scope) => answer(&done.map_err(|why| self.left(why.into()))),
             answer = self.finished_result() => answer,
         }
     }
 
-    async fn execute(&self, request: Request) -> CallResult {
+    async fn execute(&self, request: ControlRequest) -> CallResult {
         match (request, self.attachment()) {
-            (Request::Status | Request::Erase, _) => Some(Ok(())),
-            (Request::Flush, Some(_)) => self.flush(Scope::All).await,
-            (Request::AcceptLoss, _) => self.flush(Scope::AcceptLoss).await,
-            (Request::Unmount, Some(attachment)) => {
+            (ControlRequest::Status | ControlRequest::Erase, _) => Some(Ok(())),
+            (ControlRequest::Flush, Some(_)) => self.flush(UploadScope::All).await,
+            (ControlRequest::AcceptLoss, _) => self.flush(UploadScope::AcceptLoss).await,
+            (ControlRequest::Unmount, Some(attachment)) => {
                 if let failed @ Err(_) = attachment.unmount(false).await {
                     return answer(&failed);
                 }
@@ -267,8 +269,8 @@ impl ServerState {
                 });
                 self.finished_result().await
             }
-            (Request::Flush | Request::Unmount, None) => self.finished_result().await,
-            (Request::Yield, attachment) => {
+            (ControlRequest::Flush | ControlRequest::Unmount, None) => self.finished_result().await,
+            (ControlRequest::Yield, attachment) => {
                 let is_mounted = attachment.and_then(|attachment| attachment.path()).is_some();
                 if is_mounted || timeout(UNMOUNT_DETECTION_TIMEOUT, self.unmounted()).await.is_err() {
                     // Any reply tells the caller that this process keeps the folder.

@@ -12,15 +12,15 @@ use std::time::Duration;
 use std::{fs, io};
 
 use fuser::{Config, MountOption, SessionACL};
-use potluck_engine::local::home::{OF_MOUNTS, VaultFolder};
+use potluck_engine::local::home::{MOUNT_DATA_FOLDERS, VaultFolder};
 use potluck_engine::os::mount_table;
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::error::{MountError, own_thread};
-use super::filesystem::Mounted;
-use super::news::News;
+use super::error::{MountError, run_on_new_thread};
+use super::filesystem::FuseFilesystem;
+use super::news::MountEvent;
 
 const DEVICE: &str = "/dev/fuse";
 
@@ -40,7 +40,7 @@ const FUSE_THREADS: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 
 /// The mount options that the kernel enforces.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Flags {
+pub struct MountFlags {
     /// Nothing can be changed. Snapshots must be mounted this way.
     pub read_only: bool,
     /// Other users have access, as far as the modes of the files allow.
@@ -49,7 +49,7 @@ pub struct Flags {
     pub no_exec: bool,
 }
 
-impl Flags {
+impl MountFlags {
     fn config(self) -> Config {
         let mut config = Config::default();
         config.mount_options = vec![
@@ -75,7 +75,7 @@ impl Flags {
 
 /// The kind of Potluck mount that exists at a mountpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Occupant {
+pub(crate) enum ExistingMount {
     /// The mount's process has died.
     Dead {
         /// The mount was read-only, so it has left no changes.
@@ -89,14 +89,14 @@ pub enum Occupant {
 
 /// A mountpoint, both as the user gave it and resolved. The folder need not exist.
 #[derive(Debug, Clone)]
-pub struct Mountpoint {
+pub(crate) struct Mountpoint {
     named: PathBuf,
     path: PathBuf,
 }
 
 impl Mountpoint {
     /// Resolves the path that the user gave.
-    pub fn named(named: &Path) -> Result<Self, MountError> {
+    pub(crate) fn named(named: &Path) -> Result<Self, MountError> {
         let absolute_path = std::path::absolute(named);
         let absolute_path =
             absolute_path.map_err(|error| MountError::Mountpoint { path: named.into(), why: error.to_string() })?;
@@ -109,33 +109,34 @@ impl Mountpoint {
 
     /// Returns the absolute path, without symlinks.
     #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns the kind of Potluck mount at this path, if there is one.
-    pub async fn occupant(&self) -> Option<Occupant> {
+    pub(crate) async fn existing_mount(&self) -> Option<ExistingMount> {
         let mount = mount_table::at(&self.path).filter(|mount| mount.is_vault)?;
         // The kernel may answer `stat` from its cache, but it always forwards `statfs`.
-        let probe = own_thread(move || rustix::fs::statfs(mount.path).err());
+        let probe = run_on_new_thread(move || rustix::fs::statfs(mount.path).err());
         Some(match timeout(PROBE_TIMEOUT, probe).await {
-            Ok(Ok(Some(Errno::NOTCONN | Errno::CONNABORTED))) => Occupant::Dead { read_only: mount.read_only },
-            _ if mount.read_only => Occupant::ReadOnly,
-            _ => Occupant::Writable,
+            Ok(Ok(Some(Errno::NOTCONN | Errno::CONNABORTED))) => ExistingMount::Dead { read_only: mount.read_only },
+            _ if mount.read_only => ExistingMount::ReadOnly,
+            _ => ExistingMount::Writable,
         })
     }
 
     /// Unmounts. This fails if the mount is in use, unless `detach` is set: its users then lose it when its process
     /// exits.
-    pub async fn unmount(&self, detach: bool) -> Result<(), MountError> {
-        let stays = |why: String| MountError::Stays(self.named.clone(), why);
+    pub(crate) async fn unmount(&self, detach: bool) -> Result<(), MountError> {
+        let stays = |why: String| MountError::CannotUnmount(self.named.clone(), why);
         // `fusermount3` may be confined to certain folders, and root does not need it.
         #[cfg(target_os = "linux")]
         if rustix::process::geteuid().is_root() {
             use rustix::mount::{UnmountFlags, unmount};
             let path = self.path.clone();
             let how = if detach { UnmountFlags::DETACH } else { UnmountFlags::empty() };
-            let done = timeout(UNMOUNT_TIMEOUT, own_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
+            let done =
+                timeout(UNMOUNT_TIMEOUT, run_on_new_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
             match done.map_err(|_| stays("the system does not answer".into()))?? {
                 // In a container, root may lack a permission that `fusermount3` has.
                 Err(Errno::PERM) => {}
@@ -148,7 +149,7 @@ impl Mountpoint {
         helper.arg("-u").args(detach.then_some("-z")).arg("--").arg(&self.path);
         // A second Ctrl-C must not hit the helper.
         helper.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
-        let done = timeout(UNMOUNT_TIMEOUT, own_thread(move || helper.output())).await;
+        let done = timeout(UNMOUNT_TIMEOUT, run_on_new_thread(move || helper.output())).await;
         let done = done.map_err(|_| stays(format!("{HELPER} hangs")))??;
         let done = done.map_err(|error| stays(format!("{HELPER} cannot be run: {error}")))?;
         match String::from_utf8_lossy(&done.stderr).trim() {
@@ -162,22 +163,22 @@ impl Mountpoint {
     pub(super) async fn prepare(
         &self,
         vault: &VaultFolder,
-        notify: &mut impl FnMut(News),
+        notify: &mut impl FnMut(MountEvent),
     ) -> Result<(u32, u32), MountError> {
         let unusable = |why: &str| MountError::Mountpoint { path: self.named.clone(), why: why.into() };
         // The staging folder may be a link to a larger disk.
-        let own = OF_MOUNTS.map(|name| vault.path().join(name)).into_iter().chain([vault.path().into()]);
+        let own = MOUNT_DATA_FOLDERS.map(|name| vault.path().join(name)).into_iter().chain([vault.path().into()]);
         let mut own = own.filter_map(|folder| folder.canonicalize().ok());
         if own.any(|own| own.starts_with(&self.path) || self.path.starts_with(own)) {
             return Err(unusable("a mount there would cover the vault's keys or its staging folder"));
         }
 
-        while let Some(occupant) = self.occupant().await {
-            if !matches!(occupant, Occupant::Dead { .. }) {
+        while let Some(occupant) = self.existing_mount().await {
+            if !matches!(occupant, ExistingMount::Dead { .. }) {
                 return Err(unusable("a vault is mounted there already"));
             }
             self.unmount(true).await?;
-            notify(News::Cleared);
+            notify(MountEvent::Cleared);
         }
         // With an automount, accessing the folder would wait for this very mount.
         if mount_table::at(&self.path).is_some_and(|mount| mount.is_automount) {
@@ -211,7 +212,7 @@ impl Mountpoint {
 
 /// A mount that this process serves.
 #[derive(Clone)]
-pub(super) struct Attachment {
+pub(super) struct KernelMount {
     identity: Vec<u8>,
     /// Identifies this mount in the kernel's mount table.
     /// The result of the FUSE session, once it has ended.
@@ -220,8 +221,8 @@ pub(super) struct Attachment {
     is_detached: Arc<AtomicBool>,
 }
 
-impl Attachment {
-    pub(super) async fn new(files: Mounted, at: &Mountpoint, flags: Flags) -> Result<Self, MountError> {
+impl KernelMount {
+    pub(super) async fn new(files: FuseFilesystem, at: &Mountpoint, flags: MountFlags) -> Result<Self, MountError> {
         let path = at.path.clone();
         let mount = move || {
             let page_cache = files.page_cache();
@@ -234,7 +235,7 @@ impl Attachment {
                 .spawn(move || ended.send_replace(Some(background.join().map_err(|error| error.to_string()))))?;
             Ok(Self { identity: mount.identity, end, is_detached: Arc::default() })
         };
-        own_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
+        run_on_new_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
     }
 
     /// Returns the mount's current path, or `None` once it is unmounted.
@@ -255,7 +256,7 @@ impl Attachment {
     pub(super) async fn unmount(&self, detach: bool) -> Result<(), MountError> {
         let Some(path) = self.path() else { return Ok(()) };
         if mount_table::at(&path).is_some_and(|top| top.identity != self.identity) {
-            return Err(MountError::Stays(path, "another mount covers it".into()));
+            return Err(MountError::CannotUnmount(path, "another mount covers it".into()));
         }
         self.is_detached.fetch_or(detach, Ordering::Relaxed);
         let done = Mountpoint { named: path.clone(), path }.unmount(detach).await;

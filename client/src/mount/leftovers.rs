@@ -6,35 +6,36 @@ use std::time::Duration;
 use potluck_engine::ExitCode;
 use potluck_engine::os::mount_table;
 use potluck_engine::session::Session;
-use potluck_engine::volume::settings::Settings;
-use potluck_engine::volume::staging::{Scope, Staging};
+use potluck_engine::volume::settings::VolumeSettings;
+use potluck_engine::volume::staging::{Staging, UploadScope};
 use potluck_engine::volume::takeover::Takeover;
 use tokio::sync::mpsc;
 
-use super::control::Request;
+use super::control::ControlRequest;
 use super::error::MountError;
-use super::keeper::Keeper;
-use super::news::{EVENTS_LIMIT, News};
-use super::place::{Claim, Place};
+use super::keeper::StagingServer;
+use super::news::{EVENTS_LIMIT, MountEvent};
+use super::place::{Claim, StagingFolder};
 
 /// The first and the longest delay between two attempts in the background.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// Makes one attempt to upload the staged changes in `scope`. A new mount may take over ([`MountError::Yielded`]).
-pub async fn upload(
+pub(crate) async fn upload(
     session: &Session,
-    place: &Place,
+    place: &StagingFolder,
     staging: Staging,
-    scope: Scope,
-    mut notify: impl FnMut(News),
+    scope: UploadScope,
+    mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
     let state = session.state().await?;
     let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);
     if let Err(error) = session.offline().reopen_cache() {
-        notify(News::Uncached(error.to_string()));
+        notify(MountEvent::Uncached(error.to_string()));
     }
-    let keeper = Keeper::start((session, &state), Settings::default(), place, staging, sender, &mut notify).await?;
+    let keeper =
+        StagingServer::start((session, &state), VolumeSettings::default(), place, staging, sender, &mut notify).await?;
     let uploaded = keeper.drain(scope, &mut events, &mut notify).await;
     keeper.finish(uploaded).await
 }
@@ -44,55 +45,55 @@ pub async fn upload(
 pub(crate) async fn upload_to_successor(
     old: &Session,
     new: &Session,
-    place: &Place,
+    place: &StagingFolder,
     staging: Staging,
-    request: Request,
-    mut notify: impl FnMut(News),
+    request: ControlRequest,
+    mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
     if !place.is_for(old.vault_id()) {
         return Err(MountError::Foreign(place.folder().into()));
     }
-    if let Some(remains) = place.remains() {
-        return Err(MountError::Told(remains, ExitCode::Damaged.number()));
+    if let Some(remains) = place.remains_warning() {
+        return Err(MountError::Remote(remains, ExitCode::Damaged.number()));
     }
     if let Err(error) = old.offline().reopen_cache() {
-        notify(News::Uncached(error.to_string()));
+        notify(MountEvent::Uncached(error.to_string()));
     }
-    let scope = if request == Request::AcceptLoss { Scope::AcceptLoss } else { Scope::All };
+    let scope = if request == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
     let takeover = Takeover::open(old, staging).await?;
     for event in takeover.commit(new, scope).await? {
-        notify(News::Event(event));
+        notify(MountEvent::Event(event));
     }
     place.discard(takeover.into_staging()?).await
 }
 
 /// Uploads every staging folder that no process holds, and removes the empty ones. Retries until all are done.
-pub(super) async fn upload_all(session: Session, news: mpsc::Sender<News>) {
+pub(super) async fn upload_all(session: Session, news: mpsc::Sender<MountEvent>) {
     let mut pause = MIN_RETRY_DELAY;
     loop {
         let notify = |event| match event {
-            News::Progress(_) => {}
-            News::Resumed(..) if pause > MIN_RETRY_DELAY => {}
+            MountEvent::Progress(_) => {}
+            MountEvent::Resumed(..) if pause > MIN_RETRY_DELAY => {}
             // The channel is only full if nobody reads the mount's output.
             event => _ = news.try_send(event),
         };
         let mut failures = Vec::new();
-        let places = Place::all(session.folder()).unwrap_or_else(|error| {
+        let places = StagingFolder::all(session.folder()).unwrap_or_else(|error| {
             failures.push(error);
             Vec::new()
         });
         for place in places {
-            let done = match place.claim(Request::Status, |_| {}).await {
-                Ok(Claim::Held(staging)) if staging.waiting().changes == 0 => {
-                    notify(News::Torn(place.clone(), staging.torn()));
+            let done = match place.claim(ControlRequest::Status, |_| {}).await {
+                Ok(Claim::Held(staging)) if staging.pending_changes().changes == 0 => {
+                    notify(MountEvent::Torn(place.clone(), staging.torn()));
                     // Keep the folder of a dead mount, because `potluck umount` looks for it.
                     let is_mounted = mount_table::all().iter().any(|mount| mount.path == place.mountpoint());
-                    if is_mounted || place.remains().is_some() {
+                    if is_mounted || place.remains_warning().is_some() {
                         continue;
                     }
                     place.discard(*staging).await
                 }
-                Ok(Claim::Held(staging)) => upload(&session, &place, *staging, Scope::All, notify).await,
+                Ok(Claim::Held(staging)) => upload(&session, &place, *staging, UploadScope::All, notify).await,
                 other => other.map(drop),
             };
             match done {
@@ -104,9 +105,9 @@ pub(super) async fn upload_all(session: Session, news: mpsc::Sender<News>) {
             return;
         }
         for error in &failures {
-            notify(News::Stuck(error.to_string()));
+            notify(MountEvent::Stuck(error.to_string()));
         }
-        session.cluster().pause(pause).await;
+        session.cluster().back_off(pause).await;
         pause = MAX_RETRY_DELAY.min(pause * 2);
     }
 }

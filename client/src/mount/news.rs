@@ -3,23 +3,23 @@
 use std::path::PathBuf;
 
 use potluck_engine::human;
-use potluck_engine::volume::Event;
-use potluck_engine::volume::staging::Waiting;
+use potluck_engine::volume::VolumeEvent;
+use potluck_engine::volume::staging::PendingChanges;
 
-use super::place::Place;
+use super::place::StagingFolder;
 
 /// The capacity of the channels that carry events.
 pub(super) const EVENTS_LIMIT: usize = 256;
 
 /// Something that the user should be told about a mount.
 #[derive(Debug)]
-pub enum News {
+pub enum MountEvent {
     /// A dead mount was found at the mountpoint, and has been removed.
     Cleared,
     /// An earlier mount at this path has left changes, which are now being uploaded.
-    Resumed(PathBuf, Waiting),
+    Resumed(PathBuf, PendingChanges),
     /// A staging folder has been opened. A crash had left this many incomplete bytes in its journal, usually 0.
-    Torn(Place, u64),
+    Torn(StagingFolder, u64),
     /// The changes of another mount cannot be uploaded yet, for this reason.
     Stuck(String),
     /// The read cache cannot be opened, for this reason. The mount works without it.
@@ -27,16 +27,16 @@ pub enum News {
     /// The mount is ready.
     Mounted,
     /// An event from the volume, about a file or an upload.
-    Event(Event),
+    Event(VolumeEvent),
     /// Unmounting must wait, because programs still use the mount.
     Busy,
     /// The folder is unmounted, and the final upload begins.
-    Ending(Waiting),
+    Ending(PendingChanges),
     /// The progress of an upload that the user is waiting for.
-    Progress(Waiting),
+    Progress(PendingChanges),
 }
 
 /// Describes the amount of pending changes: `3 changes (1.2 MB)`.
-pub(crate) fn amount(waiting: &Waiting) -> String {
+pub(crate) fn describe_amount(waiting: &PendingChanges) -> String {
     format!("{} ({})", human::count(waiting.changes, "change"), human::size(waiting.bytes))
 }

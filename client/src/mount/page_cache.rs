@@ -18,7 +18,7 @@ use std::{fs, io, thread};
 
 use fuser::{INodeNo, Notifier};
 
-use super::error::own_thread;
+use super::error::run_on_new_thread;
 
 /// The interval between two checks of the invalidating thread. It is short, because a process that is killed while that
 /// thread is blocked cannot exit until its FUSE connection is aborted, for example by `umount -f`.
@@ -50,7 +50,7 @@ impl PageCache {
             refuse();
         };
         // If no thread can be started, dropping the reply answers with `EIO`.
-        let _ = own_thread(discard).await;
+        let _ = run_on_new_thread(discard).await;
     }
 }
 

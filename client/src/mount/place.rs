@@ -22,8 +22,8 @@ use tokio::net::UnixListener;
 use tokio::time::{Instant, sleep};
 
 use super::anchor;
-use super::control::{self, Line, Reply, Report, Request, SOCKET};
-use super::error::{MountError, own_thread};
+use super::control::{self, ControlConnection, ControlReply, ControlRequest, SOCKET, StagingReport};
+use super::error::{MountError, run_on_new_thread};
 
 /// The file with the vault's ID, a newline, and the path of the mountpoint.
 const LABEL: &str = "mountpoint";
@@ -42,30 +42,30 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The staging folder of one mountpoint.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct StagingFolder {
     folder: PathBuf,
     mountpoint: PathBuf,
 }
 
 /// The result of a request to a staging folder.
-pub enum Claim {
+pub(crate) enum Claim {
     /// The process that holds the folder has executed the request. This is its last report.
-    Answered(Report),
+    Answered(StagingReport),
     /// No process held the folder, and the caller holds it now.
     Held(Box<Staging>),
 }
 
-impl Place {
+impl StagingFolder {
     /// Returns the staging folder for a resolved mountpoint. It need not exist.
     #[must_use]
-    pub fn of(vault: &VaultFolder, mountpoint: &Path) -> Self {
+    pub(crate) fn of(vault: &VaultFolder, mountpoint: &Path) -> Self {
         let hash = blake3::hash(mountpoint.as_os_str().as_bytes()).to_hex();
         Self { folder: vault.path().join(STAGING).join(&hash[..NAME_LEN]), mountpoint: mountpoint.into() }
     }
 
     /// Lists the existing staging folders, sorted by mountpoint.
-    pub fn all(vault: &VaultFolder) -> Result<Vec<Self>, MountError> {
-        let parent = anchor::present(vault.path())?;
+    pub(crate) fn all(vault: &VaultFolder) -> Result<Vec<Self>, MountError> {
+        let parent = anchor::staging_root(vault.path())?;
         let entries = match fs::read_dir(&parent).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             entries => entries.map_err(MountError::at(&parent))?,
@@ -83,29 +83,29 @@ impl Place {
 
     /// Returns the path of the staging folder.
     #[must_use]
-    pub fn folder(&self) -> &Path {
+    pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
     /// Returns the mountpoint or, if that is unknown, the path of the staging folder.
     #[must_use]
-    pub fn mountpoint(&self) -> &Path {
+    pub(crate) fn mountpoint(&self) -> &Path {
         &self.mountpoint
     }
 
     /// Whether the changes are for this vault. A folder without a label matches any vault.
     #[must_use]
-    pub fn is_for(&self, vault: VaultId) -> bool {
+    pub(crate) fn is_for(&self, vault: VaultId) -> bool {
         read_label(&self.folder).is_none_or(|(named, _)| named == vault)
     }
 
     /// Locks all stagings of a vault that is about to be deleted, as their changes would fill it again. Fails if one
     /// belongs to a running mount, or has the remains of a corrupt journal.
-    pub async fn take_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
+    pub(crate) async fn take_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
         let mut held = Vec::new();
         for place in Self::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
             let staging = place.take().await?;
-            if let Some(remains) = place.remains() {
+            if let Some(remains) = place.remains_warning() {
                 return Err(MountError::Remains(remains));
             }
             held.push((place, staging));
@@ -115,7 +115,7 @@ impl Place {
 
     /// Returns a warning if the folder has preserved segments of a corrupt journal. Only the user may remove them.
     #[must_use]
-    pub fn remains(&self) -> Option<String> {
+    pub(crate) fn remains_warning(&self) -> Option<String> {
         let mut entries = fs::read_dir(&self.folder).ok()?.flatten();
         entries.any(|entry| entry.file_name().as_bytes().ends_with(b".kept")).then(|| {
             format!(
@@ -126,48 +126,58 @@ impl Place {
     }
 
     /// Returns the state of the folder, including its pending changes.
-    pub async fn report(&self) -> Result<Report, MountError> {
-        Ok(match self.claim(Request::Status, |_| {}).await? {
+    pub(crate) async fn report(&self) -> Result<StagingReport, MountError> {
+        Ok(match self.claim(ControlRequest::Status, |_| {}).await? {
             Claim::Answered(report) => report,
-            Claim::Held(staging) => Report { waiting: staging.waiting(), torn: staging.torn(), ..Report::default() },
+            Claim::Held(staging) => {
+                StagingReport { waiting: staging.pending_changes(), torn: staging.torn(), ..StagingReport::default() }
+            }
         })
     }
 
     /// Sends a request to the process that holds the folder, and passes its reports to `watch`. If there is no such
     /// process, or if it dies meanwhile, this takes the lock instead.
-    pub async fn claim(&self, request: Request, mut watch: impl FnMut(&Report)) -> Result<Claim, MountError> {
+    pub(crate) async fn claim(
+        &self,
+        request: ControlRequest,
+        mut watch: impl FnMut(&StagingReport),
+    ) -> Result<Claim, MountError> {
         let mut deadline = None;
         loop {
             if let Some(report) = self.ask(request, &mut watch).await? {
                 return Ok(Claim::Answered(report));
             }
             let place = self.clone();
-            match own_thread(move || place.open()).await? {
+            match run_on_new_thread(move || place.open()).await? {
                 Err(MountError::Staging(StagingError::Busy(_))) => sleep(LOCK_POLL_INTERVAL).await,
                 opened => return opened.map(|staging| Claim::Held(Box::new(staging))),
             }
             if Instant::now() > *deadline.get_or_insert(Instant::now() + STARTUP_TIMEOUT) {
-                return Err(MountError::Silent(self.mountpoint.clone()));
+                return Err(MountError::Unresponsive(self.mountpoint.clone()));
             }
         }
     }
 
     /// Like [`Self::claim`], but returns `None` instead of taking the lock.
-    pub async fn ask(&self, request: Request, mut watch: impl FnMut(&Report)) -> Result<Option<Report>, MountError> {
-        let Ok(mut connection) = Line::dial(&self.folder).await else { return Ok(None) };
+    pub(crate) async fn ask(
+        &self,
+        request: ControlRequest,
+        mut watch: impl FnMut(&StagingReport),
+    ) -> Result<Option<StagingReport>, MountError> {
+        let Ok(mut connection) = ControlConnection::connect(&self.folder).await else { return Ok(None) };
         let call = async {
             connection.send(&request).await?;
             let mut last = None;
             loop {
                 match connection.receive().await? {
-                    Reply::Report(report) => watch(last.insert(report)),
-                    Reply::Done(done) => return io::Result::Ok(done.map(|()| last)),
+                    ControlReply::Report(report) => watch(last.insert(report)),
+                    ControlReply::Done(done) => return io::Result::Ok(done.map(|()| last)),
                 }
             }
         };
         match call.await {
-            Ok(done) => done.map_err(|(why, code)| MountError::Told(why, code)),
-            Err(error) if error.kind() == ErrorKind::TimedOut => Err(MountError::Silent(self.mountpoint.clone())),
+            Ok(done) => done.map_err(|(why, code)| MountError::Remote(why, code)),
+            Err(error) if error.kind() == ErrorKind::TimedOut => Err(MountError::Unresponsive(self.mountpoint.clone())),
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 Err(MountError::Io(self.folder.join(SOCKET), error))
             }
@@ -176,8 +186,8 @@ impl Place {
     }
 
     /// Takes the lock. A process that is only uploading the folder is asked to release it.
-    pub async fn take(&self) -> Result<Staging, MountError> {
-        match self.claim(Request::Yield, |_| {}).await? {
+    pub(crate) async fn take(&self) -> Result<Staging, MountError> {
+        match self.claim(ControlRequest::Yield, |_| {}).await? {
             Claim::Held(staging) => Ok(*staging),
             Claim::Answered(report) => Err(MountError::Served(self.mountpoint.clone(), report.pid.unwrap_or_default())),
         }
@@ -187,7 +197,7 @@ impl Place {
     pub(super) async fn take_over(&self, vault: VaultId) -> Result<Staging, MountError> {
         let staging = self.take().await?;
         // Only write the label if necessary, so that a full disk does not prevent mounting.
-        if read_label(&self.folder).is_none_or(|(named, _)| named != vault && staging.waiting().changes == 0) {
+        if read_label(&self.folder).is_none_or(|(named, _)| named != vault && staging.pending_changes().changes == 0) {
             let text = [format!("{vault}\n").as_bytes(), self.mountpoint.as_os_str().as_bytes()].concat();
             durable::replace(&self.folder.join(LABEL), &text).map_err(MountError::at(&self.folder))?;
         }
@@ -196,7 +206,7 @@ impl Place {
 
     fn open(&self) -> Result<Staging, MountError> {
         let vault = self.folder.ancestors().nth(2).unwrap_or(&self.folder);
-        let parent = anchor::present(vault)?;
+        let parent = anchor::staging_root(vault)?;
         let make = |folder: &Path| {
             if !folder.exists() {
                 durable::make_folder(folder)?;
@@ -206,7 +216,7 @@ impl Place {
             File::open(folder)
         };
         let parent_lock = make(&parent)
-            .and_then(|parent_lock| anchor::cast(vault).map(|()| parent_lock))
+            .and_then(|parent_lock| anchor::create_if_needed(vault).map(|()| parent_lock))
             .map_err(MountError::at(&parent))?;
         // The shared lock on the parent keeps `discard` from removing a folder that is about to be locked.
         if let Err(fs::TryLockError::WouldBlock) = parent_lock.try_lock_shared() {
@@ -222,7 +232,7 @@ impl Place {
     }
 
     /// Removes the folder with all its changes. `_held` proves that the caller holds its lock.
-    pub async fn discard(&self, _held: Staging) -> Result<(), MountError> {
+    pub(crate) async fn discard(&self, _held: Staging) -> Result<(), MountError> {
         let parent_lock = File::open(self.folder.with_file_name("")).map_err(MountError::at(&self.folder))?;
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while let Err(error) = parent_lock.try_lock() {

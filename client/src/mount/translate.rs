@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
-use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::entry::EntryKind;
 use potluck_engine::volume::VolumeError;
 use potluck_engine::volume::view::{NewTime, Stat, nanoseconds};
 
@@ -32,12 +32,12 @@ pub(super) fn errno(error: VolumeError) -> Errno {
     }
 }
 
-pub(super) fn file_type(kind: Kind) -> FileType {
+pub(super) fn file_type(kind: EntryKind) -> FileType {
     match kind {
-        Kind::Dir => FileType::Directory,
-        Kind::Symlink => FileType::Symlink,
-        Kind::Fifo => FileType::NamedPipe,
-        Kind::Socket => FileType::Socket,
+        EntryKind::Dir => FileType::Directory,
+        EntryKind::Symlink => FileType::Symlink,
+        EntryKind::Fifo => FileType::NamedPipe,
+        EntryKind::Socket => FileType::Socket,
         _ => FileType::RegularFile,
     }
 }

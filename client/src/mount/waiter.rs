@@ -17,27 +17,27 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The thread that has made a request.
 #[derive(Clone, Copy)]
-pub(super) struct Waiter {
+pub(super) struct CallingThread {
     /// The thread's ID; 0 for the kernel itself, and for a thread in a PID namespace that this process cannot see.
     thread: u32,
     /// A termination signal cancels the request even if the program has a handler for it.
     cancels_on_handled: bool,
 }
 
-impl From<&Request> for Waiter {
+impl From<&Request> for CallingThread {
     fn from(request: &Request) -> Self {
         Self { thread: request.pid(), cancels_on_handled: true }
     }
 }
 
-impl Waiter {
+impl CallingThread {
     /// A read may be filling a mapped page. Failing it would kill a program that intends to handle the signal.
     pub(super) fn of_read(request: &Request) -> Self {
         Self { cancels_on_handled: false, ..request.into() }
     }
 
     /// Runs `work`. Fails with `EINTR` after a termination signal, or with `EIO` before a suspend.
-    pub(super) async fn unless_stopped<T>(
+    pub(super) async fn run_cancellable<T>(
         self,
         suspend: &SuspendWatch,
         work: impl Future<Output = Result<T, VolumeError>>,
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn only_a_signal_to_stop_ends_a_wait() {
         let stops = |status| {
-            [true, false].map(|cancels_on_handled| Waiter { thread: 1, cancels_on_handled }.is_stopped(status))
+            [true, false].map(|cancels_on_handled| CallingThread { thread: 1, cancels_on_handled }.is_stopped(status))
         };
         assert_eq!(stops("SigPnd:\t0000000000000100\n"), [true, true], "SIGKILL");
         assert_eq!(stops("ShdPnd:\t0000000000000002\nSigCgt:\t0000000000000002\n"), [true, false], "a handled Ctrl-C");

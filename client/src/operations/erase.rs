@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use potluck_engine::erase::{ErasePreview, Erased, Erasure, OtherPlaces, Rewritten, exclusions};
+use potluck_engine::erase::{DuplicatePaths, ErasePreview, EraseResult, Erasure, RewrittenErasure, exclusions};
 use potluck_engine::human;
-use potluck_engine::local::copies::Copies;
+use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::Home;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
@@ -21,7 +21,7 @@ use potluck_proto::text::same_name;
 #[cfg(unix)]
 use crate::mount::erasing::{self as stagings, StagingsErased};
 use crate::os::names;
-use crate::system::MachineError;
+use crate::system::SystemError;
 use crate::system::agent_folder::AgentFolder;
 
 /// A placeholder for Windows, which has no mounts and therefore no stagings.
@@ -33,7 +33,7 @@ struct StagingsErased {
 }
 
 /// A planned erase of one path, with a preview of its effects.
-pub(crate) struct Erasing<'a> {
+pub(crate) struct EraseOperation<'a> {
     pub(crate) session: &'a Session,
     /// The absolute path, in the form in which snapshots store it.
     pub(crate) path: Vec<u8>,
@@ -42,10 +42,10 @@ pub(crate) struct Erasing<'a> {
     pub(crate) host: Option<String>,
     pub(crate) preview: ErasePreview,
     /// Other paths with the same contents, which stay in the backups.
-    pub(crate) other_places: OtherPlaces,
+    pub(crate) other_places: DuplicatePaths,
 }
 
-impl<'a> Erasing<'a> {
+impl<'a> EraseOperation<'a> {
     /// Finds out what erasing `path` would remove. Changes nothing.
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
         let erasure = Erasure::of(path, host.clone())?;
@@ -61,7 +61,7 @@ impl<'a> Erasing<'a> {
             preview
         };
         let other_places = if preview.is_empty() {
-            OtherPlaces::default()
+            DuplicatePaths::default()
         } else {
             Box::pin(erasure.other_places(&preview, session, &state)).await?
         };
@@ -69,7 +69,7 @@ impl<'a> Erasing<'a> {
     }
 
     fn describe_duplicates(&self) -> Vec<String> {
-        let OtherPlaces { paths, is_complete } = &self.other_places;
+        let DuplicatePaths { paths, is_complete } = &self.other_places;
         let mut sentences = Vec::new();
         for path in paths {
             sentences.push(format!("The same contents stay in the backups as {}.", human::name(path)));
@@ -81,7 +81,7 @@ impl<'a> Erasing<'a> {
     }
 
     /// Describes the files that stay because only another computer has backed them up.
-    pub(crate) fn name_kept_files(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn describe_kept_files(&self) -> impl Iterator<Item = String> {
         self.preview.kept_files.iter().map(|(host, files)| {
             let host = human::name(host.as_bytes());
             if *files == 0 {
@@ -93,8 +93,8 @@ impl<'a> Erasing<'a> {
     }
 
     /// Describes what `run` would do, for the user to confirm.
-    pub(crate) fn sentences(&self) -> anyhow::Result<Vec<String>> {
-        let ErasePreview { ids, hosts, emptied, companions, in_present_files, bytes, .. } = &self.preview;
+    pub(crate) fn describe(&self) -> anyhow::Result<Vec<String>> {
+        let ErasePreview { ids, hosts, emptied, companions, in_live_files, bytes, .. } = &self.preview;
         let name = human::name(&self.path);
         let mut all = Vec::from_iter(self.preview.span_ms().map(|span| {
             let [first, last] = span.map(human::date);
@@ -105,14 +105,14 @@ impl<'a> Erasing<'a> {
         for alias in self.preview.paths.iter().filter(|path| **path != self.path) {
             all.push(format!("That includes {}, to which a link above it leads.", human::name(alias)));
         }
-        all.extend(self.name_kept_files());
+        all.extend(self.describe_kept_files());
         if *emptied > 0 {
             all.push(format!("Backups of nothing else are deleted: {emptied} of them."));
         }
         if !companions.is_empty() {
             all.push("It is a database, so its logs go with it.".into());
         }
-        if *in_present_files {
+        if *in_live_files {
             all.push(format!("{name} also goes out of the vault's present files."));
         }
         for copy in &self.preview.conflict_copies {
@@ -139,7 +139,7 @@ impl<'a> Erasing<'a> {
         now: bool,
         progress: &Arc<Progress>,
         observer: &dyn Observer,
-    ) -> anyhow::Result<(Erased, Vec<Message>)> {
+    ) -> anyhow::Result<(EraseResult, Vec<Message>)> {
         let vault = self.session.folder();
         self.session.may_remove()?;
         if let Some(recovery) = Recovery::unfinished(vault) {
@@ -160,7 +160,7 @@ impl<'a> Erasing<'a> {
         let edited = self.edited_profile()?;
         if let Some(profile) = &edited {
             // Record the path as the backups have it, so that a later undo of the erase can be recognized.
-            exclusions::leave_out(self.session, self.preview.paths.last().unwrap_or(&self.path), profile)?;
+            exclusions::exclude_erased(self.session, self.preview.paths.last().unwrap_or(&self.path), profile)?;
         }
         let is_left_out = edited.is_some();
         let erased = async {
@@ -175,13 +175,13 @@ impl<'a> Erasing<'a> {
         }))?;
         if is_left_out {
             // Back up now, because a recovery takes the list of folders from the last backup.
-            AgentFolder::of(home).request(vault)?;
+            AgentFolder::of(home).request_backup(vault)?;
         }
         let messages = self.describe_outcome(&erased, stagings, is_left_out);
         Ok((erased, messages))
     }
 
-    fn describe_outcome(&self, erased: &Erased, stagings: StagingsErased, is_left_out: bool) -> Vec<Message> {
+    fn describe_outcome(&self, erased: &EraseResult, stagings: StagingsErased, is_left_out: bool) -> Vec<Message> {
         let whose = self.host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
         let name = human::name(&self.path);
         let is_complete = self.preview.kept_files.is_empty();
@@ -193,7 +193,7 @@ impl<'a> Erasing<'a> {
         } else {
             Message::plain(format!("{name} is removed from the backups, except for what only other computers had."))
         }];
-        messages.extend(self.name_kept_files().map(Message::plain));
+        messages.extend(self.describe_kept_files().map(Message::plain));
         messages.extend(self.describe_duplicates().into_iter().map(Message::plain));
 
         // The search for identical files did not cover what the mounts have uploaded since the plan was made.
@@ -203,7 +203,7 @@ impl<'a> Erasing<'a> {
             && self.other_places.is_complete
             && self.other_places.paths.is_empty();
         if is_unique {
-            messages.push(Message::folded("No other file in your backups has just the same contents."));
+            messages.push(Message::details_only("No other file in your backups has just the same contents."));
         }
         if is_left_out {
             messages.push(Message::plain(EXCLUDED_NOTE));
@@ -217,8 +217,8 @@ impl<'a> Erasing<'a> {
             None if is_unique => "Its room is free, apart from pieces that it has shared with other files.".into(),
             None => "Only the room that no other file or backup needs is free.".into(),
         }));
-        messages.push(Message::folded(TRASH_NOTE));
-        if !Copies::of(self.session.folder()).all.is_empty() {
+        messages.push(Message::details_only(TRASH_NOTE));
+        if !RegisteredCopies::of(self.session.folder()).all.is_empty() {
             messages.push(Message::plain(COPIES_NOTE));
         }
         if erased.blocks_left > 0 {
@@ -229,7 +229,7 @@ impl<'a> Erasing<'a> {
     }
 
     /// Removes the path from the vault and then from the stagings, whose uploads are paused in between.
-    async fn rewrite(&self, observer: &dyn Observer) -> anyhow::Result<(Rewritten, StagingsErased)> {
+    async fn rewrite(&self, observer: &dyn Observer) -> anyhow::Result<(RewrittenErasure, StagingsErased)> {
         #[cfg(unix)]
         if self.preview.concerns_mounts()
             && let Some(path) = self.erasure.live_path()
@@ -270,7 +270,7 @@ impl<'a> Erasing<'a> {
         }
         let refusal =
             "that is all that this computer backs up, so nothing was erased. Choose another folder to keep first";
-        ensure!(!had_folders || !profile.paths("paths")?.is_empty(), MachineError::Refused(Message::plain(refusal)));
+        ensure!(!had_folders || !profile.paths("paths")?.is_empty(), SystemError::Refused(Message::plain(refusal)));
         Ok(Some(profile))
     }
 }

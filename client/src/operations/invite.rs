@@ -1,17 +1,17 @@
 //! Creates, lists and cancels invites, for `potluck invite` and the web UI. One token admits both a node and a vault.
 
 use potluck_node::admin;
-use potluck_node::admin::{About, InviteTerms, Invited, JoinForecast, OpenInvite, Reply, Request};
+use potluck_node::admin::{CreatedInvite, InviteTerms, JoinForecast, NodeInfo, OpenInvite, Reply, Request};
 use potluck_proto::id::NodeId;
 use potluck_proto::text::{bare, same_name};
 
-use crate::system::MachineError;
-use crate::system::node::{OwnNode, unexpected};
+use crate::system::SystemError;
+use crate::system::node::{LocalNode, unexpected_reply};
 
 /// Issues invites through the local node, which must be running.
 pub(crate) struct Inviter<'a> {
-    node: &'a OwnNode<'a>,
-    about: About,
+    node: &'a LocalNode<'a>,
+    about: NodeInfo,
 }
 
 /// A member node that is currently offline.
@@ -21,16 +21,16 @@ pub(crate) struct OfflineNode {
 }
 
 impl<'a> Inviter<'a> {
-    pub(crate) fn of(node: &'a OwnNode<'a>) -> Result<Self, MachineError> {
+    pub(crate) fn of(node: &'a LocalNode<'a>) -> Result<Self, SystemError> {
         Ok(Self { node, about: node.running()? })
     }
 
     /// Returns the existing member with this name, if any. An invite under that name adds to that member's nodes and
     /// share.
     pub(crate) fn member_named(&self, name: &str) -> Option<String> {
-        let table = self.about.known_members()?;
+        let table = self.about.member_table()?;
         let zone = table.admin_records().zone_of(bare(name));
-        let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| !table.vault_states().ends(vault));
+        let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| !table.vault_states().has_ended(vault));
         let mut own_vaults =
             vaults.filter(|vault| table.admin_records().owner(vault).is_some_and(|owner| same_name(&owner.zone, zone)));
         let has_node = || table.members().any(|record| record.cert.zone() == zone);
@@ -42,7 +42,7 @@ impl<'a> Inviter<'a> {
 
     /// Returns the offline nodes that have this name, or whose owner has it. The invite may be meant to replace one.
     pub(crate) fn offline_nodes_named(&self, name: &str) -> Vec<OfflineNode> {
-        let Some(table) = self.about.known_members() else { return Vec::new() };
+        let Some(table) = self.about.member_table() else { return Vec::new() };
         let mut labels = table.names().labels();
         labels.retain(|node, _| {
             let mut names =
@@ -53,27 +53,27 @@ impl<'a> Inviter<'a> {
     }
 
     /// Finds a node by its name or by a prefix of its id.
-    pub(crate) fn find(&self, typed: &str) -> Result<NodeId, MachineError> {
-        let table = self.about.known_members().ok_or(MachineError::NoNode)?;
-        admin::find_machine(&table, typed).map_err(MachineError::Process)
+    pub(crate) fn find(&self, typed: &str) -> Result<NodeId, SystemError> {
+        let table = self.about.member_table().ok_or(SystemError::NoNode)?;
+        admin::find_node(&table, typed).map_err(SystemError::Process)
     }
 
     /// Returns how the cluster would change if a node joined on these terms.
-    pub(crate) fn preview(&self, terms: &InviteTerms) -> Result<JoinForecast, MachineError> {
-        let request = Request::ForeseeJoin { name: terms.name.clone(), replaces: terms.replaces };
-        let Reply::JoinForeseen(forecast) = self.node.call(&request)? else { return unexpected() };
+    pub(crate) fn preview(&self, terms: &InviteTerms) -> Result<JoinForecast, SystemError> {
+        let request = Request::PreviewJoin { name: terms.name.clone(), replaces: terms.replaces };
+        let Reply::JoinPreview(forecast) = self.node.call(&request)? else { return unexpected_reply() };
         Ok(forecast)
     }
 
     /// Creates the invite.
-    pub(crate) fn apply(&self, terms: &InviteTerms) -> Result<Invited, MachineError> {
+    pub(crate) fn apply(&self, terms: &InviteTerms) -> Result<CreatedInvite, SystemError> {
         self.node.invite(terms.clone())
     }
 
     /// Returns the unused invites. If `cancel` holds a name or an id, cancels the matching invites and returns only
     /// those.
-    pub(crate) fn open(&self, cancel: Option<String>) -> Result<Vec<OpenInvite>, MachineError> {
-        let Reply::Invites(open) = self.node.call(&Request::Invites { cancel })? else { return unexpected() };
+    pub(crate) fn pending_invites(&self, cancel: Option<String>) -> Result<Vec<OpenInvite>, SystemError> {
+        let Reply::Invites(open) = self.node.call(&Request::Invites { cancel })? else { return unexpected_reply() };
         Ok(open)
     }
 }

@@ -10,33 +10,33 @@ use std::process::Stdio;
 use potluck_engine::ExitCode;
 use potluck_engine::cluster::Members;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::local::lineage::Lineage;
+use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::session::{Session, SessionError};
-use potluck_node::admin::{About, Reply, Request};
-use potluck_proto::club::Consequences;
+use potluck_node::admin::{NodeInfo, Reply, Request};
+use potluck_proto::club::ChangePreview;
 use serde::Serialize;
 
 use crate::system::agent::LocalAgent;
-use crate::system::error::{MachineError, Obstacle};
+use crate::system::error::{LeaveObstacle, SystemError};
 use crate::system::host::{HostContext, Passphrase, RevocationCause, SetupEvent, refuse_sudo};
 use crate::system::nightly::NightlyBackup;
-use crate::system::node::{OwnNode, unexpected};
+use crate::system::node::{LocalNode, unexpected_reply};
 use crate::system::revocation_queue::RevocationQueue;
 
 /// The state of this computer before it leaves.
-pub(crate) struct Leave<'a> {
+pub(crate) struct LeaveOperation<'a> {
     host: HostContext<'a>,
-    pub(crate) node: OwnNode<'a>,
-    pub(crate) about: Option<About>,
+    pub(crate) node: LocalNode<'a>,
+    pub(crate) about: Option<NodeInfo>,
     /// The local vaults that belong to the node's cluster. Without a node, this is the selected vault, if any.
     pub(crate) vaults: Vec<VaultFolder>,
 }
 
 /// A leave that has passed its checks.
 pub(crate) struct CheckedLeave<'a> {
-    leave: &'a Leave<'a>,
+    leave: &'a LeaveOperation<'a>,
     empties: bool,
-    pub(crate) consequences: Option<Consequences>,
+    pub(crate) consequences: Option<ChangePreview>,
 }
 
 /// What to do with staged changes that stopped mounts have not uploaded.
@@ -64,75 +64,76 @@ pub(crate) struct LeaveOutcome {
     pub(crate) vault_ended: bool,
 }
 
-impl<'a> Leave<'a> {
+impl<'a> LeaveOperation<'a> {
     /// Finds the node and the vaults that a join has set up, or the node in `data`. Changes nothing.
-    pub(crate) fn survey(host: HostContext<'a>, data: Option<PathBuf>) -> Result<Self, MachineError> {
+    pub(crate) fn survey(host: HostContext<'a>, data: Option<PathBuf>) -> Result<Self, SystemError> {
         refuse_sudo()?;
-        let node = OwnNode::find(host, data)?;
+        let node = LocalNode::find(host, data)?;
         let about = if node.is_explicit { node.about()? } else { None };
         let vaults = vaults(host, about.as_ref())?;
         if about.is_none() && vaults.is_empty() && !node.is_set_up() {
-            return Err(MachineError::NothingSetUp);
+            return Err(SystemError::NothingSetUp);
         }
         Ok(Self { host, node, about, vaults })
     }
 
     /// Cancels an unfinished leave. Returns whether the node was leaving.
-    pub(crate) fn cancel(&self) -> Result<bool, MachineError> {
-        let about = self.about.as_ref().ok_or(MachineError::NoNode)?;
-        self.node.call(&Request::Stay)?;
-        Ok(about.leaves)
+    pub(crate) fn cancel(&self) -> Result<bool, SystemError> {
+        let about = self.about.as_ref().ok_or(SystemError::NoNode)?;
+        self.node.call(&Request::CancelLeave)?;
+        Ok(about.is_leaving_or_left)
     }
 
     /// Fails unless the selected vault belongs to the node's cluster, which is required for deleting it in this leave.
-    pub(crate) fn may_end_vault(&self) -> Result<(), MachineError> {
+    pub(crate) fn check_vault_may_end(&self) -> Result<(), SystemError> {
         let is_in_cluster = self.host.folder().is_ok_and(|vault| self.vaults.contains(&vault));
-        if is_in_cluster { Ok(()) } else { Err(MachineError::NoVaultChosen) }
+        if is_in_cluster { Ok(()) } else { Err(SystemError::NoVaultChosen) }
     }
 
     /// Fails unless the node can be drained completely, because a stalled leave reduces the redundancy of other
     /// members' data. With `force`, the check is skipped and the node will only be stopped.
-    pub(crate) fn check(&self, force: bool) -> Result<CheckedLeave<'_>, MachineError> {
-        let is_among_others = |about: &&About| !about.leaves && about.members.is_some_and(|(_, all)| all > 1);
-        let preview = self.about.as_ref().filter(is_among_others).and_then(|_| self.node.foresee(0));
+    pub(crate) fn check(&self, force: bool) -> Result<CheckedLeave<'_>, SystemError> {
+        let is_among_others =
+            |about: &&NodeInfo| !about.is_leaving_or_left && about.members.is_some_and(|(_, all)| all > 1);
+        let preview = self.about.as_ref().filter(is_among_others).and_then(|_| self.node.preview_capacity(0));
         if let Some(consequences) = &preview {
-            self.host.listener.report(SetupEvent::Foreseen(format!("Without this machine:\n{consequences}")));
+            self.host.listener.report(SetupEvent::Preview(format!("Without this machine:\n{consequences}")));
         }
 
         let about_to_drain = if force { None } else { self.about.as_ref() };
         if let Some(about) = about_to_drain {
             if let Some(obstacle) = self.obstacle(about) {
-                return Err(MachineError::CannotLeave(obstacle));
+                return Err(SystemError::CannotLeave(obstacle));
             }
             if preview.as_ref().is_some_and(|consequences| consequences.loses_way_in) {
-                return Err(MachineError::CannotLeave(Obstacle::OnlyWayIn));
+                return Err(SystemError::CannotLeave(LeaveObstacle::OnlyReachableNode));
             }
         }
         Ok(CheckedLeave { leave: self, empties: about_to_drain.is_some(), consequences: preview })
     }
 
     /// Returns the reason why the node cannot be drained now, if there is one.
-    fn obstacle(&self, about: &About) -> Option<Obstacle> {
+    fn obstacle(&self, about: &NodeInfo) -> Option<LeaveObstacle> {
         Some(match about.members {
-            _ if about.leaves => return None,
-            None => Obstacle::Stopped,
-            Some((_, ..=1)) => Obstacle::Alone,
-            Some((1, _)) => Obstacle::CutOff,
+            _ if about.is_leaving_or_left => return None,
+            None => LeaveObstacle::Stopped,
+            Some((_, ..=1)) => LeaveObstacle::Alone,
+            Some((1, _)) => LeaveObstacle::Isolated,
             Some((up, all)) => {
-                let why = match self.node.call(&Request::WeighLeave) {
+                let why = match self.node.call(&Request::CheckLeave) {
                     Ok(Reply::Obstacle(why)) => why?,
                     // If the dry run gives no answer, refuse instead of guessing.
-                    other => other.and_then(|_| unexpected::<()>()).err()?.to_string(),
+                    other => other.and_then(|_| unexpected_reply::<()>()).err()?.to_string(),
                 };
-                Obstacle::Needed { why, up, all }
+                LeaveObstacle::Needed { why, up, all }
             }
         })
     }
 
     /// Returns the best bootstrap addresses of the remaining nodes, for the recovery sheet. Any one may be offline.
-    pub(crate) fn other_members(&self) -> Option<Vec<String>> {
+    pub(crate) fn remaining_addresses(&self) -> Option<Vec<String>> {
         let about = self.about.as_ref()?;
-        let addresses = about.known_members()?.routes().doors(None, |node| node.to_string() != about.node);
+        let addresses = about.member_table()?.routes().bootstrap_addresses(None, |node| node.to_string() != about.node);
         (!addresses.is_empty()).then(|| addresses.iter().map(|(_, address)| address.to_string()).collect())
     }
 }
@@ -150,7 +151,7 @@ impl CheckedLeave<'_> {
     ///
     /// After a leave nothing uploads staged changes, and the user may delete their folder. `settle_mounts` must
     /// therefore succeed for each vault before the first change, and again at the end, which may be days later.
-    pub(crate) async fn run<E: From<MachineError>>(
+    pub(crate) async fn run<E: From<SystemError>>(
         self,
         ending: Option<Session>,
         delete: impl AsyncFnOnce(Session) -> Result<ExitCode, E>,
@@ -158,7 +159,7 @@ impl CheckedLeave<'_> {
         ask: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
     ) -> Result<LeaveOutcome, E> {
-        let Leave { host, node, about, vaults } = self.leave;
+        let LeaveOperation { host, node, about, vaults } = self.leave;
         let vault_ended = ending.is_some();
         let ended_vault = ending.as_ref().map(|session| session.folder().clone());
         let mut nightlies = Vec::new();
@@ -170,13 +171,13 @@ impl CheckedLeave<'_> {
                 && self.empties
                 && let Some(obstacle) = about.as_ref().and_then(|about| self.leave.obstacle(about))
             {
-                return Err(MachineError::CannotLeave(obstacle).into());
+                return Err(SystemError::CannotLeave(obstacle).into());
             }
             // Deleting a vault revokes all its devices.
             let nightly = NightlyBackup::of(vault)?;
             let needs_passphrase = !is_ended
                 && nightly.has_device_to_revoke()
-                && vault.needs_passphrase().map_err(MachineError::from)? == Some(true);
+                && vault.needs_passphrase().map_err(SystemError::from)? == Some(true);
             nightlies.push((nightly, if needs_passphrase { ask(vault)? } else { None }));
         }
 
@@ -184,21 +185,21 @@ impl CheckedLeave<'_> {
         let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
         for (vault, (nightly, _)) in vaults.iter().zip(&nightlies) {
             // Save the member table, because the vault may have no other address than this node's.
-            vault.add_members(&members).map_err(MachineError::from)?;
+            vault.add_members(&members).map_err(SystemError::from)?;
             nightly.remove(*host)?;
-            Lineage::part_with_key(vault).map_err(MachineError::from)?;
+            ComputerLineage::reset_for_new_key(vault).map_err(SystemError::from)?;
         }
         if let Some(session) = ending {
             let revocations = RevocationQueue::of(session.folder());
             let code = delete(session).await?;
             revocations.clear()?;
             if code != ExitCode::Success {
-                return Err(MachineError::VaultRemains.into());
+                return Err(SystemError::VaultRemains.into());
             }
         }
 
         if self.empties && about.as_ref().is_some_and(|about| about.members.is_some()) {
-            node.empty(progress)?;
+            node.drain(progress)?;
         }
         // Revoking writes to the vault. Before the drain, those stripes might be too wide for the node to leave.
         for (nightly, passphrase) in &nightlies {
@@ -207,7 +208,7 @@ impl CheckedLeave<'_> {
         for vault in vaults.iter().filter(|vault| ended_vault.as_ref() != Some(*vault)) {
             settle_mounts(vault, StagedChanges::Upload).await?;
         }
-        let erased = self.empties && !about.as_ref().is_some_and(|about| about.governs);
+        let erased = self.empties && !about.as_ref().is_some_and(|about| about.has_cluster_key);
         if node.is_set_up() {
             node.remove(erased)?;
         }
@@ -216,7 +217,7 @@ impl CheckedLeave<'_> {
 }
 
 /// Returns the local vaults in the cluster of the node, or only the selected vault if there is no node.
-fn vaults(host: HostContext<'_>, about: Option<&About>) -> Result<Vec<VaultFolder>, SessionError> {
+fn vaults(host: HostContext<'_>, about: Option<&NodeInfo>) -> Result<Vec<VaultFolder>, SessionError> {
     // A vault that was named explicitly must exist, so that a typo is reported.
     let chosen = if host.vault.is_some() { Some(host.folder()?) } else { host.folder().ok() };
     let Some(about) = about else { return Ok(chosen.into_iter().collect()) };

@@ -21,7 +21,7 @@ use crate::system::now_ms;
 /// What the nightly backup covers. Paths are in the form in which snapshots store them.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Selection {
+pub(crate) struct BackupSelection {
     folders: Vec<String>,
     /// Excluded paths below `folders`.
     skipped: Vec<String>,
@@ -34,20 +34,20 @@ pub(crate) struct Selection {
 }
 
 /// Converts an absolute path from the web UI, which uses the snapshot form of paths, to a local path.
-pub(crate) fn on_disk(path: &Path) -> Option<PathBuf> {
+pub(crate) fn to_local_path(path: &Path) -> Option<PathBuf> {
     names::local(names::stored(path).strip_prefix(b"/")?)
 }
 
 fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
-    paths.iter().map(|path| on_disk(path.as_ref()).unwrap_or_else(|| path.into())).collect()
+    paths.iter().map(|path| to_local_path(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
 /// Closes a gap in the nightly backup: adds `path` if it was excluded, and otherwise the targets of the symlinks at or
 /// below it. Returns the added paths.
-pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn add_link_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
-    let path = on_disk(path).unwrap_or_else(|| path.into());
+    let path = to_local_path(path).unwrap_or_else(|| path.into());
     if exclusions::end_for(vault, &path)? {
         return Ok(vec![path]);
     }
@@ -56,7 +56,7 @@ pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<V
     let targets = if is_omitted || source.omitted_mounts().contains(&path.as_path()) {
         BTreeSet::from([path.clone()])
     } else {
-        source.links_out(&path, usize::MAX).into_iter().map(|(_, target)| target).collect()
+        source.outward_links(&path, usize::MAX).into_iter().map(|(_, target)| target).collect()
     };
     ensure!(
         !targets.is_empty(),
@@ -66,12 +66,12 @@ pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<V
         ))
     );
     let targets = Vec::from_iter(targets);
-    keep_folders(vault, &targets).map(|()| targets)
+    add_folders(vault, &targets).map(|()| targets)
 }
 
 /// Adds `folders`, which must exist, to the nightly backup.
-pub(crate) fn keep_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::Result<()> {
-    let mut selection = Selection::read(vault)?;
+pub(crate) fn add_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::Result<()> {
+    let mut selection = BackupSelection::read(vault)?;
     for folder in folders {
         let name = as_stored(folder).to_str().map(String::from);
         let name = name.with_context(|| format!("the name {} is not UTF-8", potluck_engine::human::path(folder)))?;
@@ -82,7 +82,7 @@ pub(crate) fn keep_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::
     selection.write(vault)
 }
 
-impl Selection {
+impl BackupSelection {
     /// Reads the selection from the vault's nightly profile.
     pub(crate) fn read(vault: &VaultFolder) -> anyhow::Result<Self> {
         let profile = Profile::nightly(vault)?;
@@ -107,7 +107,7 @@ impl Selection {
         let added = Vec::from_iter(self.folders.iter().filter(|folder| !old.folders.contains(folder)).cloned());
         for folder in &added {
             ensure!(
-                on_disk(folder.as_ref()).is_some_and(|folder| folder.exists()),
+                to_local_path(folder.as_ref()).is_some_and(|folder| folder.exists()),
                 Message::plain(format!("there is no folder {}", potluck_engine::human::name(folder.as_bytes())))
             );
         }
@@ -115,12 +115,12 @@ impl Selection {
 
         let mut profile = Profile::nightly(vault)?;
         if !profile.backup()?.has_files() {
-            profile.point_at(&unattended(vault)?)?;
+            profile.use_device(&unattended(vault)?)?;
         }
         profile.set_paths("paths", &all_on_disk(&self.folders))?;
         ensure!(profile.backup()?.has_files(), Message::plain("tick at least one folder"));
         profile.set_paths("exclude-path", &all_on_disk(&self.skipped))?;
-        profile.leave_out(&[os::caches(), vec![vault.path().with_file_name("")]].concat(), &all_on_disk(&added))?;
+        profile.exclude(&[os::caches(), vec![vault.path().with_file_name("")]].concat(), &all_on_disk(&added))?;
         profile.set_list("exclude", self.patterns)?;
         if let Some(kinds) = self.kinds {
             profile.set_list("exclude-kind", kinds)?;

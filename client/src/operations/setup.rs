@@ -20,60 +20,60 @@ mod succession;
 use std::path::PathBuf;
 
 use potluck_engine::cluster::address::NodeAddress;
-use potluck_engine::local::choices::Choices;
+use potluck_engine::local::choices::UserChoices;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Session, SessionError, setup};
-use potluck_engine::tasks::theft::LockedOut;
+use potluck_engine::tasks::theft::LockOutReport;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};
-use potluck_node::admin::{About, Setting};
+use potluck_node::admin::{NodeInfo, Setting};
 use potluck_proto::human::ByteSize;
-use potluck_proto::invite::{Invitation, Opens, ShortToken};
+use potluck_proto::invite::{Invitation, ShortToken, TokenScope};
 use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
-use potluck_proto::notice::Targets;
+use potluck_proto::notice::NotificationTargets;
 use potluck_proto::text::{bare, same_name};
 use zeroize::Zeroizing;
 
 use self::folders::FolderChoice;
-use self::lost_computer::Found;
-pub(crate) use self::lost_computer::{named_computer, which_computer};
+use self::lost_computer::FoundVault;
+pub(crate) use self::lost_computer::{ambiguous_computer_error, find_computer};
 pub(crate) use self::printed_paper::{PaperBlock, PrintedPaper};
 pub(crate) use self::prompter::{
     BackupSummary, ComputerSummary, FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion,
-    ModeAnswer, ModeChoice, Plan, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, SpaceOffers,
-    TextQuestion, YesNoQuestion, ask_until_valid,
+    ModeAnswer, ModeChoice, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, RecoveryPreview, SharedDiskAnswer,
+    SpaceOffers, TextQuestion, YesNoQuestion, ask_until_valid,
 };
-use self::prompter::{Wizard, refuse};
+use self::prompter::{Wizard, reject};
 pub(crate) use self::reachability::{
     DHT_TERMS, could_add_second_entry, has_external_address, lan_address, parse_external_address,
 };
 pub(crate) use self::recovery_plan::as_of;
 use self::succession::Succession;
-pub(crate) use self::succession::cluster_key;
+pub(crate) use self::succession::parse_cluster_key;
 use super::governance::ClusterAdmin;
 use crate::system::agent_folder::AgentFolder;
-use crate::system::error::{MachineError, step};
+use crate::system::error::{SystemError, step};
 use crate::system::host::{HostContext, SetupEvent};
-use crate::system::join::{Admission, Join, JoinOptions, Joined, Locking, PassphraseUse};
+use crate::system::join::{Admission, Join, JoinOptions, JoinOutcome, Locking, PassphraseUse};
 
 /// The kind of setup to run.
 pub(crate) enum SetupMode {
     /// Continue with the existing setup. If there is none, ask the user.
-    Unsaid,
+    Auto,
     /// Ask the user, even if an earlier run has done part of a setup.
-    Asked,
+    Ask,
     /// Found a new cluster.
-    Found,
+    FoundCluster,
     /// Join a cluster with an invite.
     Invited(ShortToken),
     /// Add a computer to an existing vault, with a code from another computer or else with the recovery phrase.
-    Another(Option<DeviceCode>),
+    AddComputer(Option<DeviceCode>),
     /// Take over from a lost computer.
-    Lost,
+    RecoverLost,
     /// Take over from a computer that still works.
-    Replaces,
+    ReplaceOld,
     /// Give this computer a new device key, because its key is shared with another computer or was retired.
     NewKey,
 }
@@ -94,7 +94,7 @@ pub(crate) struct SetupOptions {
     /// Folders on additional disks for the node's shards.
     pub(crate) disks: Vec<PathBuf>,
     /// Whether the existing shards also move to `disks`.
-    pub(crate) moves: bool,
+    pub(crate) moves_shards: bool,
     /// The folders of the nightly backup.
     pub(crate) folders: Option<Vec<PathBuf>>,
     /// The hour and minute of the nightly backup.
@@ -102,7 +102,7 @@ pub(crate) struct SetupOptions {
     /// Settings of the node.
     pub(crate) settings: Vec<(Setting, String)>,
     /// The files that hold the recovery sheet and the passphrase. They are excluded from the backup.
-    pub(crate) secrets: Vec<PathBuf>,
+    pub(crate) secret_files: Vec<PathBuf>,
     /// The node's data directory.
     pub(crate) data: Option<PathBuf>,
     pub(crate) no_service: bool,
@@ -111,10 +111,10 @@ pub(crate) struct SetupOptions {
     /// Whether a search for the cluster may contact the public DHT. Default: only if the user agrees when asked.
     pub(crate) searches_dht: Option<bool>,
     /// Whether the prompter can supply the recovery phrase without asking.
-    pub(crate) has_words: bool,
+    pub(crate) has_phrase: bool,
     /// Whether the prompter writes a new vault's recovery sheet to a file.
     pub(crate) writes_sheet: bool,
-    pub(crate) loss: RecoveryOptions,
+    pub(crate) recovery: RecoveryOptions,
     /// The words of the cluster key. With them, a member who has had a node can add another without an invite.
     pub(crate) cluster_key: Option<Zeroizing<String>>,
 }
@@ -139,26 +139,26 @@ pub(crate) struct RecoveryOptions {
 pub(crate) struct SetupOutcome<'a> {
     pub(crate) join: Join<'a>,
     pub(crate) join_options: JoinOptions,
-    pub(crate) joined: Joined,
+    pub(crate) joined: JoinOutcome,
     /// Whether the agent is restoring a lost computer's files.
     pub(crate) recovers: bool,
     /// When the setup began. The agent may have finished a recovery since then.
     pub(crate) began_ms: u64,
     /// What was done to lock a thief out.
-    pub(crate) locked_out: Option<LockedOut>,
+    pub(crate) locked_out: Option<LockOutReport>,
 }
 
 impl SetupMode {
     /// Returns the mode that an invite token or a device code calls for.
-    pub(crate) fn of_token(text: &str) -> Result<Self, MachineError> {
+    pub(crate) fn of_token(text: &str) -> Result<Self, SystemError> {
         let short = text.parse::<ShortToken>().map(Invitation::Short);
         match (text.parse::<DeviceToken>(), short.or_else(|_| text.parse())) {
-            (Ok(long), _) => Ok(Self::Another(Some(DeviceCode::Long(long.into())))),
-            (_, Ok(Invitation::Short(short))) if short.opens == Opens::Device => {
-                Ok(Self::Another(Some(DeviceCode::Short(short))))
+            (Ok(long), _) => Ok(Self::AddComputer(Some(DeviceCode::Long(long.into())))),
+            (_, Ok(Invitation::Short(short))) if short.scope == TokenScope::Device => {
+                Ok(Self::AddComputer(Some(DeviceCode::Short(short))))
             }
             (_, Ok(Invitation::Short(short))) => Ok(Self::Invited(short)),
-            (_, Ok(Invitation::Single(_))) => Err(MachineError::Garbled(Message::new(
+            (_, Ok(Invitation::Single(_))) => Err(SystemError::Unparsable(Message::new(
                 "This invitation is of a kind that only a terminal takes. Ask your friend for one from the page.",
                 "this token admits only a node ('potluck node join') or only a vault ('potluck vault create'): for \
                  both, ask for one from 'potluck invite'",
@@ -169,8 +169,8 @@ impl SetupMode {
     }
 }
 
-fn unreadable_token(what: &str, why: String) -> MachineError {
-    MachineError::Garbled(Message::new(
+fn unreadable_token(what: &str, why: String) -> SystemError {
+    SystemError::Unparsable(Message::new(
         format!("That is not one whole {what}. Copy it again, and paste all of it."),
         why,
     ))
@@ -194,8 +194,8 @@ impl ClusterPreview {
         Ok(Self { table, zone: shown.zone, quota: shown.quota })
     }
 
-    fn of_node(about: &About) -> Option<Self> {
-        let table = about.known_members()?;
+    fn of_node(about: &NodeInfo) -> Option<Self> {
+        let table = about.member_table()?;
         let zone = table.record(&about.node.parse().ok()?)?.cert.zone().into();
         Some(Self { table, zone, quota: 0 })
     }
@@ -203,7 +203,7 @@ impl ClusterPreview {
     /// Returns whether the invited member already has a vault.
     fn has_backups(&self) -> bool {
         let vaults =
-            self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.vault_states().ends(vault));
+            self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.vault_states().has_ended(vault));
         vaults
             .filter_map(|vault| self.table.admin_records().owner(&vault))
             .any(|owner| same_name(&owner.zone, &self.zone))
@@ -221,10 +221,10 @@ pub(crate) async fn set_up<'a, P: Prompter>(
     let began_ms = (host.environment.clock)();
     let survey = |admission| Join::survey(host, admission, options.data.clone(), options.no_service);
     let mode = match mode {
-        SetupMode::Unsaid if matches!(survey(Admission::Known), Err(MachineError::NotInvited)) && !host.has_vault() => {
+        SetupMode::Auto if matches!(survey(Admission::Known), Err(SystemError::NotInvited)) && !host.has_vault() => {
             choose_mode(wizard, options)?
         }
-        SetupMode::Asked => choose_mode(wizard, options)?,
+        SetupMode::Ask => choose_mode(wizard, options)?,
         mode => mode,
     };
 
@@ -235,7 +235,7 @@ pub(crate) async fn set_up<'a, P: Prompter>(
     let join = match survey(admission.clone()) {
         Ok(join) if join.may_have_node() || !wants_node => join,
         // A successor that was interrupted before it joined has left an empty data directory.
-        surveyed @ (Ok(_) | Err(MachineError::NotInvited)) => {
+        surveyed @ (Ok(_) | Err(SystemError::NotInvited)) => {
             match (Succession { host, wizard, options }).survey_recovered().await? {
                 Some(successor) => successor,
                 None => surveyed?,
@@ -251,8 +251,8 @@ pub(crate) async fn set_up<'a, P: Prompter>(
         answers.cluster = match join.about() {
             Some(about) => ClusterPreview::of_node(about),
             // An earlier run may already have used the token.
-            None if join.vault.needs_passphrase().map_err(MachineError::from)?.is_some() => None,
-            None => Some(ClusterPreview::preview(host, token).await.map_err(MachineError::from)?),
+            None if join.vault.needs_passphrase().map_err(SystemError::from)?.is_some() => None,
+            None => Some(ClusterPreview::preview(host, token).await.map_err(SystemError::from)?),
         };
     }
     if options.is_interactive
@@ -260,7 +260,7 @@ pub(crate) async fn set_up<'a, P: Prompter>(
         && cluster.has_backups()
         && wizard.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })?
     {
-        let addresses = Vec::from_iter(token.doors.iter().map(ToString::to_string)).join(",");
+        let addresses = Vec::from_iter(token.addresses.iter().map(ToString::to_string)).join(",");
         let known_address = addresses.parse::<NodeAddress>().ok();
         answers.found = Some(Box::pin(lost_computer::recover(host, wizard, options, known_address)).await?);
         return finish(host, wizard, options, survey(admission)?, answers).await;
@@ -275,44 +275,46 @@ async fn enter_vault<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
     mode: SetupMode,
-) -> Result<(Admission, Option<Found>), P::Error> {
-    let is_recovery_begun = lost_computer::begun(&host.chosen_vault()?).exists();
+) -> Result<(Admission, Option<FoundVault>), P::Error> {
+    let is_recovery_begun = lost_computer::recovery_marker(&host.chosen_vault()?).exists();
     let recover = || Box::pin(lost_computer::recover(host, wizard, options, None));
     Ok(match mode {
-        SetupMode::Unsaid | SetupMode::Invited(_) if is_recovery_begun && !options.is_interactive => {
-            return Err(MachineError::RecoveryBegun.into());
+        SetupMode::Auto | SetupMode::Invited(_) if is_recovery_begun && !options.is_interactive => {
+            return Err(SystemError::RecoveryBegun.into());
         }
         SetupMode::Invited(token) if is_recovery_begun => (Admission::Invited(token), Some(recover().await?)),
-        SetupMode::Unsaid if is_recovery_begun => (Admission::Known, Some(recover().await?)),
-        SetupMode::Unsaid | SetupMode::Asked => (Admission::Known, None),
-        SetupMode::Found => (Admission::Founding, None),
+        SetupMode::Auto if is_recovery_begun => (Admission::Known, Some(recover().await?)),
+        SetupMode::Auto | SetupMode::Ask => (Admission::Known, None),
+        SetupMode::FoundCluster => (Admission::Founding, None),
         SetupMode::Invited(token) => (Admission::Invited(token), None),
-        SetupMode::Another(Some(code)) => {
+        SetupMode::AddComputer(Some(code)) => {
             existing_vault::use_code(host, code).await?;
             (Admission::Known, None)
         }
-        SetupMode::Another(None) => {
+        SetupMode::AddComputer(None) => {
             (Admission::Known, Some(Box::pin(lost_computer::add(host, wizard, options)).await?))
         }
-        SetupMode::Replaces => (Admission::Known, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?)),
-        SetupMode::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew(host, wizard)).await?)),
-        SetupMode::Lost => (Admission::Known, Some(recover().await?)),
+        SetupMode::ReplaceOld => {
+            (Admission::Known, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?))
+        }
+        SetupMode::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew_key(host, wizard)).await?)),
+        SetupMode::RecoverLost => (Admission::Known, Some(recover().await?)),
     })
 }
 fn choose_mode<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<SetupMode, P::Error> {
-    if options.has_words {
-        return Ok(SetupMode::Another(None));
+    if options.has_phrase {
+        return Ok(SetupMode::AddComputer(None));
     }
     if !wizard.is_interactive {
-        return Err(MachineError::NotInvited.into());
+        return Err(SystemError::NotInvited.into());
     }
-    wizard.until(P::ask_mode, |answer| match answer.choice {
-        Some(ModeChoice::Found) => Ok(SetupMode::Found),
-        Some(ModeChoice::Lost) => Ok(SetupMode::Lost),
-        Some(ModeChoice::Replaces) => Ok(SetupMode::Replaces),
-        Some(ModeChoice::Another) if answer.token.trim().is_empty() => Ok(SetupMode::Another(None)),
+    wizard.ask(P::ask_mode, |answer| match answer.choice {
+        Some(ModeChoice::Found) => Ok(SetupMode::FoundCluster),
+        Some(ModeChoice::Lost) => Ok(SetupMode::RecoverLost),
+        Some(ModeChoice::Replaces) => Ok(SetupMode::ReplaceOld),
+        Some(ModeChoice::Another) if answer.token.trim().is_empty() => Ok(SetupMode::AddComputer(None)),
         Some(ModeChoice::Another | ModeChoice::Invited) => SetupMode::of_token(&answer.token),
-        None => refuse("choose one of the ways"),
+        None => reject("choose one of the ways"),
     })
 }
 
@@ -322,7 +324,7 @@ struct EarlyAnswers {
     /// The member's name, if the user has typed one.
     name: Option<String>,
     /// The existing vault, if it was opened with its recovery phrase.
-    found: Option<Found>,
+    found: Option<FoundVault>,
     began_ms: u64,
 }
 
@@ -345,17 +347,17 @@ async fn finish<'a, P: Prompter>(
         host.listener.report(SetupEvent::SecondVault(&cluster.zone));
     }
     if join.has_older_vault() && !join_options.folders.is_empty() {
-        Box::pin(inherited_settings::notices(host, &join.vault, &join_options.passphrase)).await;
+        Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
     }
 
-    let hand_over = |secrets: crate::system::join::Secrets| {
+    let hand_over = |secrets: crate::system::join::SetupSecrets| {
         let is_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
         if secrets.governs
             && let Some(words) = wizard.prompter.deliver_cluster_key(&join.node)?
             && options.lock != Some(false)
             && let Err(why) = join.node.lock_key(&words)
         {
-            host.listener.report(SetupEvent::KeyStays { data: join.node.data(), why });
+            host.listener.report(SetupEvent::ClusterKeyNotRemoved { data: join.node.data(), why });
         }
         Ok::<_, P::Error>(is_safe)
     };
@@ -363,12 +365,13 @@ async fn finish<'a, P: Prompter>(
         Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
     // Request the run before the agent starts. A later request would cause a second run, and a second backup.
     if is_unfinished {
-        AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
+        AgentFolder::of(host.home).request_backup(&join.vault).map_err(SystemError::from)?;
     }
     let mut joined = Box::pin(join.run(about, &join_options, hand_over)).await?;
 
     let restores_only = join_options.folders.is_empty();
-    Choices::change(&join.vault, |it| it.restores_only = restores_only).map_err(step("the choices are not saved"))?;
+    UserChoices::change(&join.vault, |it| it.restores_only = restores_only)
+        .map_err(step("the choices are not saved"))?;
     let began_ms = answers.began_ms;
     // An agent that was already running may have finished the recovery before the setup got here.
     let recovers =
@@ -391,7 +394,7 @@ async fn finish<'a, P: Prompter>(
         host.listener.report(SetupEvent::Sleeps(warning));
     }
     if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !test_notifications(wizard).await? {
-        host.listener.report(SetupEvent::Unseen);
+        host.listener.report(SetupEvent::NotificationUnseen);
     }
     let locked_out = answers.found.and_then(|found| found.locked_out);
     Ok(SetupOutcome { join, join_options, joined, recovers, began_ms, locked_out })
@@ -404,14 +407,14 @@ fn start_node<P: Prompter>(
     options: &SetupOptions,
     join: &Join<'_>,
     join_options: &JoinOptions,
-) -> Result<Option<About>, P::Error> {
+) -> Result<Option<NodeInfo>, P::Error> {
     let Some(about) = join.start_node(join_options)? else { return Ok(None) };
     let about = reachability::offer_dht_to_joiner(wizard, join, about, options)?;
-    let about = reachability::settle(host, wizard, join, about, options)?;
+    let about = reachability::ask_external_address(host, wizard, join, about, options)?;
 
     // An earlier run may have been interrupted between the node's admission and its delegation.
     if let Some(words) = &options.cluster_key
-        && !about.is_founders()
+        && !about.is_founding_node()
     {
         ClusterAdmin::find(host)?.take_over(words)?;
     }
@@ -420,10 +423,10 @@ fn start_node<P: Prompter>(
 /// Sends a test notification and asks whether it appeared, on systems that cannot confirm delivery themselves. Returns
 /// true if no test is needed or nobody can be asked.
 async fn test_notifications<P: Prompter>(wizard: &Wizard<'_, P>) -> Result<bool, P::Error> {
-    if !wizard.is_interactive || !potluck_notify::desktop_needs_witness() {
+    if !wizard.is_interactive || !potluck_notify::desktop_needs_confirmation() {
         return Ok(true);
     }
-    let mut desktop = Targets::default();
+    let mut desktop = NotificationTargets::default();
     desktop.desktop = true;
     let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
     Ok(is_sent && wizard.confirm(YesNoQuestion::SawNotification)?)
@@ -436,10 +439,11 @@ fn complete_options<P: Prompter>(
     join: &Join<'_>,
     answers: &mut EarlyAnswers,
 ) -> Result<JoinOptions, P::Error> {
-    let mut disks: Vec<PathBuf> = options.disks.iter().map(|disk| folders::disk(disk)).collect::<Result<_, _>>()?;
+    let mut disks: Vec<PathBuf> =
+        options.disks.iter().map(|disk| folders::resolve_disk(disk)).collect::<Result<_, _>>()?;
     let is_nameless = join.founds() || answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
     let is_named = options.settings.iter().any(|(flag, _)| *flag == Setting::Name);
-    let given = options.folders.as_ref().map(|named| named.iter().map(|path| folders::folder(path)).collect());
+    let given = options.folders.as_ref().map(|named| named.iter().map(|path| folders::resolve_folder(path)).collect());
     let given = given.transpose()?.or_else(|| answers.found.as_mut()?.folders.take());
     let FolderChoice { name, mut folders, skipped } =
         folders::choose(wizard, is_nameless && !is_named, given, join.current_folders()?)?;
@@ -447,17 +451,17 @@ fn complete_options<P: Prompter>(
     if folders.is_empty() && options.folders.is_none() {
         folders::refuse_to_end_custom_backup(&join.vault)?;
     }
-    let secrets = [&options.secrets[..], &skipped].concat();
-    if !folders::is_covered_by_manual_profile(&join.vault, &folders, &secrets)? {
+    let excluded_paths = [&options.secret_files[..], &skipped].concat();
+    if !folders::is_covered_by_manual_profile(&join.vault, &folders, &excluded_paths)? {
         folders = folders::with_link_targets(join.host(), wizard, folders)?;
         folders::report_default_exclusions(join.host(), &join.vault, &folders)?;
     }
 
     let awaits_friend = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
     let space = match options.space {
-        Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),
-        Some(ByteSize(1..)) if !join.may_have_node() => return Err(MachineError::SpaceWithoutInvitation.into()),
-        Some(space) => space::given(join, &disks, space)?,
+        Some(ByteSize(0)) if join.founds() => return Err(SystemError::FounderGivesNothing.into()),
+        Some(ByteSize(1..)) if !join.may_have_node() => return Err(SystemError::SpaceWithoutInvitation.into()),
+        Some(space) => space::accept_given(join, &disks, space)?,
         None if !join.may_have_node() => ByteSize(0),
         None => space::choose(wizard, join, (&disks, &folders, &skipped), answers)?,
     };
@@ -471,28 +475,28 @@ fn complete_options<P: Prompter>(
     };
     let mut settings = options.settings.clone();
     settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
-    settings.extend(reachability::port_mapping(wizard, join, options)?);
-    settings.extend(reachability::dht(wizard, join, options)?);
+    settings.extend(reachability::ask_port_mapping(wizard, join, options)?);
+    settings.extend(reachability::ask_founder_about_dht(wizard, join, options)?);
     Ok(JoinOptions {
         space,
         disks,
-        moves: options.moves,
+        moves_shards: options.moves_shards,
         settings,
         folders,
         time: options.time,
         passphrase,
         locking,
-        secrets,
+        excluded_paths,
         awaits_friend,
     })
 }
 
 /// Validates a member's name, which the other members will see.
-pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
+pub(crate) fn parse_member_name(typed: &str) -> Result<String, SystemError> {
     match NodeName::new(bare(typed)) {
-        Ok(name) if name.as_str().len() > potluck_proto::cert::ZONE_LIMIT => refuse("that name is too long"),
+        Ok(name) if name.as_str().len() > potluck_proto::cert::ZONE_LIMIT => reject("that name is too long"),
         Ok(name) => Ok(name.as_str().into()),
-        Err(why) => refuse(why),
+        Err(why) => reject(why),
     }
 }
 
@@ -500,9 +504,9 @@ pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
 fn locking<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions, join: &Join<'_>) -> Result<Locking, P::Error> {
     let shows_words = join.shows_sheet()? && (wizard.is_interactive || options.writes_sheet);
     let locks = options.lock == Some(true);
-    let is_needed = locks && !shows_words && !join.vault.has_one_key().map_err(MachineError::from)?;
+    let is_needed = locks && !shows_words && !join.vault.is_locked_without_passphrase().map_err(SystemError::from)?;
     if join.host().words.get().is_none()
-        && (is_needed || options.has_words || (wizard.is_interactive && join.needs_phrase_for_new_node()?))
+        && (is_needed || options.has_phrase || (wizard.is_interactive && join.needs_phrase_for_new_node()?))
     {
         let words = wizard.prompter.words(is_needed)?;
         join.host().words.get_or_init(|| words);

@@ -4,34 +4,34 @@ use std::path::PathBuf;
 
 use potluck_engine::human;
 use potluck_engine::message::Message;
-use potluck_proto::club::Consequences;
+use potluck_proto::club::ChangePreview;
 use potluck_proto::human::ByteSize;
 
-use crate::system::MachineError;
+use crate::system::SystemError;
 use crate::system::join::{Join, JoinOptions};
 
 /// The smallest offer, in bytes. A smaller node could hardly hold a shard, so the user has probably mistyped the unit.
 pub(crate) const MIN_OFFER: u64 = 10_000_000;
 
 /// Rejects an offer below `MIN_OFFER`, unless it is zero or the node's current capacity.
-pub(crate) fn check_minimum(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, MachineError> {
+pub(crate) fn check_minimum(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, SystemError> {
     if (1..MIN_OFFER).contains(&space.0) && join.current_capacity() != Some(space.0) {
         let why = format!("{} is too little: give at least {}", human::size(space.0), human::size(MIN_OFFER));
-        return Err(MachineError::Refused(Message::plain(why)));
+        return Err(SystemError::Refused(Message::plain(why)));
     }
     Ok(space)
 }
 
 /// Returns the largest possible offer in bytes, counting the additional `disks`: the free space plus what the node
 /// already stores. The result is never less than the current capacity.
-pub(crate) fn limit(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, MachineError> {
+pub(crate) fn limit(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, SystemError> {
     let present = join.current_capacity().unwrap_or(0);
     // If the node does not report its usage, assume that it is full.
-    Ok(join.free(disks)?.saturating_add(join.held_bytes.unwrap_or(present)).max(present))
+    Ok(join.free_space(disks)?.saturating_add(join.held_bytes.unwrap_or(present)).max(present))
 }
 
 /// Rejects an offer that this computer cannot make. `max_offer` is the result of `limit`.
-pub(crate) fn check(join: &Join<'_>, space: ByteSize, max_offer: u64) -> Result<ByteSize, MachineError> {
+pub(crate) fn check(join: &Join<'_>, space: ByteSize, max_offer: u64) -> Result<ByteSize, SystemError> {
     let refusal = match space.0 {
         0 if join.founds() => Message::plain("the first machine has to give some space"),
         0 if join.about().is_some() => Message::new(
@@ -44,7 +44,7 @@ pub(crate) fn check(join: &Join<'_>, space: ByteSize, max_offer: u64) -> Result<
         }
         _ => return check_minimum(join, space),
     };
-    Err(MachineError::Refused(refusal))
+    Err(SystemError::Refused(refusal))
 }
 
 /// A change of an existing node's capacity.
@@ -55,13 +55,13 @@ pub(crate) struct SpaceChange<'a> {
 
 impl SpaceChange<'_> {
     /// Returns the consequences for the cluster, or `None` if the node does not answer.
-    pub(crate) fn preview(&self) -> Option<Consequences> {
+    pub(crate) fn preview(&self) -> Option<ChangePreview> {
         self.join.about()?.members?;
-        self.join.node.foresee(self.space.0)
+        self.join.node.preview_capacity(self.space.0)
     }
 
     /// Applies the new capacity. A running node is restarted only if it cannot be resized live.
-    pub(crate) fn apply(&self) -> Result<(), MachineError> {
+    pub(crate) fn apply(&self) -> Result<(), SystemError> {
         let Self { join, space } = *self;
         let is_running = join.about().is_some_and(|about| about.members.is_some());
         if is_running && join.node.resize(space.0)? {

@@ -202,7 +202,7 @@ pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
 
 /// Replaces a file durably. The mode is set before the sync, or a power cut could leave a program that cannot be run.
 pub(crate) fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    durable::replace_by(path, |file| {
+    durable::replace_streaming(path, |file| {
         file.write_all(contents)?;
         file.set_permissions(fs::Permissions::from_mode(mode))
     })

@@ -9,48 +9,51 @@ use anyhow::{Context, ensure};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use potluck_engine::health::Dismissals;
-use potluck_engine::local::choices::Choices;
-use potluck_engine::local::copies::Copies;
+use potluck_engine::local::choices::UserChoices;
+use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{Settings, masked};
+use potluck_engine::nightly::{AgentSettings, mask_password};
 use potluck_engine::session::Session;
-use potluck_engine::tasks::storage::room_use;
+use potluck_engine::tasks::storage::space_breakdown;
 use potluck_engine::vault::gaps::GapKind;
 use potluck_proto::cert::Rights;
-use potluck_proto::notice::Targets;
+use potluck_proto::notice::NotificationTargets;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::ui_session::{Item, Key, Ticket, UiSession};
+use super::ui_session::{FileTicket, HexPath, SnapshotItem, UiSession};
 use super::{browse, dialogue, folders, restore, storage, thumbnail};
 use crate::explain;
-use crate::operations::selection::{Selection, keep_targets};
+use crate::operations::selection::{BackupSelection, add_link_targets};
 use crate::system::agent::{require_right_to_prune, save_settings, settings};
 use crate::system::agent_folder::AgentFolder;
-use crate::system::agent_report::Report;
+use crate::system::agent_report::AgentReport;
 use crate::system::migrate::refuse_timer;
 use crate::system::{copies, now_ms};
 
 /// A call, as the JSON body of `POST /call`. The serde names are an interface to the scripts.
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
-pub(super) enum Call {
+pub(super) enum ApiCall {
     /// Polls the setup wizard or a running action, and optionally answers its current question.
-    Guide {
+    #[serde(rename = "guide")]
+    PollDialogue {
         answer: Option<(u64, Value)>,
         anew: bool,
     },
     /// Lists the nodes with their public addresses.
-    Doors,
+    #[serde(rename = "doors")]
+    NodeAddresses,
     /// Tests whether the local node is reachable, optionally after letting the node `deputy` invite.
     Reach {
         deputy: Option<String>,
         key: String,
     },
     /// Starts an action. `cli/setup/actions.rs` defines the request.
-    Errand {
+    #[serde(rename = "errand")]
+    StartAction {
         errand: Value,
     },
     /// Hides a problem from the overview.
@@ -59,13 +62,15 @@ pub(super) enum Call {
     },
     Disks,
     Storage {
-        folder: Option<Item>,
+        folder: Option<SnapshotItem>,
     },
     /// Reports how much of the quota goes to live files, old versions and deleted data.
-    RoomUse,
+    #[serde(rename = "room-use")]
+    QuotaUsage,
     Activity,
     /// Returns the output of `potluck status`.
-    Verdict,
+    #[serde(rename = "verdict")]
+    Status,
     BackUp,
     Pause {
         minutes: u16,
@@ -90,28 +95,29 @@ pub(super) enum Call {
     Sources,
     List {
         source: String,
-        key: Option<Key>,
-        after: Option<Key>,
+        key: Option<HexPath>,
+        after: Option<HexPath>,
     },
     Search {
         part: String,
-        below: Key,
+        below: HexPath,
         deleted: bool,
     },
     Versions {
-        item: Item,
+        item: SnapshotItem,
     },
     Thumbnail {
-        item: Item,
+        item: SnapshotItem,
     },
     /// Returns the URL from which the browser can fetch some files.
-    Ticket(Ticket),
+    Ticket(FileTicket),
     HasConflict {
-        items: Vec<Item>,
+        items: Vec<SnapshotItem>,
     },
     /// Starts a restore.
-    PutBack {
-        items: Vec<Item>,
+    #[serde(rename = "put-back")]
+    StartRestore {
+        items: Vec<SnapshotItem>,
         replace: bool,
         into: Option<PathBuf>,
     },
@@ -128,8 +134,8 @@ pub(super) enum Call {
     },
     Settings,
     Save {
-        settings: Box<Settings>,
-        selection: Option<Selection>,
+        settings: Box<AgentSettings>,
+        selection: Option<BackupSelection>,
     },
     TestNotices,
     Devices,
@@ -144,15 +150,15 @@ pub(super) enum Call {
 }
 
 /// Executes an API call for a logged-in session.
-pub(super) async fn answer(ui_session: Arc<UiSession>, call: Call) -> anyhow::Result<Response> {
+pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow::Result<Response> {
     let vault = &ui_session.vault;
     let folder = AgentFolder::of(&ui_session.home);
     let value = match call {
-        Call::Guide { answer, anew } => {
-            dialogue::step(&mut *ui_session.dialogue.lock().await, (&ui_session.program, vault), answer, anew).await?
+        ApiCall::PollDialogue { answer, anew } => {
+            dialogue::poll(&mut *ui_session.dialogue.lock().await, (&ui_session.program, vault), answer, anew).await?
         }
-        Call::Doors => node_addresses(vault)?,
-        Call::Reach { deputy, key } => {
+        ApiCall::NodeAddresses => node_addresses(vault)?,
+        ApiCall::Reach { deputy, key } => {
             let deputy = deputy.map(|id| format!("--deputy={id}"));
             dialogue::run(
                 (&ui_session.program, vault),
@@ -161,88 +167,92 @@ pub(super) async fn answer(ui_session: Arc<UiSession>, call: Call) -> anyhow::Re
             )
             .await?
         }
-        Call::Errand { errand } => {
+        ApiCall::StartAction { errand } => {
             json!(
                 dialogue::begin_action(&mut *ui_session.dialogue.lock().await, (&ui_session.program, vault), &errand)
                     .await?
             )
         }
-        Call::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
-        Call::Disks => {
+        ApiCall::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
+        ApiCall::Disks => {
             let own = vault.clone();
             json!(tokio::task::spawn_blocking(move || copies::disks(Some(&own))).await?)
         }
-        Call::Storage { folder } => json!(storage::level(&*ui_session.open(folder.is_none()).await?, folder).await?),
-        Call::RoomUse => {
+        ApiCall::Storage { folder } => json!(storage::level(&*ui_session.open(folder.is_none()).await?, folder).await?),
+        ApiCall::QuotaUsage => {
             let opened = ui_session.open(false).await?;
-            json!(Box::pin(room_use(&opened.session, opened.sources())).await?)
+            json!(Box::pin(space_breakdown(&opened.session, opened.sources())).await?)
         }
-        Call::Activity => json!(Report::of(vault, now_ms())?.map(|report| report.object())),
-        Call::Verdict => verdict(&ui_session).await?,
-        Call::BackUp => json!(folder.request(vault)?),
-        Call::Pause { minutes } => match folder.pause(Duration::from_secs(60) * minutes.into())? {
+        ApiCall::Activity => json!(AgentReport::of(vault, now_ms())?.map(|report| report.to_json())),
+        ApiCall::Status => verdict(&ui_session).await?,
+        ApiCall::BackUp => json!(folder.request_backup(vault)?),
+        ApiCall::Pause { minutes } => match folder.pause(Duration::from_secs(60) * minutes.into())? {
             (_, Some(why)) => {
                 anyhow::bail!(Message::new("The pause holds for backups, but not for repairs.", why.to_string()))
             }
             (until_ms, None) => json!(until_ms),
         },
-        Call::AcceptGap { kind, path } => json!(Choices::change(vault, |it| _ = it.accepted.insert((kind, path)))?),
-        Call::KeepTargets { path } => {
+        ApiCall::AcceptGap { kind, path } => {
+            json!(UserChoices::change(vault, |it| _ = it.accepted.insert((kind, path)))?)
+        }
+        ApiCall::KeepTargets { path } => {
             let own = vault.clone();
-            let targets = tokio::task::spawn_blocking(move || keep_targets(&own, &path)).await??;
+            let targets = tokio::task::spawn_blocking(move || add_link_targets(&own, &path)).await??;
             folder
-                .request(vault)
+                .request_backup(vault)
                 .map(|()| targets.iter().map(|target| potluck_engine::human::path(target)).collect())?
         }
-        Call::Choose { restores_only, tells_club } => json!(Choices::change(vault, |it| {
+        ApiCall::Choose { restores_only, tells_club } => json!(UserChoices::change(vault, |it| {
             it.restores_only = restores_only.unwrap_or(it.restores_only);
-            it.tells_club = tells_club.or(it.tells_club);
+            it.notifies_members = tells_club.or(it.notifies_members);
         })?),
-        Call::Copy { folder, keep } => {
+        ApiCall::Copy { folder, keep } => {
             let own = vault.clone();
             tokio::task::spawn_blocking(move || choose_copy(&own, &folder, keep)).await??
         }
-        Call::Sources => browse::sources(&*ui_session.open(true).await?),
-        Call::List { source, key, after } => {
+        ApiCall::Sources => browse::sources(&*ui_session.open(true).await?),
+        ApiCall::List { source, key, after } => {
             browse::list(ui_session.open(false).await?.source(&source).await?, key, after).await?
         }
-        Call::Search { part, below, deleted } => {
+        ApiCall::Search { part, below, deleted } => {
             return Ok(browse::search(ui_session.open(false).await?, ui_session.vault.clone(), part, below, deleted));
         }
-        Call::Versions { item } => browse::versions(&*ui_session.open(false).await?, &item).await?,
-        Call::Thumbnail { item } => return Ok(thumbnail::of(&ui_session, &item).await?.into_response()),
-        Call::Ticket(ticket) => {
+        ApiCall::Versions { item } => browse::versions(&*ui_session.open(false).await?, &item).await?,
+        ApiCall::Thumbnail { item } => return Ok(thumbnail::of(&ui_session, &item).await?.into_response()),
+        ApiCall::Ticket(ticket) => {
             // Read the first byte now, because a browser does not show why a download has failed.
             let opened = ui_session.open(false).await?;
             let (source, _, entry) =
                 opened.find(ticket.items.first().context(Message::plain("choose a file"))?).await?;
             source.reader.open(entry).read_at(0, 1).await?;
-            json!(ui_session.issue(ticket))
+            json!(ui_session.issue_ticket(ticket))
         }
-        Call::HasConflict { items } => json!(Box::pin(restore::has_conflict(&ui_session, &items)).await?),
-        Call::PutBack { items, replace, into } => json!(restore::start(ui_session.clone(), items, replace, into)?),
-        Call::RestoreProgress { cancel } => {
+        ApiCall::HasConflict { items } => json!(Box::pin(restore::has_conflict(&ui_session, &items)).await?),
+        ApiCall::StartRestore { items, replace, into } => {
+            json!(restore::start(ui_session.clone(), items, replace, into)?)
+        }
+        ApiCall::RestoreProgress { cancel } => {
             let restore = ui_session.restore.lock().clone();
             if cancel && let Some(restore) = &restore {
                 restore.cancel.notify_one();
             }
             json!(restore)
         }
-        Call::Folders { path } => {
+        ApiCall::Folders { path } => {
             tokio::task::spawn_blocking(move || folders::list(path, ui_session.home.path())).await??
         }
-        Call::Size { path } => serde_json::to_value(
+        ApiCall::Size { path } => serde_json::to_value(
             tokio::task::spawn_blocking(move || folders::size(path, ui_session.home.path())).await?,
         )?,
-        Call::Settings => settings_json(&ui_session)?,
-        Call::Save { settings, selection } => {
+        ApiCall::Settings => settings_json(&ui_session)?,
+        ApiCall::Save { settings, selection } => {
             check_desktop_notifications(vault, &settings).await?;
             save(&ui_session, *settings, selection).and_then(|()| settings_json(&ui_session))?
         }
-        Call::TestNotices => json!(test_notices(vault).await?),
-        Call::Devices => devices(&ui_session.open(false).await?.session).await?,
-        Call::AddDevice { name, words } => change_device(&ui_session, "add-device", &name, words.into()).await?,
-        Call::Revoke { name, words } => {
+        ApiCall::TestNotices => json!(test_notices(vault).await?),
+        ApiCall::Devices => devices(&ui_session.open(false).await?.session).await?,
+        ApiCall::AddDevice { name, words } => change_device(&ui_session, "add-device", &name, words.into()).await?,
+        ApiCall::Revoke { name, words } => {
             change_device(&ui_session, "revoke-device", &name, words.into()).await?;
             // Open a new session, because the cached one may still have the keys from before the revocation.
             devices(&ui_session.session().await?).await?
@@ -258,7 +268,7 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
         ensure!(settings(vault)?.enabled, Message::plain("choose folders under Settings first"));
         copies::choose((vault, vault.profile()?.vault), &folder, now_ms())?;
     } else {
-        Copies::forget(vault, &folder)?;
+        RegisteredCopies::forget(vault, &folder)?;
     }
     let mut all = copies::objects(vault, now_ms());
     for chosen in all.as_array_mut().into_iter().flatten().filter(|copy| copy["folder"].as_str() == folder.to_str()) {
@@ -285,7 +295,7 @@ async fn test_notices(vault: &VaultFolder) -> anyhow::Result<Vec<Message>> {
 /// Lists the nodes with their public addresses and their right to invite, and says whether this computer has a node.
 fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
     let table = vault.known_members()?;
-    let open = BTreeMap::from_iter(table.routes().open_doors());
+    let open = BTreeMap::from_iter(table.routes().public_addresses());
     let machines = table.members().map(|record| record.node()).map(|node| {
         let address = open.get(&node).map(ToString::to_string);
         let name = table.names().name(&node).or(table.record(&node).map(|record| record.cert.zone()));
@@ -299,18 +309,20 @@ fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
 /// Returns the agent's settings and the backup selection, with the mail password masked.
 fn settings_json(UiSession { vault, .. }: &UiSession) -> anyhow::Result<Value> {
     let mut settings = settings(vault)?;
-    let selection = Selection::read(vault);
-    settings.notify.smtp = masked(&settings.notify.smtp);
+    let selection = BackupSelection::read(vault);
+    settings.notify.smtp = mask_password(&settings.notify.smtp);
     let why = selection.as_ref().err().map(explain::failure);
-    Ok(json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.prunes_unasked()? }))
+    Ok(
+        json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.can_prune_unattended()? }),
+    )
 }
 
 /// Fails if desktop notifications are being switched on but do not work, since the user would rely on them.
-async fn check_desktop_notifications(vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
+async fn check_desktop_notifications(vault: &VaultFolder, new: &AgentSettings) -> anyhow::Result<()> {
     if !new.notify.desktop || settings(vault)?.notify.desktop {
         return Ok(());
     }
-    let mut desktop = Targets::default();
+    let mut desktop = NotificationTargets::default();
     desktop.desktop = true;
     match potluck_notify::test(&desktop).await.into_iter().find_map(Result::err) {
         Some(why) => {
@@ -320,12 +332,16 @@ async fn check_desktop_notifications(vault: &VaultFolder, new: &Settings) -> any
     }
 }
 
-fn save(UiSession { vault, .. }: &UiSession, mut new: Settings, selection: Option<Selection>) -> anyhow::Result<()> {
+fn save(
+    UiSession { vault, .. }: &UiSession,
+    mut new: AgentSettings,
+    selection: Option<BackupSelection>,
+) -> anyhow::Result<()> {
     let old = settings(vault)?;
     // A request must not be able to name a file that the agent writes to.
     new.metrics = old.metrics;
     new.enabled = old.enabled;
-    if new.notify.smtp == masked(&old.notify.smtp) {
+    if new.notify.smtp == mask_password(&old.notify.smtp) {
         new.notify.smtp = old.notify.smtp;
     }
     ensure!(!new.notify.smtp.contains(":***@"), Message::plain("type the mail server's password again"));

@@ -14,9 +14,9 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::Profile;
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::browse;
-use potluck_engine::tasks::browse::{Hit, Query, Source};
+use potluck_engine::tasks::browse::{BrowseSource, SearchHit, SearchQuery};
 use potluck_engine::vault::attributes::Attributes;
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::path;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use super::deleted;
 use super::files::media_type;
-use super::ui_session::{Item, Key, OpenVault};
+use super::ui_session::{HexPath, OpenVault, SnapshotItem};
 use crate::explain;
 
 /// The maximum number of entries in one folder listing, and of hits in one search.
@@ -32,24 +32,24 @@ const PAGE_SIZE: usize = 120;
 const MAX_HITS: usize = 500;
 
 /// Describes a file or a folder as JSON.
-fn entry_json(source: &Source, key: &[u8], entry: &Entry) -> Value {
+fn entry_json(source: &BrowseSource, key: &[u8], entry: &Entry) -> Value {
     let kind = match entry.kind {
-        Kind::Dir => "folder",
-        Kind::File => media_type(key).unwrap_or("file"),
+        EntryKind::Dir => "folder",
+        EntryKind::File => media_type(key).unwrap_or("file"),
         _ => "special",
     };
     json!({
         "source": source.id, "key": human::hex(key), "name": human::name(path::name(key)), "kind": kind,
-        "in_doubt": Attributes::doubt(entry).is_some(),
+        "in_doubt": Attributes::changed_while_read(entry).is_some(),
         "folder": human::name(path::parent(key)), "size": entry.size, "changed_ms": entry.modified_ns().map(|ns| ns / 1_000_000),
     })
 }
 
 /// Describes a source as JSON.
-fn source_json(session: &Session, source: &Source) -> Value {
+fn source_json(session: &Session, source: &BrowseSource) -> Value {
     let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
     json!({
-        "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_places(session),
+        "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_local_paths(session),
         "own": source.is_own(), "history": source.history(), "computer": source.origin.as_ref().map(|it| &it.name),
         "paths": snapshot.map(|it| human::names(&it.paths)),
         "complete": snapshot.is_none_or(|it| it.complete), "bytes": snapshot.map(|it| it.size()),
@@ -61,15 +61,19 @@ pub(super) fn sources(opened: &OpenVault) -> Value {
 }
 
 /// Lists one page of the folder `wanted`, starting behind `after`. If the source lacks it, lists its top folder.
-pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key>) -> anyhow::Result<Value> {
-    let top = source.top().await?;
+pub(super) async fn list(
+    source: &BrowseSource,
+    wanted: Option<HexPath>,
+    after: Option<HexPath>,
+) -> anyhow::Result<Value> {
+    let top = source.common_folder().await?;
     let key = match wanted {
-        Some(Key(key)) if key.starts_with(&top) && source.reader.lookup(&key).await?.is_some() => key,
+        Some(HexPath(key)) if key.starts_with(&top) && source.reader.lookup(&key).await?.is_some() => key,
         _ => top.clone(),
     };
     let mut listing = source.reader.list(&key)?;
     let mut entries = Vec::new();
-    if let Some(Key(after)) = &after {
+    if let Some(HexPath(after)) = &after {
         listing.resume_after(after);
     }
     while entries.len() <= PAGE_SIZE
@@ -92,12 +96,12 @@ pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key
 /// Searches the snapshots, and then the forgotten ones. Returns the error if some of the former are unreadable.
 async fn search_all(
     opened: &OpenVault,
-    query: &Query,
-    mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
+    query: &SearchQuery,
+    mut found: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
 ) -> Result<Option<SessionError>, SessionError> {
     let mut is_enough = false;
-    let listed = |hit: Hit<'_>| found(hit).map_break(|()| is_enough = true);
-    let why = browse::search(opened.sources(), query, listed).await?.why;
+    let listed = |hit: SearchHit<'_>| found(hit).map_break(|()| is_enough = true);
+    let why = browse::search(opened.sources(), query, listed).await?.last_error;
     if !is_enough && let forgotten @ [_, ..] = opened.forgotten().await? {
         // Forgotten snapshots come last in their histories, so they only add files that no listed snapshot has.
         browse::search(&[opened.sources(), forgotten].concat(), query, found).await?;
@@ -110,17 +114,17 @@ pub(super) fn search(
     opened: Arc<OpenVault>,
     vault: VaultFolder,
     part: String,
-    Key(below): Key,
+    HexPath(below): HexPath,
     deleted: bool,
 ) -> Response {
     let (sender, mut lines) = mpsc::channel(MAX_HITS + 1);
-    let mut query = Query::default();
+    let mut query = SearchQuery::default();
     query.part = part;
     query.below = below;
     query.deleted = deleted;
     let searching = async move {
         let mut sent = HashSet::new();
-        let mut found = |hit: Hit<'_>| {
+        let mut found = |hit: SearchHit<'_>| {
             let mut value = entry_json(hit.source, &hit.key, &hit.entry);
             value["deleted"] = hit.is_deleted.into();
             if opened.sources().iter().all(|listed| listed.id != hit.source.id) {
@@ -142,7 +146,8 @@ pub(super) fn search(
             let nightly = Profile::nightly(&vault).and_then(|profile| profile.folders()).unwrap_or_default();
             has_more = deleted::since_last_backup(&opened, &nightly, &query, &mut found).await?;
             let is_back = deleted::is_back(&opened, &nightly);
-            let mut unless_back = |hit: Hit<'_>| if is_back(&hit) { ControlFlow::Continue(()) } else { found(hit) };
+            let mut unless_back =
+                |hit: SearchHit<'_>| if is_back(&hit) { ControlFlow::Continue(()) } else { found(hit) };
             search_all(&opened, &query, &mut unless_back).await
         };
         let why = tokio::select! {
@@ -163,7 +168,7 @@ pub(super) fn search(
 }
 
 /// Lists the versions of a file across the snapshots.
-pub(super) async fn versions(opened: &OpenVault, item: &Item) -> anyhow::Result<Value> {
+pub(super) async fn versions(opened: &OpenVault, item: &SnapshotItem) -> anyhow::Result<Value> {
     let (source, key, own) = opened.find(item).await?;
     let (all, unread) = browse::versions(&opened.session, opened.sources(), source, &key).await;
     let shown = all.iter().position(|version| opened.session.snapshot_list().same_content(&version.entry, &own));

@@ -10,7 +10,7 @@ use potluck_engine::local::disks;
 use potluck_engine::os::names;
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::browse;
-use potluck_engine::tasks::browse::{Hit, Query, Source};
+use potluck_engine::tasks::browse::{BrowseSource, SearchHit, SearchQuery};
 use potluck_engine::vault::path;
 
 use super::ui_session::OpenVault;
@@ -23,13 +23,13 @@ const MAX_HITS: usize = 250;
 pub(super) async fn since_last_backup(
     opened: &OpenVault,
     nightly: &[PathBuf],
-    query: &Query,
-    mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
+    query: &SearchQuery,
+    mut found: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
 ) -> Result<bool, SessionError> {
     let newest = newest_backups(&opened.session, opened.sources(), nightly);
     let folders = Vec::from_iter(newest.iter().flat_map(folders_of));
-    let out_of_reach = disks::out_of_reach(opened.session.folder(), &folders);
-    let is_gone = |hit: &Hit<'_>| {
+    let out_of_reach = disks::unavailable_paths(opened.session.folder(), &folders);
+    let is_gone = |hit: &SearchHit<'_>| {
         let local = local_path(hit).filter(|local| !out_of_reach.iter().any(|away| local.starts_with(away)));
         let failure = local.and_then(|local| local.symlink_metadata().err());
         failure.is_some_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
@@ -37,7 +37,7 @@ pub(super) async fn since_last_backup(
     let mut all_files = query.clone();
     all_files.deleted = false;
     let mut count = 0;
-    let if_gone = |mut hit: Hit<'_>| {
+    let if_gone = |mut hit: SearchHit<'_>| {
         if is_gone(&hit) {
             hit.is_deleted = true;
             count += 1;
@@ -51,8 +51,8 @@ pub(super) async fn since_last_backup(
 }
 
 /// Returns a predicate for files that the last backup lacks, but that are on the disk again, as after a restore.
-pub(super) fn is_back<'a>(opened: &'a OpenVault, nightly: &'a [PathBuf]) -> impl Fn(&Hit<'_>) -> bool + 'a {
-    let out_of_reach = disks::out_of_reach(opened.session.folder(), nightly);
+pub(super) fn is_back<'a>(opened: &'a OpenVault, nightly: &'a [PathBuf]) -> impl Fn(&SearchHit<'_>) -> bool + 'a {
+    let out_of_reach = disks::unavailable_paths(opened.session.folder(), nightly);
     move |hit| {
         // An erased file may still be on the disk. It stays in the list, so that the erase can be undone.
         let is_listed = opened.sources().iter().any(|listed| listed.id == hit.source.id);
@@ -66,22 +66,22 @@ pub(super) fn is_back<'a>(opened: &'a OpenVault, nightly: &'a [PathBuf]) -> impl
     }
 }
 
-fn local_path(hit: &Hit<'_>) -> Option<PathBuf> {
+fn local_path(hit: &SearchHit<'_>) -> Option<PathBuf> {
     names::local(&hit.source.current_key(&hit.key))
 }
 
 /// Returns the local paths that a backup covered.
-fn folders_of(source: &Source) -> Vec<PathBuf> {
+fn folders_of(source: &BrowseSource) -> Vec<PathBuf> {
     let paths = source.snapshot.iter().flat_map(|listed| &listed.snapshot.paths);
     paths.filter_map(|stored| names::local(&source.current_key(&path::file(stored).unwrap_or_default()))).collect()
 }
 
 /// Returns this computer's last backup, and the last backup of each other set of `nightly` folders. Folders that are no
 /// longer backed up may have been deleted on purpose.
-fn newest_backups(session: &Session, sources: &[Source], nightly: &[PathBuf]) -> Vec<Source> {
+fn newest_backups(session: &Session, sources: &[BrowseSource], nightly: &[PathBuf]) -> Vec<BrowseSource> {
     let mut seen_paths = BTreeSet::new();
     let mut newest = Vec::new();
-    for source in sources.iter().filter(|it| it.is_own() && it.has_places(session)) {
+    for source in sources.iter().filter(|it| it.is_own() && it.has_local_paths(session)) {
         let folders = folders_of(source);
         let is_nightly = folders.iter().all(|folder| nightly.contains(folder));
         if seen_paths.insert(folders) && (newest.is_empty() || is_nightly) {

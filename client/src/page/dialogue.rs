@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::Settings;
+use potluck_engine::nightly::AgentSettings;
 use potluck_proto::sync::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -31,9 +31,11 @@ const MAX_WARNINGS: usize = 20;
 #[derive(Default, Clone, Serialize)]
 struct DialogueState {
     /// The number of the current question, so that a late answer cannot be taken for a later question's.
-    turn: u64,
+    #[serde(rename = "turn")]
+    question_number: u64,
     /// The pending question, with the rejection of the previous answer.
-    asked: Option<Value>,
+    #[serde(rename = "asked")]
+    pending_question: Option<Value>,
     warnings: Vec<Message>,
     error: Option<Message>,
     #[serde(rename = "is_errand")]
@@ -65,9 +67,9 @@ pub(super) type ChildTarget<'a> = (&'a Path, &'a VaultFolder);
 
 /// Builds a command that runs this program on that vault.
 pub(super) fn command((program, vault): ChildTarget<'_>, args: &[&str]) -> Command {
-    let mut command = Command::new(agent::usable(program));
+    let mut command = Command::new(agent::executable_path(program));
     command
-        .args(agent::options(vault))
+        .args(agent::child_options(vault))
         .args(args)
         .env(WEB_UI_VARIABLE, WITH_MESSAGES)
         .stdin(Stdio::null())
@@ -88,7 +90,7 @@ pub(super) async fn run(target: ChildTarget<'_>, args: &[&str], input: &str) -> 
     if !done.status.success() {
         let mut state = DialogueState::default();
         for line in done.stderr.split(|byte| *byte == b'\n') {
-            state.record(ChildEvent::read(line));
+            state.record(ChildEvent::parse(line));
         }
         bail!(state.error.or(state.warnings.pop()).unwrap_or_else(aborted_message));
     }
@@ -128,7 +130,8 @@ impl ChildDialogue {
         let ((answers, questions), stderr) = pipes.context("no pipes")?;
         let state = Arc::<Mutex<DialogueState>>::default();
         // Start at a random number, so that an answer from a tab that shows an earlier process never matches.
-        *state.lock() = DialogueState { is_action, turn: rand::random::<u32>().into(), ..DialogueState::default() };
+        *state.lock() =
+            DialogueState { is_action, question_number: rand::random::<u32>().into(), ..DialogueState::default() };
         let shared = state.clone();
         let marker = AgentFolder::beside(vault).path(&marker(vault));
         let listen = async move {
@@ -136,8 +139,8 @@ impl ChildDialogue {
                 // A command that an action runs may also print its result here.
                 let asked = if let ChildEvent::Question(asked) = event { Some(asked) } else { None };
                 let mut state = shared.lock();
-                state.turn += 1;
-                state.asked = asked;
+                state.question_number += 1;
+                state.pending_question = asked;
                 state.progress = None;
             };
             let (.., status) = tokio::join!(
@@ -146,7 +149,7 @@ impl ChildDialogue {
                 process.wait()
             );
             let mut state = shared.lock();
-            state.asked = None;
+            state.pending_question = None;
             state.ended = true;
             if status.is_ok_and(|status| status.success()) {
                 // A leftover marker is harmless, because it is ignored once the agent is enabled for the vault.
@@ -172,7 +175,7 @@ pub(super) async fn begin_action(
 ) -> anyhow::Result<()> {
     let state = dialogue.as_ref().map(|it| it.state.lock().clone());
     ensure!(
-        state.is_none_or(|it| it.ended || (it.is_action && it.asked.is_some())),
+        state.is_none_or(|it| it.ended || (it.is_action && it.pending_question.is_some())),
         Message::plain("Potluck is busy in another tab")
     );
     Ok(dialogue.insert(ChildDialogue::start(target, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
@@ -180,14 +183,14 @@ pub(super) async fn begin_action(
 
 /// Passes `answer` to the child if it is for the current question, and starts the setup wizard if the computer needs
 /// it. `restart` discards the running dialogue first. Returns the dialogue's state, or null if there is none.
-pub(super) async fn step(
+pub(super) async fn poll(
     dialogue: &mut Option<ChildDialogue>,
     target @ (_, vault): ChildTarget<'_>,
     answer: Option<(u64, Value)>,
     restart: bool,
 ) -> anyhow::Result<Value> {
     let is_begun = AgentFolder::beside(vault).path(&marker(vault)).exists();
-    let is_due = (is_begun || !vault.is_set_up()) && !Settings::read(vault)?.is_some_and(|it| it.enabled);
+    let is_due = (is_begun || !vault.is_set_up()) && !AgentSettings::read(vault)?.is_some_and(|it| it.enabled);
     if restart || dialogue.is_none() {
         // Drop the old child before the new one starts.
         *dialogue = None;
@@ -198,7 +201,7 @@ pub(super) async fn step(
     let Some(ChildDialogue { state, answers, .. }) = dialogue else { return Ok(Value::Null) };
     let is_awaited = |turn: u64| {
         let mut state = state.lock();
-        let is_awaited = state.turn == turn && state.asked.take().is_some();
+        let is_awaited = state.question_number == turn && state.pending_question.take().is_some();
         if is_awaited && state.is_action {
             state.warnings.clear();
         }

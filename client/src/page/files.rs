@@ -13,11 +13,11 @@ use bytes::Bytes;
 use futures_util::stream;
 use potluck_engine::session::Reader;
 use potluck_engine::tasks::{Unobserved, dump};
-use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::entry::EntryKind;
 use potluck_engine::vault::path;
 use tokio::sync::mpsc;
 
-use super::ui_session::{Ticket, UiSession};
+use super::ui_session::{FileTicket, UiSession};
 use crate::system::awake::StayAwake;
 
 /// The media types that are displayed inline, each with its file extensions. HTML and SVG are served as plain text.
@@ -64,7 +64,7 @@ fn range(header: &str, size: u64) -> Option<Range<u64>> {
 /// Serves the files of `ticket`. `wanted` is the request's `Range` header.
 pub(super) async fn serve(
     ui_session: Arc<UiSession>,
-    ticket: Ticket,
+    ticket: FileTicket,
     wanted: Option<&str>,
 ) -> anyhow::Result<Response> {
     let opened = ui_session.open(false).await?;
@@ -73,7 +73,7 @@ pub(super) async fn serve(
         found.push(opened.find(item).await?);
     }
     let (source, key, entry) = match &found[..] {
-        [one] if one.2.kind == Kind::File => one,
+        [one] if one.2.kind == EntryKind::File => one,
         _ => return zip(ui_session, found.into_iter().map(|(source, key, _)| (source.reader.clone(), key)).collect()),
     };
     let size = entry.size;
@@ -125,7 +125,7 @@ fn zip(ui_session: Arc<UiSession>, parts: Vec<(Reader, Bytes)>) -> anyhow::Resul
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
         let packed = dump::zip(parts, Box::new(ChannelWriter(sender.clone())), &Unobserved).await;
-        if !packed.is_ok_and(|packed| packed.lost == 0 && packed.unlisted.why.is_none()) {
+        if !packed.is_ok_and(|packed| packed.lost == 0 && packed.unlisted.last_error.is_none()) {
             let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;
         }
         drop(ui_session);

@@ -11,7 +11,7 @@ use potluck_engine::message::Message;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::operations::selection::on_disk;
+use crate::operations::selection::to_local_path;
 
 const FOLDERS_LIMIT: usize = 2000;
 
@@ -22,7 +22,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// backed up, and names that are not UTF-8, which a profile cannot hold.
 pub(super) fn list(path: Option<PathBuf>, own: &Path) -> anyhow::Result<Value> {
     let path = path.or_else(std::env::home_dir).filter(|path| path.has_root()).unwrap_or_else(|| "/".into());
-    let Some(path) = on_disk(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
+    let Some(path) = to_local_path(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
     let entries = fs::read_dir(&path)
         .with_context(|| Message::plain(format!("{} cannot be read", potluck_engine::human::path(&path))))?
         .flatten();
@@ -46,7 +46,7 @@ pub(super) struct FolderSize {
 pub(super) fn size(path: PathBuf, own: &Path) -> FolderSize {
     let begun = Instant::now();
     let mut bytes = 0_u64;
-    let listing = on_disk(&path).map(fs::read_dir);
+    let listing = to_local_path(&path).map(fs::read_dir);
     let missing = matches!(&listing, Some(Err(error)) if error.kind() == ErrorKind::NotFound);
     let mut open = Vec::from_iter(listing.and_then(Result::ok));
     while begun.elapsed() < MEASURE_TIMEOUT

@@ -7,7 +7,7 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use potluck_web::{Access, Line, Refusal};
+use potluck_web::{AccessRefusal, ConnectionInfo, HttpAccess};
 
 const OWN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; media-src \
                           'self'; frame-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
@@ -16,34 +16,34 @@ const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'self'";
 
 /// Marks a response as one of the web UI's static files.
 #[derive(Clone)]
-pub(super) struct OwnFile;
+pub(super) struct StaticAsset;
 
 /// Who may connect to a listener.
 #[derive(Clone, Copy)]
-pub(super) enum Reach {
+pub(super) enum ListenerScope {
     /// Only the local computer.
-    Machine,
+    Loopback,
     /// Anybody who uses TLS.
-    House,
+    Lan,
 }
 
-pub(super) async fn around(
-    State(reach): State<Reach>,
-    ConnectInfo(connection): ConnectInfo<Line>,
+pub(super) async fn middleware(
+    State(reach): State<ListenerScope>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     request: Request,
     next: Next,
 ) -> Response {
     let caller = connection.caller();
     // Without a token, this only checks the Host and Origin headers. The routes then check their own secrets.
-    let mut response = match (reach, Access::default().admit(&caller, request.headers())) {
-        (Reach::House, _) if !caller.encrypted => {
-            Refusal::Unencrypted.response("begin this page's address with https://".into())
+    let mut response = match (reach, HttpAccess::default().admit(&caller, request.headers())) {
+        (ListenerScope::Lan, _) if !caller.encrypted => {
+            AccessRefusal::Unencrypted.response("begin this page's address with https://".into())
         }
-        (_, Ok(())) | (Reach::House, Err(Refusal::NoToken)) => next.run(request).await,
-        (Reach::House, Err(refusal)) => refusal.response("another site may not use this page".into()),
-        (Reach::Machine, Err(refusal)) => refusal.response("this page is only for its own machine".into()),
+        (_, Ok(())) | (ListenerScope::Lan, Err(AccessRefusal::NoToken)) => next.run(request).await,
+        (ListenerScope::Lan, Err(refusal)) => refusal.response("another site may not use this page".into()),
+        (ListenerScope::Loopback, Err(refusal)) => refusal.response("this page is only for its own machine".into()),
     };
-    let policy = if response.extensions().get::<OwnFile>().is_some() { OWN_POLICY } else { SANDBOX };
+    let policy = if response.extensions().get::<StaticAsset>().is_some() { OWN_POLICY } else { SANDBOX };
     let headers = [
         ("content-security-policy", policy),
         ("x-content-type-options", "nosniff"),

@@ -11,17 +11,17 @@ use aws_lc_rs::digest::{SHA256, digest};
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use potluck_engine::archive::Secret;
+use potluck_engine::archive::SecretKind;
 use potluck_engine::local::home::DEFAULT_VAULT;
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
-use potluck_web::Bounded;
+use potluck_web::BoundedListener;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::net::TcpListener;
 
-use super::{LIMITS, Page, guard};
-use crate::system::agent_folder::{AgentFolder, is_same, secret};
+use super::{LIMITS, WebUiServer, guard};
+use crate::system::agent_folder::{AgentFolder, random_token, tokens_match};
 
 /// The environment variable with the address to listen on.
 const VARIABLE: &str = "POTLUCK_PAGE";
@@ -29,7 +29,7 @@ const VARIABLE: &str = "POTLUCK_PAGE";
 const CERTIFICATE: &str = "page.crt";
 const KEY: &str = "page.key";
 
-pub(super) struct Lan {
+pub(super) struct LanAccess {
     local_address: SocketAddr,
     /// The SHA-256 of the certificate, which the user compares with the browser's.
     fingerprint: String,
@@ -37,9 +37,9 @@ pub(super) struct Lan {
     code: Mutex<String>,
 }
 
-impl Lan {
+impl LanAccess {
     /// Binds the listener, and creates the certificate if necessary. Returns `None` if LAN access is not configured.
-    pub(super) async fn listen(folder: &AgentFolder) -> io::Result<Option<(Self, Bounded)>> {
+    pub(super) async fn listen(folder: &AgentFolder) -> io::Result<Option<(Self, BoundedListener)>> {
         let Some(wanted) = std::env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return Ok(None) };
         let fail = |why: &dyn std::fmt::Display| io::Error::other(format!("{VARIABLE}={wanted:?}: {why}"));
         let address = wanted.to_str().and_then(|text| potluck_proto::text::bare(text).parse::<SocketAddr>().ok());
@@ -50,16 +50,17 @@ impl Lan {
         if !chain.exists() {
             let own = rcgen::generate_simple_self_signed(["potluck".into()]).map_err(io::Error::other)?;
             durable::make_folder(&chain.with_file_name(""))?;
-            let marked = format!("{}\n{}", Secret::GATEWAY_MARK, own.signing_key.serialize_pem());
+            let marked = format!("{}\n{}", SecretKind::GATEWAY_MARKER, own.signing_key.serialize_pem());
             durable::replace(&key, marked.as_bytes())?;
             durable::replace(&chain, own.cert.pem().as_bytes())?;
         }
-        let tls = potluck_web::tls_from(&chain, &key).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
+        let tls =
+            potluck_web::load_tls_config(&chain, &key).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
         let hash = digest(&SHA256, &CertificateDer::from_pem_file(&chain).map_err(io::Error::other)?);
         let local_address = listener.local_addr()?;
         let fingerprint = potluck_engine::human::hex(hash.as_ref());
-        let lan = Self { local_address, fingerprint, code: Mutex::new(secret()) };
-        Ok(Some((lan, Bounded::new(listener, Some(Arc::new(tls).into()), LIMITS))))
+        let lan = Self { local_address, fingerprint, code: Mutex::new(random_token()) };
+        Ok(Some((lan, BoundedListener::new(listener, Some(Arc::new(tls).into()), LIMITS))))
     }
 
     /// Writes the URL with the current login code to the log.
@@ -77,9 +78,9 @@ impl Lan {
 
     fn redeem(&self, presented: &str) -> bool {
         let mut code = self.code.lock();
-        let is_right = is_same(&code, presented);
+        let is_right = tokens_match(&code, presented);
         if is_right {
-            *code = secret();
+            *code = random_token();
             drop(code);
             self.announce();
         }
@@ -88,7 +89,7 @@ impl Lan {
 }
 
 /// Trades the login code from the log for the session's secret.
-pub(super) async fn enter(State(page): State<Arc<Page>>, headers: HeaderMap) -> Response {
+pub(super) async fn enter(State(page): State<Arc<WebUiServer>>, headers: HeaderMap) -> Response {
     let is_valid = page.lan.as_ref().is_some_and(|lan| lan.redeem(guard::bearer(&headers)));
     if is_valid { page.start_session(DEFAULT_VAULT) } else { guard::locked() }
 }

@@ -8,10 +8,10 @@ use anyhow::ensure;
 use potluck_engine::archive::{Displacer, Event, size_of};
 use potluck_engine::human;
 use potluck_engine::message::Message;
-use potluck_engine::tasks::browse::{Placing, PutBack};
+use potluck_engine::tasks::browse::{RestorePlacement, SelectionRestore};
 use potluck_sys::durable;
 
-use super::ui_session::{Item, OpenVault, RestoreProgress, UiSession};
+use super::ui_session::{OpenVault, RestoreProgress, SnapshotItem, UiSession};
 use crate::explain;
 use crate::system::awake::StayAwake;
 
@@ -24,16 +24,17 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Starts restoring `items`, to their original paths or `into` a folder. Fails if another restore is running.
 pub(super) fn start(
     ui_session: Arc<UiSession>,
-    items: Vec<Item>,
+    items: Vec<SnapshotItem>,
     replace: bool,
     into: Option<PathBuf>,
 ) -> anyhow::Result<()> {
-    let into = into.map(|folder| crate::operations::selection::on_disk(&folder).unwrap_or(folder));
+    let into = into.map(|folder| crate::operations::selection::to_local_path(&folder).unwrap_or(folder));
     ensure!(
         into.as_ref().is_none_or(|folder| folder.is_absolute() && folder.is_dir()),
         Message::plain("there is no such folder")
     );
-    let placing = into.map_or(if replace { Placing::Replace } else { Placing::KeepBoth }, Placing::Into);
+    let placing = into
+        .map_or(if replace { RestorePlacement::Replace } else { RestorePlacement::KeepBoth }, RestorePlacement::Into);
     let cancel = {
         let mut restore = ui_session.restore.lock();
         ensure!(restore.as_ref().is_none_or(|it| it.ended), Message::plain("other files are still being put back"));
@@ -53,14 +54,15 @@ pub(super) fn start(
 }
 
 /// Returns whether restoring `items` would conflict with different files at their original paths.
-pub(super) async fn has_conflict(ui_session: &UiSession, items: &[Item]) -> anyhow::Result<bool> {
+pub(super) async fn has_conflict(ui_session: &UiSession, items: &[SnapshotItem]) -> anyhow::Result<bool> {
     let opened = ui_session.open(false).await?;
     let compare = async {
         for item in items {
             let (source, key, entry) = opened.find(item).await?;
-            let task = |placing| PutBack { session: &opened.session, home: &ui_session.home, source, placing };
-            let beside = task(&Placing::KeepBoth);
-            let in_place = task(&Placing::Replace);
+            let task =
+                |placement| SelectionRestore { session: &opened.session, home: &ui_session.home, source, placement };
+            let beside = task(&RestorePlacement::KeepBoth);
+            let in_place = task(&RestorePlacement::Replace);
             if beside.target(&key, &entry).await != in_place.target(&key, &entry).await {
                 return Ok(true);
             }
@@ -94,7 +96,11 @@ fn record_failure(ui_session: &UiSession, count: u64, why: Message) {
     });
 }
 
-async fn restore_all(ui_session: &UiSession, items: &[Item], placing: &Placing) -> anyhow::Result<()> {
+async fn restore_all(
+    ui_session: &UiSession,
+    items: &[SnapshotItem],
+    placement: &RestorePlacement,
+) -> anyhow::Result<()> {
     let opened = ui_session.open(false).await?;
     let mut targets = Vec::new();
     for item in items {
@@ -102,15 +108,15 @@ async fn restore_all(ui_session: &UiSession, items: &[Item], placing: &Placing) 
         if let Ok((source, key, entry)) = opened.find(item).await {
             let bytes = size_of(&source.reader, &key, &entry).await?;
             update_progress(ui_session, |it| it.total += bytes);
-            if *placing == Placing::Replace {
-                let task = PutBack { session: &opened.session, home: &ui_session.home, source, placing };
+            if *placement == RestorePlacement::Replace {
+                let task = SelectionRestore { session: &opened.session, home: &ui_session.home, source, placement };
                 targets.extend(task.target(&key, &entry).await);
             }
         }
     }
     let displacer = Displacer::new(&opened.session, &ui_session.home, &targets);
     for item in items {
-        if let Err(why) = restore_one(ui_session, &opened, item, placing, &displacer).await {
+        if let Err(why) = restore_one(ui_session, &opened, item, placement, &displacer).await {
             record_failure(
                 ui_session,
                 1,
@@ -124,12 +130,12 @@ async fn restore_all(ui_session: &UiSession, items: &[Item], placing: &Placing) 
 async fn restore_one(
     ui_session: &UiSession,
     opened: &OpenVault,
-    item: &Item,
-    placing: &Placing,
+    item: &SnapshotItem,
+    placement: &RestorePlacement,
     displacer: &Displacer,
 ) -> anyhow::Result<()> {
     let (source, key, entry) = opened.find(item).await?;
-    let task = PutBack { session: &opened.session, home: &ui_session.home, source, placing };
+    let task = SelectionRestore { session: &opened.session, home: &ui_session.home, source, placement };
     let target = task.target(&key, &entry).await.map_err(Message::plain)?;
     if let Some(parent) = target.parent() {
         durable::make_plain_folder(parent)?;
@@ -149,7 +155,7 @@ async fn restore_one(
             0,
             Message::plain(format!("{}: on machines that are off", human::count(files, "file"))),
         ),
-        Event::Unlisted(part) if part.why.is_some() => record_failure(
+        Event::Unlisted(part) if part.last_error.is_some() => record_failure(
             ui_session,
             0,
             Message::plain(format!("{}: cannot be listed now", human::count(part.files, "file"))),

@@ -7,7 +7,7 @@ use potluck_engine::tasks::storage::{LargestChildren, SizedPath, computer_of, co
 use potluck_engine::vault::path;
 use serde::Serialize;
 
-use super::ui_session::{Item, OpenVault};
+use super::ui_session::{OpenVault, SnapshotItem};
 
 /// One level of the view.
 #[derive(Default, Serialize)]
@@ -44,9 +44,9 @@ fn part(SizedPath { source, key, bytes }: &SizedPath<'_>, label: &[u8]) -> Stora
 }
 
 /// Returns the largest entries of `folder`, or one entry for each computer if no folder is given.
-pub(super) async fn level(opened: &OpenVault, folder: Option<Item>) -> anyhow::Result<StorageLevel> {
+pub(super) async fn level(opened: &OpenVault, folder: Option<SnapshotItem>) -> anyhow::Result<StorageLevel> {
     let mut level = StorageLevel::default();
-    if let Some(Item { source, key }) = folder {
+    if let Some(SnapshotItem { source, key }) = folder {
         let source = opened.source(&source).await?;
         let Some(computer) = computer_of(opened.sources(), source).await? else { return Ok(level) };
         let LargestChildren { named, rest } = computer.largest_in(&key.0).await?;
@@ -56,7 +56,7 @@ pub(super) async fn level(opened: &OpenVault, folder: Option<Item>) -> anyhow::R
         });
     }
     for computer in computers(opened.sources()).await? {
-        let top = computer.top().await?;
+        let top = computer.common_folder().await?;
         let label = top.source.origin.as_ref().map_or("Files in the vault", |origin| &origin.name);
         level.parts.push(part(&top, label.as_bytes()));
     }

@@ -12,11 +12,11 @@ use exif::{In, Tag};
 use image::codecs::jpeg::JpegEncoder;
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageDecoder, ImageReader};
-use potluck_engine::session::Preview;
+use potluck_engine::session::PreviewSlot;
 use potluck_engine::vault::chunker::CHUNK_FIRST;
 use tokio::io::AsyncWriteExt;
 
-use super::ui_session::{Item, UiSession};
+use super::ui_session::{SnapshotItem, UiSession};
 use crate::system::agent;
 
 /// The maximum width and height of a thumbnail, in pixels.
@@ -27,10 +27,10 @@ const MEMORY_LIMIT: u64 = 4 * PIXELS_LIMIT;
 const DECODE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the thumbnail as a JPEG, or no bytes if none can be made. Results are cached.
-pub(super) async fn of(ui_session: &UiSession, item: &Item) -> anyhow::Result<Vec<u8>> {
+pub(super) async fn of(ui_session: &UiSession, item: &SnapshotItem) -> anyhow::Result<Vec<u8>> {
     let opened = ui_session.open(false).await?;
     let (source, _, entry) = opened.find(item).await?;
-    let cache = Preview::of(&opened.session, &entry);
+    let cache = PreviewSlot::of(&opened.session, &entry);
     if let Some(known) = cache.read() {
         return Ok(known);
     }
@@ -51,7 +51,7 @@ pub(super) async fn of(ui_session: &UiSession, item: &Item) -> anyhow::Result<Ve
 }
 
 async fn decode(ui_session: &UiSession, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
-    let mut command = tokio::process::Command::new(agent::usable(&ui_session.program));
+    let mut command = tokio::process::Command::new(agent::executable_path(&ui_session.program));
     command.args(["--home=/", "agent", "thumbnail"]).args(embedded.then_some("--embedded")).kill_on_drop(true);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let work = async {

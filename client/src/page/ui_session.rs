@@ -14,14 +14,14 @@ use potluck_engine::message::Message;
 use potluck_engine::nightly::unattended;
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Environment, Session, SessionError};
-use potluck_engine::tasks::browse::{Source, Sources};
+use potluck_engine::tasks::browse::{BrowseSource, BrowseSources};
 use potluck_engine::vault::entry::Entry;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use super::dialogue::ChildDialogue;
-use crate::system::agent_folder::{is_same, secret};
+use crate::system::agent_folder::{random_token, tokens_match};
 
 /// How many of the newest tickets stay valid.
 const MAX_TICKETS: usize = 64;
@@ -41,33 +41,33 @@ pub(super) struct UiSession {
     pub(super) restore: Mutex<Option<RestoreProgress>>,
     pub(super) dialogue: tokio::sync::Mutex<Option<ChildDialogue>>,
     opened: tokio::sync::Mutex<Option<Arc<OpenVault>>>,
-    tickets: Mutex<VecDeque<(String, Ticket)>>,
+    tickets: Mutex<VecDeque<(String, FileTicket)>>,
 }
 
 /// An open vault with its list of snapshots.
 pub(super) struct OpenVault {
     pub(super) session: Session,
-    sources: Sources,
+    sources: BrowseSources,
     /// Loaded lazily, because only a search needs them, and finding them reads the vault's history.
-    forgotten: OnceCell<Vec<Source>>,
+    forgotten: OnceCell<Vec<BrowseSource>>,
 }
 
 /// A path in a vault. It is transmitted in hexadecimal, because file names need not be valid text.
 #[derive(Clone, Default, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Key(pub(crate) Bytes);
+pub(crate) struct HexPath(pub(crate) Bytes);
 
 /// A file or a folder in one snapshot.
 #[derive(Clone, Deserialize)]
-pub(super) struct Item {
+pub(super) struct SnapshotItem {
     pub(super) source: String,
-    pub(super) key: Key,
+    pub(super) key: HexPath,
 }
 
 /// The files that one `/file/` URL serves.
 #[derive(Clone, Deserialize)]
-pub(super) struct Ticket {
-    pub(super) items: Vec<Item>,
+pub(super) struct FileTicket {
+    pub(super) items: Vec<SnapshotItem>,
     pub(super) download: bool,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct RestoreProgress {
     pub(super) cancel: Arc<Notify>,
 }
 
-impl TryFrom<String> for Key {
+impl TryFrom<String> for HexPath {
     type Error = &'static str;
 
     fn try_from(digits: String) -> Result<Self, Self::Error> {
@@ -104,7 +104,7 @@ impl UiSession {
     pub(super) fn new(home: Home, vault: VaultFolder, program: PathBuf) -> Self {
         let (restore, dialogue, opened, tickets) = Default::default();
         Self {
-            secret: secret(),
+            secret: random_token(),
             home,
             vault,
             program,
@@ -130,36 +130,36 @@ impl UiSession {
             None => self.session().await?,
         };
         // The status view reports an unreadable recovery file.
-        let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.places.recovered_paths());
-        let sources = Box::pin(Sources::read(&session, recovered.as_ref())).await?;
+        let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.locations.recovered_paths());
+        let sources = Box::pin(BrowseSources::read(&session, recovered.as_ref())).await?;
         Ok(opened.insert(Arc::new(OpenVault { session, sources, forgotten: OnceCell::new() })).clone())
     }
 
     /// Stores `ticket`, and returns its URL.
-    pub(super) fn issue(&self, ticket: Ticket) -> String {
+    pub(super) fn issue_ticket(&self, ticket: FileTicket) -> String {
         let mut tickets = self.tickets.lock();
-        let name = secret();
+        let name = random_token();
         tickets.truncate(MAX_TICKETS - 1);
         tickets.push_front((name.clone(), ticket));
         format!("/file/{name}")
     }
 
-    pub(super) fn ticket(&self, presented: &str) -> Option<Ticket> {
-        self.tickets.lock().iter().find(|(name, _)| is_same(name, presented)).map(|(_, ticket)| ticket.clone())
+    pub(super) fn ticket(&self, presented: &str) -> Option<FileTicket> {
+        self.tickets.lock().iter().find(|(name, _)| tokens_match(name, presented)).map(|(_, ticket)| ticket.clone())
     }
 }
 
 impl OpenVault {
-    pub(super) fn sources(&self) -> &[Source] {
+    pub(super) fn sources(&self) -> &[BrowseSource] {
         &self.sources.listed
     }
 
     /// Returns the forgotten snapshots that are still within the deletion grace period.
-    pub(super) async fn forgotten(&self) -> Result<&[Source], SessionError> {
+    pub(super) async fn forgotten(&self) -> Result<&[BrowseSource], SessionError> {
         Ok(self.forgotten.get_or_try_init(|| Box::pin(self.sources.forgotten(&self.session))).await?)
     }
 
-    pub(super) async fn source(&self, id: &str) -> anyhow::Result<&Source> {
+    pub(super) async fn source(&self, id: &str) -> anyhow::Result<&BrowseSource> {
         if let Some(listed) = self.sources().iter().find(|source| source.id == id) {
             return Ok(listed);
         }
@@ -170,7 +170,7 @@ impl OpenVault {
             .context(Message::plain("this backup is gone: choose another day"))
     }
 
-    pub(super) async fn find(&self, item: &Item) -> anyhow::Result<(&Source, Bytes, Entry)> {
+    pub(super) async fn find(&self, item: &SnapshotItem) -> anyhow::Result<(&BrowseSource, Bytes, Entry)> {
         let source = self.source(&item.source).await?;
         let (key, entry) =
             source.reader.lookup(&item.key.0).await?.context(Message::plain("this backup does not have that file"))?;

@@ -6,16 +6,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use potluck_engine::health::Told;
-use potluck_engine::local::choices::Choices;
+use potluck_engine::health::NotificationState;
+use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{AgentFile, Journal, Profile, Settings, unattended};
+use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, Profile, unattended};
 use potluck_net::dht::BOOTSTRAP_VARIABLE;
 use potluck_sys::os::Termination;
 
-use super::agent_folder::{AgentFolder, LOG, Running};
-use super::error::{MachineError, step};
+use super::agent_folder::{AgentFolder, LOG, RunningAgent};
+use super::error::{SystemError, step};
 use super::os::AgentAutostart;
 use super::polling::{AGENT_TIMEOUT, poll_until};
 
@@ -27,46 +27,48 @@ pub(crate) struct LocalAgent {
 }
 
 /// Returns a path by which `program` can be started. If the file was deleted, Linux still has the running executable.
-pub(crate) fn usable(program: &Path) -> PathBuf {
+pub(crate) fn executable_path(program: &Path) -> PathBuf {
     if program.exists() { program.into() } else { format!("/proc/{}/exe", std::process::id()).into() }
 }
 
 /// Returns the command-line options for a child process that works on `vault` for the agent.
-pub(crate) fn options(vault: &VaultFolder) -> [PathBuf; 4] {
+pub(crate) fn child_options(vault: &VaultFolder) -> [PathBuf; 4] {
     ["--json".into(), "--home".into(), vault.path().with_file_name(""), format!("--vault={}", vault.name()).into()]
 }
 
 /// Returns the agent's settings for `vault`, or the defaults if it has none yet.
-pub(crate) fn settings(vault: &VaultFolder) -> Result<Settings, MachineError> {
-    Ok(Settings::read(vault).map_err(step("the agent's settings cannot be read"))?.unwrap_or_default())
+pub(crate) fn settings(vault: &VaultFolder) -> Result<AgentSettings, SystemError> {
+    Ok(AgentSettings::read(vault).map_err(step("the agent's settings cannot be read"))?.unwrap_or_default())
 }
 
 /// Saves the agent's settings for `vault`. This starts no backup: the first one runs at its scheduled time.
-pub(crate) fn save_settings(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> Result<(), MachineError> {
+pub(crate) fn save_settings(vault: &VaultFolder, settings: &AgentSettings, now_ms: u64) -> Result<(), SystemError> {
     const FAILED: &str = "the agent's settings are not saved";
-    let mut journal = Journal::read(vault);
+    let mut journal = AgentJournal::read(vault);
     if journal.since_ms == 0 {
         journal.since_ms = now_ms;
         journal.write(vault).map_err(step(FAILED))?;
     }
     // If retention is switched off here, other computers must not apply it to this computer's backups either.
-    if Settings::read(vault).ok().flatten().is_some_and(|old| old.thin != settings.thin) {
-        Choices::change(vault, |choices| choices.keeps_all = !settings.thin).map_err(step(FAILED))?;
+    if AgentSettings::read(vault).ok().flatten().is_some_and(|old| old.thin != settings.thin) {
+        UserChoices::change(vault, |choices| choices.keeps_all = !settings.thin).map_err(step(FAILED))?;
     }
     settings.write(vault).map_err(step(FAILED))?;
-    let mut told = Told::read(vault);
-    told.aim(settings.notify.clone());
+    let mut told = NotificationState::read(vault);
+    told.set_targets(settings.notify.clone());
     told.write(vault).map_err(step(FAILED))
 }
 
 /// Moves the nightly backup from the `old` vault to the `new` one.
-pub(crate) fn hand_over(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Result<(), MachineError> {
+pub(crate) fn move_to_vault(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Result<(), SystemError> {
     const FAILED: &str = "the agent still backs up into the old vault";
-    let Some(mut settings) = Settings::read(old).map_err(step(FAILED))?.filter(|it| it.enabled) else { return Ok(()) };
+    let Some(mut settings) = AgentSettings::read(old).map_err(step(FAILED))?.filter(|it| it.enabled) else {
+        return Ok(());
+    };
     if !new.nightly_profile().exists() {
         let mut profile = Profile::nightly(old).map_err(step(FAILED))?;
         profile.path = new.nightly_profile();
-        profile.point_at(&unattended(new)?).and_then(|()| profile.save()).map_err(step(FAILED))?;
+        profile.use_device(&unattended(new)?).and_then(|()| profile.save()).map_err(step(FAILED))?;
         save_settings(new, &settings, now_ms)?;
     }
     settings.enabled = false;
@@ -74,11 +76,11 @@ pub(crate) fn hand_over(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Re
 }
 
 /// Fails unless the agent may delete backups on this computer, which retention requires.
-pub(crate) fn require_right_to_prune(vault: &VaultFolder) -> Result<(), MachineError> {
-    if vault.prunes_unasked()? {
+pub(crate) fn require_right_to_prune(vault: &VaultFolder) -> Result<(), SystemError> {
+    if vault.can_prune_unattended()? {
         return Ok(());
     }
-    Err(MachineError::Refused(if vault.needs_passphrase()? == Some(true) {
+    Err(SystemError::Refused(if vault.needs_passphrase()? == Some(true) {
         Message::new(
             "This computer cannot thin out backups, because deleting needs your passphrase. Nothing was changed.",
             "this computer cannot thin out backups, because deleting needs your passphrase. Nothing was changed. Run \
@@ -95,7 +97,7 @@ pub(crate) fn require_right_to_prune(vault: &VaultFolder) -> Result<(), MachineE
 }
 
 impl LocalAgent {
-    pub(crate) fn of(home: &Home) -> Result<Self, MachineError> {
+    pub(crate) fn of(home: &Home) -> Result<Self, SystemError> {
         let folder = AgentFolder::of(home);
         let home = std::path::absolute(home.path())?.components().collect::<PathBuf>();
         Ok(Self { login: AgentAutostart::of(&home), home, folder })
@@ -103,7 +105,7 @@ impl LocalAgent {
 
     /// Starts the agent unless it is running, and waits for it. Also returns the error, if starting it as a service
     /// failed.
-    pub(crate) fn start(&self, program: &Path) -> Result<(Running, Option<MachineError>), MachineError> {
+    pub(crate) fn start(&self, program: &Path) -> Result<(RunningAgent, Option<SystemError>), SystemError> {
         let settled = || self.folder.running().map(Some).or_else(|| self.folder.is_absent().then_some(None));
         if let Some(running) = poll_until(AGENT_TIMEOUT, settled).flatten() {
             return Ok((running, None));
@@ -130,7 +132,7 @@ impl LocalAgent {
         let running = poll_until(AGENT_TIMEOUT, || self.folder.running()).ok_or_else(|| {
             let log =
                 fs::read_to_string(self.folder.path(LOG)).ok().and_then(|log| log.lines().last().map(String::from));
-            MachineError::Process(format!(
+            SystemError::Process(format!(
                 "the agent does not start: {}",
                 log.as_deref().unwrap_or("'potluck agent' says why")
             ))
@@ -139,11 +141,11 @@ impl LocalAgent {
     }
 
     /// Asks the agent to stop, and waits until it has.
-    pub(crate) fn stop(&self) -> Result<(), MachineError> {
+    pub(crate) fn stop(&self) -> Result<(), SystemError> {
         let mut stop_request = Ok(());
         // Repeat the request at every poll, because an agent that re-executes itself forgets it.
         let stopped = poll_until(AGENT_TIMEOUT, || {
-            if let Some(Running { pid, .. }) = self.folder.running() {
+            if let Some(RunningAgent { pid, .. }) = self.folder.running() {
                 stop_request = Termination::ask(pid);
             }
             self.folder.is_absent().then_some(())
@@ -151,24 +153,29 @@ impl LocalAgent {
         if stopped.is_none() {
             stop_request.map_err(step("cannot stop the agent"))?;
         }
-        stopped.ok_or(MachineError::Process("the agent does not stop".into()))
+        stopped.ok_or(SystemError::Process("the agent does not stop".into()))
     }
 
     /// Disables the agent's backups and gateways for `vaults`, and uninstalls the agent if no other vault needs it.
-    pub(crate) fn release(&self, vaults: &[VaultFolder]) -> Result<(), MachineError> {
-        let has_gateway = |vault: &VaultFolder| matches!(potluck_gateway::Settings::read(vault), Ok(Some(_)));
+    pub(crate) fn release(&self, vaults: &[VaultFolder]) -> Result<(), SystemError> {
+        let has_gateway = |vault: &VaultFolder| matches!(potluck_gateway::GatewaySettings::read(vault), Ok(Some(_)));
         for vault in vaults {
             if has_gateway(vault) {
-                potluck_gateway::Settings::default().write(vault).map_err(step("the agent still runs a gateway"))?;
+                potluck_gateway::GatewaySettings::default()
+                    .write(vault)
+                    .map_err(step("the agent still runs a gateway"))?;
             }
-            if let Some(mut settings) = Settings::read(vault).map_err(step("the agent's settings cannot be read"))? {
+            if let Some(mut settings) =
+                AgentSettings::read(vault).map_err(step("the agent's settings cannot be read"))?
+            {
                 settings.enabled = false;
                 settings.write(vault).map_err(step("the agent still looks after the vault"))?;
             }
         }
         let home = Home::at(self.home.clone());
         let needs_agent = |vault| {
-            Settings::read(&vault).map_or(true, |settings| settings.is_some_and(|it| it.enabled)) || has_gateway(&vault)
+            AgentSettings::read(&vault).map_or(true, |settings| settings.is_some_and(|it| it.enabled))
+                || has_gateway(&vault)
         };
         if home.vaults()?.iter().flat_map(|name| home.vault(name)).any(needs_agent) {
             return Ok(());

@@ -41,19 +41,19 @@ pub(crate) struct AgentFolder(PathBuf);
 
 /// The running agent, as recorded in its lock file.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Running {
+pub(crate) struct RunningAgent {
     pub(crate) pid: u32,
     /// The loopback port of the web UI.
     pub(crate) port: u16,
 }
 
 /// Returns a new random token, in hexadecimal.
-pub(crate) fn secret() -> String {
+pub(crate) fn random_token() -> String {
     human::hex(&rand::random::<[u8; 24]>())
 }
 
 /// Compares two tokens in constant time.
-pub(crate) fn is_same(one: &str, other: &str) -> bool {
+pub(crate) fn tokens_match(one: &str, other: &str) -> bool {
     blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
 }
 
@@ -92,14 +92,15 @@ impl AgentFolder {
     }
 
     /// Takes the lock that only one agent can hold. Returns `None` if another agent has it.
-    pub(crate) async fn claim(&self, port: u16) -> io::Result<Option<File>> {
+    pub(crate) async fn lock_agent(&self, port: u16) -> io::Result<Option<File>> {
         let mut file = self.open(LOCK)?;
         // Retry, because a command that checks for the agent holds the lock for a moment.
         for _ in 0..20 {
             match crate::os::try_lock_readable(&file) {
                 Ok(()) => {
                     // Padding to a fixed length means that rewriting the file works on a full disk.
-                    let text = format!("{:64}", serde_json::to_string(&Running { pid: std::process::id(), port })?);
+                    let text =
+                        format!("{:64}", serde_json::to_string(&RunningAgent { pid: std::process::id(), port })?);
                     file.write_all(text.as_bytes())?;
                     self.end_renewal();
                     return Ok(Some(file));
@@ -116,7 +117,7 @@ impl AgentFolder {
         !crate::os::is_same_file(claim, &self.path(LOCK))
     }
 
-    pub(crate) fn running(&self) -> Option<Running> {
+    pub(crate) fn running(&self) -> Option<RunningAgent> {
         let is_held = matches!(File::open(self.path(LOCK)).ok()?.try_lock_shared(), Err(TryLockError::WouldBlock));
         if is_held { self.read(LOCK) } else { None }
     }
@@ -158,7 +159,7 @@ impl AgentFolder {
     }
 
     /// Takes the vault's work lock, which allows one backup at a time. Closing the file releases it.
-    pub(crate) fn turn(&self, vault: &VaultFolder) -> io::Result<File> {
+    pub(crate) fn try_lock_work(&self, vault: &VaultFolder) -> io::Result<File> {
         let turn = self.open_work_lock(vault)?;
         turn.try_lock().map(|()| turn).map_err(io::Error::from)
     }
@@ -183,7 +184,7 @@ impl AgentFolder {
     }
 
     /// Asks the agent to back `vault` up now.
-    pub(crate) fn request(&self, vault: &VaultFolder) -> io::Result<()> {
+    pub(crate) fn request_backup(&self, vault: &VaultFolder) -> io::Result<()> {
         self.open(&format!("now-{}", vault.name())).map(drop)
     }
 
@@ -194,7 +195,7 @@ impl AgentFolder {
 
     /// Creates a one-time login code for the vault's web UI, and invalidates any earlier code.
     pub(crate) fn new_code(&self, vault: &VaultFolder) -> io::Result<String> {
-        let code = secret();
+        let code = random_token();
         self.write(CODE, &(&code, vault.name(), now_ms())).map(|()| code)
     }
 
@@ -208,7 +209,7 @@ impl AgentFolder {
     /// Consumes the login code if `presented` matches it, and returns the name of its vault.
     pub(crate) fn redeem(&self, presented: &str) -> Option<String> {
         let (code, vault, made_ms): (String, String, u64) = self.read(CODE)?;
-        if !is_same(&code, presented) {
+        if !tokens_match(&code, presented) {
             return None;
         }
         fs::remove_file(self.path(CODE)).ok()?;

@@ -3,12 +3,13 @@
 //! The report is read from the agent's files, and rendered for `potluck status`, the web UI and the metrics.
 
 use jiff::tz::TimeZone;
-use potluck_engine::health::Told;
+use potluck_engine::health::NotificationState;
 use potluck_engine::human;
-use potluck_engine::local::choices::Choices;
+use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::{
-    AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, SelectionLog, Settings, add_gaps,
+    AgentError, AgentFile, AgentJournal, AgentSettings, HoldReason, NextRun, RunConditions, RunOutcome, SelectionLog,
+    add_gaps,
 };
 use potluck_engine::recovery::Recovery;
 use potluck_proto::text::gauges::{Gauges, label};
@@ -19,16 +20,16 @@ use super::agent_folder::AgentFolder;
 
 /// What the agent is doing now. The running agent keeps this up to date in a file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Activity {
+pub(crate) struct AgentActivity {
     pub(crate) working: bool,
     /// When the latest run began, in milliseconds since 1970.
     pub(crate) begun_ms: u64,
     /// The last line of progress, as `--json` prints it.
     pub(crate) progress: Option<Value>,
-    pub(crate) waits_for: Option<Hold>,
+    pub(crate) waits_for: Option<HoldReason>,
 }
 
-impl Activity {
+impl AgentActivity {
     /// Returns the name of the file in the agent folder that holds the activity for `vault`.
     pub(crate) fn file(vault: &VaultFolder) -> String {
         format!("activity-{}", vault.name())
@@ -40,19 +41,19 @@ pub(crate) fn recovery_object(recovery @ Recovery { plan, tally, ended_ms, .. }:
     json!({
         "host": plan.host, "backup_ms": plan.backup_ms, "total_bytes": plan.total, "notes": plan.notes,
         "partial": plan.is_partial, "bytes": tally.bytes, "files": tally.files, "put_aside": tally.put_aside,
-        "aside": plan.places.aside.to_string_lossy(), "left_out": tally.left_out, "reasons": tally.reasons,
-        "waits": recovery.waits(), "provisional": recovery.is_provisional(), "ended_ms": ended_ms,
+        "aside": plan.locations.aside.to_string_lossy(), "left_out": tally.left_out, "reasons": tally.reasons,
+        "waits": recovery.waits_for_nodes(), "provisional": recovery.is_provisional(), "ended_ms": ended_ms,
         "messages": plan.messages(), "awaits_last_backup": recovery.awaits_last_backup(),
     })
 }
 
 /// The agent's settings and status for one vault.
-pub(crate) struct Report {
-    pub(crate) settings: Settings,
-    pub(crate) journal: Journal,
-    pub(crate) told: Told,
+pub(crate) struct AgentReport {
+    pub(crate) settings: AgentSettings,
+    pub(crate) journal: AgentJournal,
+    pub(crate) notifications: NotificationState,
     /// `None` if the agent is not running.
-    pub(crate) activity: Option<Activity>,
+    pub(crate) activity: Option<AgentActivity>,
     next_ms: u64,
     paused_until_ms: Option<u64>,
     /// This computer's most recent recovery.
@@ -60,22 +61,22 @@ pub(crate) struct Report {
     copies: Value,
 }
 
-impl Report {
+impl AgentReport {
     /// Reads the report. Returns `None` if the agent is not enabled for `vault`.
     pub(crate) fn of(vault: &VaultFolder, now_ms: u64) -> Result<Option<Self>, AgentError> {
-        let Some(settings) = Settings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
+        let Some(settings) = AgentSettings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
         let folder = AgentFolder::beside(vault);
-        let journal = Journal::read(vault);
-        let mut circumstances = Circumstances::default();
+        let journal = AgentJournal::read(vault);
+        let mut circumstances = RunConditions::default();
         circumstances.is_recovering = Recovery::is_pending(vault);
         circumstances.selection_changed_ms = SelectionLog::pending_change_ms(vault, &journal);
         Ok(Some(Self {
-            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances).start_ms,
+            next_ms: NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances).start_ms,
             // The agent's next run reports an unreadable recovery file.
             recovery: Recovery::read(vault).ok().flatten(),
-            activity: folder.running().map(|_| folder.read(&Activity::file(vault)).unwrap_or_default()),
+            activity: folder.running().map(|_| folder.read(&AgentActivity::file(vault)).unwrap_or_default()),
             paused_until_ms: Some(folder.paused_until_ms()).filter(|ms| *ms > now_ms),
-            told: Told::read(vault),
+            notifications: NotificationState::read(vault),
             copies: super::copies::objects(vault, now_ms),
             settings,
             journal,
@@ -87,7 +88,7 @@ impl Report {
     }
 
     /// Returns the start time, outcome and description of each finished run, newest first.
-    pub(crate) fn history(&self) -> impl Iterator<Item = (u64, Outcome, Vec<&str>)> {
+    pub(crate) fn history(&self) -> impl Iterator<Item = (u64, RunOutcome, Vec<&str>)> {
         let ended = self
             .journal
             .runs
@@ -105,15 +106,15 @@ impl Report {
 
     /// Returns the distinct reasons why notifications could not be delivered.
     pub(crate) fn undelivered(&self) -> Vec<&str> {
-        let all = self.told.outbox.iter().filter_map(|letter| letter.failure.as_deref());
+        let all = self.notifications.outbox.iter().filter_map(|letter| letter.failure.as_deref());
         std::collections::BTreeSet::from_iter(all).into_iter().collect()
     }
 
     /// Describes the current activity, to follow the words "The agent".
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match (&self.activity, self.paused_until_ms) {
             (None, _) => "does not run: 'potluck agent start' starts it".into(),
-            (Some(Activity { working: true, progress, .. }), _) => {
+            (Some(AgentActivity { working: true, progress, .. }), _) => {
                 let bytes = progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
                 match self.recovery.as_ref().filter(|it| it.ended_ms.is_none()) {
                     Some(Recovery { tally, plan, .. }) => {
@@ -126,18 +127,20 @@ impl Report {
                 }
             }
             (_, Some(ms)) => format!("is paused until {}: 'potluck resume' ends that", human::date(ms)),
-            (Some(Activity { waits_for: Some(hold), .. }), _) => format!("waits for {}", hold.text()),
+            (Some(AgentActivity { waits_for: Some(hold), .. }), _) => format!("waits for {}", hold.text()),
             _ => format!("works next at {}", human::date(self.next_ms)),
         }
     }
 
     /// Returns the report for `--json` and the web UI.
-    pub(crate) fn object(&self) -> Value {
-        let Activity { working, progress, waits_for, .. } = self.activity.clone().unwrap_or_default();
+    pub(crate) fn to_json(&self) -> Value {
+        let AgentActivity { working, progress, waits_for, .. } = self.activity.clone().unwrap_or_default();
         let runs =
             self.history().map(|(ms, outcome, text)| json!({ "begun_ms": ms, "outcome": outcome, "text": text }));
-        let causes =
-            self.told.causes().map(|(cause, text)| json!({ "cause": cause, "title": cause.words().1, "text": text }));
+        let causes = self
+            .notifications
+            .causes()
+            .map(|(cause, text)| json!({ "cause": cause, "title": cause.name_and_title().1, "text": text }));
         json!({
             "running": self.activity.is_some(), "working": working, "progress": progress, "waits_for": waits_for,
             "next_ms": self.next_ms, "paused_until_ms": self.paused_until_ms, "thins": self.settings.thin,
@@ -151,8 +154,9 @@ impl Report {
     /// Returns the report in Prometheus' text format.
     pub(crate) fn metrics(&self, vault: &VaultFolder) -> String {
         let mut gauges = Gauges::new("potluck_agent_", label("vault", vault.name()));
-        let Self { journal, told, .. } = self;
-        let hold = self.paused_until_ms.map(|_| Hold::Paused).or(self.activity.as_ref().and_then(|it| it.waits_for));
+        let Self { journal, notifications, .. } = self;
+        let hold =
+            self.paused_until_ms.map(|_| HoldReason::Paused).or(self.activity.as_ref().and_then(|it| it.waits_for));
         let state = match hold {
             _ if self.is_working() => "working".into(),
             Some(hold) => format!("{hold:?}").to_lowercase(),
@@ -173,8 +177,8 @@ impl Report {
                 (ms > 0).then_some(ms / 1000),
             );
         }
-        told.add_metrics(&mut gauges);
-        add_gaps(&mut gauges, &Choices::of(vault).apply(&journal.gaps));
+        notifications.add_metrics(&mut gauges);
+        add_gaps(&mut gauges, &UserChoices::of(vault).apply(&journal.gaps));
         gauges.into_text()
     }
 }

@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_engine::copy::{CopyError, CopyFolder};
-use potluck_engine::disks::{MountedDisks, ask_within};
+use potluck_engine::disks::{MountedDisks, access_with_timeout};
 use potluck_engine::human;
-use potluck_engine::local::copies::{Copies, KeptCopy};
+use potluck_engine::local::copies::{CopyStatus, RegisteredCopies};
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{AgentFile, Journal, Profile};
+use potluck_engine::nightly::{AgentFile, AgentJournal, Profile};
 use potluck_proto::id::VaultId;
 use potluck_sys::os::canonical;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::error::{MachineError, step, step_with};
+use super::error::{SystemError, step, step_with};
 
 /// How long a copy's disk may take to answer. This is enough for it to spin up.
 const DISK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,7 +39,8 @@ pub(crate) struct OfferedDisk {
 /// Returns the paths that a copy should outlive: this computer's keys, and the folders of its nightly backup.
 fn originals(vault: &VaultFolder) -> Vec<PathBuf> {
     let folders = Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default();
-    let resolved = |path: PathBuf| ask_within(&path, RESOLVE_TIMEOUT, real_path).and_then(Result::ok).unwrap_or(path);
+    let resolved =
+        |path: PathBuf| access_with_timeout(&path, RESOLVE_TIMEOUT, real_path).and_then(Result::ok).unwrap_or(path);
     folders.into_iter().chain([vault.path().into()]).map(resolved).collect()
 }
 
@@ -58,7 +59,7 @@ pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
         let has_originals = mounted.shares_drive(&point, &originals);
         Some(OfferedDisk { path: point.to_str()?.into(), name, free: space.free, total: space.total, has_originals })
     };
-    mounted.for_storage().into_iter().filter_map(offered).collect()
+    mounted.storage_mounts().into_iter().filter_map(offered).collect()
 }
 
 /// Resolves the symlinks in `path`, so that each copy has one name. Its last components need not exist.
@@ -73,12 +74,12 @@ pub(crate) fn choose(
     (vault, id): (&VaultFolder, VaultId),
     path: &Path,
     now_ms: u64,
-) -> Result<CopyFolder, MachineError> {
+) -> Result<CopyFolder, SystemError> {
     let name = human::path(path);
     path.to_str().ok_or_else(|| std::io::Error::other(format!("the name {name} is not UTF-8")))?;
-    let copy = match CopyFolder::of(path, id) {
+    let copy = match CopyFolder::open_for(path, id) {
         Err(why @ CopyError::Absent(_))
-            if Copies::of(vault).all.get(path).is_some_and(|kept| !kept.has_disk_in_place()) =>
+            if RegisteredCopies::of(vault).all.get(path).is_some_and(|kept| !kept.has_disk_in_place()) =>
         {
             let text = format!(
                 "{why} To begin a new copy there, first run 'potluck copy --forget {}'",
@@ -90,9 +91,10 @@ pub(crate) fn choose(
             let text = format!("the folder above {name} is not there: is its disk plugged in?");
             return Err(step(&text)(std::io::Error::new(std::io::ErrorKind::NotFound, text.clone())));
         }
-        _ => CopyFolder::begin(path, id).map_err(|why| step_with(Message::folded(why.to_string()))(why))?,
+        _ => CopyFolder::open_or_create(path, id)
+            .map_err(|why| step_with(Message::details_only(why.to_string()))(why))?,
     };
-    Copies::choose(vault, path, now_ms).map_err(step("the copy cannot be noted"))?;
+    RegisteredCopies::register(vault, path, now_ms).map_err(step("the copy cannot be noted"))?;
     Ok(copy)
 }
 
@@ -102,16 +104,16 @@ fn is_available(path: &Path, unless: Option<u64>) -> bool {
         (unless.is_some() && CopyFolder::disk_id(path) == unless)
             || matches!(CopyFolder::open(path), Err(CopyError::Absent(_)))
     };
-    ask_within(path, DISK_TIMEOUT, is_absent) == Some(false)
+    access_with_timeout(path, DISK_TIMEOUT, is_absent) == Some(false)
 }
 
 /// Returns the copies that are due for an update, and whose disks are available. This blocks.
 pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
-    if let Err(error) = Copies::follow_disks(vault) {
+    if let Err(error) = RegisteredCopies::follow_disks(vault) {
         tracing::debug!(%error, "cannot note that a copy's disk is mounted elsewhere");
     }
-    let mut all = Copies::of(vault).all;
-    let backup_ms = if all.is_empty() { None } else { Journal::read(vault).succeeded_ms };
+    let mut all = RegisteredCopies::of(vault).all;
+    let backup_ms = if all.is_empty() { None } else { AgentJournal::read(vault).succeeded_ms };
     all.retain(|path, kept| {
         if kept.is_due(backup_ms, now_ms) {
             return is_available(path, None);
@@ -124,7 +126,7 @@ pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
 }
 
 /// Describes a copy's status. The cause of a failure is included only if `shows_cause` is set.
-fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, shows_cause: bool) -> String {
+fn text(kept: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, shows_cause: bool) -> String {
     let age = |ms: u64| match now_ms.saturating_sub(ms) {
         ..60_000 => "updated just now".into(),
         age => format!("updated {} ago", human::span(Duration::from_millis(age))),
@@ -134,7 +136,7 @@ fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, shows_cause: bool)
         Some(_) => ". The last try failed".into(),
         None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
         None if kept.lost > 0 => format!(". It lacks {}", human::count(kept.lost, "lost block")),
-        None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < KeptCopy::OLD_MS) => {
+        None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < CopyStatus::OLD_MS) => {
             ". Damaged blocks had to be replaced: its disk may be failing".into()
         }
         None if kept.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
@@ -147,17 +149,17 @@ fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, shows_cause: bool)
 
 /// Returns one line of status for each copy. `backup_ms` is the time of the last backup, which may have been manual.
 pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
-    let backup_ms = backup_ms.max(Journal::read(vault).succeeded_ms);
+    let backup_ms = backup_ms.max(AgentJournal::read(vault).succeeded_ms);
     let line = |(path, kept): (&PathBuf, _)| {
         format!("{}: {}", human::path(path), human::name(text(kept, backup_ms, now_ms, true).as_bytes()))
     };
-    Copies::of(vault).all.iter().map(line).collect()
+    RegisteredCopies::of(vault).all.iter().map(line).collect()
 }
 
 /// Returns the status of each copy for `--json` and the web UI.
 pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
-    let backup_ms = Journal::read(vault).succeeded_ms;
-    let object = |(path, kept): (&PathBuf, &KeptCopy)| {
+    let backup_ms = AgentJournal::read(vault).succeeded_ms;
+    let object = |(path, kept): (&PathBuf, &CopyStatus)| {
         json!({
             "folder": path, "updated_ms": kept.updated_ms, "failure": kept.failure, "old": kept.is_old(now_ms),
             "lost": kept.lost,
@@ -165,5 +167,5 @@ pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
             "plain": text(kept, backup_ms, now_ms, false),
         })
     };
-    Copies::of(vault).all.iter().map(object).collect()
+    RegisteredCopies::of(vault).all.iter().map(object).collect()
 }

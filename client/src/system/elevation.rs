@@ -15,7 +15,7 @@ use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::WEB_UI_VARIABLE;
-use super::error::MachineError;
+use super::error::SystemError;
 use super::os::service_data;
 
 /// The subcommand that executes one request to the node.
@@ -29,7 +29,7 @@ const REQUEST_LIMIT: u64 = 64 << 20;
 
 /// The exit code and the output of a finished process.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Ended {
+pub(crate) struct ProcessOutput {
     pub(crate) code: Option<i32>,
     pub(crate) out: String,
     pub(crate) err: String,
@@ -38,7 +38,7 @@ pub(crate) struct Ended {
 static HELPER: Mutex<Option<(Child, BufReader<ChildStdout>)>> = Mutex::new(None);
 
 /// Runs `command` to completion with `input` on its standard input. The caller configures its standard error.
-pub(crate) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
+pub(crate) fn run(command: &mut Command, input: &str) -> io::Result<ProcessOutput> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     if let Some(mut stdin) = child.stdin.take() {
         // If the child exits without reading, its own error is the better one.
@@ -46,7 +46,7 @@ pub(crate) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
     }
     let done = child.wait_with_output()?;
     let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Ok(Ended { code: done.status.code(), out, err })
+    Ok(ProcessOutput { code: done.status.code(), out, err })
 }
 
 /// Returns whether root rights must come from the desktop instead of sudo.
@@ -55,18 +55,18 @@ pub(super) fn uses_desktop_prompt() -> bool {
 }
 
 /// Runs this program as root through the helper, which is started if necessary.
-pub(super) fn run_as_root(args: &[String], input: &str) -> Result<Ended, MachineError> {
+pub(super) fn run_as_root(args: &[String], input: &str) -> Result<ProcessOutput, SystemError> {
     let mut cached = HELPER.lock();
     cached.take_if(|(helper, _)| !matches!(helper.try_wait(), Ok(None)));
-    let (mut helper, mut replies) = cached.take().map_or_else(start_helper, Ok).map_err(MachineError::NoRights)?;
+    let (mut helper, mut replies) = cached.take().map_or_else(start_helper, Ok).map_err(SystemError::NoRights)?;
     let mut ask = || {
         let request = serde_json::to_string(&(args, input))? + "\n";
         helper.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write_all(request.as_bytes())?;
         let mut reply = String::new();
         replies.read_line(&mut reply)?;
-        Ok::<Ended, io::Error>(serde_json::from_str(&reply)?)
+        Ok::<ProcessOutput, io::Error>(serde_json::from_str(&reply)?)
     };
-    let ended = ask().map_err(|_| MachineError::NoRights(io::Error::other("the password was not given")))?;
+    let ended = ask().map_err(|_| SystemError::NoRights(io::Error::other("the password was not given")))?;
     *cached = Some((helper, replies));
     Ok(ended)
 }
@@ -96,24 +96,24 @@ fn is_allowed(args: &[String], input: &str, disks: &[PathBuf]) -> bool {
 }
 
 /// Runs `potluck service call`: reads one request to the node in `data`, executes it, and writes the result.
-pub(crate) async fn answer(
+pub(crate) async fn execute_request(
     data: &Path,
     request: impl Read,
     mut reply: impl Write,
     parse_settings: admin::setup::SettingsParser,
 ) -> io::Result<()> {
-    let outcome = admin::answer(data, serde_json::from_reader(request.take(REQUEST_LIMIT))?, parse_settings).await;
+    let outcome = admin::handle(data, serde_json::from_reader(request.take(REQUEST_LIMIT))?, parse_settings).await;
     serde_json::to_writer(&mut reply, &outcome)?;
     reply.flush()
 }
 
 /// Runs the root helper, which answers each line of `requests` with one line.
-pub(crate) fn help(requests: impl Read + Send + 'static, mut replies: impl Write) -> io::Result<()> {
+pub(crate) fn run_root_helper(requests: impl Read + Send + 'static, mut replies: impl Write) -> io::Result<()> {
     let (sender, lines) = std::sync::mpsc::sync_channel(0);
     std::thread::spawn(move || BufReader::new(requests).lines().try_for_each(|line| sender.send(line)));
     while let Ok(request) = lines.recv_timeout(IDLE_TIMEOUT) {
         let (args, input): (Vec<String>, String) = serde_json::from_str(&request?)?;
-        if !is_allowed(&args, &input, &MountedDisks::now().for_storage()) {
+        if !is_allowed(&args, &input, &MountedDisks::now().storage_mounts()) {
             return Err(io::Error::other("only the commands of the node's service run as root"));
         }
         // The user could replace the program's file, but not the running executable.

@@ -14,7 +14,7 @@ type Cause = Box<dyn Error + Send + Sync>;
 
 /// An error of a setup or a leave. The message states the fact, and the front end adds advice.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MachineError {
+pub(crate) enum SystemError {
     #[error("{0}")]
     Session(#[from] SessionError),
     #[error("{0}")]
@@ -27,16 +27,16 @@ pub(crate) enum MachineError {
     Process(String),
     /// The node failed to execute a request.
     #[error(transparent)]
-    Node(#[from] potluck_node::admin::ControlError),
+    Node(#[from] potluck_node::admin::RequestError),
     /// An answer or an option was rejected.
     #[error("{0}")]
     Refused(Message),
     /// A token or a recovery phrase cannot be parsed.
     #[error("{0}")]
-    Garbled(Message),
+    Unparsable(Message),
     /// None of the addresses led to the cluster.
     #[error("{0}")]
-    Unreached(Message),
+    Unreachable(Message),
     #[error("the words alone do not say where your club is")]
     NoAddress,
     /// The text has one line for each computer with backups.
@@ -104,7 +104,7 @@ pub(crate) enum MachineError {
     #[error("no vault of this cluster is chosen")]
     NoVaultChosen,
     #[error("{0}")]
-    CannotLeave(Obstacle),
+    CannotLeave(LeaveObstacle),
     #[error("the vault is not wholly deleted, so the node stays")]
     VaultRemains,
     #[error("the node has not left")]
@@ -116,27 +116,27 @@ pub(crate) enum MachineError {
 
 /// The reason why a node cannot be drained.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Obstacle {
+pub(crate) enum LeaveObstacle {
     #[error("the node does not run, so it cannot hand its data over")]
     Stopped,
     #[error("this is the only machine of its cluster")]
     Alone,
     #[error("the node reaches no other machine")]
-    CutOff,
+    Isolated,
     #[error("no other machine of the club can be reached from outside")]
-    OnlyWayIn,
+    OnlyReachableNode,
     /// The node's dry run gave the reason `why`, while `up` of `all` members were online.
     #[error("the others' data would be less safe without this machine. {why}")]
     Needed { why: String, up: u64, all: u64 },
 }
 
-impl MachineError {
+impl SystemError {
     /// Returns the exit code for this error, or `None` if the error's source determines it.
     pub(crate) fn exit(&self) -> Option<ExitCode> {
         Some(match self {
             Self::Session(_) | Self::Io(_) | Self::Step(..) | Self::Profile(_) => return None,
-            Self::Garbled(_) => ExitCode::Keys,
-            Self::Unreached(_) => ExitCode::Unavailable,
+            Self::Unparsable(_) => ExitCode::Keys,
+            Self::Unreachable(_) => ExitCode::Unavailable,
             Self::UnderSudo
             | Self::Refused(_)
             | Self::NoAddress
@@ -159,7 +159,7 @@ impl MachineError {
     }
 }
 
-impl From<HomeError> for MachineError {
+impl From<HomeError> for SystemError {
     fn from(error: HomeError) -> Self {
         Self::Session(error.into())
     }
@@ -167,21 +167,21 @@ impl From<HomeError> for MachineError {
 
 /// Returns a function for `map_err` that adds `what` failed as context. The web UI shows it, so it must name no
 /// command.
-pub(crate) fn step<E: Into<Cause>>(what: impl Into<String>) -> impl FnOnce(E) -> MachineError {
+pub(crate) fn step<E: Into<Cause>>(what: impl Into<String>) -> impl FnOnce(E) -> SystemError {
     step_with(Message::plain(what.into()))
 }
 
 /// Like `step`, but with separate wordings for the terminal and the web UI.
-pub(crate) fn step_with<E: Into<Cause>>(what: Message) -> impl FnOnce(E) -> MachineError {
-    move |cause| MachineError::Step(what, cause.into())
+pub(crate) fn step_with<E: Into<Cause>>(what: Message) -> impl FnOnce(E) -> SystemError {
+    move |cause| SystemError::Step(what, cause.into())
 }
 
 /// Returns a function for `map_err` that adds `path` as context.
-pub(crate) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> MachineError {
+pub(crate) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> SystemError {
     step_with(Message::new(format!("Potluck cannot use {}.", human::path(path)), human::path(path)))
 }
 
 /// Returns a function for `map_err` that says that `path` cannot be written.
-pub(crate) fn write_error(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
+pub(crate) fn write_error(path: &Path) -> impl FnOnce(io::Error) -> SystemError {
     step(format!("cannot write {}", human::path(path)))
 }

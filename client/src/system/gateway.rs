@@ -4,31 +4,31 @@ use std::fs::{File, TryLockError};
 use std::io;
 
 use potluck_engine::local::home::VaultFolder;
-use potluck_gateway::Settings;
+use potluck_gateway::GatewaySettings;
 use potluck_sys::durable;
 
 /// A lock file that the agent's gateway holds while it is listening.
-pub(crate) struct Presence(File);
+pub(crate) struct GatewayLock(File);
 
-impl Presence {
+impl GatewayLock {
     pub(crate) fn of(vault: &VaultFolder) -> io::Result<Self> {
         durable::open_empty(&vault.path().join("gateway.lock")).map(Self)
     }
 
     /// Takes the lock. This can block only for the moment in which `is_held` probes it.
-    pub(crate) fn show(&self) -> io::Result<()> {
+    pub(crate) fn hold(&self) -> io::Result<()> {
         self.0.lock_shared()
     }
 
     /// Returns whether a gateway holds the lock.
-    pub(crate) fn glance(self) -> bool {
+    pub(crate) fn is_held(self) -> bool {
         matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
 }
 
 /// The status of the agent's gateway.
 #[derive(serde::Serialize)]
-pub(crate) struct Serving {
+pub(crate) struct GatewayStatus {
     runs: bool,
     /// Each protocol with its address.
     urls: Vec<(&'static str, String)>,
@@ -36,15 +36,15 @@ pub(crate) struct Serving {
     error: Option<String>,
 }
 
-impl Serving {
+impl GatewayStatus {
     /// Returns `None` if no gateway is configured for `vault`.
     pub(crate) fn of(vault: &VaultFolder) -> Option<Self> {
-        let (settings, error) = match Settings::read(vault) {
+        let (settings, error) = match GatewaySettings::read(vault) {
             Ok(settings) => (settings?, None),
-            Err(error) => (Settings::default(), Some(error.to_string())),
+            Err(error) => (GatewaySettings::default(), Some(error.to_string())),
         };
         let urls = settings.listen.iter().map(|(protocol, address)| (protocol.name(), settings.url(*address)));
-        Some(Self { runs: Presence::of(vault).is_ok_and(Presence::glance), urls: urls.collect(), error })
+        Some(Self { runs: GatewayLock::of(vault).is_ok_and(GatewayLock::is_held), urls: urls.collect(), error })
     }
 
     pub(crate) fn is_down(&self) -> bool {

@@ -9,14 +9,14 @@ use std::sync::OnceLock;
 use potluck_engine::local::home::{DEFAULT_VAULT, Home, HomeError, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::session::{Environment, Session, SessionError};
-use potluck_engine::tasks::theft::Exposure;
+use potluck_engine::tasks::theft::PhraseExposure;
 use potluck_engine::tasks::{Observer, waiting};
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::human::Address;
-use potluck_proto::member::Fate;
+use potluck_proto::member::LossKind;
 use zeroize::Zeroizing;
 
-use super::MachineError;
+use super::SystemError;
 
 /// A vault's passphrase. `None` if the vault has none, or if no user is present to type it.
 pub(crate) type Passphrase = Option<Zeroizing<String>>;
@@ -46,9 +46,9 @@ pub(crate) enum SetupEvent<'a> {
     /// A child process succeeded, but printed these warnings.
     Warnings(&'a str),
     /// A general warning, for example that the vault's state may be out of date.
-    Doubt(Message),
+    Warning(Message),
     /// Friends will contact the founder's node at this address.
-    Door(&'a Address),
+    ExternalAddress(&'a Address),
     /// A symlink points outside the backed-up folders, and no user was present to decide about it.
     LinkLeadsOut { link: &'a str, target: &'a str },
     /// A cloud drive or a decrypted view is mounted inside the backed-up folders, and is excluded.
@@ -62,66 +62,66 @@ pub(crate) enum SetupEvent<'a> {
     /// The member with this name already has a vault, and now gets a second one.
     SecondVault(&'a str),
     /// The cluster key could not be removed from the node in `data`.
-    KeyStays { data: &'a Path, why: MachineError },
+    ClusterKeyNotRemoved { data: &'a Path, why: SystemError },
     /// The result of revoking the lost computer `name`, with the names of its revoked devices.
-    ShutOut { name: &'a str, names: Result<Vec<String>, MachineError> },
+    Revoked { name: &'a str, names: Result<Vec<String>, SystemError> },
     /// The agent will revoke the lost computer later. Until then, this computer keeps the recovery phrase.
-    ShutOutLater { name: &'a str, why: MachineError },
+    RevocationDeferred { name: &'a str, why: SystemError },
     /// After a theft, the vault was searched for its own recovery phrase. `knows_time` is set if the user dated the
     /// theft.
-    Searched { exposure: Result<Exposure, SessionError>, knows_time: bool },
+    ExposureSearched { exposure: Result<PhraseExposure, SessionError>, knows_time: bool },
     /// The commands in the lost computer's profile were not adopted. They are saved in this file.
     CommandsLeftOut(&'a Path),
     /// The notification targets were copied from another computer. Holds its name, and a description of the targets.
-    NoticesTaken(Result<Option<(String, String)>, MachineError>),
+    NotificationsCopied(Result<Option<(String, String)>, SystemError>),
     /// No nightly device could be added, so the nightly backup uses the computer's own key.
-    OwnKeyAtNight(MachineError),
+    OwnKeyAtNight(SystemError),
     /// The next steps call sudo, which may ask for a password.
     NeedsSudo,
     /// The computer runs a node, but is configured to sleep. The text says when, and how to change that.
     Sleeps(String),
     /// The user did not see the test notification.
-    Unseen,
+    NotificationUnseen,
     /// The node is about to redeem its invite.
     Joining,
     /// The node in `data` is running, but reaches no other member.
-    CutOff { data: &'a Path },
+    NodeIsolated { data: &'a Path },
     /// A new vault cannot get a quorum while the nodes with these labels are offline.
-    TooFew(Vec<String>),
+    NoQuorum(Vec<String>),
     /// The node contacted a given address. Holds the label of the member that answered.
-    Met(Result<String, MachineError>),
+    MemberContacted(Result<String, SystemError>),
     /// The new node was registered as the vault's. Holds the label of the former node, which now counts as lost.
-    CameBack(Result<Option<String>, SessionError>),
+    NodeReplaced(Result<Option<String>, SessionError>),
     /// The lost node of a two-node cluster was retired. Holds its label.
-    MachineRetired(Result<String, SessionError>),
+    NodeRetired(Result<String, SessionError>),
     /// The node with this label was reported as lost or stolen, unless there is a `failure`.
-    MachineReported { label: String, fate: Fate, failure: Option<SessionError> },
+    NodeReported { label: String, fate: LossKind, failure: Option<SessionError> },
     /// The lost computer may have run any of the nodes with these labels, so none was reported.
-    MachineUnclear { labels: Vec<String>, fate: Fate },
+    NodeAmbiguous { labels: Vec<String>, fate: LossKind },
     /// This computer could not replace the reported node.
-    NoSuccessor(MachineError),
+    NoSuccessor(SystemError),
     /// A preview of how a change will affect the cluster, with a title.
-    Foreseen(String),
+    Preview(String),
     /// The offered space exceeds the disks' free space, which is this many bytes.
     OfferBeyondDisks(u64),
     /// The file system of `folder` has no permissions. `has_keys` is false if the folder holds only shards.
-    NoModes { folder: &'a Path, has_keys: bool },
+    NoPermissions { folder: &'a Path, has_keys: bool },
     /// The unused half of the invite (for a node, or for a vault) could not be invalidated.
-    TokenLives(SessionError),
+    TokenStillValid(SessionError),
     /// An existing vault was opened.
     Opened(&'a Session),
     /// The cluster has only one node. If `spreads` is set, the nightly backup adds redundancy once there are more.
-    NoSpareCopy { spreads: bool },
+    NoRedundancy { spreads: bool },
     /// Locking failed, so the computer keeps the recovery phrase and gets a nightly device.
     NotLocked(SessionError),
     /// The agent will not start after a reboot, because there is no service manager or the installation failed.
-    NoAgentService(Option<MachineError>),
+    NoAgentService(Option<SystemError>),
     /// The user may have scheduled the nightly backup with cron or launchd, and should remove that job.
     ForeignScheduler,
     /// The nightly device cannot be revoked, because its folder is too damaged to identify it.
     UnknownDevice(SessionError),
     /// A former nightly device of `vault` is not revoked yet. Repeating the command retries that.
-    NotRevoked { vault: &'a VaultFolder, why: MachineError, after: RevocationCause },
+    NotRevoked { vault: &'a VaultFolder, why: SystemError, after: RevocationCause },
 }
 
 /// The command during which a nightly device could not be revoked.
@@ -139,7 +139,7 @@ impl HostContext<'_> {
     }
 
     /// Like `folder`, but if that vault does not exist, returns the folder in which a setup would create it.
-    pub(crate) fn chosen_vault(&self) -> Result<VaultFolder, MachineError> {
+    pub(crate) fn chosen_vault(&self) -> Result<VaultFolder, SystemError> {
         match self.folder() {
             Err(SessionError::Home(HomeError::NoVault(_) | HomeError::Unknown { .. })) => {
                 Ok(self.home.vault(self.vault.unwrap_or(DEFAULT_VAULT))?)
@@ -166,9 +166,9 @@ impl HostContext<'_> {
 }
 
 /// Fails under sudo, where a new vault would belong to root.
-pub(crate) fn refuse_sudo() -> Result<(), MachineError> {
+pub(crate) fn refuse_sudo() -> Result<(), SystemError> {
     match std::env::var("SUDO_USER") {
-        Ok(user) if user != "root" && crate::os::is_root() => Err(MachineError::UnderSudo),
+        Ok(user) if user != "root" && crate::os::is_root() => Err(SystemError::UnderSudo),
         _ => Ok(()),
     }
 }

@@ -9,29 +9,29 @@ use std::process::Command;
 use potluck_sys::durable;
 use potluck_sys::os::canonical;
 
-use super::error::{MachineError, step, write_error};
+use super::error::{SystemError, step, write_error};
 
 /// How long a scheduled run keeps retrying.
 const RETRY_PERIOD: &str = "2h";
 
 /// A daily run of one profile.
-pub(crate) struct Job {
+pub(crate) struct ScheduledJob {
     pub(crate) name: String,
     pub(crate) program: PathBuf,
     pub(crate) profile: PathBuf,
     /// Additional command-line options, as names and values.
-    pub(crate) lasting: Vec<(&'static str, String)>,
+    pub(crate) extra_options: Vec<(&'static str, String)>,
     /// Hour and minute.
     pub(crate) at: (u8, u8),
     /// Run only while the computer is not on battery.
     pub(crate) on_mains: bool,
 }
 
-impl Job {
+impl ScheduledJob {
     fn args(&self) -> impl Iterator<Item = String> {
         let program = self.program.display().to_string();
         let profile = self.profile.display().to_string();
-        let lasting = self.lasting.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
+        let lasting = self.extra_options.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
         [program, "run".into(), profile, "--retry".into(), RETRY_PERIOD.into()].into_iter().chain(lasting)
     }
 
@@ -45,13 +45,13 @@ impl Job {
         format!("{} {} * * * {} --quiet", self.at.1, self.at.0, line.join(" "))
     }
 
-    pub(crate) fn property_list(&self) -> Result<String, MachineError> {
-        let home = std::env::var("HOME").map_err(|_| MachineError::NoHome)?;
+    pub(crate) fn property_list(&self) -> Result<String, SystemError> {
+        let home = std::env::var("HOME").map_err(|_| SystemError::NoHome)?;
         Ok(property_list(&self.name, self.args_with_power_check(), self.at, &home))
     }
 
     /// Returns the path and the text of the user's systemd service and timer.
-    pub(crate) fn units(&self) -> Result<[(PathBuf, String); 2], MachineError> {
+    pub(crate) fn units(&self) -> Result<[(PathBuf, String); 2], SystemError> {
         let line = self.args().map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" ");
         let (hour, minute) = self.at;
         let service = format!(
@@ -69,29 +69,29 @@ impl Job {
     }
 
     /// Writes the units.
-    pub(crate) fn install(&self) -> Result<(), MachineError> {
+    pub(crate) fn install(&self) -> Result<(), SystemError> {
         self.units()?.iter().try_for_each(|(place, unit)| write_unit(place, unit))
     }
 }
 
 /// Writes a unit, a desktop entry or a launchd job durably. systemd would treat an empty unit file as masked.
-pub(super) fn write_unit(place: &Path, text: &str) -> Result<(), MachineError> {
+pub(super) fn write_unit(place: &Path, text: &str) -> Result<(), SystemError> {
     // Follow a symlink, because the user may keep such files elsewhere.
     let file = canonical(place).ok().filter(|file| file.is_file()).unwrap_or_else(|| place.into());
     let made = durable::make_plain_folder(&file.with_file_name(""));
-    made.and_then(|()| durable::publish(&file, text.as_bytes())).map_err(write_error(place))
+    made.and_then(|()| durable::replace_public(&file, text.as_bytes())).map_err(write_error(place))
 }
 
 /// Returns the folder that the environment `variable` names, or else the `usual` path below the user's home folder.
-pub(super) fn user_folder(variable: &str, usual: &str) -> Result<PathBuf, MachineError> {
+pub(super) fn user_folder(variable: &str, usual: &str) -> Result<PathBuf, SystemError> {
     Ok(match std::env::var_os(variable).filter(|folder| !folder.is_empty()) {
         Some(folder) => folder.into(),
-        None => PathBuf::from(std::env::var_os(crate::os::HOME_VARIABLE).ok_or(MachineError::NoHome)?).join(usual),
+        None => PathBuf::from(std::env::var_os(crate::os::HOME_VARIABLE).ok_or(SystemError::NoHome)?).join(usual),
     })
 }
 
 /// Returns the folder of the user's systemd units.
-pub(super) fn units_folder() -> Result<PathBuf, MachineError> {
+pub(super) fn units_folder() -> Result<PathBuf, SystemError> {
     Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join("systemd/user"))
 }
 
@@ -120,7 +120,7 @@ pub(super) fn systemctl() -> Command {
 
 /// Returns the path by which this program was called. Symlinks are not resolved, because an upgrade points them at the
 /// new version and deletes the running file.
-pub(crate) fn program() -> Result<PathBuf, MachineError> {
+pub(crate) fn program() -> Result<PathBuf, SystemError> {
     called_path().map_err(step("cannot find the path of this program"))
 }
 

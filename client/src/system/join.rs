@@ -9,26 +9,26 @@ use std::path::PathBuf;
 
 use potluck_engine::archive::readable_snapshots;
 use potluck_engine::cluster::address::NodeAddress;
-use potluck_engine::local::choices::Choices;
+use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::shortcuts;
-use potluck_engine::nightly::Settings;
-use potluck_engine::recovery::{Recovery, ShutOut};
+use potluck_engine::nightly::AgentSettings;
+use potluck_engine::recovery::{PendingRevocation, Recovery};
 use potluck_engine::session::{ListedSnapshot, Session, SessionError, latest, setup};
 use potluck_engine::tasks::waiting;
-use potluck_engine::vault::keyfile::{Cost, Protection};
+use potluck_engine::vault::keyfile::{KdfCost, Protection};
 use potluck_engine::vault::sheet::RecoverySheet;
-use potluck_node::admin::{About, Admits, Decision, InviteTerms, Readmission, Request, Setting};
+use potluck_node::admin::{ClusterDecision, InviteScope, InviteTerms, NodeInfo, Readmission, Request, Setting};
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_sys::{durable, os};
 
 use super::agent::LocalAgent;
-use super::error::{MachineError, step, write_error};
+use super::error::{SystemError, step, write_error};
 use super::host::{HostContext, Passphrase, RevocationCause, SetupEvent, refuse_sudo};
 use super::migrate::LegacyTimer;
 use super::nightly::NightlyBackup;
-use super::node::OwnNode;
+use super::node::LocalNode;
 use super::os::service;
 use super::{agent, container};
 
@@ -54,7 +54,7 @@ pub(crate) struct JoinOptions {
     /// Folders on additional disks for the shards.
     pub(crate) disks: Vec<PathBuf>,
     /// Whether the existing shards also move to `disks`.
-    pub(crate) moves: bool,
+    pub(crate) moves_shards: bool,
     /// Other settings of the node.
     pub(crate) settings: Vec<(Setting, String)>,
     /// The folders to back up every night. An empty list ends the nightly backup.
@@ -64,7 +64,7 @@ pub(crate) struct JoinOptions {
     pub(crate) passphrase: Passphrase,
     pub(crate) locking: Locking,
     /// Paths to exclude from the nightly backup, such as the files with the recovery sheet and the passphrase.
-    pub(crate) secrets: Vec<PathBuf>,
+    pub(crate) excluded_paths: Vec<PathBuf>,
     /// Whether the nightly backups start only when the cluster has a second node.
     pub(crate) awaits_friend: bool,
 }
@@ -91,7 +91,7 @@ pub(crate) enum PassphraseUse {
 }
 
 /// What the user has to write down.
-pub(crate) struct Secrets {
+pub(crate) struct SetupSecrets {
     pub(crate) sheet: RecoverySheet,
     /// If false, an earlier run created the vault, and the user may already have the phrase.
     pub(crate) is_new: bool,
@@ -100,13 +100,13 @@ pub(crate) struct Secrets {
 }
 
 /// The outcome of a join.
-pub(crate) struct Joined {
+pub(crate) struct JoinOutcome {
     /// The node's state, or `None` if the computer has no node.
-    pub(crate) about: Option<About>,
+    pub(crate) about: Option<NodeInfo>,
     /// The profile of the nightly backup, if there is one.
     pub(crate) profile: Option<PathBuf>,
     /// The agent's settings.
-    pub(crate) settings: Settings,
+    pub(crate) settings: AgentSettings,
     /// The vault's latest snapshot from before this computer began to make its own backups.
     pub(crate) former_latest: Option<ListedSnapshot>,
 }
@@ -115,8 +115,8 @@ pub(crate) struct Joined {
 pub(crate) struct Join<'a> {
     host: HostContext<'a>,
     admission: Admission,
-    pub(crate) node: OwnNode<'a>,
-    about: Option<About>,
+    pub(crate) node: LocalNode<'a>,
+    about: Option<NodeInfo>,
     /// The bytes that the node stores, if it answers.
     pub(crate) held_bytes: Option<u64>,
     /// The vault's folder, which may not be set up yet.
@@ -125,9 +125,9 @@ pub(crate) struct Join<'a> {
     lacks_device: bool,
     no_service: bool,
     /// The new node is an additional one. The vault's original node remains a member, even if it is offline.
-    pub(crate) is_further_machine: bool,
+    pub(crate) is_additional_node: bool,
     /// The capacity of the node that this one replaces, in bytes.
-    pub(crate) former_space: Option<u64>,
+    pub(crate) former_capacity: Option<u64>,
 }
 
 impl<'a> Join<'a> {
@@ -137,9 +137,9 @@ impl<'a> Join<'a> {
         admission: Admission,
         data: Option<PathBuf>,
         no_service: bool,
-    ) -> Result<Self, MachineError> {
+    ) -> Result<Self, SystemError> {
         refuse_sudo()?;
-        let node = OwnNode::choose(host, data, no_service)?;
+        let node = LocalNode::choose(host, data, no_service)?;
         let facts = node.facts(false)?;
         let held_bytes = facts.as_ref().and_then(|facts| facts.held_bytes);
         let about = facts.map(|facts| facts.about);
@@ -156,8 +156,8 @@ impl<'a> Join<'a> {
             held_bytes,
             lacks_device: !vault.backs_up_itself()? && nightly.lacks_device(&vault)?,
             no_service,
-            is_further_machine: false,
-            former_space: None,
+            is_additional_node: false,
+            former_capacity: None,
             nightly,
             vault,
         })
@@ -168,7 +168,7 @@ impl<'a> Join<'a> {
     }
 
     /// Returns the state of the existing node, if there is one.
-    pub(crate) fn about(&self) -> Option<&About> {
+    pub(crate) fn about(&self) -> Option<&NodeInfo> {
         self.about.as_ref()
     }
 
@@ -183,13 +183,13 @@ impl<'a> Join<'a> {
     }
 
     /// Returns the folders of the current nightly backup, or `None` if there is no profile yet.
-    pub(crate) fn current_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
+    pub(crate) fn current_folders(&self) -> Result<Option<Vec<PathBuf>>, SystemError> {
         self.nightly.folders()
     }
 
     /// Returns what a join with these options needs the passphrase for.
-    pub(crate) fn passphrase_use(&self, folders: &[PathBuf], locking: Locking) -> Result<PassphraseUse, MachineError> {
-        let revokes = self.nightly.revocations.is_any() || (folders.is_empty() && self.nightly.has_device());
+    pub(crate) fn passphrase_use(&self, folders: &[PathBuf], locking: Locking) -> Result<PassphraseUse, SystemError> {
+        let revokes = self.nightly.revocations.has_pending() || (folders.is_empty() && self.nightly.has_device());
         Ok(match self.vault.needs_passphrase()? {
             Some(true) if self.needs_vault(folders) || locking == Locking::Yes => PassphraseUse::Opening,
             Some(true) if revokes => PassphraseUse::Revoking,
@@ -199,7 +199,7 @@ impl<'a> Join<'a> {
     }
 
     /// Returns whether this join will show the recovery sheet.
-    pub(crate) fn shows_sheet(&self) -> Result<bool, MachineError> {
+    pub(crate) fn shows_sheet(&self) -> Result<bool, SystemError> {
         Ok(!self.vault.is_set_up() || !(self.sheet_shown().exists() || self.vault.backs_up_itself()?))
     }
 
@@ -211,9 +211,12 @@ impl<'a> Join<'a> {
 
     /// Returns whether a locked computer is getting a new node. Replacing the former node then needs the recovery
     /// phrase.
-    pub(crate) fn needs_phrase_for_new_node(&self) -> Result<bool, MachineError> {
+    pub(crate) fn needs_phrase_for_new_node(&self) -> Result<bool, SystemError> {
         let has_cluster_key = matches!(self.admission, Admission::ByClusterKey(_));
-        Ok(self.about.is_none() && self.may_have_node() && !has_cluster_key && self.vault.has_one_key()?)
+        Ok(self.about.is_none()
+            && self.may_have_node()
+            && !has_cluster_key
+            && self.vault.is_locked_without_passphrase()?)
     }
 
     /// Returns whether this join founds a cluster.
@@ -227,26 +230,26 @@ impl<'a> Join<'a> {
     }
 
     /// Returns the free bytes on the node's disks and on these additional `disks`.
-    pub(crate) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
+    pub(crate) fn free_space(&self, disks: &[PathBuf]) -> Result<u64, SystemError> {
         let mut all: Vec<PathBuf> = Vec::new();
         for disk in self.about.iter().flat_map(|about| &about.disks).chain(disks).filter(|disk| disk.exists()) {
             if !all.iter().any(|other| os::is_same_disk(other, disk)) {
                 all.push(disk.clone());
             }
         }
-        self.node.free(&all)
+        self.node.free_space(&all)
     }
 
     /// Sets up the vault, the nightly backup and the agent, but makes no backup. Call `start_node` first.
     ///
     /// Every run calls `hand_over` with the secrets, until that has succeeded once. It returns whether the recovery
     /// phrase is now safe outside this computer.
-    pub(crate) async fn run<E: From<MachineError>>(
+    pub(crate) async fn run<E: From<SystemError>>(
         &self,
-        about: Option<About>,
+        about: Option<NodeInfo>,
         options: &JoinOptions,
-        hand_over: impl FnOnce(Secrets) -> Result<bool, E>,
-    ) -> Result<Joined, E> {
+        hand_over: impl FnOnce(SetupSecrets) -> Result<bool, E>,
+    ) -> Result<JoinOutcome, E> {
         let Self { host, nightly, .. } = self;
         let JoinOptions { folders, passphrase, .. } = options;
         let is_new = !self.vault.is_set_up();
@@ -260,7 +263,7 @@ impl<'a> Join<'a> {
             && about.is_some()
             && let Some(session) = &session
         {
-            self.come_back(session).await;
+            self.announce_replacement(session).await;
         }
         if !is_new || self.about.is_some() || about.is_none() {
             self.invalidate_token().await;
@@ -272,7 +275,9 @@ impl<'a> Join<'a> {
             host.listener.report(SetupEvent::ForeignScheduler);
         }
         // Retention is on for a new setup. An existing one deletes nothing until the user asks for that.
-        if is_new || (!nightly.profile().exists() && self.vault.has_one_key().map_err(MachineError::from)?) {
+        if is_new
+            || (!nightly.profile().exists() && self.vault.is_locked_without_passphrase().map_err(SystemError::from)?)
+        {
             let mut settings = agent::settings(&self.vault)?;
             settings.enabled = false;
             settings.thin = true;
@@ -286,37 +291,40 @@ impl<'a> Join<'a> {
         };
 
         // Save the answers now, so that they survive a Ctrl-C while the sheet is shown.
-        Choices::change(&self.vault, |it| {
-            it.awaits_friend = (it.awaits_friend || options.awaits_friend) && options.disks.is_empty()
+        UserChoices::change(&self.vault, |it| {
+            it.awaits_second_node = (it.awaits_second_node || options.awaits_friend) && options.disks.is_empty()
         })
         .map_err(step("cannot save a choice"))?;
-        nightly.keep(
+        nightly.write_profile(
             folders,
-            &[&options.secrets[..], &[host.home.path().into(), self.node.data().into()]].concat(),
+            &[&options.excluded_paths[..], &[host.home.path().into(), self.node.data().into()]].concat(),
             host.environment.speed,
         )?;
 
         if let Some(session) = session {
             let shown = self.sheet_shown();
             let mut is_on_paper = options.locking == Locking::Yes && host.words.get().is_some();
-            if is_new || (session.access().guard().has_secret && !shown.exists()) {
-                let sheet = session.access().recovery_sheet().map_err(MachineError::from)?;
-                is_on_paper |=
-                    hand_over(Secrets { sheet, is_new, governs: about.as_ref().is_some_and(|it| it.governs) })?;
+            if is_new || (session.access().lock_status().has_secret && !shown.exists()) {
+                let sheet = session.access().recovery_sheet().map_err(SystemError::from)?;
+                is_on_paper |= hand_over(SetupSecrets {
+                    sheet,
+                    is_new,
+                    governs: about.as_ref().is_some_and(|it| it.has_cluster_key),
+                })?;
             }
-            if is_on_paper && session.access().guard().has_secret {
+            if is_on_paper && session.access().lock_status().has_secret {
                 self.lock(&session, options).await?;
             }
             record_sheet_shown(&self.vault)?;
             if session.scheme().m() == 0 && !options.awaits_friend {
-                host.listener.report(SetupEvent::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
+                host.listener.report(SetupEvent::NoRedundancy { spreads: passphrase.is_none() && backs_up });
             }
             if backs_up && self.lacks_device {
                 self.provide_nightly_key(&session, passphrase).await?;
             }
             session.close().await;
         }
-        if backs_up && self.vault.backs_up_itself().map_err(MachineError::from)? {
+        if backs_up && self.vault.backs_up_itself().map_err(SystemError::from)? {
             nightly.use_own_key(*host)?;
         }
 
@@ -330,17 +338,17 @@ impl<'a> Join<'a> {
         let settings = self.start_agent(options.time)?;
         // A cancelled leave may also have left a device to revoke.
         nightly.revocations.revoke(*host, passphrase, occasion).await;
-        Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), settings, former_latest })
+        Ok(JoinOutcome { about, profile: backs_up.then(|| nightly.profile()), settings, former_latest })
     }
 
     /// Gives the nightly backup a key that needs no passphrase: a new device, or else the computer's own key.
-    async fn provide_nightly_key(&self, session: &Session, passphrase: &Passphrase) -> Result<(), MachineError> {
+    async fn provide_nightly_key(&self, session: &Session, passphrase: &Passphrase) -> Result<(), SystemError> {
         let Self { host, nightly, vault, .. } = self;
         // A computer that the agent is about to lock needs no nightly device.
-        if passphrase.is_none() && ShutOut::read(vault)?.is_some_and(|task| task.locks) {
+        if passphrase.is_none() && PendingRevocation::read(vault)?.is_some_and(|task| task.locks) {
             return nightly.use_own_key(*host);
         }
-        if vault.has_one_key()? {
+        if vault.is_locked_without_passphrase()? {
             return Ok(());
         }
         match nightly.add_device(*host, session).await {
@@ -353,7 +361,7 @@ impl<'a> Join<'a> {
         }
     }
     /// Adds a node to a computer that is already set up, as the replacement for the member's lost node.
-    pub(crate) async fn add_node(&self, options: &JoinOptions) -> Result<Option<About>, MachineError> {
+    pub(crate) async fn add_node(&self, options: &JoinOptions) -> Result<Option<NodeInfo>, SystemError> {
         let about = self.start_node(options);
         // An empty data directory would later be mistaken for a node whose disk is missing.
         if about.is_err() && self.node.data().exists() && matches!(self.node.about(), Ok(None)) {
@@ -362,21 +370,21 @@ impl<'a> Join<'a> {
         let about = about?;
         self.save_loopback_address(&about)?;
         let session = self.host.open(&self.vault, &options.passphrase).await?;
-        self.come_back(&session).await;
+        self.announce_replacement(&session).await;
         session.close().await;
         Ok(about)
     }
 
     /// Notifies the inviter that the new node replaces the vault's former one.
-    async fn come_back(&self, session: &Session) {
-        if let (Admission::Invited(token), false) = (&self.admission, self.is_further_machine) {
-            let replaced = Box::pin(session.own_node().come_back(self.host.environment, token.clone())).await;
-            self.host.listener.report(SetupEvent::CameBack(replaced));
+    async fn announce_replacement(&self, session: &Session) {
+        if let (Admission::Invited(token), false) = (&self.admission, self.is_additional_node) {
+            let replaced = Box::pin(session.own_node().claim_replacement(self.host.environment, token.clone())).await;
+            self.host.listener.report(SetupEvent::NodeReplaced(replaced));
         }
     }
 
     /// Enables, installs and starts the agent. Removes the legacy timer once the agent runs as a service.
-    fn start_agent(&self, time: Option<(u8, u8)>) -> Result<Settings, MachineError> {
+    fn start_agent(&self, time: Option<(u8, u8)>) -> Result<AgentSettings, SystemError> {
         let Self { host, node, vault, .. } = self;
         let timer = LegacyTimer::of(vault);
         let mut settings = agent::settings(&self.vault)?;
@@ -403,7 +411,7 @@ impl<'a> Join<'a> {
         &self,
         session: &Session,
         JoinOptions { locking, passphrase, .. }: &JoinOptions,
-    ) -> Result<(), MachineError> {
+    ) -> Result<(), SystemError> {
         if *locking == Locking::No {
             return Ok(());
         }
@@ -419,14 +427,14 @@ impl<'a> Join<'a> {
     /// Creates the node or updates its settings, and waits until it is running. Returns `None` if no node is wanted.
     pub(crate) fn start_node(
         &self,
-        JoinOptions { space, settings, disks, moves, .. }: &JoinOptions,
-    ) -> Result<Option<About>, MachineError> {
+        JoinOptions { space, settings, disks, moves_shards, .. }: &JoinOptions,
+    ) -> Result<Option<NodeInfo>, SystemError> {
         if self.about.is_none() && space.0 == 0 {
             return Ok(None);
         }
         // In the agent's container, the node would face the internet as root, next to the vault's keys.
         if self.about.is_none() && container::is_for_agent() && !self.node.is_in_container() && !self.no_service {
-            return Err(MachineError::NoContainer);
+            return Err(SystemError::NoContainer);
         }
 
         let changes_only_space = settings.is_empty() && disks.is_empty();
@@ -434,7 +442,7 @@ impl<'a> Join<'a> {
         let mut doors = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::places).cloned());
         self.node.prepare(disks)?;
         // Check the disks with a dry run first, because the invite works only once.
-        self.node.add_disks(disks, *moves, true)?;
+        self.node.add_disks(disks, *moves_shards, true)?;
 
         let mut is_up_to_date = false;
         match (&self.about, &self.admission) {
@@ -443,7 +451,7 @@ impl<'a> Join<'a> {
                 if let Admission::Invited(token) = admission
                     && about.members.is_none_or(|(up, all)| up < all)
                 {
-                    doors.extend(token.doors.iter().cloned());
+                    doors.extend(token.addresses.iter().cloned());
                 }
                 if changes_only_space && about.members.is_some() {
                     is_up_to_date = about.capacity == Some(space.0) || self.node.resize(space.0)?;
@@ -462,7 +470,7 @@ impl<'a> Join<'a> {
             (None, _) => _ = self.node.call(&Request::Found { settings })?,
         }
 
-        self.node.add_disks(disks, *moves, false)?;
+        self.node.add_disks(disks, *moves_shards, false)?;
         let mut about = self.node.start(!is_up_to_date, &doors)?;
         if let Admission::ByClusterKey(readmission) = &self.admission {
             self.node.call(&Request::TakeOver { key: readmission.key })?;
@@ -470,53 +478,53 @@ impl<'a> Join<'a> {
         }
 
         if self.about.is_some() && !disks.is_empty() {
-            self.host.listener.report(SetupEvent::DiskAdded { moves: *moves });
+            self.host.listener.report(SetupEvent::DiskAdded { moves: *moves_shards });
         }
         if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
-            self.host.listener.report(SetupEvent::CutOff { data: self.node.data() });
+            self.host.listener.report(SetupEvent::NodeIsolated { data: self.node.data() });
         } else if !self.vault.is_set_up() && about.members.is_some_and(|(up, all)| 2 * up <= all) {
-            let labels = about.known_members().map(|table| table.names().labels()).unwrap_or_default().into_iter();
+            let labels = about.member_table().map(|table| table.names().labels()).unwrap_or_default().into_iter();
             let absent = labels.filter(|(node, _)| about.absent.contains(&node.to_string()));
-            self.host.listener.report(SetupEvent::TooFew(absent.map(|(_, label)| label).collect()));
+            self.host.listener.report(SetupEvent::NoQuorum(absent.map(|(_, label)| label).collect()));
         }
         Ok(Some(about))
     }
 
     /// Makes the node advertise `place` as its address, and restarts it.
-    pub(crate) fn advertise(&self, place: &Address) -> Result<About, MachineError> {
+    pub(crate) fn advertise(&self, place: &Address) -> Result<NodeInfo, SystemError> {
         self.change_setting(Setting::Advertise, &place.to_string())
     }
 
     /// Saves one setting of the node, and restarts it.
-    pub(crate) fn change_setting(&self, setting: Setting, value: &str) -> Result<About, MachineError> {
+    pub(crate) fn change_setting(&self, setting: Setting, value: &str) -> Result<NodeInfo, SystemError> {
         self.node.call(&Request::Set { settings: vec![(setting, value.into())] })?;
         self.node.start(true, &[])
     }
 
     /// Saves the node's loopback address in the vault, so that local devices reach it even if its other addresses
     /// change.
-    fn save_loopback_address(&self, about: &Option<About>) -> Result<(), MachineError> {
-        if let Some(About { node, listen, .. }) = about
+    fn save_loopback_address(&self, about: &Option<NodeInfo>) -> Result<(), SystemError> {
+        if let Some(NodeInfo { node, listen, .. }) = about
             && let Ok(node) = node.parse()
             && listen.ip().is_unspecified()
             && self.vault.is_set_up()
         {
             let here = NodeAddress::from(Address::Numeric((Ipv4Addr::LOCALHOST, listen.port()).into()));
-            shortcuts::keep_shortcut(&self.vault, &here.of(node))?;
+            shortcuts::save_shortcut(&self.vault, &here.with_key(node))?;
         }
         Ok(())
     }
 
     /// Assigns a founder's vault to the founder's node. Other vaults get their owner from their invite.
-    fn claim_vault(&self, about: &About) -> Result<(), MachineError> {
+    fn claim_vault(&self, about: &NodeInfo) -> Result<(), SystemError> {
         let vault = self.vault.profile()?.vault;
-        if about.governs
-            && about.known_members().is_some_and(|table| {
+        if about.has_cluster_key
+            && about.member_table().is_some_and(|table| {
                 table.admin_records().has_shares() && table.admin_records().owner(&vault).is_none()
             })
         {
             let node = about.node.parse().map_err(step("the node's answer cannot be read"))?;
-            self.node.call(&Request::Decide { decisions: vec![Decision::Assign(vault, node)], key: None })?;
+            self.node.call(&Request::Decide { decisions: vec![ClusterDecision::Assign(vault, node)], key: None })?;
         }
         Ok(())
     }
@@ -524,9 +532,9 @@ impl<'a> Join<'a> {
     /// Invalidates the unused half of the invite (node or vault), which would admit anybody who finds the token.
     async fn invalidate_token(&self) {
         let Admission::Invited(token) = &self.admission else { return };
-        let used = Box::pin(setup::use_up(self.host.environment, token.clone()));
+        let used = Box::pin(setup::void_invite(self.host.environment, token.clone()));
         if let Err(error) = waiting(self.host.observer, "the inviter to strike the token off", used).await {
-            self.host.listener.report(SetupEvent::TokenLives(error));
+            self.host.listener.report(SetupEvent::TokenStillValid(error));
         }
     }
 
@@ -543,27 +551,27 @@ impl<'a> Join<'a> {
 
     /// Returns whether the vault was added to this computer with a device code.
     fn is_added_by_code(&self) -> bool {
-        matches!((self.vault.backs_up_itself(), self.vault.has_one_key()), (Ok(true), Ok(false)))
+        matches!((self.vault.backs_up_itself(), self.vault.is_locked_without_passphrase()), (Ok(true), Ok(false)))
     }
 
     /// Returns whether an existing vault is getting a new node, and can be opened without a passphrase to announce
     /// that.
-    fn can_announce_new_node(&self) -> Result<bool, MachineError> {
+    fn can_announce_new_node(&self) -> Result<bool, SystemError> {
         Ok(self.about.is_none() && self.vault.needs_passphrase()? == Some(false) && !self.is_added_by_code())
     }
 
     /// Opens the vault, or creates it. A founder's node issues the invite for that itself.
-    async fn open_vault(&self, passphrase: &Passphrase) -> Result<Session, MachineError> {
+    async fn open_vault(&self, passphrase: &Passphrase) -> Result<Session, SystemError> {
         const FAILED: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
-            let is_locked = session.access().guard().epoch > 0 && session.may_remove().is_ok();
+            let is_locked = session.access().lock_status().epoch > 0 && session.may_remove().is_ok();
             return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }
         let token = match &self.admission {
             Admission::Invited(token) => Invitation::Short(token.clone()),
             _ => {
-                let terms = InviteTerms::usual(Admits::Vault);
+                let terms = InviteTerms::defaults(InviteScope::Vault);
                 self.node.invite(terms)?.token.parse().map_err(step(FAILED))?
             }
         };
@@ -572,27 +580,27 @@ impl<'a> Join<'a> {
         Ok(made.map_err(step(FAILED))?.0)
     }
 
-    async fn latest(&self, session: &Session) -> Result<Option<ListedSnapshot>, MachineError> {
+    async fn latest(&self, session: &Session) -> Result<Option<ListedSnapshot>, SystemError> {
         let all = readable_snapshots(session, &session.state().await?, self.host.observer).await?;
         Ok(latest(&all, |snapshot| session.snapshot_list().owns(snapshot), session.now_ms()).cloned())
     }
 }
 
 /// Records that the owner has received the recovery sheet.
-pub(crate) fn record_sheet_shown(vault: &VaultFolder) -> Result<(), MachineError> {
+pub(crate) fn record_sheet_shown(vault: &VaultFolder) -> Result<(), SystemError> {
     let file = vault.path().join(SHEET_SHOWN);
     durable::replace(&file, b"").map_err(write_error(&file))
 }
 
 /// Returns how a key file is protected with this passphrase, if any.
 pub(crate) fn protection(passphrase: &Passphrase) -> Protection<'_> {
-    passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, Cost::DEFAULT))
+    passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, KdfCost::DEFAULT))
 }
 
 /// Switches the nightly backup of a newly locked computer to its own key, unless that key has a passphrase.
-pub(crate) async fn use_one_key(host: HostContext<'_>, vault: &VaultFolder) -> Result<(), MachineError> {
+pub(crate) async fn switch_to_own_key(host: HostContext<'_>, vault: &VaultFolder) -> Result<(), SystemError> {
     let nightly = NightlyBackup::of(vault)?;
-    if vault.has_one_key()? {
+    if vault.is_locked_without_passphrase()? {
         if nightly.has_device() && nightly.profile().exists() {
             nightly.use_own_key(host)?;
         }
@@ -604,27 +612,27 @@ pub(crate) async fn use_one_key(host: HostContext<'_>, vault: &VaultFolder) -> R
 /// Fails unless the node, the vault and the invite belong to the same cluster.
 fn check_cluster(
     admission: &Admission,
-    (about, may_lack_node): (Option<&About>, bool),
+    (about, may_lack_node): (Option<&NodeInfo>, bool),
     vault: &VaultFolder,
-) -> Result<(), MachineError> {
+) -> Result<(), SystemError> {
     let of_vault = vault.is_set_up().then(|| vault.profile()).transpose()?.map(|profile| profile.cluster.to_string());
     let cluster = match (admission, about) {
         (Admission::Invited(token), Some(about)) if about.cluster != token.cluster.to_string() => {
-            return Err(MachineError::NodeOfOtherCluster);
+            return Err(SystemError::NodeOfOtherCluster);
         }
-        (Admission::Founding, Some(about)) if !about.is_founders() => return Err(MachineError::Joined),
+        (Admission::Founding, Some(about)) if !about.is_founding_node() => return Err(SystemError::Joined),
         // The key was checked against the vault's cluster.
         (Admission::ByClusterKey(_), None) => return Ok(()),
         (Admission::Known, None) if may_lack_node => return Ok(()),
-        (Admission::Known, None) => return Err(MachineError::NotInvited),
-        (Admission::Known, Some(about)) if of_vault.is_none() && !about.is_founders() => {
-            return Err(MachineError::NoVaultYet);
+        (Admission::Known, None) => return Err(SystemError::NotInvited),
+        (Admission::Known, Some(about)) if of_vault.is_none() && !about.is_founding_node() => {
+            return Err(SystemError::NoVaultYet);
         }
         (Admission::Invited(token), _) => Some(token.cluster.to_string()),
         (_, about) => about.map(|about| about.cluster.clone()),
     };
     if of_vault.is_some() && of_vault != cluster {
-        return Err(MachineError::VaultOfOtherCluster(vault.name().into()));
+        return Err(SystemError::VaultOfOtherCluster(vault.name().into()));
     }
     Ok(())
 }

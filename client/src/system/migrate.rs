@@ -10,7 +10,7 @@ use potluck_engine::dates::time_of_day;
 use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::SelectionLog;
 
-use super::error::{MachineError, step};
+use super::error::{SystemError, step};
 use super::{job, now_ms, service};
 
 /// The name of the default vault's timer, and the prefix of the other vaults' timers.
@@ -38,11 +38,11 @@ impl LegacyTimer {
     }
 
     /// Stops and removes the timer, if it is installed.
-    pub(super) fn remove(&self) -> Result<(), MachineError> {
+    pub(super) fn remove(&self) -> Result<(), SystemError> {
         self.remove_units().map_err(step("cannot remove the nightly timer"))
     }
 
-    fn remove_units(&self) -> Result<(), MachineError> {
+    fn remove_units(&self) -> Result<(), SystemError> {
         let units = self.unit_files()?;
         if units.iter().any(|path| path.exists()) {
             // Errors are harmless: without a user manager nothing runs, and without its files the timer cannot start.
@@ -55,20 +55,20 @@ impl LegacyTimer {
     }
 
     /// Returns the paths of the service unit and the timer unit.
-    fn unit_files(&self) -> Result<[PathBuf; 2], MachineError> {
+    fn unit_files(&self) -> Result<[PathBuf; 2], SystemError> {
         let folder = job::units_folder()?;
         Ok(["service", "timer"].map(|kind| folder.join(format!("{}.{kind}", self.name))))
     }
 }
 
-fn systemctl(args: &[&str]) -> Result<(), MachineError> {
+fn systemctl(args: &[&str]) -> Result<(), SystemError> {
     service::run(job::systemctl().args(args), "")
 }
 
 /// Fails while a legacy timer starts the vault's nightly backup, because the agent's settings would not affect it.
-pub(crate) fn refuse_timer(vault: &VaultFolder) -> Result<(), MachineError> {
+pub(crate) fn refuse_timer(vault: &VaultFolder) -> Result<(), SystemError> {
     match job::installed_timer(&std::path::absolute(vault.nightly_profile())?) {
-        Some(timer) if timer.starts_with(TIMER_NAME) => Err(MachineError::HasTimer),
+        Some(timer) if timer.starts_with(TIMER_NAME) => Err(SystemError::HasTimer),
         _ => Ok(()),
     }
 }

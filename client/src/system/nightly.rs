@@ -7,14 +7,14 @@ use std::fs;
 use std::path::PathBuf;
 
 use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
-use potluck_engine::nightly::{News, Profile, ProfileError, Record, SelectionLog, Settings};
-use potluck_engine::session::{Session, SessionError, Speed};
+use potluck_engine::nightly::{AgentSettings, Profile, ProfileError, ProfileEvent, ProfileRecord, SelectionLog};
+use potluck_engine::session::{RateLimits, Session, SessionError};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_proto::human::ByteSize;
 use toml::Table;
 
-use super::error::{MachineError, at, step};
+use super::error::{SystemError, at, step};
 use super::host::{HostContext, SetupEvent};
 use super::migrate::LegacyTimer;
 use super::revocation_queue::RevocationQueue;
@@ -39,11 +39,11 @@ fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) 
     excluded.retain(|path| !(unwanted.contains(path) && holds_folder(path)));
     profile.set_paths("exclude-path", &excluded)?;
     unwanted.retain(|path| secrets.contains(path) || !holds_folder(path));
-    profile.leave_out(&unwanted, folders)
+    profile.exclude(&unwanted, folders)
 }
 
 impl NightlyBackup {
-    pub(crate) fn of(vault: &VaultFolder) -> Result<Self, MachineError> {
+    pub(crate) fn of(vault: &VaultFolder) -> Result<Self, SystemError> {
         let home = std::path::absolute(vault.nightly_home().path())?;
         let profile = std::path::absolute(vault.nightly_profile())?;
         let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
@@ -60,40 +60,48 @@ impl NightlyBackup {
 
     /// Returns whether the backup is scheduled with the computer's own key.
     pub(super) fn has_own_key(&self) -> bool {
-        Record::exists(&self.vault, &self.profile)
+        ProfileRecord::exists(&self.vault, &self.profile)
     }
 
     /// Returns whether the backup has ever succeeded.
     pub(crate) fn has_run(&self) -> bool {
-        let records = [&self.vault, &self.device].into_iter().flat_map(Record::all).flatten();
+        let records = [&self.vault, &self.device].into_iter().flat_map(ProfileRecord::all).flatten();
         records.into_iter().any(|record| record.profile == self.profile && record.succeeded_ms.is_some())
     }
 
     /// Writes a profile with these keys and folders, replacing one that has never run.
-    pub(crate) fn begin_with(&self, keys: Table, folders: &[PathBuf]) -> Result<(), MachineError> {
+    pub(crate) fn initialize_profile(&self, keys: Table, folders: &[PathBuf]) -> Result<(), SystemError> {
         let mut profile = Profile::new(&self.vault, keys)?;
         profile.set_paths("paths", folders)?;
         Ok(profile.save()?)
     }
 
     /// Makes the profile use the device in this folder.
-    fn point_at(&self, device: &VaultFolder) -> Result<(), MachineError> {
+    fn point_at(&self, device: &VaultFolder) -> Result<(), SystemError> {
         let Some(mut profile) = self.read()? else { return Ok(()) };
-        profile.point_at(device)?;
+        profile.use_device(device)?;
         Ok(profile.save()?)
     }
 
     /// Switches the backup to the computer's own key, and queues any nightly device for revocation.
-    pub(super) fn use_own_key(&self, host: HostContext<'_>) -> Result<(), MachineError> {
+    pub(super) fn use_own_key(&self, host: HostContext<'_>) -> Result<(), SystemError> {
         self.point_at(&self.vault)?;
-        Record::hand_over(&self.device, &self.vault, &self.profile)
-            .and_then(|()| Record::update(&self.vault, &self.profile, News::Installed, &[], (host.environment.clock)()))
+        ProfileRecord::hand_over(&self.device, &self.vault, &self.profile)
+            .and_then(|()| {
+                ProfileRecord::update(
+                    &self.vault,
+                    &self.profile,
+                    ProfileEvent::Installed,
+                    &[],
+                    (host.environment.clock)(),
+                )
+            })
             .map_err(step("the nightly backup is not set up yet"))?;
         self.remove_device(host)
     }
 
     /// Returns whether a nightly device must be created, because there is none or `vault` has revoked it.
-    pub(super) fn lacks_device(&self, vault: &VaultFolder) -> Result<bool, MachineError> {
+    pub(super) fn lacks_device(&self, vault: &VaultFolder) -> Result<bool, SystemError> {
         if !self.has_device() {
             return Ok(true);
         }
@@ -104,25 +112,25 @@ impl NightlyBackup {
         }
     }
 
-    fn read(&self) -> Result<Option<Profile>, MachineError> {
+    fn read(&self) -> Result<Option<Profile>, SystemError> {
         Ok(self.profile.exists().then(|| Profile::load(&self.profile)).transpose()?)
     }
 
     /// Returns the backed-up folders, or `None` if there is no profile yet.
-    pub(crate) fn folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
+    pub(crate) fn folders(&self) -> Result<Option<Vec<PathBuf>>, SystemError> {
         Ok(self.read()?.map(|profile| profile.folders()).transpose()?)
     }
 
     /// Like `folders`, but fails for a profile with several backups, which must not be replaced.
-    pub(crate) fn changeable_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
+    pub(crate) fn changeable_folders(&self) -> Result<Option<Vec<PathBuf>>, SystemError> {
         Ok(self.read()?.map(|profile| profile.paths("paths")).transpose()?)
     }
 
     /// Creates the nightly device, authorized by the `owner` session.
-    pub(super) async fn add_device(&self, host: HostContext<'_>, owner: &Session) -> Result<(), MachineError> {
+    pub(super) async fn add_device(&self, host: HostContext<'_>, owner: &Session) -> Result<(), SystemError> {
         self.point_at(&self.device)?;
         if self.has_own_key() {
-            Record::end(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
+            ProfileRecord::end(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
         }
         let added = Box::pin(async {
             // Remove the keys of a revoked device, or of one that an interrupted run has left behind.
@@ -143,7 +151,12 @@ impl NightlyBackup {
     /// folders; the wizard has already rejected any others.
     ///
     /// The setup decides whether a backup follows, so this change does not make the agent start one.
-    pub(crate) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf], speed: Speed) -> Result<(), MachineError> {
+    pub(crate) fn write_profile(
+        &self,
+        folders: &[PathBuf],
+        secrets: &[PathBuf],
+        speed: RateLimits,
+    ) -> Result<(), SystemError> {
         const FAILED: &str = "the selected folders cannot be noted";
         let mut profile = Profile::nightly(&self.vault)?;
         SelectionLog::ensure_baseline(&self.vault, super::now_ms()).map_err(step(FAILED))?;
@@ -164,28 +177,28 @@ impl NightlyBackup {
     pub(super) fn may_have_foreign_job(&self) -> bool {
         (self.has_device() || self.has_own_key())
             && LegacyTimer::of(&self.vault).time().is_none()
-            && matches!(Settings::read(&self.vault), Ok(None))
+            && matches!(AgentSettings::read(&self.vault), Ok(None))
     }
 
     /// Returns whether ending the nightly backup involves revoking a device.
     pub(crate) fn has_device_to_revoke(&self) -> bool {
-        self.has_device() || self.revocations.is_any()
+        self.has_device() || self.revocations.has_pending()
     }
 
     /// Deletes the nightly device's keys, queues the device for revocation, and removes any legacy timer. The profile
     /// stays, as the default for a later join.
-    pub(crate) fn remove(&self, host: HostContext<'_>) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self, host: HostContext<'_>) -> Result<(), SystemError> {
         if self.may_have_foreign_job() {
             host.listener.report(SetupEvent::ForeignScheduler);
         }
         LegacyTimer::of(&self.vault).remove()?;
         if self.has_own_key() {
-            Record::end(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
+            ProfileRecord::end(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
         }
         self.remove_device(host)
     }
 
-    fn remove_device(&self, host: HostContext<'_>) -> Result<(), MachineError> {
+    fn remove_device(&self, host: HostContext<'_>) -> Result<(), SystemError> {
         // Delete the keys even if the folder is too damaged to identify its device.
         match self.has_device().then(|| self.device.device()) {
             Some(Ok(device)) => self.revocations.add(device)?,

@@ -12,17 +12,17 @@ use std::process::{Command, Stdio};
 use potluck_engine::human;
 use potluck_engine::local::home::{Home, expanded};
 use potluck_engine::message::Message;
-use potluck_node::admin::{About, ControlError, InviteTerms, Invited, NodeFacts, Reply, Request};
+use potluck_node::admin::{CreatedInvite, InviteTerms, NodeFacts, NodeInfo, Reply, Request, RequestError};
 use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::store::segments::disk::shelves;
-use potluck_proto::club::Consequences;
+use potluck_proto::club::ChangePreview;
 use potluck_proto::human::Address;
 use potluck_proto::text::phrase;
 use potluck_sys::{durable, os};
 use zeroize::Zeroizing;
 
-use super::elevation::Ended;
-use super::error::{MachineError, step};
+use super::elevation::ProcessOutput;
+use super::error::{SystemError, step};
 use super::host::{HostContext, SetupEvent, SetupListener};
 use super::job::program;
 use super::os::{service, service_data};
@@ -36,7 +36,7 @@ const LOG: &str = ".node.log";
 const PID: &str = ".node.pid";
 
 /// A handle to the local node, which need not exist yet.
-pub(crate) struct OwnNode<'a> {
+pub(crate) struct LocalNode<'a> {
     data: PathBuf,
     /// The folder that holds the vaults.
     home: PathBuf,
@@ -52,7 +52,7 @@ fn own_node(home: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the local node's data directory, as the default for commands that are not given one.
-pub(crate) fn usual_folder() -> Option<PathBuf> {
+pub(crate) fn default_data_dir() -> Option<PathBuf> {
     let service = || Some(service_data()).filter(|data| data.is_dir());
     Home::find(None).ok().and_then(|home| own_node(home.path())).or_else(service)
 }
@@ -67,7 +67,7 @@ pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<
         return file.write_all(text.as_bytes()).and_then(|()| durable::sync_all(&file));
     }
     // Replace the file: in a container, the node's user owns this folder and could plant a symlink there.
-    durable::publish(&data.join(potluck_node::throttle::PAUSE), text.as_bytes())
+    durable::replace_public(&data.join(potluck_node::throttle::PAUSE), text.as_bytes())
 }
 
 /// Returns whether this user needs sudo to access the node in `data`.
@@ -76,13 +76,13 @@ pub(crate) fn needs_sudo(data: &Path) -> bool {
 }
 
 /// Returns the error for a reply of the wrong type. That would be a bug, as both sides are the same program.
-pub(crate) fn unexpected<T>() -> Result<T, MachineError> {
-    Err(MachineError::Process("the node's answer does not fit the question".into()))
+pub(crate) fn unexpected_reply<T>() -> Result<T, SystemError> {
+    Err(SystemError::Process("the node's answer does not fit the question".into()))
 }
 
-impl<'a> OwnNode<'a> {
+impl<'a> LocalNode<'a> {
     /// Finds the node in the `named` folder, or else the one that a join has set up, or else the system service.
-    pub(crate) fn find(host: HostContext<'a>, named: Option<PathBuf>) -> Result<Self, MachineError> {
+    pub(crate) fn find(host: HostContext<'a>, named: Option<PathBuf>) -> Result<Self, SystemError> {
         let home = std::path::absolute(host.home.path())?;
         let data = named.map(expanded).or_else(|| own_node(&home));
         Ok(Self {
@@ -94,15 +94,11 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Like `find`, but chooses the location for a new node. It is a service only if that is wanted and possible.
-    pub(crate) fn choose(
-        host: HostContext<'a>,
-        named: Option<PathBuf>,
-        no_service: bool,
-    ) -> Result<Self, MachineError> {
+    pub(crate) fn choose(host: HostContext<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, SystemError> {
         let known = Self::find(host, None)?;
         let found = Self::find(host, named)?;
         if known.is_explicit && known.data != found.data {
-            return Err(MachineError::OtherNode(known.data));
+            return Err(SystemError::OtherNode(known.data));
         }
         if !found.is_explicit
             && let Some(data) = container::offered()
@@ -132,19 +128,19 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Returns the executable for the agent. Prefers the service's copy, which survives if the download is deleted.
-    pub(crate) fn program(&self) -> Result<PathBuf, MachineError> {
+    pub(crate) fn program(&self) -> Result<PathBuf, SystemError> {
         let copy = service::copy().filter(|copy| self.is_service() && copy.exists());
         copy.map_or_else(program, Ok)
     }
 
     /// Returns the free bytes on `disks`, or on the disk of the data directory if `disks` is empty.
-    pub(crate) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
+    pub(crate) fn free_space(&self, disks: &[PathBuf]) -> Result<u64, SystemError> {
         let nearest = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
         Ok(shelves::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
     }
 
     /// Returns a command that runs this program, through sudo if `as_root` requires that.
-    fn own_command(as_root: bool) -> Result<Command, MachineError> {
+    fn own_command(as_root: bool) -> Result<Command, SystemError> {
         let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
         if !as_root || !service::USES_SUDO || is_root() {
             return Ok(Command::new(program));
@@ -155,7 +151,7 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Returns a subcommand of this program with the rights that the data directory requires.
-    fn command(&self, words: [&str; 2]) -> Result<Command, MachineError> {
+    fn command(&self, words: [&str; 2]) -> Result<Command, SystemError> {
         let is_inaccessible = service::USES_SUDO && !may_write(&self.data);
         let mut command = Self::own_command(self.is_service() && is_inaccessible)?;
         command.args(words).arg("--data").arg(&self.data);
@@ -163,75 +159,76 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Executes `request` in a child process, and reports its warnings.
-    pub(crate) fn call(&self, request: &Request) -> Result<Reply, MachineError> {
+    pub(crate) fn call(&self, request: &Request) -> Result<Reply, SystemError> {
         self.call_with(request, Stdio::piped())
     }
 
     /// Like `call`, but sends the child's standard error to `progress`.
-    pub(crate) fn call_with(&self, request: &Request, progress: Stdio) -> Result<Reply, MachineError> {
+    pub(crate) fn call_with(&self, request: &Request, progress: Stdio) -> Result<Reply, SystemError> {
         let input = Zeroizing::new(serde_json::to_string(request).map_err(step("the request cannot be written"))?);
-        let Ended { out, err, .. } = self.ended(self.command(elevation::CALL)?.stderr(progress), &input)?;
+        let ProcessOutput { out, err, .. } =
+            self.run_command(self.command(elevation::CALL)?.stderr(progress), &input)?;
         let out = Zeroizing::new(out);
         // If there is no answer, standard error has the reason from sudo or the system.
-        let answer: Result<Reply, ControlError> =
-            serde_json::from_str(&out).map_err(|_| MachineError::Process(err.trim().into()))?;
+        let answer: Result<Reply, RequestError> =
+            serde_json::from_str(&out).map_err(|_| SystemError::Process(err.trim().into()))?;
         self.listener.report(SetupEvent::Warnings(&err));
         Ok(answer?)
     }
 
     /// Returns the node's state, or `None` if there is no node.
-    pub(crate) fn about(&self) -> Result<Option<About>, MachineError> {
+    pub(crate) fn about(&self) -> Result<Option<NodeInfo>, SystemError> {
         Ok(self.facts(false)?.map(|facts| facts.about))
     }
 
     /// Like `about`, but includes the stored bytes. With `wait`, it waits for a node that has just started.
-    pub(crate) fn facts(&self, wait: bool) -> Result<Option<NodeFacts>, MachineError> {
+    pub(crate) fn facts(&self, wait: bool) -> Result<Option<NodeFacts>, SystemError> {
         if !self.data.exists() {
             return Ok(None);
         }
-        let Reply::Facts(facts) = self.call(&Request::About { wait })? else { return unexpected() };
+        let Reply::Facts(facts) = self.call(&Request::About { wait })? else { return unexpected_reply() };
         Ok(facts.map(|facts| *facts))
     }
 
     /// Returns the node's state. Fails unless the node is running.
-    pub(crate) fn running(&self) -> Result<About, MachineError> {
-        let about = self.about()?.ok_or(MachineError::NoNode)?;
-        about.members.ok_or(MachineError::Stopped).map(|_| about)
+    pub(crate) fn running(&self) -> Result<NodeInfo, SystemError> {
+        let about = self.about()?.ok_or(SystemError::NoNode)?;
+        about.members.ok_or(SystemError::Stopped).map(|_| about)
     }
 
     /// Previews a capacity of `bytes`, where 0 means leaving. A failure only causes a warning.
-    pub(crate) fn foresee(&self, bytes: u64) -> Option<Consequences> {
-        match self.call(&Request::ForeseeGiving { bytes }) {
-            Ok(Reply::Foreseen(consequences)) => return Some(consequences),
+    pub(crate) fn preview_capacity(&self, bytes: u64) -> Option<ChangePreview> {
+        match self.call(&Request::PreviewCapacity { bytes }) {
+            Ok(Reply::Preview(consequences)) => return Some(consequences),
             Ok(_) => {}
             Err(why) => {
                 let text = format!("the consequences cannot be shown: {why}");
-                self.listener.report(SetupEvent::Doubt(Message::folded(text)));
+                self.listener.report(SetupEvent::Warning(Message::details_only(text)));
             }
         }
         None
     }
 
     /// Saves a new capacity. Returns whether the running node has applied it, and so needs no restart.
-    pub(crate) fn resize(&self, bytes: u64) -> Result<bool, MachineError> {
-        let Reply::Resized { is_live } = self.call(&Request::Resize { bytes })? else { return unexpected() };
+    pub(crate) fn resize(&self, bytes: u64) -> Result<bool, SystemError> {
+        let Reply::Resized { is_live } = self.call(&Request::Resize { bytes })? else { return unexpected_reply() };
         Ok(is_live)
     }
 
     /// Creates an invite.
-    pub(crate) fn invite(&self, terms: InviteTerms) -> Result<Invited, MachineError> {
-        let Reply::Invited(invited) = self.call(&Request::Invite(terms))? else { return unexpected() };
+    pub(crate) fn invite(&self, terms: InviteTerms) -> Result<CreatedInvite, SystemError> {
+        let Reply::Invited(invited) = self.call(&Request::Invite(terms))? else { return unexpected_reply() };
         Ok(invited)
     }
 
     /// Returns the 24 words of the cluster key. Fails if this node does not hold it.
-    pub(crate) fn cluster_key(&self) -> Result<String, MachineError> {
-        let Reply::Key(words) = self.call(&Request::ShowKey)? else { return unexpected() };
+    pub(crate) fn cluster_key(&self) -> Result<String, SystemError> {
+        let Reply::Key(words) = self.call(&Request::ShowKey)? else { return unexpected_reply() };
         Ok(words)
     }
 
     /// Deletes the cluster key from the disk, and restarts the node to clear it from memory.
-    pub(crate) fn lock_key(&self, words: &str) -> Result<(), MachineError> {
+    pub(crate) fn lock_key(&self, words: &str) -> Result<(), SystemError> {
         let key = phrase::read(words).map_err(step("the cluster's key cannot be read"))?;
         self.call(&Request::LockKey { key: *key })?;
         self.start(true, &[]).map(drop)
@@ -255,18 +252,18 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Runs `potluck service` with these arguments as root.
-    fn service(&self, words: &[&str]) -> Result<(), MachineError> {
-        let ended = self.ended(Self::own_command(true)?.arg("service").args(words).stderr(Stdio::piped()), "")?;
+    fn service(&self, words: &[&str]) -> Result<(), SystemError> {
+        let ended = self.run_command(Self::own_command(true)?.arg("service").args(words).stderr(Stdio::piped()), "")?;
         if ended.code != Some(0) {
             // Strip the program's name, which is added again when this error is printed.
-            return Err(MachineError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
+            return Err(SystemError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
         }
         self.listener.report(SetupEvent::Warnings(&ended.err));
         Ok(())
     }
 
     /// Creates the data directory, and everything that the service needs.
-    pub(crate) fn prepare(&self, disks: &[PathBuf]) -> Result<(), MachineError> {
+    pub(crate) fn prepare(&self, disks: &[PathBuf]) -> Result<(), SystemError> {
         if needs_sudo(&self.data) && !self.data.exists() {
             self.listener.report(SetupEvent::NeedsSudo);
         }
@@ -280,14 +277,14 @@ impl<'a> OwnNode<'a> {
         let apart = Some(&self.data).filter(|data| !data.starts_with(&self.home));
         for folder in [&self.home].into_iter().chain(apart).chain(disks).filter(|folder| os::lacks_permissions(folder))
         {
-            self.listener.report(SetupEvent::NoModes { folder, has_keys: !disks.contains(folder) });
+            self.listener.report(SetupEvent::NoPermissions { folder, has_keys: !disks.contains(folder) });
         }
         let linked = || if own.exists() { Ok(()) } else { create_folder_link(&own, &self.data) };
         made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
     }
 
     /// Adds `disks` to the node. With `moves`, the existing shards move there. A `dry_run` only checks for errors.
-    pub(super) fn add_disks(&self, disks: &[PathBuf], moves: bool, dry_run: bool) -> Result<(), MachineError> {
+    pub(super) fn add_disks(&self, disks: &[PathBuf], moves: bool, dry_run: bool) -> Result<(), SystemError> {
         if disks.is_empty() {
             Ok(())
         } else {
@@ -296,11 +293,11 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Starts the node, and waits until it answers. `restart` restarts a running one. It then contacts `addresses`.
-    pub(crate) fn start(&self, restart: bool, doors: &[Address]) -> Result<About, MachineError> {
+    pub(crate) fn start(&self, restart: bool, doors: &[Address]) -> Result<NodeInfo, SystemError> {
         if self.is_service() {
             let user = format!("--user={}", user_id());
             self.service(&[&["start", &user][..], if restart { &["--anew"] } else { &[] }].concat())?;
-            self.wait_for_answer(|| (!service::is_active()).then_some(MachineError::ServiceDoesNotStart))?;
+            self.wait_for_answer(|| (!service::is_active()).then_some(SystemError::ServiceDoesNotStart))?;
         } else if restart && self.is_in_container() {
             self.stop_unless_service()?;
             container::start(&self.data).map_err(step("cannot start the node"))?;
@@ -311,20 +308,20 @@ impl<'a> OwnNode<'a> {
         }
         if !doors.is_empty() {
             let met = self.call(&Request::Meet { doors: doors.iter().map(Address::to_string).collect() });
-            self.listener.report(SetupEvent::Met(met.and_then(|reply| match reply {
+            self.listener.report(SetupEvent::MemberContacted(met.and_then(|reply| match reply {
                 Reply::Met(label) => Ok(label),
-                _ => unexpected(),
+                _ => unexpected_reply(),
             })));
         }
         match self.facts(true)?.map(|facts| facts.about) {
-            Some(about) if about.leaves => Err(MachineError::Leaving(self.data.clone())),
-            about => about.ok_or(MachineError::NoNode),
+            Some(about) if about.is_leaving_or_left => Err(SystemError::Leaving(self.data.clone())),
+            about => about.ok_or(SystemError::NoNode),
         }
     }
 
     /// Restarts a node that ran as a background process and has stopped, as after a reboot. A service or a container
     /// has its own supervisor.
-    pub(crate) fn resume_background_process(&self) -> Result<(), MachineError> {
+    pub(crate) fn resume_background_process(&self) -> Result<(), SystemError> {
         let is_background_process = !self.is_service() && !self.is_in_container() && self.home.join(PID).exists();
         if is_background_process && self.is_set_up() && !self.is_folder_locked() {
             self.start_background_process()
@@ -339,18 +336,18 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Waits until a starting node answers, or until `failure` reports that it has exited.
-    fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<MachineError>) -> Result<(), MachineError> {
+    fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<SystemError>) -> Result<(), SystemError> {
         let mut last_error = String::new();
         let outcome = poll_until(NODE_TIMEOUT, || {
             let Err(error) = self.call(&Request::Ping) else { return Some(Ok(())) };
             last_error = error.to_string();
             failure().map(Err)
         });
-        outcome.unwrap_or(Err(MachineError::DoesNotStart(last_error)))
+        outcome.unwrap_or(Err(SystemError::DoesNotStart(last_error)))
     }
 
     /// Starts the node as a background process, and waits until it answers.
-    fn start_background_process(&self) -> Result<(), MachineError> {
+    fn start_background_process(&self) -> Result<(), SystemError> {
         let mut run = self.command(["node", "run"])?;
         run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?);
         let mut node = detach(&mut run).spawn().map_err(step("cannot start the node"))?;
@@ -358,23 +355,23 @@ impl<'a> OwnNode<'a> {
         let last_log_line = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
         self.wait_for_answer(|| {
             let ended = node.try_wait().ok()??;
-            Some(MachineError::DoesNotStart(last_log_line().unwrap_or_else(|| ended.to_string())))
+            Some(SystemError::DoesNotStart(last_log_line().unwrap_or_else(|| ended.to_string())))
         })
     }
 
-    fn stop_unless_service(&self) -> Result<(), MachineError> {
+    fn stop_unless_service(&self) -> Result<(), SystemError> {
         let runs = || self.is_folder_locked();
         if self.is_in_container() {
             container::stop(&self.data).map_err(step("cannot stop the node"))?;
             let stopped = poll_until(NODE_TIMEOUT, || (!runs()).then_some(()));
-            return stopped.ok_or(MachineError::Process("the container 'node' does not stop its node".into()));
+            return stopped.ok_or(SystemError::Process("the container 'node' does not stop its node".into()));
         }
         if !runs() {
             return Ok(());
         }
-        let pid = self.background_pid().ok_or_else(|| MachineError::StartedOtherwise(self.data.clone()))?;
+        let pid = self.background_pid().ok_or_else(|| SystemError::StartedOtherwise(self.data.clone()))?;
         os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
-        poll_until(NODE_TIMEOUT, || (!runs()).then_some(())).ok_or(MachineError::DoesNotStop(pid))
+        poll_until(NODE_TIMEOUT, || (!runs()).then_some(())).ok_or(SystemError::DoesNotStop(pid))
     }
 
     /// Returns the id of the background process, after checking that no other process has reused it since a reboot.
@@ -384,20 +381,20 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Hands all shards to other nodes, and writes the progress to `progress`.
-    pub(crate) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
+    pub(crate) fn drain(&self, progress: Stdio) -> Result<(), SystemError> {
         match self.call_with(&Request::Leave, progress) {
-            Err(MachineError::Node(why)) => {
-                self.listener.report(SetupEvent::Doubt(Message::folded(why.to_string())));
-                Err(MachineError::NotLeft)
+            Err(SystemError::Node(why)) => {
+                self.listener.report(SetupEvent::Warning(Message::details_only(why.to_string())));
+                Err(SystemError::NotLeft)
             }
             // Ctrl-C ends the child process without any message.
-            Err(MachineError::Process(_)) => Err(MachineError::NotLeft),
+            Err(SystemError::Process(_)) => Err(SystemError::NotLeft),
             other => other.map(drop),
         }
     }
 
     /// Stops the node permanently. With `erase`, also deletes its data.
-    pub(crate) fn remove(&self, erase: bool) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self, erase: bool) -> Result<(), SystemError> {
         let own = self.home.join(OWN);
         let is_linked = self.data == own || read_folder_link(&own).is_some_and(|data| data == self.data);
         if self.is_service() {
@@ -417,7 +414,7 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Runs `command` to completion. For the web UI, the root helper takes the place of sudo.
-    fn ended(&self, command: &mut Command, input: &str) -> Result<Ended, MachineError> {
+    fn run_command(&self, command: &mut Command, input: &str) -> Result<ProcessOutput, SystemError> {
         let needs_root = command.get_program() == "sudo";
         if needs_root && elevation::uses_desktop_prompt() {
             let words = command.get_args().skip(2).map(|word| word.to_string_lossy().into_owned());
@@ -425,15 +422,15 @@ impl<'a> OwnNode<'a> {
         }
         elevation::run(command, input).map_err(|error| {
             if needs_root {
-                MachineError::NoSudo(error)
+                SystemError::NoSudo(error)
             } else {
-                MachineError::Process(format!("cannot start a process: {error}"))
+                SystemError::Process(format!("cannot start a process: {error}"))
             }
         })
     }
 }
 
 /// Returns the free bytes on the disk that holds `folder`.
-pub(crate) fn free_in(folder: &Path) -> Result<u64, MachineError> {
+pub(crate) fn free_in(folder: &Path) -> Result<u64, SystemError> {
     Ok(shelves::space(folder, &[]).map_err(step(format!("cannot find the disk of {}", human::path(folder))))?.free)
 }

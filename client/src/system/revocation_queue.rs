@@ -11,7 +11,7 @@ use potluck_engine::tasks::waiting;
 use potluck_proto::id::DeviceId;
 use potluck_sys::durable;
 
-use super::error::{MachineError, at, write_error};
+use super::error::{SystemError, at, write_error};
 use super::host::{HostContext, Passphrase, RevocationCause, SetupEvent};
 
 /// The queue of one vault's devices that are waiting to be revoked.
@@ -26,27 +26,27 @@ impl RevocationQueue {
         Self { vault: vault.clone(), list: vault.path().join("retiring") }
     }
 
-    pub(super) fn is_any(&self) -> bool {
+    pub(super) fn has_pending(&self) -> bool {
         self.list.exists()
     }
 
-    fn read(&self) -> Result<Vec<u8>, MachineError> {
+    fn read(&self) -> Result<Vec<u8>, SystemError> {
         Ok(durable::read(&self.list).map_err(at(&self.list))?.unwrap_or_default())
     }
 
-    pub(crate) fn add(&self, device: DeviceId) -> Result<(), MachineError> {
+    pub(crate) fn add(&self, device: DeviceId) -> Result<(), SystemError> {
         let ids = [&self.read()?[..], device.as_bytes()].concat();
         durable::replace(&self.list, &ids).map_err(write_error(&self.list))
     }
 
     /// Empties the queue.
-    pub(crate) fn clear(&self) -> Result<(), MachineError> {
-        if self.is_any() { std::fs::remove_file(&self.list).map_err(at(&self.list)) } else { Ok(()) }
+    pub(crate) fn clear(&self) -> Result<(), SystemError> {
+        if self.has_pending() { std::fs::remove_file(&self.list).map_err(at(&self.list)) } else { Ok(()) }
     }
 
     /// Revokes all queued devices. A failure only causes a warning.
     pub(crate) async fn revoke(&self, host: HostContext<'_>, passphrase: &Passphrase, after: RevocationCause) {
-        if !self.is_any() {
+        if !self.has_pending() {
             return;
         }
         let revoked = Box::pin(self.try_revoke(host, passphrase.as_ref().map(|text| text.as_str())));
@@ -55,14 +55,14 @@ impl RevocationQueue {
         }
     }
 
-    async fn try_revoke(&self, host: HostContext<'_>, passphrase: Option<&str>) -> Result<(), MachineError> {
+    async fn try_revoke(&self, host: HostContext<'_>, passphrase: Option<&str>) -> Result<(), SystemError> {
         let ids = self.read()?;
         let session = Session::open(host.environment, self.vault.clone(), passphrase).await?;
         let revoked = async {
             host.unlock(&session)?;
             for id in ids.as_chunks().0 {
                 if !session.devices().retire(DeviceId(*id)).await? {
-                    return Err(MachineError::UnreadBackup);
+                    return Err(SystemError::UnreadBackup);
                 }
             }
             self.clear()

@@ -8,7 +8,7 @@ use std::time::Duration;
 use potluck_engine::health::ScheduledBackup;
 use potluck_engine::human;
 use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
-use potluck_engine::nightly::{Record, Settings};
+use potluck_engine::nightly::{AgentSettings, ProfileRecord};
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::Environment;
 
@@ -29,7 +29,7 @@ pub(crate) async fn of(
     let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
     let mut jobs = Vec::new();
     for folder in [vault].into_iter().chain(&nightly) {
-        for record in Record::all(folder) {
+        for record in ProfileRecord::all(folder) {
             match record {
                 Ok(record) => jobs.push((record.profile.clone(), folder.device().ok(), Some(record))),
                 Err(error) => warnings.push(format!("how a backup has fared is not known: {error}")),
@@ -45,11 +45,11 @@ pub(crate) async fn of(
     let mut found = Vec::new();
     if !vault.nightly_profile().exists()
         && had_nightly(vault)
-        && Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled)
+        && AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled)
     {
         let mut job = ScheduledBackup::default();
         job.profile = vault.nightly_profile();
-        job.flaw = Some("nightly.toml is gone, and 'potluck join' writes a new one".into());
+        job.profile_error = Some("nightly.toml is gone, and 'potluck join' writes a new one".into());
         job.is_nightly = true;
         found.push(job);
     }
@@ -61,9 +61,9 @@ pub(crate) async fn of(
             None
         });
         let mut job = ScheduledBackup::default();
-        job.flaw = flaw(&profile).or_else(|| disk_full_error(vault.path()));
+        job.profile_error = flaw(&profile).or_else(|| disk_full_error(vault.path()));
         if profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok() {
-            let has_agent = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled);
+            let has_agent = AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled);
             job.is_nightly = true;
             job.lacks_agent = has_agent && AgentFolder::beside(vault).has_died();
             job.awaits_recovery = Recovery::is_pending(vault);
@@ -84,8 +84,8 @@ pub(crate) async fn of(
 
 /// Returns whether a nightly backup was set up and has not been ended.
 pub(crate) fn had_nightly(vault: &VaultFolder) -> bool {
-    let is_nightly = |record: &Record| record.profile.ends_with(Path::new(vault.name()).join("nightly.toml"));
-    vault.nightly_home().path().exists() || Record::all(vault).iter().flatten().any(is_nightly)
+    let is_nightly = |record: &ProfileRecord| record.profile.ends_with(Path::new(vault.name()).join("nightly.toml"));
+    vault.nightly_home().path().exists() || ProfileRecord::all(vault).iter().flatten().any(is_nightly)
 }
 
 /// Probes whether the disk is full, because a run that fails on a full disk cannot record its failure.

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use potluck_node::identity;
 
-use super::error::{MachineError, step};
+use super::error::{SystemError, step};
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -22,15 +22,15 @@ pub(crate) enum ServiceNotice {
     Replaces,
     /// The user's services run only while the user is logged in.
     #[allow(dead_code, reason = "on Windows that is always so")]
-    NoLinger(MachineError),
+    NoLinger(SystemError),
 }
 
 /// Runs a system program with `input` on its standard input, and fails unless it succeeds.
-pub(super) fn run(command: &mut Command, input: &str) -> Result<(), MachineError> {
+pub(super) fn run(command: &mut Command, input: &str) -> Result<(), SystemError> {
     let words = [command.get_program()].into_iter().chain(command.get_args());
     let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-    let mut child = child.map_err(|error| MachineError::Process(format!("'{line}' cannot be run: {error}")))?;
+    let mut child = child.map_err(|error| SystemError::Process(format!("'{line}' cannot be run: {error}")))?;
     if let Some(mut stdin) = child.stdin.take() {
         // If the program exits without reading, its own error is the better one.
         let _ = stdin.write_all(input.as_bytes());
@@ -38,7 +38,7 @@ pub(super) fn run(command: &mut Command, input: &str) -> Result<(), MachineError
     let done = child.wait_with_output()?;
     if !done.status.success() {
         let output = String::from_utf8_lossy(&done.stderr);
-        return Err(MachineError::Process(format!("'{line}' failed: {}", output.trim())));
+        return Err(SystemError::Process(format!("'{line}' failed: {}", output.trim())));
     }
     Ok(())
 }
@@ -53,7 +53,7 @@ pub(super) fn is_newer(program: &Path) -> bool {
 }
 
 /// Deletes the data of a stopped node.
-pub(super) fn erase_node(data: &Path) -> Result<(), MachineError> {
+pub(super) fn erase_node(data: &Path) -> Result<(), SystemError> {
     identity::erase(data).map_err(step("the node is not deleted"))?;
     // The directory stays if it holds other files, or is a mount point.
     let _ = fs::remove_dir(data);
@@ -61,7 +61,7 @@ pub(super) fn erase_node(data: &Path) -> Result<(), MachineError> {
 }
 
 /// Returns this executable's bytes if the service's `copy` is missing or differs.
-pub(super) fn replacement(copy: &Path, report: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, MachineError> {
+pub(super) fn replacement(copy: &Path, report: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, SystemError> {
     let program = fs::read(std::env::current_exe()?).map_err(step("cannot read this program"))?;
     match fs::read(copy) {
         Ok(installed) if installed == program => return Ok(None),
@@ -73,7 +73,7 @@ pub(super) fn replacement(copy: &Path, report: &impl Fn(ServiceNotice)) -> Resul
 
 /// Like `replacement`, but returns `None` if the copy is newer.
 #[allow(dead_code, reason = "systemd's newer copy also keeps its unit")]
-pub(super) fn update_for(copy: &Path, report: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, MachineError> {
+pub(super) fn update_for(copy: &Path, report: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, SystemError> {
     if is_newer(copy) {
         report(ServiceNotice::KeepsNewer);
         return Ok(None);

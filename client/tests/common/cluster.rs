@@ -14,7 +14,7 @@ use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::identity;
 use potluck_node::membership::View;
-use potluck_node::membership::invites::{Invite, Mark};
+use potluck_node::membership::invites::{Invite, InviteHash};
 use potluck_node::membership::join::join;
 use potluck_node::node::Node;
 use potluck_node::parts::{Parts, bind_udp, system_clock};
@@ -107,7 +107,7 @@ impl Cluster {
         let mut secret = [0; 16];
         rng(1000 + seed).fill_bytes(&mut secret);
         let now_s = system_clock()() / 1000;
-        node.invites().add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + 3600)], now_s).unwrap();
+        node.invites().add(&[Invite::new(InviteHash::of_secret(&secret), kind, "", 0, now_s + 3600)], now_s).unwrap();
         InviteToken {
             kind,
             cluster: node.identity().cert.cluster(),

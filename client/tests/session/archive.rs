@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 
 use potluck_engine::archive::{
-    self, BackedUp, Backup, BackupOptions, Event, Excludes, Input, Pattern, Put, Restore, RestoreOptions,
+    self, Backup, BackupOptions, BackupResult, Event, Excludes, Pattern, Put, PutInput, Restore, RestoreOptions,
     RestoreSnapshotError, Selection, SnapshotIdError, Source, StoreError,
 };
 use potluck_engine::local::home::Home;
@@ -15,7 +15,7 @@ use potluck_engine::session::Session;
 use crate::cluster::{Cluster, noise};
 
 /// Backs up `paths` without `*.o`, and returns the paths left out too. With `stop`, stops as early as possible.
-async fn back_up(session: &Session, paths: &[PathBuf], stop: bool) -> (BackedUp, Vec<PathBuf>) {
+async fn back_up(session: &Session, paths: &[PathBuf], stop: bool) -> (BackupResult, Vec<PathBuf>) {
     let patterns = Pattern::arguments(&["*.o".into()]);
     let source = Source::files(paths).unwrap().excluding(patterns, Excludes::default()).unwrap();
     let backup = Backup::new(session, &source, BackupOptions::default());
@@ -57,7 +57,7 @@ async fn a_backup_is_stopped_resumed_and_restored() {
     spawn(|session, root| async move {
         let paths = [root.join("data"), root.join("missing")];
         assert!(!back_up(&session, &paths, true).await.0.complete);
-        let (BackedUp { id, complete, stats, .. }, left_out) = back_up(&session, &paths, false).await;
+        let (BackupResult { id, complete, stats, .. }, left_out) = back_up(&session, &paths, false).await;
         assert_eq!((complete, stats.bytes, stats.lacks_root), (true, 300_000, true));
         assert_eq!(left_out, paths[1..]);
         let state = session.state().await.unwrap();
@@ -89,7 +89,7 @@ async fn a_folder_is_put_and_fetched() {
     spawn(|session, root| async move {
         let data = root.join("data");
         let exclude = ["main.o".into()];
-        let put = Put { inputs: vec![(Input::Path(&data), "copy".into())], exclude: &exclude, ..Put::default() };
+        let put = Put { inputs: vec![(PutInput::Path(&data), "copy".into())], exclude: &exclude, ..Put::default() };
         assert_eq!(put.size().0, 300_000);
         put.run(session.writer().await.unwrap(), &ignore).await.unwrap();
 

@@ -6,7 +6,7 @@ use potluck_engine::cluster::gate::ClientGate;
 use potluck_engine::cluster::join::{JoinError, redeem_vault};
 use potluck_engine::session::{Environment, Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
-use potluck_net::Limits;
+use potluck_net::EndpointLimits;
 use potluck_proto::invite::InviteKind;
 
 use crate::cluster::Cluster;
@@ -20,8 +20,8 @@ async fn a_cluster_is_believed_only_from_a_head_of_the_vault() {
     session.close().await;
     // Any cluster can admit a vault whose id it has learnt.
     let token = other.invite(InviteKind::Vault, 1);
-    let gate = Arc::new(ClientGate::stranger(token.cluster));
-    let endpoint = (env.bind)(&sheet.secret.signing(), gate, Limits::client()).unwrap();
+    let gate = Arc::new(ClientGate::anonymous(token.cluster));
+    let endpoint = (env.bind)(&sheet.secret.signing(), gate, EndpointLimits::client()).unwrap();
     redeem_vault(&endpoint, &(&token).into(), 0).await.unwrap();
 
     let folder = real.machine("new");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_proto::id::NodeId;
-use potluck_proto::member::{MemberTable, Standing};
+use potluck_proto::member::{MemberStatus, MemberTable};
 use potluck_proto::wire;
 use potluck_proto::wire::StatusReply;
 use potluck_sys::durable;
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::error::AdminError;
-use super::operator::Operator;
-use crate::config::ConfigArgs;
+use super::operator::AdminClient;
+use crate::config::ConfigSources;
 use crate::identity;
-use crate::identity::{Identity, IdentityError, TABLE};
+use crate::identity::{Identity, IdentityError, TABLE_FILE};
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 /// How long to wait for a node that has just started to reach another member.
@@ -27,16 +27,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The identity, settings and membership of the local node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct About {
+pub struct NodeInfo {
     /// The cluster's id.
     pub cluster: String,
     /// The node's id.
     pub node: String,
     /// Whether the cluster key is on the node's disk.
-    pub governs: bool,
+    #[serde(rename = "governs")]
+    pub has_cluster_key: bool,
     /// Whether the cluster key was removed from the disk, and now exists only as a recovery phrase.
     #[serde(default)]
-    pub key_locked: bool,
+    pub(crate) key_locked: bool,
     /// The configured capacity in bytes, if there is one.
     pub capacity: Option<u64>,
     /// The configured UDP address.
@@ -52,21 +53,22 @@ pub struct About {
     /// The ids of the members that the node cannot reach.
     pub absent: Vec<String>,
     /// Whether the node has left the cluster, or is running and about to leave.
-    pub leaves: bool,
+    #[serde(rename = "leaves")]
+    pub is_leaving_or_left: bool,
     /// The member table, encoded as the protobuf message `Table`. For a stopped node, this is its saved copy.
     pub table: Vec<u8>,
 }
 
-impl About {
+impl NodeInfo {
     /// Returns whether this is the founder's node, with or without the cluster key on its disk.
     #[must_use]
-    pub fn is_founders(&self) -> bool {
-        self.governs || self.key_locked
+    pub fn is_founding_node(&self) -> bool {
+        self.has_cluster_key || self.key_locked
     }
 
     /// Decodes and verifies the member table.
     #[must_use]
-    pub fn known_members(&self) -> Option<MemberTable> {
+    pub fn member_table(&self) -> Option<MemberTable> {
         let mut table = MemberTable::new(self.cluster.parse().ok()?);
         table.merge(&wire::Table::decode(&self.table[..]).ok()?);
         Some(table)
@@ -74,7 +76,7 @@ impl About {
 }
 
 async fn query_node(data: &Path) -> Option<(StatusReply, MemberTable)> {
-    let operator = Operator::connect(data).ok()?;
+    let operator = AdminClient::connect(data).ok()?;
     let answers = async { Some((operator.status().await.ok()?, operator.members().await.ok()?)) }.await;
     operator.close().await;
     answers
@@ -84,7 +86,7 @@ async fn query_node(data: &Path) -> Option<(StatusReply, MemberTable)> {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeFacts {
     /// The node's identity, settings and membership.
-    pub about: About,
+    pub about: NodeInfo,
     /// The bytes of its shards, including the trash, or `None` if it does not answer.
     pub held_bytes: Option<u64>,
 }
@@ -93,18 +95,18 @@ pub struct NodeFacts {
 ///
 /// With `wait`, this polls for up to 20 s until the node runs, reaches another member and has finished its port
 /// mapping.
-pub async fn facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminError> {
-    let Some(cert) = identity::exists(data)? else { return Ok(None) };
+pub(crate) async fn node_facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminError> {
+    let Some(cert) = identity::read_certificate(data)? else { return Ok(None) };
 
     let mut held_bytes = None;
-    let config = ConfigArgs { data: Some(data.into()), ..ConfigArgs::default() }.load()?;
+    let config = ConfigSources { data: Some(data.into()), ..ConfigSources::default() }.load()?;
     let deadline = Instant::now() + START_TIMEOUT;
     let mut members = None;
     let mut table = MemberTable::new(cert.cluster());
     let mut asks_router = false;
     let mut absent = Vec::new();
     let mut http = config.http;
-    let saved = durable::read(&data.join(TABLE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
+    let saved = durable::read(&data.join(TABLE_FILE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
     table.merge(&saved.unwrap_or_default());
     let has_left_or_is_leaving = |table: &MemberTable, is_running: bool| {
         table.record(&cert.node()).is_some_and(|record| record.left || (record.leaving && is_running))
@@ -114,7 +116,8 @@ pub async fn facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminEr
     while wait || matches!(Identity::open(data), Err(IdentityError::Locked(_))) {
         if let Some((status, current)) = query_node(data).await {
             let is_up = |node: &NodeId| status.up.iter().any(|up| **up == node.0);
-            absent = current.electors().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
+            absent =
+                current.members_ignoring_votes().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
             held_bytes = Some(status.used.saturating_add(status.trash));
             http = status.http.parse().ok();
             asks_router = status.reach.is_some_and(|reach| reach.asks_router);
@@ -123,20 +126,20 @@ pub async fn facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminEr
         let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || has_left_or_is_leaving(&table, true));
         // Until a replaced node is voted lost, a new vault would wait for it as a head replica.
         let awaits_votes =
-            table.admin_records().replaced().any(|(node, _)| table.standing(&node) == Some(Standing::Member));
+            table.admin_records().replaced_nodes().any(|(node, _)| table.status(&node) == Some(MemberStatus::Member));
         if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= deadline {
             break;
         }
         sleep(POLL_INTERVAL).await;
     }
-    let leaves = has_left_or_is_leaving(&table, members.is_some());
+    let is_leaving_or_left = has_left_or_is_leaving(&table, members.is_some());
     let table = table.to_wire().encode_to_vec();
     let cluster = cert.cluster().to_string();
-    let governs = identity::governs(data);
-    let about = About {
+    let has_cluster_key = identity::has_cluster_key(data);
+    let about = NodeInfo {
         cluster,
         node: cert.node().to_string(),
-        governs,
+        has_cluster_key,
         key_locked: identity::is_key_locked(data),
         capacity: config.capacity,
         http,
@@ -145,7 +148,7 @@ pub async fn facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminEr
         disks: shelves::listed(&data.join(STORE_FOLDER))?,
         members,
         absent,
-        leaves,
+        is_leaving_or_left,
         table,
     };
     Ok(Some(NodeFacts { about, held_bytes }))

@@ -21,7 +21,7 @@ pub struct AddOptions {
 }
 
 /// Adds the disks that `folders` are on, and returns all additional data directories.
-pub fn add(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<PathBuf>, AdminError> {
+pub fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<PathBuf>, AdminError> {
     let store = data.join(STORE_FOLDER);
     let mut data_dirs = shelves::listed(&store)?;
     let planned = if options.move_shards && store.is_dir() { Some(PlannedMove::to(folders, &store)?) } else { None };
@@ -40,7 +40,7 @@ pub fn add(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<
     if !options.dry_run
         && let Some(PlannedMove { sources, targets }) = planned
     {
-        shelves::begin_emptying(&sources, &targets).map_err(AdminError::MoveNotSaved)?;
+        shelves::begin_draining(&sources, &targets).map_err(AdminError::MoveNotSaved)?;
         for folder in &sources {
             owner::give_to_owner_of(data, folder);
         }
@@ -49,7 +49,7 @@ pub fn add(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<
 }
 
 /// Returns the total size of the segment files in `folder`.
-pub fn bytes_in(folder: &Path) -> Result<u64, AdminError> {
+pub fn segment_bytes_in(folder: &Path) -> Result<u64, AdminError> {
     let segments = shelves::segments_in(folder).map_err(|source| AdminError::Read { path: folder.into(), source })?;
     Ok(segments.iter().map(|(_, bytes)| bytes).sum())
 }
@@ -66,14 +66,16 @@ impl PlannedMove {
         let canonical = |disk: &PathBuf| {
             os::canonical(disk).map_err(|source| AdminError::NoSuchDisk { folder: disk.clone(), source })
         };
-        let targets: Vec<_> =
-            disks.iter().map(|disk| canonical(disk).map(|path| path.join(shelves::SHELF))).collect::<Result<_, _>>()?;
+        let targets: Vec<_> = disks
+            .iter()
+            .map(|disk| canonical(disk).map(|path| path.join(shelves::DATA_DIR_NAME)))
+            .collect::<Result<_, _>>()?;
         let mut sources = shelves::listed(store)?;
         sources.push(store.into());
         sources.retain(|folder| !targets.contains(folder));
 
         let space = shelves::space(store, disks)?;
-        let bytes = sources.iter().map(|folder| bytes_in(folder)).sum::<Result<u64, _>>()?;
+        let bytes = sources.iter().map(|folder| segment_bytes_in(folder)).sum::<Result<u64, _>>()?;
         let needed = bytes.saturating_add(reserve(space));
         if needed > space.free {
             return Err(AdminError::DiskTooSmall { needed, free: space.free });

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use potluck_proto::advertisement::Way;
+use potluck_proto::advertisement::Reachability;
 use potluck_proto::human::NODE_PORT;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
@@ -10,24 +10,28 @@ use potluck_proto::wire::{self, admin};
 use serde::{Deserialize, Serialize};
 
 use super::error::AdminError;
-use super::operator::Operator;
+use super::operator::AdminClient;
 use crate::identity;
-use crate::os::route::how_to_forward;
+use crate::os::route::port_forwarding_advice;
 
 /// The result of a reachability test, in the form that the web UI receives.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Examination {
+pub struct ReachabilityReport {
     /// How other members reach the node, and the node's explanation for that.
-    way: String,
+    #[serde(rename = "way")]
+    reachability: String,
     why: String,
     /// Instructions for forwarding the port in the router, as a clause of a sentence.
-    forward: String,
+    #[serde(rename = "forward")]
+    forwarding_advice: String,
     /// The number of publicly reachable nodes.
-    pub open: usize,
+    #[serde(rename = "open")]
+    pub public_nodes: usize,
     /// The remaining steps for the user, worded for a terminal.
     pub steps: Vec<String>,
     /// The short id of a member that would make a good delegate, if the cluster has none.
-    pub deputy: Option<String>,
+    #[serde(rename = "deputy")]
+    pub suggested_delegate: Option<String>,
 }
 
 /// A reachability test with the raw replies that it is based on.
@@ -37,42 +41,48 @@ pub struct Diagnosis {
     /// The node's status, without `reach`.
     pub status: wire::StatusReply,
     /// The summary and the advice.
-    pub examination: Examination,
+    pub report: ReachabilityReport,
 }
 
 /// Makes the running node test its reachability now.
-pub async fn examine(operator: &Operator) -> Result<Diagnosis, AdminError> {
+pub async fn test_reachability(operator: &AdminClient) -> Result<Diagnosis, AdminError> {
     operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
     let mut status = operator.status().await?;
     let found = status.reach.take().ok_or(AdminError::NoReachability)?;
     let table = operator.members().await?;
 
     let port = operator.peer.addresses.first().map_or(NODE_PORT, SocketAddr::port);
-    let is_founder = identity::governs(&operator.data) || identity::is_key_locked(&operator.data);
-    let (steps, deputy) = steps(&table, operator.peer.key.into(), found.way(), port, is_founder);
-    let examination = Examination {
-        way: found.way().name(),
+    let is_founder = identity::has_cluster_key(&operator.data) || identity::is_key_locked(&operator.data);
+    let (steps, suggested_delegate) = steps(&table, operator.peer.key.into(), found.way(), port, is_founder);
+    let report = ReachabilityReport {
+        reachability: found.way().name(),
         why: found.why.clone(),
-        forward: how_to_forward(port),
-        open: table.routes().open_doors().len(),
+        forwarding_advice: port_forwarding_advice(port),
+        public_nodes: table.routes().public_addresses().len(),
         steps,
-        deputy,
+        suggested_delegate,
     };
-    Ok(Diagnosis { reach: found, status, examination })
+    Ok(Diagnosis { reach: found, status, report })
 }
 
 /// Returns the steps that remain until the cluster survives the loss of any one site: it needs two publicly reachable
 /// nodes, and two nodes that may invite. Also returns the id of a member that would make a good delegate.
-fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool) -> (Vec<String>, Option<String>) {
-    let open = Vec::from_iter(table.routes().open_doors().into_iter().map(|(node, _)| node));
+fn steps(
+    table: &MemberTable,
+    own: NodeId,
+    way: Reachability,
+    port: u16,
+    is_founder: bool,
+) -> (Vec<String>, Option<String>) {
+    let open = Vec::from_iter(table.routes().public_addresses().into_iter().map(|(node, _)| node));
     let labels = table.names().labels();
     let mut steps = Vec::new();
     let mut deputy = None;
-    if table.routes().way(&own) == Way::Unknown || labels.len() < 2 {
+    if table.routes().reachability(&own) == Reachability::Unknown || labels.len() < 2 {
         return (steps, deputy);
     }
 
-    if open.len() < 2 && way.is_open() {
+    if open.len() < 2 && way.is_public() {
         steps.push(
             "Only this machine can be reached from outside, so all depend on it. Ask a friend in another house to run \
              'potluck node doctor', which says what to forward there."
@@ -82,7 +92,7 @@ fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool
         steps.push(format!(
             "Fewer than two machines can be reached from outside. To open this one, {}. Then run this test again. \
              'potluck join --port-mapping' asks the router instead.",
-            how_to_forward(port)
+            port_forwarding_advice(port)
         ));
     }
 

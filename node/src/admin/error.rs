@@ -9,7 +9,7 @@ use std::net::AddrParseError;
 use std::path::PathBuf;
 
 use potluck_net::BindError;
-use potluck_proto::human::{HumanError, rough};
+use potluck_proto::human::{ParseValueError, format_size};
 use potluck_proto::invite::TokenError;
 use potluck_proto::text::toml::SetError;
 use potluck_proto::wire::{self, Code};
@@ -90,7 +90,7 @@ pub enum AdminError {
     NoSuchDisk { folder: PathBuf, source: io::Error },
     #[error("{} cannot be used as a disk", folder.display())]
     UnusableDisk { folder: PathBuf, source: io::Error },
-    #[error("the shards need {}, and only {} are free there. Nothing was moved: choose a larger disk", rough(*needed), rough(*free))]
+    #[error("the shards need {}, and only {} are free there. Nothing was moved: choose a larger disk", format_size(*needed), format_size(*free))]
     DiskTooSmall { needed: u64, free: u64 },
     #[error("the move cannot be noted: run this again")]
     MoveNotSaved(#[source] io::Error),
@@ -117,7 +117,7 @@ pub enum AdminError {
     #[error(transparent)]
     Bind(#[from] BindError),
     #[error(transparent)]
-    Address(#[from] HumanError),
+    Address(#[from] ParseValueError),
     #[error(transparent)]
     Token(#[from] TokenError),
     #[error(transparent)]
@@ -129,48 +129,51 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    fn kind(&self) -> Failure {
+    fn kind(&self) -> FailureKind {
         match self {
-            Self::NoAnswer(_) => Failure::Silent,
+            Self::NoAnswer(_) => FailureKind::NoAnswer,
             Self::Refused(refusal) => match refusal.code() {
-                Code::Overloaded => Failure::TooFewMachines,
-                Code::UnsupportedVersion => Failure::OldMachines,
-                _ => Failure::Other,
+                Code::Overloaded => FailureKind::TooFewNodes,
+                Code::UnsupportedVersion => FailureKind::OutdatedNodes,
+                _ => FailureKind::Other,
             },
             Self::Join(error) | Self::PrivateToken(error) => join_failure(error),
             Self::NoReports(cause) | Self::LeaveNotCancelled(cause) | Self::NoLeaveProgress(cause) => cause.kind(),
-            Self::WrongKey => Failure::WrongKey,
-            Self::NoSchemeChoice(_) => Failure::NoChoice,
-            Self::UnusableDisk { .. } => Failure::UnusableDisk,
-            Self::DiskTooSmall { .. } => Failure::SmallDisk,
-            _ => Failure::Other,
+            Self::WrongKey => FailureKind::WrongKey,
+            Self::NoSchemeChoice(_) => FailureKind::NoChoice,
+            Self::UnusableDisk { .. } => FailureKind::UnusableDisk,
+            Self::DiskTooSmall { .. } => FailureKind::SmallDisk,
+            _ => FailureKind::Other,
         }
     }
 }
 
-fn join_failure(error: &JoinError) -> Failure {
+fn join_failure(error: &JoinError) -> FailureKind {
     match error {
-        JoinError::Unreachable(_) => Failure::InviterUnreachable,
-        JoinError::Expired(_) => Failure::InviteRefused,
+        JoinError::Unreachable(_) => FailureKind::InviterUnreachable,
+        JoinError::Expired(_) => FailureKind::InviteRefused,
         JoinError::Refused(refusal) => match refusal.code() {
-            Code::InviteUsed | Code::InviteUnknown | Code::InviteExpired => Failure::InviteRefused,
-            Code::Overloaded => Failure::InviterUnreachable,
-            Code::UnsupportedVersion => Failure::OldMachines,
-            _ => Failure::Other,
+            Code::InviteUsed | Code::InviteUnknown | Code::InviteExpired => FailureKind::InviteRefused,
+            Code::Overloaded => FailureKind::InviterUnreachable,
+            Code::UnsupportedVersion => FailureKind::OutdatedNodes,
+            _ => FailureKind::Other,
         },
-        _ => Failure::Other,
+        _ => FailureKind::Other,
     }
 }
 
 /// The kinds of failure for which a front end has its own explanation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Failure {
+pub enum FailureKind {
     /// The node does not answer.
-    Silent,
+    #[serde(rename = "Silent")]
+    NoAnswer,
     /// The node reaches too few other nodes for this operation.
-    TooFewMachines,
+    #[serde(rename = "TooFewMachines")]
+    TooFewNodes,
     /// Some nodes run a version that is too old for this operation.
-    OldMachines,
+    #[serde(rename = "OldMachines")]
+    OutdatedNodes,
     /// The recovery phrase is not that of the cluster key.
     WrongKey,
     /// The cluster is too large, or too old, to choose a scheme.
@@ -190,20 +193,20 @@ pub enum Failure {
 /// A failed `Request`, with a message for a terminal. Nothing was changed, unless the message says so.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{text}")]
-pub struct ControlError {
+pub struct RequestError {
     /// The kind of failure.
-    pub kind: Failure,
+    pub kind: FailureKind,
     text: String,
 }
 
-impl ControlError {
+impl RequestError {
     /// Creates an error with this message.
-    pub fn new(kind: Failure, text: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: FailureKind, text: impl Into<String>) -> Self {
         Self { kind, text: text.into() }
     }
 }
 
-impl From<&AdminError> for ControlError {
+impl From<&AdminError> for RequestError {
     fn from(error: &AdminError) -> Self {
         Self::new(error.kind(), error_line(error))
     }

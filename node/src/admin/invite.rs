@@ -14,20 +14,21 @@ use potluck_proto::{clocks, wire};
 use serde::{Deserialize, Serialize};
 
 use super::error::AdminError;
-use super::operator::Operator;
-use super::request::{Admits, InviteTerms, Text};
+use super::operator::AdminClient;
+use super::request::{AsText, InviteScope, InviteTerms};
 use crate::config::zone;
 use crate::os::route::is_in_private_network;
 
 /// A new invite.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Invited {
+pub struct CreatedInvite {
     /// The token to give to the invitee.
     pub token: String,
     /// The invitee's name, normalised. It may be empty.
     pub name: String,
     /// Notes and warnings, as lines for a terminal.
-    pub remarks: Vec<String>,
+    #[serde(rename = "remarks")]
+    pub warnings: Vec<String>,
 }
 
 /// An invite that can still be redeemed for a node, a vault or both. This is also the format of `--json`.
@@ -68,7 +69,7 @@ impl OpenInvite {
 }
 
 /// Returns the open invites. If `cancel` is a name or an id, cancels the matching invites and returns those.
-pub async fn open(operator: &Operator, cancel: Option<&str>) -> Result<Vec<OpenInvite>, AdminError> {
+pub async fn list_or_cancel(operator: &AdminClient, cancel: Option<&str>) -> Result<Vec<OpenInvite>, AdminError> {
     let call = admin::Invites { cancel: cancel.map(|named| bare(named).into()) };
     let open = operator.admin(admin::Kind::Invites(call)).await?.invites;
     if cancel.is_some() && open.is_empty() {
@@ -80,39 +81,39 @@ pub async fn open(operator: &Operator, cancel: Option<&str>) -> Result<Vec<OpenI
 }
 
 /// Creates an invite on the running node.
-pub async fn make(operator: &Operator, terms: &InviteTerms) -> Result<Invited, AdminError> {
+pub async fn create(operator: &AdminClient, terms: &InviteTerms) -> Result<CreatedInvite, AdminError> {
     let name = if bare(&terms.name).is_empty() {
         String::new()
     } else {
-        zone::name(&terms.name).map_err(AdminError::InvalidZone)?
+        zone::normalize(&terms.name).map_err(AdminError::InvalidZone)?
     };
     let invite = admin::Invite {
-        vault: terms.admits == Admits::Vault,
-        both: terms.admits == Admits::Both,
+        vault: terms.scope == InviteScope::Vault,
+        both: terms.scope == InviteScope::Both,
         zone: name.clone(),
         capacity: terms.capacity.unwrap_or(0),
         quota: terms.quota.unwrap_or(0),
         valid_for_s: terms.valid_for.as_secs(),
-        replaces: terms.replaces.map(|Text(node)| node.0.to_vec()).unwrap_or_default().into(),
+        replaces: terms.replaces.map(|AsText(node)| node.0.to_vec()).unwrap_or_default().into(),
     };
     let token = operator.admin(admin::Kind::Invite(invite)).await?.token;
     let is_short = token.parse::<ShortToken>().is_ok();
-    if is_short != (terms.admits == Admits::Both) {
+    if is_short != (terms.scope == InviteScope::Both) {
         return Err(AdminError::OutdatedNode);
     }
-    Ok(Invited { remarks: remarks(operator, terms, &token).await, token, name })
+    Ok(CreatedInvite { warnings: remarks(operator, terms, &token).await, token, name })
 }
 
 /// Returns notes and warnings about a new invite. The invite already exists, so failed calls are ignored.
-async fn remarks(operator: &Operator, terms: &InviteTerms, token: &str) -> Vec<String> {
-    let is_short = terms.admits == Admits::Both;
+async fn remarks(operator: &AdminClient, terms: &InviteTerms, token: &str) -> Vec<String> {
+    let is_short = terms.scope == InviteScope::Both;
     let status = operator.status().await.unwrap_or_default();
     let members = operator.members().await.ok();
     let mut remarks = Vec::new();
 
     if is_short
         && let Some(table) = &members
-        && let Some(Text(replaced)) = terms.replaces
+        && let Some(AsText(replaced)) = terms.replaces
         && let Some(vault) = vault_of(table, replaced)
     {
         remarks.push(format!(
@@ -124,10 +125,14 @@ async fn remarks(operator: &Operator, terms: &InviteTerms, token: &str) -> Vec<S
     }
 
     let is_open = |table: &MemberTable| {
-        table.routes().doors(None, |_| true).iter().any(|(node, _)| table.routes().way(node).is_open())
+        table
+            .routes()
+            .bootstrap_addresses(None, |_| true)
+            .iter()
+            .any(|(node, _)| table.routes().reachability(node).is_public())
     };
     let has_public_node = is_short && members.as_ref().is_some_and(is_open);
-    let doors = token.parse::<Invitation>().map(|token| token.doors()).unwrap_or_default();
+    let doors = token.parse::<Invitation>().map(|token| token.bootstrap_addresses()).unwrap_or_default();
     if is_short
         && let Some(reach) = &status.reach
         && let Some(warning) = address_warning(&doors, reach)
@@ -138,12 +143,12 @@ async fn remarks(operator: &Operator, terms: &InviteTerms, token: &str) -> Vec<S
              new invite",
             doors.first().map_or(NODE_PORT, Address::port)
         ));
-    } else if !has_public_node && status.reach.is_some_and(|reach| reach.way().is_hidden()) {
+    } else if !has_public_node && status.reach.is_some_and(|reach| reach.way().is_behind_nat()) {
         let warning = "a newcomer has to dial this node, which works only from its own network";
         remarks.push(format!("warning: {warning}: see 'potluck node doctor'"));
     }
 
-    if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
+    if let Some(off) = clocks::describe_skew(status.clock_ahead_ms) {
         remarks.push(format!(
             "warning: this machine's clock is {off} of the other nodes' clocks, and it decides when the invite expires: \
              correct it, then make a new invite"
@@ -162,11 +167,11 @@ fn vault_of(table: &MemberTable, node: NodeId) -> Option<VaultId> {
 
 /// Returns why a token with these bootstrap addresses may not work from outside the LAN.
 fn address_warning(doors: &[Address], reach: &wire::Reach) -> Option<String> {
-    let public: Vec<&Address> = doors.iter().filter(|door| !door.is_inner()).collect();
+    let public: Vec<&Address> = doors.iter().filter(|door| !door.is_lan_only()).collect();
     let seen = reach.seen_at.iter().filter_map(|at| at.parse::<SocketAddr>().ok()).find(|at| is_global_ipv4(at.ip()));
     match (doors.first()?, &public[..]) {
         // The node was configured to listen on loopback.
-        (Address::Numeric(at), _) if at.ip().is_loopback() && reach.way().is_open() => None,
+        (Address::Numeric(at), _) if at.ip().is_loopback() && reach.way().is_public() => None,
         (Address::Numeric(at), []) if at.ip().is_loopback() && doors.len() == 1 => {
             Some(format!("this token works only on this machine, as it leads to {at}"))
         }
@@ -174,11 +179,11 @@ fn address_warning(doors: &[Address], reach: &wire::Reach) -> Option<String> {
         (Address::Numeric(at), []) if is_in_private_network(at.ip()) => None,
         (first, []) => Some(format!("this token works only inside this network, as it leads to {first}")),
         _ if public.iter().all(|door| matches!(door, Address::Numeric(SocketAddr::V6(_))))
-            && !reach.way().is_open() =>
+            && !reach.way().is_public() =>
         {
             Some("from outside, this token works only over IPv6, which most routers block".into())
         }
-        (_, [Address::Numeric(at @ SocketAddr::V4(_))]) if reach.way().is_open() => {
+        (_, [Address::Numeric(at @ SocketAddr::V4(_))]) if reach.way().is_public() => {
             let seen = seen.map(|seen| seen.ip()).filter(|seen| *seen != at.ip())?;
             Some(format!("this token leads to {at}, but the members see this machine at {seen}"))
         }

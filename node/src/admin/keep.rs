@@ -11,24 +11,24 @@ use potluck_sys::durable;
 use toml::Table;
 
 use super::error::AdminError;
-use crate::config::{self, Config, ConfigArgs, FILE_NAME, Settings};
+use crate::config::{self, Config, ConfigSources, FILE_NAME, Settings};
 use crate::os;
 
 /// A pending edit of `node.toml`. It is planned before the node is created, so that a refusal uses up no invite.
-pub struct Change {
+pub struct ConfigFileEdit {
     path: PathBuf,
     text: String,
     old: Option<Metadata>,
     flags: String,
 }
 
-impl Change {
+impl ConfigFileEdit {
     /// Plans the edit, or returns `None` if the file already has these settings.
     ///
     /// A new file gets all given settings. An existing file changes only for flags for which `is_explicit` is true.
     pub fn plan(
         config: &Config,
-        args: &ConfigArgs,
+        args: &ConfigSources,
         is_explicit: impl Fn(&str) -> bool,
     ) -> Result<Option<Self>, AdminError> {
         let path = config.data.join(FILE_NAME);

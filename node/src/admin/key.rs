@@ -9,11 +9,11 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::wire::admin;
 
 use super::error::AdminError;
-use super::operator::{Operator, check_key};
+use super::operator::{AdminClient, check_key};
 use crate::identity::{self, IdentityError};
 
 /// Formats the key as its 24 numbered BIP-39 words, in four lines.
-pub fn words(key: &SecretKey) -> Result<String, AdminError> {
+pub fn recovery_phrase(key: &SecretKey) -> Result<String, AdminError> {
     let words = bip39::Mnemonic::from_entropy(&*key.seed()).map_err(AdminError::KeyEncoding)?;
     let words: Vec<&str> = words.words().collect();
     let mut text = String::new();
@@ -25,7 +25,7 @@ pub fn words(key: &SecretKey) -> Result<String, AdminError> {
 }
 
 /// Reads the cluster key from the node's data folder.
-pub fn on_disk(folder: &Path) -> Result<SecretKey, AdminError> {
+pub fn read_from_disk(folder: &Path) -> Result<SecretKey, AdminError> {
     if identity::is_key_locked(folder) {
         return Err(AdminError::KeyLocked);
     }
@@ -33,7 +33,7 @@ pub fn on_disk(folder: &Path) -> Result<SecretKey, AdminError> {
 }
 
 /// Makes the running node a delegate, so that it can invite without the key.
-async fn delegate_itself(operator: Operator) -> Result<(), AdminError> {
+async fn delegate_itself(operator: AdminClient) -> Result<(), AdminError> {
     operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
     operator.close().await;
     Ok(())
@@ -45,7 +45,7 @@ pub async fn lock(folder: &Path, seed: [u8; 32]) -> Result<(), AdminError> {
         return Ok(());
     }
     check_key(identity::cluster_key(folder)?.public().into(), seed)?;
-    delegate_itself(Operator::connect(folder)?).await?;
+    delegate_itself(AdminClient::connect(folder)?).await?;
     Ok(identity::lock_cluster_key(folder)?)
 }
 
@@ -54,9 +54,9 @@ pub async fn lock(folder: &Path, seed: [u8; 32]) -> Result<(), AdminError> {
 /// A running node instead ends up as if the key had been restored and locked again. Then the result is `None`.
 pub async fn restore(folder: &Path, seed: [u8; 32]) -> Result<Option<MemberCert>, AdminError> {
     match identity::restore_cluster_key(folder, &seed) {
-        Err(IdentityError::Locked(_)) if !identity::governs(folder) => {
-            let operator = Operator::connect(folder)?;
-            operator.lend(seed)?;
+        Err(IdentityError::Locked(_)) if !identity::has_cluster_key(folder) => {
+            let operator = AdminClient::connect(folder)?;
+            operator.set_cluster_key(seed)?;
             delegate_itself(operator).await?;
             identity::mark_key_locked(folder)?;
             Ok(None)

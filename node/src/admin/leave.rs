@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use potluck_proto::human::rough;
+use potluck_proto::human::format_size;
 use potluck_proto::wire::{self, admin};
 use tokio::time::Instant;
 
 use super::error::AdminError;
-use super::operator::Operator;
+use super::operator::AdminClient;
 use crate::identity;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,26 +16,26 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The hint on how to cancel a departure.
-pub const CANCEL: &str = "'potluck node leave --cancel' calls the leave off";
+pub const CANCEL_HINT: &str = "'potluck node leave --cancel' calls the leave off";
 
 /// Cancels a departure that has not finished.
-pub async fn cancel(operator: &Operator) -> Result<(), AdminError> {
+pub async fn cancel(operator: &AdminClient) -> Result<(), AdminError> {
     let reply = operator.admin(admin::Kind::Stay(admin::Leave {})).await;
     reply.map(drop).map_err(|error| AdminError::LeaveNotCancelled(error.into()))
 }
 
 /// Returns the node's explanation of why it could not hand over all its shards, or `None` if it could.
-pub async fn obstacle(operator: &Operator) -> Result<Option<String>, AdminError> {
+pub async fn obstacle(operator: &AdminClient) -> Result<Option<String>, AdminError> {
     Ok(Some(operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text).filter(|why| !why.is_empty()))
 }
 
 /// Starts the departure. Warnings for the user go to `report`.
-pub async fn begin(operator: &Operator, report: impl Fn(&str)) -> Result<(), AdminError> {
+pub async fn begin(operator: &AdminClient, report: impl Fn(&str)) -> Result<(), AdminError> {
     let reply = operator.admin(admin::Kind::Leave(admin::Leave {})).await?;
     if !reply.text.is_empty() {
-        report(&format!("{}. {CANCEL}.", reply.text));
+        report(&format!("{}. {CANCEL_HINT}.", reply.text));
     }
-    if identity::governs(&operator.data) {
+    if identity::has_cluster_key(&operator.data) {
         report(
             "This node has the cluster's key. Unless another has it too, nobody can invite, evict, or change a quota \
              from now on: give it to one that stays, with its 24 words and 'potluck node restore-key'.",
@@ -45,7 +45,7 @@ pub async fn begin(operator: &Operator, report: impl Fn(&str)) -> Result<(), Adm
 }
 
 /// Reports progress until the node has left. That may take days, and the node continues if this future is dropped.
-pub async fn watch(operator: &Operator, report: impl Fn(&str)) -> Result<(), AdminError> {
+pub async fn watch(operator: &AdminClient, report: impl Fn(&str)) -> Result<(), AdminError> {
     report("The node is leaving. Ctrl-C stops only this display; keep the node running until it has left.");
     let mut reported_shards = None;
     let mut last_report = Instant::now();
@@ -72,8 +72,8 @@ pub async fn watch(operator: &Operator, report: impl Fn(&str)) -> Result<(), Adm
 fn progress_message(status: &wire::StatusReply) -> String {
     match status.shards {
         0 => "No shards are left; telling the others".into(),
-        1 => format!("1 shard, {} still here", rough(status.used)),
-        shards => format!("{shards} shards, {} still here", rough(status.used)),
+        1 => format!("1 shard, {} still here", format_size(status.used)),
+        shards => format!("{shards} shards, {} still here", format_size(status.used)),
     }
 }
 
@@ -88,7 +88,7 @@ fn stall_message(status: &wire::StatusReply) -> String {
             .into(),
         (shards, _) => format!(
             "Nothing has moved for {minutes} min: {shards} shards still need a place. {reached} other nodes are reachable; \
-             they may be full, away, or too few to hold each shard of a stripe on a node of its own. {CANCEL}"
+             they may be full, away, or too few to hold each shard of a stripe on a node of its own. {CANCEL_HINT}"
         ),
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_net::{CallError, Endpoint, Limits};
+use potluck_net::{CallError, Endpoint, EndpointLimits};
 use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberTable, TableSync};
@@ -16,9 +16,9 @@ use potluck_sys::durable;
 
 use super::error::AdminError;
 use crate::identity;
-use crate::identity::LISTENING;
+use crate::identity::LISTENING_FILE;
 use crate::membership::gate::OperatorGate;
-use crate::membership::join::why;
+use crate::membership::join::explain_call_error;
 
 /// Timeout of a call to the running node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,25 +27,25 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub type KeyPrompt = fn(ClusterId) -> Result<[u8; 32], Box<dyn std::error::Error + Send + Sync>>;
 
 /// A connection to the local running node, authenticated with that node's own key.
-pub struct Operator {
+pub struct AdminClient {
     endpoint: Endpoint,
     /// The node's key and local address.
     pub peer: Peer,
     /// The node's cluster.
-    pub cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     /// Called before the first call that needs the cluster key. Set it if the node does not have that key.
-    pub ask_key: Option<KeyPrompt>,
+    pub key_prompt: Option<KeyPrompt>,
     /// The node's folder.
-    pub data: PathBuf,
+    pub(crate) data: PathBuf,
     /// The seed of the cluster key, once the user has supplied it.
     key_seed: std::cell::OnceCell<[u8; 32]>,
 }
 
-impl Operator {
+impl AdminClient {
     /// Creates a client for the node whose data folder is `data`. Nothing is sent until the first call.
     pub fn connect(data: &Path) -> Result<Self, AdminError> {
-        let (key, cert) = identity::operator(data)?;
-        let path = data.join(LISTENING);
+        let (key, cert) = identity::read_credentials(data)?;
+        let path = data.join(LISTENING_FILE);
         let listening = durable::read(&path).map_err(|source| AdminError::Read { path: path.clone(), source })?;
         let listening = listening.ok_or_else(|| AdminError::NeverRan(data.into()))?;
         let address: SocketAddr = String::from_utf8_lossy(&listening)
@@ -59,13 +59,13 @@ impl Operator {
         let node = cert.node();
         let cluster = cert.cluster();
         let gate = Arc::new(OperatorGate { cert });
-        let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, Limits::client())?;
+        let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, EndpointLimits::client())?;
         let peer = Peer { key: node.into(), addresses: vec![SocketAddr::new(ip, address.port())] };
-        Ok(Self { endpoint, peer, cluster, ask_key: None, data: data.into(), key_seed: Default::default() })
+        Ok(Self { endpoint, peer, cluster, key_prompt: None, data: data.into(), key_seed: Default::default() })
     }
 
     /// Checks the seed of the cluster key, and sends it with all further administrative calls.
-    pub fn lend(&self, seed: [u8; 32]) -> Result<(), AdminError> {
+    pub(crate) fn set_cluster_key(&self, seed: [u8; 32]) -> Result<(), AdminError> {
         check_key(self.cluster, seed)?;
         self.key_seed.get_or_init(|| seed);
         Ok(())
@@ -81,17 +81,17 @@ impl Operator {
         match self.endpoint.call(&self.peer, request, Vec::new(), CALL_TIMEOUT).await {
             Ok((reply, _)) => Ok(reply),
             Err(CallError::Refused(refusal)) => Err(AdminError::Refused(refusal)),
-            Err(error) => Err(AdminError::NoAnswer(why(&error).to_string())),
+            Err(error) => Err(AdminError::NoAnswer(explain_call_error(&error).to_string())),
         }
     }
 
     /// Sends an administrative call. Prompts for the cluster key first if the call needs it.
     pub async fn admin(&self, kind: admin::Kind) -> Result<wire::AdminReply, AdminError> {
-        if let Some(prompt) = self.ask_key
+        if let Some(prompt) = self.key_prompt
             && needs_key(&kind)
             && self.key_seed.get().is_none()
         {
-            self.lend(prompt(self.cluster).map_err(AdminError::KeyPrompt)?)?;
+            self.set_cluster_key(prompt(self.cluster).map_err(AdminError::KeyPrompt)?)?;
         }
         let cluster_key = self.key_seed.get().map(|seed| seed.to_vec().into()).unwrap_or_default();
         match self.call(request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key })).await? {
@@ -106,7 +106,7 @@ impl Operator {
         let mut sync = TableSync::new(None);
         loop {
             let digest = table.digest();
-            let call = request::Kind::Members(sync.call(digest, table.exchange().marks(&digest)));
+            let call = request::Kind::Members(sync.call(digest, table.exchange().entry_hashes(&digest)));
             let reply::Kind::Members(reply) = self.call(call).await? else {
                 return Err(AdminError::UnexpectedReply);
             };
@@ -114,7 +114,7 @@ impl Operator {
             if !reply.more {
                 return Ok(table);
             }
-            if merged.news == 0 {
+            if merged.added == 0 {
                 return Err(AdminError::UnreadableTable);
             }
         }

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use potluck_proto::club::Change;
+use potluck_proto::club::ClusterChange;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
@@ -39,15 +39,18 @@ pub enum Request {
     /// Tests the node's reachability. Returns `Examined`.
     Examine,
     /// Previews a change of the node's capacity, or its departure if `bytes` is 0. Returns `Preview`.
-    ForeseeGiving { bytes: u64 },
+    #[serde(rename = "ForeseeGiving")]
+    PreviewCapacity { bytes: u64 },
     /// Previews the arrival of a typical node. Returns `JoinPreview`.
-    ForeseeJoin { name: String, replaces: Option<Text<NodeId>> },
+    #[serde(rename = "ForeseeJoin")]
+    PreviewJoin { name: String, replaces: Option<AsText<NodeId>> },
     /// Previews these decisions. Returns `Preview`.
-    Foresee { decisions: Vec<Decision> },
+    #[serde(rename = "Foresee")]
+    PreviewDecisions { decisions: Vec<ClusterDecision> },
     /// Lists the schemes that the cluster can choose. Returns `Choices`.
     Choices,
     /// Applies the decisions in order. The node refuses them if it needs the `key` and none is given.
-    Decide { decisions: Vec<Decision>, key: Option<[u8; 32]> },
+    Decide { decisions: Vec<ClusterDecision>, key: Option<[u8; 32]> },
     /// Creates an invite. Returns `Invited`.
     Invite(InviteTerms),
     /// Returns `Invites`: the open invites, or with `cancel` those that were cancelled.
@@ -59,11 +62,13 @@ pub enum Request {
     /// Gives the node the founder's role.
     TakeOver { key: [u8; 32] },
     /// Checks whether the node could leave. Returns `Obstacle`.
-    WeighLeave,
+    #[serde(rename = "WeighLeave")]
+    CheckLeave,
     /// Leaves the cluster, and returns when that is done. Progress goes to standard error.
     Leave,
     /// Cancels a departure.
-    Stay,
+    #[serde(rename = "Stay")]
+    CancelLeave,
 }
 
 impl Request {
@@ -83,7 +88,7 @@ pub struct Readmission {
     /// The seed of the cluster's key.
     pub key: [u8; 32],
     /// The vault of the member whose node it will be.
-    pub(super) vault: Text<VaultId>,
+    pub(super) vault: AsText<VaultId>,
     /// The member table, as the protobuf message `Table`.
     pub(super) table: Vec<u8>,
 }
@@ -92,7 +97,7 @@ impl Readmission {
     /// `table` should be current, because the new node finds the other members through it.
     #[must_use]
     pub fn new(key: &[u8; 32], vault: VaultId, table: &MemberTable) -> Self {
-        Self { key: *key, vault: Text(vault), table: table.to_wire().encode_to_vec() }
+        Self { key: *key, vault: AsText(vault), table: table.to_wire().encode_to_vec() }
     }
 }
 
@@ -129,7 +134,7 @@ impl Setting {
 
 /// A decision that needs the cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Decision {
+pub enum ClusterDecision {
     /// Treats this new node as vetted immediately.
     Confirm(#[serde(with = "as_text")] NodeId),
     /// Lets this node invite.
@@ -146,9 +151,9 @@ pub enum Decision {
     Choose(#[serde(with = "as_text")] Scheme),
 }
 
-impl Decision {
+impl ClusterDecision {
     /// Returns the call that applies this decision.
-    pub fn call(self) -> admin::Kind {
+    pub fn to_call(self) -> admin::Kind {
         let state = |node: NodeId| admin::State { node: node.0.to_vec().into() };
         match self {
             Self::Confirm(node) => admin::Kind::Confirm(state(node)),
@@ -164,11 +169,11 @@ impl Decision {
     }
 
     /// Returns the decision's effect on the cluster's capacity and redundancy, if it has any.
-    pub(super) fn change(self) -> Option<Change> {
+    pub(super) fn effect(self) -> Option<ClusterChange> {
         match self {
-            Self::Lost(node) | Self::Evict(node) => Some(Change::Retire(node)),
-            Self::End(vault) => Some(Change::End(vault)),
-            Self::Choose(scheme) => Some(Change::Choose(scheme)),
+            Self::Lost(node) | Self::Evict(node) => Some(ClusterChange::Retire(node)),
+            Self::End(vault) => Some(ClusterChange::End(vault)),
+            Self::Choose(scheme) => Some(ClusterChange::Choose(scheme)),
             Self::Confirm(_) | Self::Delegate(_) | Self::Assign(..) => None,
         }
     }
@@ -176,7 +181,7 @@ impl Decision {
 
 /// What an invite admits to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Admits {
+pub enum InviteScope {
     /// A node.
     Node,
     /// A vault.
@@ -189,7 +194,8 @@ pub enum Admits {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct InviteTerms {
     /// What the invite admits.
-    pub admits: Admits,
+    #[serde(rename = "admits")]
+    pub scope: InviteScope,
     /// The invitee's name. If it is empty, the invitee chooses one.
     pub name: String,
     /// The largest capacity that the node may offer. The default depends on the other nodes' capacities.
@@ -199,22 +205,22 @@ pub struct InviteTerms {
     /// How long the invite can be redeemed.
     pub valid_for: Duration,
     /// The node that the new one replaces.
-    pub replaces: Option<Text<NodeId>>,
+    pub replaces: Option<AsText<NodeId>>,
 }
 
 impl InviteTerms {
     /// Returns the default terms: for anybody, valid for a week, and without limits of their own.
     #[must_use]
-    pub fn usual(admits: Admits) -> Self {
+    pub fn defaults(scope: InviteScope) -> Self {
         let valid_for = Duration::from_secs(7 * 86_400);
-        Self { admits, name: String::new(), capacity: None, quota: None, valid_for, replaces: None }
+        Self { scope, name: String::new(), capacity: None, quota: None, valid_for, replaces: None }
     }
 }
 
 /// Serializes a value through `Display` and `FromStr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(bound(serialize = "T: std::fmt::Display", deserialize = "T: std::str::FromStr<Err: std::fmt::Display>"))]
-pub struct Text<T>(#[serde(with = "as_text")] pub T);
+pub struct AsText<T>(#[serde(with = "as_text")] pub T);
 
 pub(super) mod as_text {
     use std::fmt::Display;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use futures_util::future::join_all;
 use potluck_net::look_up;
-use potluck_proto::admin_record::Ruling;
+use potluck_proto::admin_record::RecordedDecision;
 use potluck_proto::cert::MemberCert;
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::Invitation;
@@ -18,22 +18,22 @@ use prost::Message;
 use rand::SeedableRng;
 
 use super::error::AdminError;
-use super::keep::Change;
-use super::operator::Operator;
+use super::keep::ConfigFileEdit;
+use super::operator::AdminClient;
 use super::request::{Readmission, Setting};
-use crate::config::{Config, ConfigArgs};
-use crate::identity::{self, TABLE};
+use crate::config::{Config, ConfigSources};
+use crate::identity::{self, TABLE_FILE};
 use crate::membership::join::{self, JoinError};
 use crate::parts::{bind_udp, system_clock};
 
 /// Parses words such as `--capacity=1TB`, together with the environment, exactly as `potluck node set` does.
 ///
 /// The program supplies this, so that a request and the command line accept the same values and give the same errors.
-pub type SettingsParser = fn(&[String]) -> Result<ConfigArgs, String>;
+pub type SettingsParser = fn(&[String]) -> Result<ConfigSources, String>;
 
 /// The parsed settings of a request.
 pub(super) struct ConfigUpdate {
-    pub(super) sources: ConfigArgs,
+    pub(super) sources: ConfigSources,
     /// The flags that the request has set, as opposed to the environment.
     explicit_flags: Vec<&'static str>,
 }
@@ -47,7 +47,7 @@ impl ConfigUpdate {
         let words = Vec::from_iter(settings.iter().map(|(setting, value)| format!("{}={value}", setting.flag())));
         let sources = parse(&words).map_err(AdminError::InvalidSetting)?;
         Ok(Self {
-            sources: ConfigArgs { data: Some(data.into()), ..sources },
+            sources: ConfigSources { data: Some(data.into()), ..sources },
             explicit_flags: settings.iter().map(|(setting, _)| setting.flag()).collect(),
         })
     }
@@ -67,35 +67,36 @@ pub fn found(config: &Config) -> Result<(SecretKey, MemberCert), AdminError> {
 }
 
 /// Enables shares, which limit each member to the space that it contributes. The node must not have run yet.
-pub fn begin_shares(data: &Path, key: &SecretKey) -> Result<(), AdminError> {
+pub fn enable_shares(data: &Path, key: &SecretKey) -> Result<(), AdminError> {
     write_shares(data, key).map_err(AdminError::SharesOff)
 }
 
 fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
-    let table =
-        MemberTable::new(cluster.public().into()).admin_records().admin_record(cluster.into(), [Ruling::Shares(true)]);
-    durable::replace(&data.join(TABLE), &table.encode_to_vec())
+    let table = MemberTable::new(cluster.public().into())
+        .admin_records()
+        .sign_decisions(cluster.into(), [RecordedDecision::Shares(true)]);
+    durable::replace(&data.join(TABLE_FILE), &table.encode_to_vec())
 }
 
 /// Creates a node and signs its certificate with the cluster key. That key is not saved.
-pub fn rejoin(data: &Path, readmission: &Readmission) -> Result<(), AdminError> {
+pub(crate) fn rejoin(data: &Path, readmission: &Readmission) -> Result<(), AdminError> {
     let key = SecretKey::from_seed(&readmission.key);
     // Merging accepts only entries that belong to this key's cluster.
     let mut table = MemberTable::new(key.public().into());
     table.merge(&wire::Table::decode(&readmission.table[..])?);
 
-    let node = identity::prepare(data, &mut rng()?)?.public().into();
+    let node = identity::prepare_node_key(data, &mut rng()?)?.public().into();
     let cert = table.readmit(&key, readmission.vault.0, node, system_clock()());
     let cert = cert.ok_or(AdminError::NeverAMember)?;
     // There is no log yet. The node imports this file when it starts.
-    durable::replace(&data.join(TABLE), &table.to_wire().encode_to_vec())?;
-    Ok(identity::admit(data, &cert)?)
+    durable::replace(&data.join(TABLE_FILE), &table.to_wire().encode_to_vec())?;
+    Ok(identity::save_certificate(data, &cert)?)
 }
 
 /// Adds bootstrap addresses to a token.
-pub async fn add_doors(token: &mut Invitation, hosts: &[Address]) -> Result<(), AdminError> {
+pub async fn add_bootstrap_addresses(token: &mut Invitation, hosts: &[Address]) -> Result<(), AdminError> {
     match token {
-        Invitation::Short(token) => token.doors.extend_from_slice(hosts),
+        Invitation::Short(token) => token.addresses.extend_from_slice(hosts),
         Invitation::Single(token) => drop(token.addresses.splice(..0, resolve(hosts).await?)),
     }
     Ok(())
@@ -103,11 +104,11 @@ pub async fn add_doors(token: &mut Invitation, hosts: &[Address]) -> Result<(), 
 
 /// Redeems a token. A node that is already a member only uses it to find the cluster again.
 pub async fn join(config: &Config, token: Invitation) -> Result<MemberCert, AdminError> {
-    let is_inner = token.doors().iter().all(Address::is_inner);
+    let is_inner = token.bootstrap_addresses().iter().all(Address::is_lan_only);
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
-    let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
+    let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let result = if is_member {
-        join::find_again(&config.data, token, &bind).await
+        join::rejoin(&config.data, token, &bind).await
     } else {
         join::join(&config.data, token, config.zone.as_deref().unwrap_or_default(), &bind, &mut rng()?).await
     };
@@ -118,27 +119,27 @@ pub async fn join(config: &Config, token: Invitation) -> Result<MemberCert, Admi
 }
 
 /// Saves settings for the next start, and returns whether any has changed. See `ConfigFileEdit::plan`.
-pub fn set(args: &ConfigArgs, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
+pub fn set(args: &ConfigSources, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
     let config = args.load()?;
-    let (_, cert) = identity::operator(&config.data)?;
+    let (_, cert) = identity::read_credentials(&config.data)?;
     let changes_zone = args.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
     if changes_zone {
         return Err(AdminError::ZoneChange);
     }
 
-    let Some(edit) = Change::plan(&config, args, is_explicit)? else { return Ok(false) };
+    let Some(edit) = ConfigFileEdit::plan(&config, args, is_explicit)? else { return Ok(false) };
     edit.write()?;
     Ok(true)
 }
 
 /// Saves a new capacity, and then sends it to the running node. Returns whether the node has applied it.
-pub async fn resize(data: &Path, bytes: u64, parse: SettingsParser) -> Result<bool, AdminError> {
+pub(crate) async fn resize(data: &Path, bytes: u64, parse: SettingsParser) -> Result<bool, AdminError> {
     let update = ConfigUpdate::parse(data, &[(Setting::Capacity, ByteSize(bytes).to_string())], parse)?;
     set(&update.sources, |flag| update.is_explicit(flag))?;
     let bytes = update.sources.load()?.capacity.unwrap_or(bytes);
 
     // A stopped node reads the capacity from the file at its next start.
-    let Ok(operator) = Operator::connect(data) else { return Ok(false) };
+    let Ok(operator) = AdminClient::connect(data) else { return Ok(false) };
     let is_applied = operator.admin(admin::Kind::Offer(admin::Offer { bytes })).await.is_ok();
     operator.close().await;
     Ok(is_applied)
@@ -156,7 +157,7 @@ async fn resolve(hosts: &[Address]) -> Result<Vec<SocketAddr>, AdminError> {
 /// Makes the running node look for a member at these addresses. Returns the label of the member that it found.
 pub async fn meet(data: &Path, hosts: &[Address]) -> Result<String, AdminError> {
     let addresses = resolve(hosts).await?.iter().map(ToString::to_string).collect();
-    let operator = Operator::connect(data)?;
+    let operator = AdminClient::connect(data)?;
     let reply = operator.admin(admin::Kind::Meet(admin::Meet { addresses })).await?;
     operator.close().await;
     Ok(reply.text)

@@ -18,37 +18,37 @@ const SHOWN_PREFIX_LEN: usize = 16;
 
 /// A node's name, or the first hexadecimal digits of its id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Which(String);
+pub struct NodeSelector(String);
 
 /// Why a prefix does not identify a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WhichError {
+pub enum NodeSelectorError {
     /// The text is neither a valid name nor an id prefix.
     #[error("give a machine's name, or {MIN_PREFIX_LEN} to {} hexadecimal digits, the first of its id: \
              see 'potluck cluster status'", 2 * ID_LEN)]
-    Digits,
+    Invalid,
     /// No node matches.
     #[error(
         "no node of this cluster has the name, or an id that begins with {0}: 'potluck cluster status' lists them all"
     )]
-    Unknown(Which),
+    Unknown(NodeSelector),
     /// The name is that of a member, whose nodes are listed.
     #[error("{0} is a member, and this needs one of its machines: {1}")]
-    Member(Which, String),
+    Member(NodeSelector, String),
     /// Several nodes match.
     #[error("{digits} may be {}: give more digits of its id", nodes.join(" or "))]
     Ambiguous {
         /// What was typed.
-        digits: Which,
+        digits: NodeSelector,
         /// The candidates, each with its id prefix and zone.
         nodes: Vec<String>,
     },
 }
 
-impl FromStr for Which {
-    type Err = WhichError;
+impl FromStr for NodeSelector {
+    type Err = NodeSelectorError;
 
-    fn from_str(text: &str) -> Result<Self, WhichError> {
+    fn from_str(text: &str) -> Result<Self, NodeSelectorError> {
         let text = bare(text);
         let whole = text.to_ascii_lowercase();
         let is_id =
@@ -56,42 +56,42 @@ impl FromStr for Which {
         if is_id {
             Ok(Self(whole))
         } else {
-            NodeName::new(text).map(|name| Self(name.as_str().into())).or(Err(WhichError::Digits))
+            NodeName::new(text).map(|name| Self(name.as_str().into())).or(Err(NodeSelectorError::Invalid))
         }
     }
 }
 
-impl fmt::Display for Which {
+impl fmt::Display for NodeSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Which {
+impl NodeSelector {
     /// Returns the id if all of its digits were given.
-    pub fn whole(&self) -> Option<NodeId> {
+    pub fn full_id(&self) -> Option<NodeId> {
         self.0.parse().ok()
     }
 
     /// Explains why nothing matched. A member's name never selects a node, because any node may give itself that name.
-    fn unknown(&self, table: &MemberTable) -> WhichError {
-        let own = table.members().filter(|record| zone::same(record.cert.zone(), &self.0));
+    fn unknown(&self, table: &MemberTable) -> NodeSelectorError {
+        let own = table.members().filter(|record| zone::is_same(record.cert.zone(), &self.0));
         let labels = table.names().labels();
         let own = Vec::from_iter(
             own.filter_map(|record| Some(format!("{} {}", record.node().short(), labels.get(&record.node())?))),
         );
         if own.is_empty() {
-            WhichError::Unknown(self.clone())
+            NodeSelectorError::Unknown(self.clone())
         } else {
-            WhichError::Member(self.clone(), own.join(", "))
+            NodeSelectorError::Member(self.clone(), own.join(", "))
         }
     }
 
     /// Returns the only node in `table` with this name or prefix. A name matches departed nodes only if it matches no
     /// current one.
-    pub fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
-        let is_named = |node: &NodeId| table.names().name(node).is_some_and(|name| zone::same(name, &self.0));
-        let named: Vec<NodeId> = table.electors().filter(is_named).collect();
+    pub fn find(&self, table: &MemberTable) -> Result<NodeId, NodeSelectorError> {
+        let is_named = |node: &NodeId| table.names().name(node).is_some_and(|name| zone::is_same(name, &self.0));
+        let named: Vec<NodeId> = table.members_ignoring_votes().filter(is_named).collect();
         let matches_node = |node: NodeId| {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
             by_name || (self.0.len() >= MIN_PREFIX_LEN && node.to_string().starts_with(&self.0))
@@ -108,7 +108,7 @@ impl Which {
             format!("{digits} (zone {zone})")
         };
         let nodes = [first].into_iter().chain(others).map(|record| show(record.node(), record.cert.zone()));
-        Err(WhichError::Ambiguous { digits: self.clone(), nodes: nodes.collect() })
+        Err(NodeSelectorError::Ambiguous { digits: self.clone(), nodes: nodes.collect() })
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
             let record = MemberRecord {
                 cert,
                 generation: 1,
-                life: 1,
+                start_count: 1,
                 addresses: Vec::new(),
                 capacity: 1,
                 left: false,
@@ -145,28 +145,28 @@ mod tests {
             ids.push(NodeId::from(key.public()));
         }
         for id in &ids {
-            assert_eq!(id.short().parse::<Which>().unwrap().find(&table), Ok(*id));
-            assert_eq!(id.to_string().to_uppercase().parse::<Which>().unwrap().whole(), Some(*id));
+            assert_eq!(id.short().parse::<NodeSelector>().unwrap().find(&table), Ok(*id));
+            assert_eq!(id.to_string().to_uppercase().parse::<NodeSelector>().unwrap().full_id(), Some(*id));
         }
-        let of_member = "attic".parse::<Which>().unwrap().find(&table).unwrap_err().to_string();
+        let of_member = "attic".parse::<NodeSelector>().unwrap().find(&table).unwrap_err().to_string();
         assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
         for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
             let advertisement = Advertisement { name: name.parse().ok(), ..Advertisement::default() };
             table.add_advertisement(advertisement.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
         }
-        assert_eq!("attic".parse::<Which>().unwrap().find(&table), Ok(ids[0]));
-        assert!(ids[0].short()[..3].parse::<Which>().unwrap().find(&table).is_err());
+        assert_eq!("attic".parse::<NodeSelector>().unwrap().find(&table), Ok(ids[0]));
+        assert!(ids[0].short()[..3].parse::<NodeSelector>().unwrap().find(&table).is_err());
         let shared = ids[1];
-        let error = Which("twin".into()).find(&table).unwrap_err();
+        let error = NodeSelector("twin".into()).find(&table).unwrap_err();
         let text = error.to_string();
         assert!(text.contains(&shared.short()) && text.contains("zone attic") && text.contains(" or "), "{text}");
         let nobody = (0..=0xffff).map(|digits| format!("{digits:04x}"));
         let nobody =
             nobody.into_iter().find(|digits| ids.iter().all(|id| !id.to_string().starts_with(digits))).unwrap();
-        let unknown: Which = nobody.parse().unwrap();
-        assert_eq!(unknown.find(&table), Err(WhichError::Unknown(unknown.clone())));
+        let unknown: NodeSelector = nobody.parse().unwrap();
+        assert_eq!(unknown.find(&table), Err(NodeSelectorError::Unknown(unknown.clone())));
         for wrong in ["", &"a".repeat(65)] {
-            assert_eq!(wrong.parse::<Which>(), Err(WhichError::Digits), "{wrong:?}");
+            assert_eq!(wrong.parse::<NodeSelector>(), Err(NodeSelectorError::Invalid), "{wrong:?}");
         }
     }
 }

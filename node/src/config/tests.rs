@@ -15,7 +15,7 @@ fn alternative_spellings_are_equivalent() {
 #[test]
 fn errors_name_what_is_wrong() {
     let folder = tempfile::tempdir().unwrap();
-    let sources = ConfigArgs { data: Some(folder.path().into()), ..ConfigArgs::default() };
+    let sources = ConfigSources { data: Some(folder.path().into()), ..ConfigSources::default() };
     let error = |text: &str| {
         std::fs::write(folder.path().join(FILE_NAME), text).unwrap();
         sources.load().unwrap_err().to_string()
@@ -38,7 +38,7 @@ fn errors_name_what_is_wrong() {
     assert!(error("lost_after = \"1m\"").contains("longer than lost_after, 1m"));
     assert!(error("advertise = [\"0.0.0.0:4701\"]").contains("nobody can reach"));
     assert!(error(&format!("# {}", "x".repeat(1 << 20))).contains("longer than 1 MB"));
-    assert!(matches!(ConfigArgs::default().load(), Err(ConfigError::NoData)));
-    let absent = ConfigArgs { config: Some("absent.toml".into()), ..sources }.load().unwrap_err();
+    assert!(matches!(ConfigSources::default().load(), Err(ConfigError::NoData)));
+    let absent = ConfigSources { config: Some("absent.toml".into()), ..sources }.load().unwrap_err();
     assert!(absent.to_string().contains("absent.toml"));
 }

@@ -5,18 +5,18 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-use potluck_proto::human::{Address, ByteSize, HumanError, NODE_PORT};
+use potluck_proto::human::{Address, ByteSize, NODE_PORT, ParseValueError};
 use potluck_proto::text::bare;
 use serde::de::{Deserialize, Deserializer, Error};
 use toml::Value;
 
 /// Parses the numeric address to listen on. The port is optional.
-pub fn own_address(text: &str) -> Result<SocketAddr, HumanError> {
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, ParseValueError> {
     Address::numeric(text, NODE_PORT)
 }
 
 /// Parses one advertised address. A missing port becomes 0, which stands for the listening port.
-pub fn advertised(text: &str) -> Result<Address, HumanError> {
+pub fn parse_advertised_address(text: &str) -> Result<Address, ParseValueError> {
     // Quotes around the whole list stick to its first and last entry.
     let text = bare(text).trim_matches(['"', '\'']);
     // Validate with the default port, so that the example in an error shows it.
@@ -56,9 +56,9 @@ pub(super) fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(source
 }
 
 pub(super) fn listen<'de, D: Deserializer<'de>>(source: D) -> Result<Option<SocketAddr>, D::Error> {
-    like_flag(source, own_address)
+    like_flag(source, parse_listen_address)
 }
 
 pub(super) fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Address>>, D::Error> {
-    like_flag(source, |text| Address::list(text).map(advertised).collect::<Result<_, _>>())
+    like_flag(source, |text| Address::list(text).map(parse_advertised_address).collect::<Result<_, _>>())
 }

@@ -9,7 +9,7 @@ use potluck_proto::cert::ZONE_LIMIT;
 use potluck_proto::text::{bare, composed, folded};
 
 /// Normalises a zone name: strips surrounding blanks and quotes, and composes Unicode characters.
-pub fn name(typed: &str) -> Result<String, String> {
+pub(crate) fn normalize(typed: &str) -> Result<String, String> {
     let name = composed(bare(typed));
     if name.is_empty() || name.len() > ZONE_LIMIT || name.chars().any(char::is_control) {
         return Err(format!("must be 1 to {ZONE_LIMIT} bytes of plain text"));
@@ -22,20 +22,20 @@ fn key(zone: &str) -> String {
 }
 
 /// Returns whether two names are spellings of the same zone.
-pub fn same(one: &str, other: &str) -> bool {
+pub fn is_same(one: &str, other: &str) -> bool {
     key(one) == key(other)
 }
 
 /// Returns the zone for a new certificate. Uses the cluster's spelling if the zone is `known`.
-pub fn spelling(requested: &str, known: &[String]) -> String {
+pub(crate) fn spelling(requested: &str, known: &[String]) -> String {
     // Prefer an exact match, so that a member that rejoins keeps its own spelling.
     let found =
-        known.iter().find(|zone| *zone == requested).or_else(|| known.iter().find(|zone| same(zone, requested)));
-    found.cloned().or_else(|| name(requested).ok()).unwrap_or_else(|| requested.into())
+        known.iter().find(|zone| *zone == requested).or_else(|| known.iter().find(|zone| is_same(zone, requested)));
+    found.cloned().or_else(|| normalize(requested).ok()).unwrap_or_else(|| requested.into())
 }
 
 /// Returns the spellings of each zone that has several. Only certificates from earlier versions can differ like this.
-pub fn split<'a>(zones: impl Iterator<Item = &'a str>) -> Vec<BTreeSet<&'a str>> {
+pub fn ambiguous_spellings<'a>(zones: impl Iterator<Item = &'a str>) -> Vec<BTreeSet<&'a str>> {
     let mut spellings: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for zone in zones {
         spellings.entry(key(zone)).or_default().insert(zone);
@@ -52,6 +52,6 @@ mod tests {
         let known = ["Küche ", "Attic", "attic"].map(String::from);
         let given = ["ku\u{308}che", "ATTIC", "attic", " \"Shed\"\r"].map(|requested| spelling(requested, &known));
         assert_eq!(given, ["Küche ", "Attic", "attic", "Shed"]);
-        assert_eq!(split(known.iter().map(String::as_str)), [["Attic", "attic"].into()]);
+        assert_eq!(ambiguous_spellings(known.iter().map(String::as_str)), [["Attic", "attic"].into()]);
     }
 }

@@ -22,7 +22,7 @@ const SUSPENSION_THRESHOLD_MS: u64 = 10_000;
 
 /// The evidence of completeness that this node has gathered since it last may have missed commits.
 #[derive(Debug, Default)]
-pub(super) struct Assurance {
+pub(super) struct Completeness {
     /// Counts the times that it may have missed commits.
     pub(super) epoch: u64,
     /// The replicas that have had the same list as this node.
@@ -45,10 +45,10 @@ pub(super) struct Assurance {
 /// Returns the vaults whose heads this node replicates.
 pub(crate) fn replicated(view: &View) -> Vec<VaultId> {
     let vaults = view.table.vaults().map(|cert| cert.vault());
-    vaults.filter(|vault| view.head_list(vault).contains(&view.me)).collect()
+    vaults.filter(|vault| view.head_replicas(vault).contains(&view.me)).collect()
 }
 
-impl Assurance {
+impl Completeness {
     /// Records that the list was empty or damaged at the start.
     pub(super) fn note_gap(&mut self, now: Instant) {
         self.incomplete_since = Some(now);
@@ -87,7 +87,7 @@ impl Assurance {
 
     /// Applies a new view. Returns whether the list contains every stripe that any holder knows.
     pub(super) fn follow(&mut self, view: &View, now: Instant) -> bool {
-        if view.majority() && view.others_up().next().is_some() {
+        if view.has_majority() && view.others_up().next().is_some() {
             self.vaults_at_start
                 .get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
         }
@@ -106,7 +106,7 @@ impl Assurance {
             return self.all_up_since.is_some() && view.others_up().next().is_some();
         }
         let is_whole = |vault: &VaultId| {
-            let list = view.head_list(vault);
+            let list = view.head_replicas(vault);
             2 * list.members().filter(|node| self.whole.contains(&(vault.into(), *node))).count() >= list.len()
         };
         let vaults = replicated(view);
@@ -116,7 +116,7 @@ impl Assurance {
     /// Returns whether this node may lack stripes that were acknowledged without it. Most replicas list each of them.
     pub(super) fn lags(&self, view: &View) -> bool {
         let is_behind = |vault: &VaultId| {
-            let list = view.head_list(vault);
+            let list = view.head_replicas(vault);
             let tag = VaultTag::from(vault);
             let agreed = list.members().filter(|node| *node == view.me || self.agreed.contains(&(tag, *node)));
             2 * agreed.count() < list.len()
@@ -133,21 +133,21 @@ impl Inventory {
         let mut state = self.state.lock();
         state.assurance.note_return(Instant::now());
         state.is_whole = false;
-        self.sharing_due.notify_one();
+        self.replication_due.notify_one();
     }
 
     /// Records the wall clock time minus the uptime. That value jumps when the node has been suspended.
     pub(crate) fn note_start(&self, start_ms: u64) {
         if self.state.lock().assurance.was_suspended(start_ms) {
-            self.sharing_due.notify_one();
-            self.ask_all();
+            self.replication_due.notify_one();
+            self.poll_all();
         }
     }
 
     /// Records that another replica has the same list of a vault, and whether it knows that list to be whole.
     pub(crate) fn agree(&self, vault: VaultTag, node: NodeId, is_whole: bool) {
         if self.state.lock().assurance.agree(vault, node, is_whole) {
-            self.following_due.notify_one();
+            self.update_due.notify_one();
         }
     }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_sys::durable;
 
-use super::Enrolled;
+use super::EnrolledStripe;
 use crate::store::VaultTag;
 
 /// Its name in the data folder.
@@ -30,9 +30,9 @@ const CHECKSUM_LEN: usize = 4;
 pub(crate) const PAGE: u64 = 4096;
 
 /// One entry of the file.
-pub(crate) type Line = (VaultTag, Enrolled);
+pub(crate) type FileEntry = (VaultTag, EnrolledStripe);
 
-pub(super) struct Book {
+pub(super) struct InventoryFile {
     path: PathBuf,
     /// The number of entries, or `None` if the file has yet to be created.
     lines: Option<u64>,
@@ -45,7 +45,7 @@ pub(crate) fn pages(lines: Range<u64>) -> impl DoubleEndedIterator<Item = Range<
     (0..pages).map(move |page| lines.end - page * PAGE).map(move |end| end.saturating_sub(PAGE).max(lines.start)..end)
 }
 
-impl Book {
+impl InventoryFile {
     /// Opens the file. If it cannot be read, the next write replaces it.
     pub(super) fn open(folder: &Path) -> Self {
         let path = folder.join(FILE);
@@ -71,7 +71,7 @@ impl Book {
     }
 
     /// Reads a range of entries, and returns those that are intact and whose vault is `wanted`.
-    pub(super) fn read(&self, lines: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<Line>> {
+    pub(super) fn read(&self, lines: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<FileEntry>> {
         let mut bytes = Vec::new();
         let count = lines.end.min(self.len()).saturating_sub(lines.start);
         if count > 0 {
@@ -83,7 +83,7 @@ impl Book {
         Ok(bytes.chunks_exact(ENTRY_LEN).filter_map(|line| decode(line, wanted)).collect())
     }
 
-    pub(super) fn append(&mut self, lines: &[Line]) -> io::Result<()> {
+    pub(super) fn append(&mut self, lines: &[FileEntry]) -> io::Result<()> {
         match self.lines {
             None => durable::replace(&self.path, &[&VERSION.to_le_bytes(), &encode(lines)[..]].concat())?,
             Some(end) => {
@@ -101,9 +101,9 @@ impl Book {
     }
 
     /// Rewrites the file. `retain` removes the entries of a page that are no longer needed.
-    pub(super) fn rewrite(&mut self, retain: &dyn Fn(&mut Vec<Line>)) -> io::Result<()> {
+    pub(super) fn rewrite(&mut self, retain: &dyn Fn(&mut Vec<FileEntry>)) -> io::Result<()> {
         let mut kept = 0;
-        durable::replace_by(&self.path, |file| {
+        durable::replace_streaming(&self.path, |file| {
             let mut file = BufWriter::new(file);
             file.write_all(&VERSION.to_le_bytes())?;
             for page in pages(0..self.len()).rev() {
@@ -119,9 +119,9 @@ impl Book {
     }
 }
 
-fn encode(lines: &[Line]) -> Vec<u8> {
+fn encode(lines: &[FileEntry]) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    for (vault, Enrolled { stripe, live_set, bytes }) in lines {
+    for (vault, EnrolledStripe { stripe, live_set, bytes }) in lines {
         let from = encoder.as_slice().len();
         encoder.raw(&vault.0).raw(stripe.as_bytes()).u64(*live_set).u32(*bytes);
         let checksum = blake3::hash(&encoder.as_slice()[from..]);
@@ -130,12 +130,12 @@ fn encode(lines: &[Line]) -> Vec<u8> {
     encoder.into_bytes()
 }
 
-fn decode(line: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<Line> {
+fn decode(line: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<FileEntry> {
     let (fields, checksum) = line.split_at(ENTRY_LEN - CHECKSUM_LEN);
     let mut decoder = Decoder::new(fields);
     let vault = Some(VaultTag(decoder.array("vault").ok()?)).filter(|vault| wanted(*vault))?;
     let stripe = decoder.id("stripe").ok()?;
     let live_set = decoder.u64("sweep").ok()?;
     let bytes = decoder.u32("bytes").ok()?;
-    blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, Enrolled { stripe, live_set, bytes }))
+    blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, EnrolledStripe { stripe, live_set, bytes }))
 }

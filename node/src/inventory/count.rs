@@ -8,28 +8,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::wire::{HolderSet, VaultCount};
 use smallvec::SmallVec;
 
-use super::stripes::{Class, Need, Shard, Stripes};
+use super::stripes::{ListState, Shard, StripeClass, StripeTable};
 
 /// What a count depends on besides the stripes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Basis {
+pub(super) struct CountInputs {
     /// The nodes whose shards may count, by their source numbers.
-    pub nodes: BTreeMap<u16, Node>,
+    pub(crate) nodes: BTreeMap<u16, CountedNode>,
     /// The number of nodes that have not reported. They may hold the rest of a stripe that the list is missing.
-    pub unheard: usize,
+    pub(crate) unreported: usize,
     /// The maximum number of holder sets that are reported individually.
-    pub sets: usize,
+    pub(crate) sets: usize,
 }
 
 /// A source, as a count sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Node {
+pub(super) struct CountedNode {
     /// Its index among the count's sources.
-    pub place: u32,
+    pub(crate) position: u32,
     /// It is up, and its holdings are current.
-    pub is_counted: bool,
+    pub(crate) is_counted: bool,
     /// The index of the first source in its zone, if it has a zone.
-    pub zone: Option<u32>,
+    pub(crate) zone: Option<u32>,
 }
 
 type Holders = SmallVec<[u32; 16]>;
@@ -43,14 +43,14 @@ struct SortedSet {
     holders: Holders,
 }
 
-impl Basis {
+impl CountInputs {
     /// Returns one holder for each distinct shard, counted nodes first, and how many of them are needed for a read.
-    fn holders(&self, class: &Class) -> (SmallVec<[Node; 16]>, usize) {
+    fn holders(&self, class: &StripeClass) -> (SmallVec<[CountedNode; 16]>, usize) {
         let by_node = class.shards.chunk_by(|one, other| one.node == other.node);
-        let mut nodes: SmallVec<[(Node, &[Shard]); 16]> =
+        let mut nodes: SmallVec<[(CountedNode, &[Shard]); 16]> =
             by_node.filter_map(|shards| Some((*self.nodes.get(&shards[0].node)?, shards))).collect();
         nodes.sort_by_key(|(node, shards)| (!node.is_counted, shards.len()));
-        let mut holders = SmallVec::<[Node; 16]>::new();
+        let mut holders = SmallVec::<[CountedNode; 16]>::new();
         let mut taken = 0_u128;
         let mut reachable = 0_u128;
         for (node, shards) in nodes {
@@ -72,19 +72,19 @@ impl Basis {
     }
 
     /// Returns whether it is unknown if the stripes of a class were acknowledged, or `None` if they do not count.
-    fn is_doubtful(&self, class: &Class) -> Option<bool> {
+    fn is_doubtful(&self, class: &StripeClass) -> Option<bool> {
         match class.need {
-            Need::Listed => Some(false),
-            Need::Unlisted if class.is_placed() => Some(false),
-            Need::Unlisted => {
-                (class.holders().count() + self.unheard >= class.scheme?.degraded_minimum()).then_some(true)
+            ListState::Listed => Some(false),
+            ListState::Unlisted if class.is_placed() => Some(false),
+            ListState::Unlisted => {
+                (class.holders().count() + self.unreported >= class.scheme?.degraded_minimum()).then_some(true)
             }
-            Need::Dropped => None,
+            ListState::Dropped => None,
         }
     }
 
     /// Counts one vault.
-    pub(super) fn count(&self, vault: u64, stripes: &Stripes) -> VaultCount {
+    pub(super) fn count(&self, vault: u64, stripes: &StripeTable) -> VaultCount {
         let mut sets = BTreeMap::<SortedSet, u64>::new();
         let mut vital = BTreeSet::new();
         let mut narrowest = None;
@@ -97,7 +97,7 @@ impl Basis {
             zones.sort_unstable();
             vital.extend(zones.chunk_by(PartialEq::eq).filter(|same| same.len() as i64 > spare.max(1)).map(|it| it[0]));
             narrowest = narrowest.into_iter().chain(class.scheme.map(|scheme| scheme.n() as u32)).min();
-            let mut holders: Holders = nodes.iter().map(|node| node.place).collect();
+            let mut holders: Holders = nodes.iter().map(|node| node.position).collect();
             holders.sort_unstable();
             *sets.entry(SortedSet { spare, is_doubtful, needed: needed as u32, holders }).or_default() += bytes;
         }
@@ -115,8 +115,8 @@ impl Basis {
     fn merge_sets(&self, sets: &[(SortedSet, u64)]) -> Option<HolderSet> {
         let &(SortedSet { spare, is_doubtful, .. }, _) = sets.first()?;
         let all: BTreeSet<u32> = sets.iter().flat_map(|(set, _)| set.holders.iter().copied()).collect();
-        let counted = self.nodes.values().filter(|node| node.is_counted && all.contains(&node.place));
-        let holders: Vec<u32> = counted.map(|node| node.place).collect();
+        let counted = self.nodes.values().filter(|node| node.is_counted && all.contains(&node.position));
+        let holders: Vec<u32> = counted.map(|node| node.position).collect();
         let bytes = sets.iter().filter(|(set, _)| set.spare <= spare.max(-1)).map(|(_, bytes)| bytes).sum();
         Some(HolderSet { needed: (holders.len() as i64 - spare) as u32, holders, bytes, is_doubtful, is_rest: true })
     }

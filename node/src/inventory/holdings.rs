@@ -8,41 +8,41 @@ use potluck_proto::wire;
 use smallvec::SmallVec;
 
 use super::stripes::Prefix;
-use crate::store::{Held, ShardState, VaultTag};
+use crate::store::{ShardInfo, ShardState, VaultTag};
 
 /// The maximum number of stripes in one reply.
-pub(crate) const STRIPES_A_REPLY: usize = 8192;
+pub(crate) const MAX_STRIPES_PER_REPLY: usize = 8192;
 /// The maximum number of ranges in one call.
-pub(crate) const RANGES_A_CALL: usize = 1024;
+pub(crate) const MAX_RANGES_PER_CALL: usize = 1024;
 
 /// The maximum number of vaults in one call.
-pub(crate) const VAULTS_A_CALL: usize = 1 << 16;
+pub(crate) const MAX_VAULTS_PER_CALL: usize = 1 << 16;
 
 /// What one node holds of one stripe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Holding {
-    pub vault: VaultTag,
-    pub prefix: Prefix,
+    pub(crate) vault: VaultTag,
+    pub(crate) prefix: Prefix,
     /// `None` if it has no live shard.
-    pub shards: Option<Shards>,
+    pub(crate) shards: Option<HeldShards>,
 }
 
 /// A node's live shards of a stripe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Shards {
-    pub scheme: Scheme,
-    pub indices: SmallVec<[u8; 8]>,
+pub(crate) struct HeldShards {
+    pub(crate) scheme: Scheme,
+    pub(crate) indices: SmallVec<[u8; 8]>,
     /// Bytes of the stripe's data; 0 if that is not known.
-    pub bytes: u32,
+    pub(crate) bytes: u32,
     /// The newest live set that was named for them.
-    pub live_set: u32,
+    pub(crate) live_set: u32,
 }
 
-impl Shards {
+impl HeldShards {
     /// Returns the live ones among a stripe's local shards, or `None` if there are none.
-    pub(crate) fn among(held: &[Held]) -> Option<Self> {
+    pub(crate) fn among(held: &[ShardInfo]) -> Option<Self> {
         let live = || held.iter().filter(|held| held.state == ShardState::Live);
-        let &Held { scheme, len, .. } = live().next()?;
+        let &ShardInfo { scheme, len, .. } = live().next()?;
         let live_set = live().map(|held| held.touched).max()?.try_into().unwrap_or(u32::MAX);
         let indices = live().map(|held| held.index as u8).collect();
         Some(Self { scheme, indices, bytes: len.saturating_mul(scheme.k() as u32), live_set })
@@ -50,7 +50,7 @@ impl Shards {
 }
 
 /// Returns a shard's contribution to the checksum of its range.
-pub(crate) fn summand(vault: VaultTag, prefix: Prefix, scheme: Scheme, index: u8) -> u64 {
+pub(crate) fn shard_checksum(vault: VaultTag, prefix: Prefix, scheme: Scheme, index: u8) -> u64 {
     let shard = (scheme.k() as u64) << 16 | (scheme.m() as u64) << 8 | u64::from(index);
     (prefix ^ u64::from_le_bytes(vault.0))
         .wrapping_mul(2 * shard + 1)
@@ -72,7 +72,7 @@ pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
     for Holding { vault, prefix, shards } in all {
         let Ok(position) = vaults.binary_search(vault) else { continue };
         encoder.varint(position as u64).u64(*prefix).bytes(shards.as_ref().map_or(&[], |shards| &shards.indices));
-        if let Some(Shards { scheme, bytes, live_set, .. }) = shards {
+        if let Some(HeldShards { scheme, bytes, live_set, .. }) = shards {
             encoder.u8(scheme.k() as u8).u8(scheme.m() as u8).u32(*bytes).varint((*live_set).into());
         }
     }
@@ -85,7 +85,7 @@ pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, 
     let mut all = Vec::new();
     let invalid = |field| DecodeError::Invalid { field, why: "out of range" };
     while decoder.left() > 0 {
-        let position = usize::try_from(decoder.varint("vault")?).ok().filter(|_| all.len() < STRIPES_A_REPLY);
+        let position = usize::try_from(decoder.varint("vault")?).ok().filter(|_| all.len() < MAX_STRIPES_PER_REPLY);
         let vault = *position.and_then(|position| vaults.get(position)).ok_or(invalid("vault"))?;
         let prefix = decoder.u64("prefix")?;
         let indices = decoder.bytes("indices", potluck_proto::stripe::SHARDS_LIMIT)?;
@@ -95,7 +95,7 @@ pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, 
                 Scheme::new(decoder.u8("k")?.into(), decoder.u8("m")?.into()).map_err(|_| invalid("scheme"))?;
             let bytes = decoder.u32("bytes")?;
             let live_set = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
-            shards = Some(Shards { scheme, indices: indices.into(), bytes, live_set });
+            shards = Some(HeldShards { scheme, indices: indices.into(), bytes, live_set });
         }
         all.push(Holding { vault, prefix, shards });
     }

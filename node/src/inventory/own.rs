@@ -25,20 +25,20 @@ const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum number of nominees. Beyond it, all stripes are checked instead.
 const MAX_NOMINEES: usize = 65_536;
 
-pub(crate) struct Own {
+pub(crate) struct LocalSource {
     /// Distinguishes this run of the node from all others. It is never 0.
-    pub run: u64,
+    pub(crate) run: u64,
     /// Notified when the store's live shards change.
-    pub changed: Arc<Notify>,
+    pub(crate) changed: Arc<Notify>,
     /// The vaults of the stripes whose records are too old to name one. It is set soon after the start.
-    pub untagged: OnceLock<BTreeMap<StripeId, VaultTag>>,
+    pub(crate) untagged: OnceLock<BTreeMap<StripeId, VaultTag>>,
     /// For each vault, the numbers and times of the store's last changes that removed a shard.
     losses: Mutex<BTreeMap<VaultTag, VecDeque<(u64, Instant)>>>,
     /// The nominees, or `None` if every stripe must be checked.
     nominees: Mutex<Option<BTreeSet<StripeId>>>,
 }
 
-impl Own {
+impl LocalSource {
     pub(super) fn new(run: u64) -> Self {
         Self {
             run: run.max(1),

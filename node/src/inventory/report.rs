@@ -7,8 +7,8 @@ use potluck_proto::verdict::VAULTS_LIMIT;
 use potluck_proto::wire::{Count, HolderSet, Margin, Share, Source, VaultCount};
 use tokio::time::Instant;
 
-use super::count::{Basis, Node};
-use super::{Inventory, State, sources};
+use super::count::{CountInputs, CountedNode};
+use super::{Inventory, InventoryState, sources};
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -19,18 +19,19 @@ const MAX_SETS: usize = 128;
 
 /// The last counts, each with the version of its stripes.
 #[derive(Default)]
-pub(super) struct Cached {
-    basis: Basis,
+pub(super) struct CachedCounts {
+    basis: CountInputs,
     vaults: BTreeMap<VaultTag, (u64, VaultCount)>,
 }
 
-impl State {
+impl InventoryState {
     /// Returns whether a node's holdings are not current, or it may have dropped shards by a newer live set.
-    fn is_behind(&self, view: &View, node: &NodeId, source: &sources::Source) -> bool {
-        let is_ahead = |(tag, live_set): (&VaultTag, &u64)| self.vaults.get(tag).is_some_and(|it| it.swept < *live_set);
+    fn is_behind(&self, view: &View, node: &NodeId, source: &sources::SourceState) -> bool {
+        let is_ahead =
+            |(tag, live_set): (&VaultTag, &u64)| self.vaults.get(tag).is_some_and(|it| it.applied_live_set < *live_set);
         let has_newer_live_set = source.answered.as_ref().is_some_and(|it| it.live_sets.iter().any(is_ahead));
-        let is_asked = view.is_up(node) && !self.counted.is_empty() && !source.is_given_up();
-        is_asked && (has_newer_live_set || !self.sources.is_heard(view, node, source))
+        let is_asked = view.is_up(node) && !self.counted.is_empty() && !source.is_unresponsive();
+        is_asked && (has_newer_live_set || !self.sources.is_current(view, node, source))
     }
 
     /// Records the current time if all sources are current.
@@ -47,7 +48,7 @@ impl State {
                 node: node.0.first_chunk().copied().map_or(0, u64::from_le_bytes),
                 run: cursor.run,
                 next: cursor.next,
-                age_ms: source.heard.map(|heard| heard.elapsed().as_millis() as u64),
+                age_ms: source.answered_at.map(|heard| heard.elapsed().as_millis() as u64),
                 is_counted: source.is_counted(view, node),
                 is_behind: self.is_behind(view, node, source),
                 ..Source::default()
@@ -56,17 +57,19 @@ impl State {
         reported.collect()
     }
 
-    fn basis(&self, view: &View, excluded: &BTreeSet<NodeId>, vaults: usize) -> Basis {
-        let mut basis = Basis::default();
+    fn basis(&self, view: &View, excluded: &BTreeSet<NodeId>, vaults: usize) -> CountInputs {
+        let mut basis = CountInputs::default();
         let mut zones = BTreeMap::new();
-        for ((node, source), place) in self.sources.current.iter().zip(0..) {
+        for ((node, source), position) in self.sources.current.iter().zip(0..) {
             let zone = view.table.record(node).map(|record| record.cert.zone()).filter(|zone| !zone.is_empty());
-            let zone = zone.map(|it| *zones.entry(it).or_insert(place));
+            let zone = zone.map(|it| *zones.entry(it).or_insert(position));
             let is_counted = source.is_counted(view, node);
-            basis.nodes.extend((!excluded.contains(node)).then_some((source.number, Node { place, is_counted, zone })));
-            basis.unheard += usize::from(!self.is_whole && !self.sources.is_heard(view, node, source));
+            basis.nodes.extend(
+                (!excluded.contains(node)).then_some((source.number, CountedNode { position, is_counted, zone })),
+            );
+            basis.unreported += usize::from(!self.is_whole && !self.sources.is_current(view, node, source));
         }
-        Basis { sets: MAX_SETS_PER_VAULT.min(MAX_SETS / vaults.max(1)), ..basis }
+        CountInputs { sets: MAX_SETS_PER_VAULT.min(MAX_SETS / vaults.max(1)), ..basis }
     }
 }
 
@@ -75,14 +78,15 @@ impl Inventory {
     pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> Count {
         let state = &mut *self.state.lock();
         state.note_complete(view);
-        let ending = view.table.vaults().map(|cert| cert.vault()).filter(|vault| view.table.vault_states().ends(vault));
+        let ending =
+            view.table.vaults().map(|cert| cert.vault()).filter(|vault| view.table.vault_states().has_ended(vault));
         let ending: BTreeSet<VaultTag> = ending.map(|vault| VaultTag::from(&vault)).collect();
         let tags: Vec<_> = state.counted.iter().filter(|it| !ending.contains(it)).take(VAULTS_LIMIT).copied().collect();
         let basis = state.basis(view, excluded, tags.len());
         if state.cached.basis != basis {
-            state.cached = Cached { basis, ..Cached::default() };
+            state.cached = CachedCounts { basis, ..CachedCounts::default() };
         }
-        let Cached { basis, vaults: last } = &mut state.cached;
+        let CachedCounts { basis, vaults: last } = &mut state.cached;
         let count = |tag: VaultTag| {
             let stripes = &state.vaults.get(&tag)?.stripes;
             let current = last.remove(&tag).filter(|(version, _)| *version == stripes.version());

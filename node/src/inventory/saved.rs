@@ -11,8 +11,8 @@ use potluck_proto::id::{ID_LEN, NodeId};
 use potluck_proto::stripe::Scheme;
 use potluck_sys::durable;
 
-use super::stripes::{Prefix, Shard, Stripe};
-use super::{Inventory, ROWS_A_LOCK};
+use super::stripes::{Prefix, Shard, StripeRow};
+use super::{Inventory, ROWS_PER_LOCK};
 use crate::store::VaultTag;
 
 /// Its name in the data folder.
@@ -36,7 +36,7 @@ impl Inventory {
             }
             (state.version, Vec::from_iter(state.sources.numbered.iter().flat_map(|it| it.0)), state.counted.clone())
         };
-        durable::replace_by(&self.folder.join(FILE), |file| {
+        durable::replace_streaming(&self.folder.join(FILE), |file| {
             let mut file = BufWriter::new(file);
             write_block(&mut file, &[&VERSION.to_le_bytes(), &nodes[..]].concat())?;
             for vault in vaults {
@@ -57,7 +57,7 @@ impl Inventory {
     fn encode_rows(&self, vault: VaultTag, first: Prefix, encoder: &mut Encoder) -> Option<Prefix> {
         let state = self.state.lock();
         let mut rows = state.vaults.get(&vault)?.stripes.from(first);
-        for (prefix, Stripe { class, bytes, live_set }) in rows.by_ref().take(ROWS_A_LOCK) {
+        for (prefix, StripeRow { class, bytes, live_set }) in rows.by_ref().take(ROWS_PER_LOCK) {
             let Some(scheme) = class.scheme else { continue };
             encoder.u64(prefix).u8(scheme.k() as u8).u8(scheme.m() as u8).u32(bytes).varint(live_set.into());
             encoder.u8(class.has_lost.into()).varint(class.shards.len() as u64);
@@ -96,7 +96,7 @@ impl Inventory {
             let bytes = decoder.u32("bytes")?;
             let live_set = decoder.varint("sweep")? as u32;
             // A commit may have listed it since the start.
-            let mut stripe = vault.stripes.get(prefix).unwrap_or(Stripe { bytes, live_set, ..Stripe::default() });
+            let mut stripe = vault.stripes.get(prefix).unwrap_or(StripeRow { bytes, live_set, ..StripeRow::default() });
             stripe.class.scheme = Scheme::new(k.into(), m.into()).ok();
             stripe.class.has_lost = decoder.u8("loss")? != 0;
             for _ in 0..decoder.count("shards", decoder.left())? {

@@ -18,8 +18,8 @@ const MAX_FAILED_POLLS: u32 = 3;
 /// A position in a node's log of changes: the id of its run, and the number of the next change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
-    pub run: u64,
-    pub next: u64,
+    pub(crate) run: u64,
+    pub(crate) next: u64,
 }
 
 /// Identifies one session of a node: the time when it came up, and the life in its record.
@@ -27,18 +27,18 @@ type Session = (Instant, u64);
 
 /// The result of a successful poll.
 #[derive(Debug, Clone)]
-pub(crate) struct Answered {
-    pub cursor: Cursor,
+pub(crate) struct PollResult {
+    pub(crate) cursor: Cursor,
     /// The live sets that it follows, by vault. They name the vaults that it was asked about.
-    pub live_sets: BTreeMap<VaultTag, u64>,
+    pub(crate) live_sets: BTreeMap<VaultTag, u64>,
     /// When all its holdings were last compared.
-    pub compared: Instant,
+    pub(crate) compared: Instant,
 }
 
 /// A poll that is in progress.
-pub(crate) struct Question {
+pub(crate) struct Poll {
     /// The result of the last successful poll.
-    pub last: Option<Answered>,
+    pub(crate) last: Option<PollResult>,
     session: Option<Session>,
     round: u64,
     began: Instant,
@@ -46,12 +46,12 @@ pub(crate) struct Question {
 
 /// The polling state of one node.
 #[derive(Default)]
-pub(super) struct Source {
+pub(super) struct SourceState {
     /// Its index in `Sources::numbered`.
-    pub number: u16,
-    pub answered: Option<Answered>,
+    pub(crate) number: u16,
+    pub(crate) answered: Option<PollResult>,
     /// When its last successful poll began. The next two fields are that poll's session and round.
-    pub heard: Option<Instant>,
+    pub(crate) answered_at: Option<Instant>,
     session: Option<Session>,
     round: u64,
     /// It has announced a change since its last poll began.
@@ -64,32 +64,32 @@ pub(super) struct Source {
 #[derive(Default)]
 pub(super) struct Sources {
     /// Every node that has been a source in this run. Rows name a node by its index here.
-    pub numbered: Vec<NodeId>,
-    pub current: BTreeMap<NodeId, Source>,
+    pub(crate) numbered: Vec<NodeId>,
+    pub(crate) current: BTreeMap<NodeId, SourceState>,
     /// Counts the events after which all nodes must be polled.
     round: u64,
 }
 
 fn session(view: &View, node: &NodeId) -> Option<Session> {
-    Some((*view.up.get(node)?, view.table.record(node)?.life))
+    Some((*view.up.get(node)?, view.table.record(node)?.start_count))
 }
 
-impl Question {
+impl Poll {
     /// Returns whether the node is still in the session in which this poll began.
     pub(crate) fn is_current(&self, view: &View, node: &NodeId) -> bool {
         session(view, node) == self.session
     }
 }
 
-impl Source {
+impl SourceState {
     /// Returns whether the node counts as down because it does not answer, although gossip reports it up.
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(super) fn is_unresponsive(&self) -> bool {
         self.failures >= MAX_FAILED_POLLS
     }
 
     /// Returns whether the node is up, and has answered since it came up.
     pub(super) fn is_counted(&self, view: &View, node: &NodeId) -> bool {
-        !self.is_given_up() && self.session.is_some() && self.session == session(view, node)
+        !self.is_unresponsive() && self.session.is_some() && self.session == session(view, node)
     }
 }
 
@@ -97,10 +97,13 @@ impl Sources {
     /// Updates the set of nodes that may hold shards. Returns whether some were removed.
     pub(super) fn follow(&mut self, view: &View) -> bool {
         let mut before = std::mem::take(&mut self.current);
-        for node in view.table.electors() {
+        for node in view.table.members_ignoring_votes() {
             let number = u16::try_from(self.numbered.len()).ok();
-            let new =
-                || number.map(|number| Source { number, ..Source::default() }).inspect(|_| self.numbered.push(node));
+            let new = || {
+                number
+                    .map(|number| SourceState { number, ..SourceState::default() })
+                    .inspect(|_| self.numbered.push(node))
+            };
             self.current.extend(before.remove(&node).or_else(new).map(|source| (node, source)));
         }
         !before.is_empty()
@@ -116,52 +119,52 @@ impl Sources {
     }
 
     /// Makes all nodes due for a poll. No count is exact until they have answered.
-    pub(super) fn ask_all(&mut self) {
+    pub(super) fn poll_all(&mut self) {
         self.round += 1;
     }
 
-    pub(super) fn note_call(&mut self, node: &NodeId) {
+    pub(super) fn note_change(&mut self, node: &NodeId) {
         if let Some(source) = self.current.get_mut(node) {
             source.has_announced_change = true;
         }
     }
 
     /// Returns whether a node has answered in its current session and in the current round.
-    pub(super) fn is_heard(&self, view: &View, node: &NodeId, source: &Source) -> bool {
+    pub(super) fn is_current(&self, view: &View, node: &NodeId, source: &SourceState) -> bool {
         source.is_counted(view, node) && source.failures == 0 && source.round == self.round
     }
 
     /// Returns whether every node that is up has either answered or failed a poll.
     pub(super) fn is_settled(&self, view: &View) -> bool {
-        let has_failed = |node, source: &Source| source.failures > 0 && source.polled_in == session(view, node);
-        let is_done = |(node, source)| has_failed(node, source) || self.is_heard(view, node, source);
+        let has_failed = |node, source: &SourceState| source.failures > 0 && source.polled_in == session(view, node);
+        let is_done = |(node, source)| has_failed(node, source) || self.is_current(view, node, source);
         self.current.iter().filter(|(node, _)| view.is_up(node)).all(is_done)
     }
 
     /// Returns the nodes to poll now.
     pub(super) fn due(&self, view: &View, period: Duration, now: Instant) -> Vec<NodeId> {
-        let is_old = |source: &Source| source.heard.is_some_and(|heard| now - heard >= period);
+        let is_old = |source: &SourceState| source.answered_at.is_some_and(|heard| now - heard >= period);
         let up = self.current.iter().filter(|(node, _)| view.is_up(node));
-        let due = up.filter(|(node, it)| it.has_announced_change || is_old(it) || !self.is_heard(view, node, it));
+        let due = up.filter(|(node, it)| it.has_announced_change || is_old(it) || !self.is_current(view, node, it));
         due.map(|(node, _)| *node).collect()
     }
 
-    pub(super) fn begin(&mut self, view: &View, node: &NodeId, now: Instant) -> Option<Question> {
+    pub(super) fn begin(&mut self, view: &View, node: &NodeId, now: Instant) -> Option<Poll> {
         let source = self.current.get_mut(node)?;
         let session = session(view, node);
         source.has_announced_change = false;
         source.failures = if source.polled_in == session { source.failures } else { 0 };
         source.polled_in = session;
         let last = source.answered.clone();
-        session.map(|_| Question { last, session, round: self.round, began: now })
+        session.map(|_| Poll { last, session, round: self.round, began: now })
     }
 
     /// Ends a poll. Returns the number of consecutive failures.
-    pub(super) fn end(&mut self, node: &NodeId, poll: &Question, answered: Option<Answered>) -> u32 {
+    pub(super) fn end(&mut self, node: &NodeId, poll: &Poll, answered: Option<PollResult>) -> u32 {
         let Some(source) = self.current.get_mut(node) else { return 0 };
         if answered.is_some() {
             source.answered = answered;
-            source.heard = Some(poll.began);
+            source.answered_at = Some(poll.began);
             source.failures = 0;
             source.session = poll.session;
             source.round = poll.round;

@@ -32,7 +32,7 @@ pub(crate) fn lowest(prefix: Prefix) -> StripeId {
 
 /// Whether the vault needs a stripe.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) enum Need {
+pub(crate) enum ListState {
     /// Its put was acknowledged.
     Listed,
     /// Only its holders have reported it.
@@ -45,31 +45,31 @@ pub(crate) enum Need {
 /// A live shard on the node with this number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Shard {
-    pub node: u16,
-    pub index: u8,
+    pub(crate) node: u16,
+    pub(crate) index: u8,
 }
 
 /// The properties that many stripes share.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Class {
-    pub need: Need,
+pub(crate) struct StripeClass {
+    pub(crate) need: ListState,
     /// `None` until a holder has reported the stripe.
-    pub scheme: Option<Scheme>,
+    pub(crate) scheme: Option<Scheme>,
     /// It has lost a shard since it last had n holders. Otherwise a missing shard may be on a node that has yet to
     /// report.
-    pub has_lost: bool,
+    pub(crate) has_lost: bool,
     /// Sorted. In a stored class, the indices may be renumbered: only their equality has a meaning there.
-    pub shards: SmallVec<[Shard; 16]>,
+    pub(crate) shards: SmallVec<[Shard; 16]>,
 }
 
 /// One stripe's row, unpacked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Stripe {
-    pub class: Class,
+pub(crate) struct StripeRow {
+    pub(crate) class: StripeClass,
     /// Bytes of its data; 0 if that is not known.
-    pub bytes: u32,
+    pub(crate) bytes: u32,
     /// It is needed until a later live set does not list it.
-    pub live_set: u32,
+    pub(crate) live_set: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -93,19 +93,19 @@ impl pages::Row for Row {
 
 /// An interned class, with the number and the bytes of its rows. A slot without rows is free.
 struct Slot {
-    class: Arc<Class>,
+    class: Arc<StripeClass>,
     stripes: usize,
     bytes: u64,
 }
 
 /// The table of one vault.
 #[derive(Default)]
-pub(crate) struct Stripes {
+pub(crate) struct StripeTable {
     rows: Pages<Row>,
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// The slot of each class.
-    numbers: HashMap<Arc<Class>, u32>,
+    numbers: HashMap<Arc<StripeClass>, u32>,
     /// For each node, the number of classes that have it as a holder.
     holders: BTreeMap<u16, usize>,
     len: usize,
@@ -115,7 +115,7 @@ pub(crate) struct Stripes {
     unproven: BTreeMap<Option<u16>, usize>,
 }
 
-impl Class {
+impl StripeClass {
     /// Returns whether a row keeps the indices. Otherwise they stay in the class.
     fn is_packed(&self) -> bool {
         self.scheme.is_some_and(|scheme| scheme.n() <= MAX_PACKED_SHARDS.into())
@@ -131,15 +131,15 @@ impl Class {
         self.scheme.is_some_and(|scheme| self.holders().count() >= scheme.degraded_minimum())
     }
 
-    /// Returns the key in `Stripes::unproven` under which such a row counts, if it rests on one party's claim.
+    /// Returns the key in `StripeTable::unproven` under which such a row counts, if it rests on one party's claim.
     fn sole_claimant(&self) -> Option<Option<u16>> {
         let first = self.shards.first().map(|it| it.node);
         let last = self.shards.last().map(|it| it.node);
-        (first == last && first.is_none() == (self.need == Need::Listed)).then_some(first)
+        (first == last && first.is_none() == (self.need == ListState::Listed)).then_some(first)
     }
 }
 
-impl Stripes {
+impl StripeTable {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -159,16 +159,16 @@ impl Stripes {
         self.unproven.get(&claimant).copied().unwrap_or(0)
     }
 
-    pub(crate) fn get(&self, prefix: Prefix) -> Option<Stripe> {
+    pub(crate) fn get(&self, prefix: Prefix) -> Option<StripeRow> {
         self.rows.get(&prefix).map(|row| self.unpack(row))
     }
 
-    pub(crate) fn need(&self, prefix: Prefix) -> Option<Need> {
+    pub(crate) fn need(&self, prefix: Prefix) -> Option<ListState> {
         self.rows.get(&prefix).map(|row| self.class(row).need)
     }
 
     /// The stripes from this prefix on, in order.
-    pub(crate) fn from(&self, first: Prefix) -> impl Iterator<Item = (Prefix, Stripe)> {
+    pub(crate) fn from(&self, first: Prefix) -> impl Iterator<Item = (Prefix, StripeRow)> {
         self.rows.from(Bound::Included(first)).map(|row| (row.prefix, self.unpack(row)))
     }
 
@@ -190,15 +190,15 @@ impl Stripes {
     }
 
     /// Each class, with the number and the bytes of its stripes.
-    pub(crate) fn classes(&self) -> impl Iterator<Item = (&Class, usize, u64)> {
+    pub(crate) fn classes(&self) -> impl Iterator<Item = (&StripeClass, usize, u64)> {
         self.slots.iter().filter(|slot| slot.stripes > 0).map(|slot| (&*slot.class, slot.stripes, slot.bytes))
     }
 
     /// Replaces a stripe's row. A stripe that is neither listed nor held is removed.
-    pub(crate) fn set(&mut self, prefix: Prefix, Stripe { mut class, bytes, live_set }: Stripe) {
+    pub(crate) fn set(&mut self, prefix: Prefix, StripeRow { mut class, bytes, live_set }: StripeRow) {
         let n = class.scheme.map_or(0, Scheme::n);
         class.shards.retain(|shard| usize::from(shard.index) < n);
-        let before = if class.shards.is_empty() && class.need != Need::Listed {
+        let before = if class.shards.is_empty() && class.need != ListState::Listed {
             self.rows.remove(&prefix)
         } else {
             class.shards.sort_unstable();
@@ -214,19 +214,19 @@ impl Stripes {
         self.version += 1;
     }
 
-    fn class(&self, row: &Row) -> &Class {
+    fn class(&self, row: &Row) -> &StripeClass {
         &self.slots[row.class as usize].class
     }
 
-    fn unpack(&self, row: &Row) -> Stripe {
+    fn unpack(&self, row: &Row) -> StripeRow {
         let stored = self.class(row);
-        let mut class = Class { shards: SmallVec::from_slice(&stored.shards), ..*stored };
+        let mut class = StripeClass { shards: SmallVec::from_slice(&stored.shards), ..*stored };
         class.shards.iter_mut().for_each(|shard| shard.index = index_in(row, stored, *shard));
-        Stripe { class, bytes: row.bytes, live_set: row.live_set }
+        StripeRow { class, bytes: row.bytes, live_set: row.live_set }
     }
 
     /// Counts a new row in its class, and returns the number of the class's slot.
-    fn add_to_class(&mut self, class: Class, bytes: u32) -> u32 {
+    fn add_to_class(&mut self, class: StripeClass, bytes: u32) -> u32 {
         if let Some(claimant) = class.sole_claimant() {
             *self.unproven.entry(claimant).or_default() += 1;
         }
@@ -265,7 +265,7 @@ impl Stripes {
 }
 
 /// Numbers a class's indices in the order of their first use, and returns the real ones for the row.
-fn renumber(class: &mut Class) -> u64 {
+fn renumber(class: &mut StripeClass) -> u64 {
     let mut numbers = [None; MAX_PACKED_SHARDS as usize];
     let mut count = 0;
     let mut indices = 0;
@@ -281,6 +281,6 @@ fn renumber(class: &mut Class) -> u64 {
     indices
 }
 
-fn index_in(row: &Row, class: &Class, shard: Shard) -> u8 {
+fn index_in(row: &Row, class: &StripeClass, shard: Shard) -> u8 {
     if class.is_packed() { (row.indices >> (4 * shard.index)) as u8 % MAX_PACKED_SHARDS } else { shard.index }
 }

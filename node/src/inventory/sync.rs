@@ -28,16 +28,16 @@ use crate::context::{NodeContext, Subsystem};
 use crate::inventory::replicated;
 use crate::membership::own_record::OwnRecord;
 use crate::membership::{Membership, View};
-use crate::policy::scores::Scores;
+use crate::policy::scores::PeerScores;
 use crate::store::VaultTag;
 use crate::store::segments::SegmentStore;
 use crate::vaults::Vaults;
 
 /// The time between two checks for changes that trigger no notification.
-const INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a node may take to answer one call.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of nodes that one loop calls at once.
 const MAX_CONCURRENT_CALLS: usize = 64;
@@ -47,7 +47,7 @@ pub(crate) struct InventorySync {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) record: Arc<OwnRecord>,
-    pub(crate) scores: Arc<Scores>,
+    pub(crate) scores: Arc<PeerScores>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) vaults: Arc<Vaults>,
@@ -103,9 +103,9 @@ fn follow(sync: &InventorySync) {
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
     let live_sets = vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.list(&vault))).collect();
-    if sync.inventory.follow(&view, &counted(sync, &view), live_sets) {
+    if sync.inventory.update(&view, &counted(sync, &view), live_sets) {
         sync.inventory.own.nominate_all();
-        sync.inventory.question_due.notify_one();
+        sync.inventory.poll_due.notify_one();
     }
 }
 
@@ -123,11 +123,11 @@ async fn keep_following(sync: &InventorySync) {
         tokio::select! {
             biased;
             _ = views.changed() => {}
-            () = sync.inventory.following_due.notified() => {}
-            () = sleep(INTERVAL) => {}
+            () = sync.inventory.update_due.notified() => {}
+            () = sleep(CHECK_INTERVAL) => {}
         }
         follow(sync);
-        sync.inventory.question_due.notify_one();
+        sync.inventory.poll_due.notify_one();
     }
 }
 
@@ -151,7 +151,7 @@ async fn for_each_due<'a>(
                 busy.remove(&node);
             }
             () = wake.notified() => {}
-            () = sleep(INTERVAL) => {}
+            () = sleep(CHECK_INTERVAL) => {}
         }
     }
 }

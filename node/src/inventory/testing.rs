@@ -12,7 +12,7 @@ use potluck_proto::wire::Count;
 use tokio::time::Instant;
 
 use super::Inventory;
-use super::sources::{Answered, Cursor};
+use super::sources::{Cursor, PollResult};
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -27,7 +27,18 @@ static TABLE: LazyLock<MemberTable> = LazyLock::new(|| {
         let cert = MemberCert::issue(&cluster, key.public().into(), "", 0, 0);
         let capacity = 1 << 30;
         let (generation, life, addresses, software, left, leaving, full, fill) = Default::default();
-        let record = MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software };
+        let record = MemberRecord {
+            cert,
+            generation,
+            start_count: life,
+            addresses,
+            capacity,
+            left,
+            leaving,
+            full,
+            fill,
+            software,
+        };
         table.add_record(record.sign(&key));
     }
     table
@@ -35,18 +46,18 @@ static TABLE: LazyLock<MemberTable> = LazyLock::new(|| {
 
 /// An inventory in a cluster of six nodes, which are numbered in the order of their ids.
 pub(super) struct Club {
-    pub inventory: Inventory,
-    pub view: View,
-    pub ids: Vec<NodeId>,
+    pub(crate) inventory: Inventory,
+    pub(crate) view: View,
+    pub(crate) ids: Vec<NodeId>,
 }
 
 impl Club {
     pub(super) fn open(folder: &Path) -> Self {
-        let ids = Vec::from_iter(TABLE.electors());
+        let ids = Vec::from_iter(TABLE.members_ignoring_votes());
         let now = Instant::now();
         let view = View::new(ids[0], &TABLE, Arc::new(TABLE.ring()), ids.iter().map(|node| (*node, now)).collect());
         let inventory = Inventory::open(folder, 1);
-        inventory.follow(&view, &[VAULT], Vec::new());
+        inventory.update(&view, &[VAULT], Vec::new());
         inventory.load();
         Self { inventory, view, ids }
     }
@@ -56,9 +67,9 @@ impl Club {
         for node in answering.into_iter().map(|node| self.ids[node]) {
             let cursor = Cursor { run: 1, next: 0 };
             let live_sets = BTreeMap::new();
-            let answered = Answered { cursor, live_sets, compared: Instant::now() };
-            let question = self.inventory.begin(&self.view, &node);
-            question.inspect(|question| _ = self.inventory.end(&node, question, Some(answered)));
+            let answered = PollResult { cursor, live_sets, compared: Instant::now() };
+            let question = self.inventory.begin_poll(&self.view, &node);
+            question.inspect(|question| _ = self.inventory.end_poll(&node, question, Some(answered)));
         }
         self.inventory.count(&self.view, &BTreeSet::new(), false)
     }
@@ -75,30 +86,30 @@ impl Club {
 #[cfg(feature = "testing")]
 #[must_use]
 pub fn parse_inventory(folder: &Path, parts: &[(u8, &[u8])]) -> bool {
-    use potluck_proto::verdict::Overview;
+    use potluck_proto::verdict::ClusterOverview;
     use potluck_proto::wire::StatusReply;
     use prost::Message;
 
     use super::holdings::{decode, encode};
-    use super::{Enrolled, StripeId};
+    use super::{EnrolledStripe, StripeId};
 
     let club = Club::open(folder);
     let mut reports = Vec::new();
-    club.inventory.list(TAG, &[Enrolled { stripe: StripeId([5; 32]), live_set: 0, bytes: 1000 }]);
+    club.inventory.list(TAG, &[EnrolledStripe { stripe: StripeId([5; 32]), live_set: 0, bytes: 1000 }]);
     let mut take = |kind: u8, bytes: &[u8]| match usize::from(kind % 8) {
         6 => club.inventory.decode_rows(bytes, &Vec::from_iter((0..6).map(Some))).is_ok(),
         7 => StatusReply::decode(bytes).map(|report| reports.push(report)).is_ok(),
         node => decode(&[TAG], bytes).is_ok_and(|all| {
             assert_eq!(decode(&[TAG], &encode(&[TAG], &all)).as_ref(), Ok(&all));
             let replaced = Vec::from_iter((kind >= 8).then_some((0, u64::MAX)));
-            club.inventory.hear((&club.ids[node], &club.ids[0]), all, (&[TAG], &replaced)).is_some()
+            club.inventory.apply_holdings((&club.ids[node], &club.ids[0]), all, (&[TAG], &replaced)).is_some()
         }),
     };
     let accepted = parts.iter().filter(|(kind, bytes)| take(*kind, bytes)).count();
     let count = club.count(0..6);
     let margin = super::report::margin(&count);
     let own = StatusReply { count: Some(count), margin: Some(margin), ..Default::default() };
-    _ = Overview::of(&TABLE, club.ids.iter().copied().zip([&own].into_iter().chain(&reports)), None);
+    _ = ClusterOverview::of(&TABLE, club.ids.iter().copied().zip([&own].into_iter().chain(&reports)), None);
     assert!(club.inventory.save().is_ok());
     accepted == parts.len()
 }

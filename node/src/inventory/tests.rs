@@ -4,25 +4,25 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
 use super::book::pages;
-use super::holdings::Shards;
+use super::holdings::HeldShards;
 use super::testing::{Club, TAG, VAULT};
 use super::*;
 
 impl Club {
     fn listed(&self) -> Vec<(u8, u64)> {
         let lines =
-            pages(0..self.inventory.lines()).flat_map(|page| self.inventory.read(page, &|it| it == TAG).unwrap());
+            pages(0..self.inventory.file_len()).flat_map(|page| self.inventory.read(page, &|it| it == TAG).unwrap());
         BTreeSet::from_iter(lines.map(|(_, it)| (it.stripe.0[0], it.live_set))).into_iter().collect()
     }
 
     fn live_set(&self, number: u64, alive: &[u8]) {
         let live_set = LiveSet::new(number, &Vec::from_iter(alive.iter().map(|byte| StripeId([*byte; 32]))));
-        self.inventory.follow(&self.view, &[VAULT], vec![(TAG, Some(Arc::new(live_set)))]);
+        self.inventory.update(&self.view, &[VAULT], vec![(TAG, Some(Arc::new(live_set)))]);
         self.inventory.take_unrevised().into_iter().for_each(|vault| self.inventory.revise(vault).unwrap());
     }
 
     fn hear(&self, node: usize, all: Vec<Holding>, replaced: &[(Prefix, Prefix)]) -> Option<bool> {
-        self.inventory.hear((&self.ids[node], &self.ids[0]), all, (&[TAG], replaced))
+        self.inventory.apply_holdings((&self.ids[node], &self.ids[0]), all, (&[TAG], replaced))
     }
 
     fn holds(&self, node: usize, stripe: u8, indices: &[u8]) -> Option<bool> {
@@ -30,7 +30,7 @@ impl Club {
     }
 
     fn holders(&self, stripe: u8) -> Vec<(usize, usize)> {
-        let shards = self.inventory.known(TAG, &StripeId([stripe; 32])).map(|known| known.shards).unwrap_or_default();
+        let shards = self.inventory.entry(TAG, &StripeId([stripe; 32])).map(|known| known.shards).unwrap_or_default();
         shards.iter().map(|(node, index)| (self.ids.binary_search(node).unwrap(), *index)).collect()
     }
 
@@ -40,13 +40,13 @@ impl Club {
     }
 }
 
-fn enrolled(byte: u8, live_set: u64) -> Enrolled {
-    Enrolled { stripe: StripeId([byte; 32]), live_set, bytes: 0x0102 }
+fn enrolled(byte: u8, live_set: u64) -> EnrolledStripe {
+    EnrolledStripe { stripe: StripeId([byte; 32]), live_set, bytes: 0x0102 }
 }
 
 /// Shards of a stripe of 2+2.
 fn holding(prefix: Prefix, indices: &[u8]) -> Holding {
-    let shards = Shards { scheme: Scheme::new(2, 2).unwrap(), indices: indices.into(), bytes: 1000, live_set: 0 };
+    let shards = HeldShards { scheme: Scheme::new(2, 2).unwrap(), indices: indices.into(), bytes: 1000, live_set: 0 };
     Holding { vault: TAG, prefix, shards: (!indices.is_empty()).then_some(shards) }
 }
 
@@ -117,11 +117,11 @@ fn a_comparison_replaces_only_its_ranges_and_then_the_sums_agree() {
     let bounds = Vec::from_iter(bounds(&club.inventory.ranges(&club.ids[1], &[TAG], 0)));
     assert_eq!((bounds.len(), bounds[6].1), (7, u64::MAX));
     assert_eq!(club.hear(1, vec![holding(all[1], &[3])], &bounds[..1]), Some(true));
-    let kept = all.iter().filter(|it| **it > bounds[0].1).map(|prefix| summand(TAG, *prefix, scheme, 1));
+    let kept = all.iter().filter(|it| **it > bounds[0].1).map(|prefix| shard_checksum(TAG, *prefix, scheme, 1));
     let sums = club.inventory.ranges(&club.ids[1], &[TAG], 0).sums;
     assert_eq!(
         sums.into_iter().fold(0, u64::wrapping_add),
-        kept.fold(summand(TAG, all[1], scheme, 3), u64::wrapping_add)
+        kept.fold(shard_checksum(TAG, all[1], scheme, 3), u64::wrapping_add)
     );
 }
 

@@ -5,43 +5,45 @@ use std::sync::Arc;
 use potluck_proto::id::StripeId;
 use potluck_proto::live_set::LiveSet;
 
-use super::holdings::Shards;
-use super::stripes::{Need, Prefix, Shard, Stripe, Stripes, lowest, prefix};
+use super::holdings::HeldShards;
+use super::stripes::{ListState, Prefix, Shard, StripeRow, StripeTable, lowest, prefix};
 
-pub(super) struct Vault {
-    pub stripes: Stripes,
+pub(super) struct VaultInventory {
+    pub(crate) stripes: StripeTable,
     /// The checksums of the listed stripes, by the first byte of their id: see `Enroll.sums` in the wire schema.
-    pub sums: Vec<u64>,
+    pub(crate) sums: Vec<u64>,
     /// The live set that this node follows.
-    pub live_set: Option<Arc<LiveSet>>,
+    pub(crate) live_set: Option<Arc<LiveSet>>,
     /// The number of the last live set that was applied to all stripes.
-    pub swept: u64,
+    pub(crate) applied_live_set: u64,
 }
 
-impl Default for Vault {
+impl Default for VaultInventory {
     fn default() -> Self {
-        Self { stripes: Stripes::default(), sums: vec![0; 256], live_set: None, swept: 0 }
+        Self { stripes: StripeTable::default(), sums: vec![0; 256], live_set: None, applied_live_set: 0 }
     }
 }
 
-impl Vault {
+impl VaultInventory {
     /// Returns whether the live set omits a stripe that was last needed at the live set with this `number`.
     pub(super) fn drops(&self, prefix: Prefix, number: u32) -> bool {
-        self.live_set.as_ref().is_some_and(|live_set| live_set.condemns(&lowest(prefix), number.into(), number.into()))
+        self.live_set
+            .as_ref()
+            .is_some_and(|live_set| live_set.is_unreferenced(&lowest(prefix), number.into(), number.into()))
     }
 
     /// Lists a stripe. Returns its previous row, or `None` if nothing has changed.
-    pub(super) fn list(&mut self, id: &StripeId, live_set: u32, bytes: u32) -> Option<Stripe> {
+    pub(super) fn list(&mut self, id: &StripeId, live_set: u32, bytes: u32) -> Option<StripeRow> {
         let before = self.stripes.get(prefix(id)).unwrap_or_default();
-        let is_listed = before.class.need == Need::Listed;
+        let is_listed = before.class.need == ListState::Listed;
         if (is_listed && live_set <= before.live_set) || self.drops(prefix(id), live_set) {
             return None;
         }
         if !is_listed {
             self.toggle(id);
         }
-        let mut stripe = Stripe { live_set, bytes: before.bytes.max(bytes), ..before.clone() };
-        stripe.class.need = Need::Listed;
+        let mut stripe = StripeRow { live_set, bytes: before.bytes.max(bytes), ..before.clone() };
+        stripe.class.need = ListState::Listed;
         self.stripes.set(prefix(id), stripe);
         Some(before)
     }
@@ -52,11 +54,16 @@ impl Vault {
     }
 
     /// Applies what `node` reports to hold of a stripe. Returns whether a needed stripe has lost a shard.
-    pub(super) fn hear(&mut self, prefix: Prefix, (node, me): (u16, u16), shards: Option<&Shards>) -> bool {
+    pub(super) fn apply_holding(
+        &mut self,
+        prefix: Prefix,
+        (node, me): (u16, u16),
+        shards: Option<&HeldShards>,
+    ) -> bool {
         let before = self.stripes.get(prefix).unwrap_or_default();
         let mut stripe = before.clone();
         stripe.class.shards.retain(|shard| shard.node != node);
-        if let Some(Shards { scheme, indices, bytes, live_set }) = shards {
+        if let Some(HeldShards { scheme, indices, bytes, live_set }) = shards {
             // If this node holds a shard, it has read the header itself, and ignores what others claim about it.
             if !stripe.class.holders().any(|holder| holder == me) {
                 stripe.class.scheme = Some(*scheme);
@@ -65,7 +72,7 @@ impl Vault {
             stripe.class.shards.extend(indices.iter().map(|index| Shard { node, index: *index }));
             stripe.class.shards.sort_unstable();
             // A holder cannot keep a listed stripe from being pruned.
-            if stripe.class.need != Need::Listed {
+            if stripe.class.need != ListState::Listed {
                 stripe.live_set = stripe.live_set.max(*live_set);
             }
         }
@@ -74,13 +81,14 @@ impl Vault {
         if stripe != before {
             self.put(prefix, stripe);
         }
-        has_lost && before.class.need != Need::Dropped
+        has_lost && before.class.need != ListState::Dropped
     }
 
     /// Stores a stripe's row. For a stripe that is not listed, the live set decides whether it is dropped.
-    pub(super) fn put(&mut self, prefix: Prefix, mut stripe: Stripe) {
-        if stripe.class.need != Need::Listed {
-            stripe.class.need = if self.drops(prefix, stripe.live_set) { Need::Dropped } else { Need::Unlisted };
+    pub(super) fn put(&mut self, prefix: Prefix, mut stripe: StripeRow) {
+        if stripe.class.need != ListState::Listed {
+            stripe.class.need =
+                if self.drops(prefix, stripe.live_set) { ListState::Dropped } else { ListState::Unlisted };
         }
         self.stripes.set(prefix, stripe);
     }
@@ -100,11 +108,11 @@ impl Vault {
             let is_dropped = self.drops(prefix, stripe.live_set);
             let held = stripe.class.shards.len();
             stripe.class.shards.retain(|shard| keep(shard.node));
-            if stripe.class.shards.len() == held && is_dropped == (stripe.class.need == Need::Dropped) {
+            if stripe.class.shards.len() == held && is_dropped == (stripe.class.need == ListState::Dropped) {
                 continue;
             }
             stripe.class.has_lost |= stripe.class.shards.len() < held;
-            if is_dropped && std::mem::replace(&mut stripe.class.need, Need::Dropped) == Need::Listed {
+            if is_dropped && std::mem::replace(&mut stripe.class.need, ListState::Dropped) == ListState::Listed {
                 dropped.push(prefix);
             }
             self.put(prefix, stripe);

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::id::NodeId;
-use potluck_proto::member::Standing;
-use potluck_proto::vote::{Vote, WITNESSES, witnesses};
+use potluck_proto::member::MemberStatus;
+use potluck_proto::vote::{LossVote, WITNESSES, witnesses};
 use tokio::sync::watch;
 
 use super::Membership;
 use crate::context::NodeContext;
 use crate::membership::View;
-use crate::policy::scores::{Absence, Scores};
+use crate::policy::scores::{Absence, PeerScores};
 
 /// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -54,15 +54,15 @@ struct Observation {
 
 impl Observation {
     fn of(view: &View, now_ms: u64) -> Self {
-        let away = view.table.electors().filter(|node| !view.is_up(node));
+        let away = view.table.members_ignoring_votes().filter(|node| !view.is_up(node));
         let away = away.filter_map(|node| Some((node, view.table.record(&node)?.generation)));
         let all = view.table.records().map(|record| record.node());
-        let lost = all.filter(|node| view.table.standing(node) == Some(Standing::Lost));
+        let lost = all.filter(|node| view.table.status(node) == Some(MemberStatus::Lost));
         Self {
             away: away.collect(),
             lost: lost.collect(),
             ring: view.ring.len(),
-            has_majority: view.majority(),
+            has_majority: view.has_majority(),
             now_ms,
         }
     }
@@ -157,16 +157,17 @@ impl Absences {
 fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     let view = membership.view();
     let table = &view.table;
-    let is_newcomer = table.record(&view.me).is_some_and(|record| record.life <= 1);
+    let is_newcomer = table.record(&view.me).is_some_and(|record| record.start_count <= 1);
     if !is_newcomer || view.ring.len() > WITNESSES + 1 {
         return;
     }
-    for record in table.electors().filter(|node| *node != view.me).filter_map(|node| table.record(&node)) {
+    for record in table.members_ignoring_votes().filter(|node| *node != view.me).filter_map(|node| table.record(&node))
+    {
         let node = record.node();
         let earlier = witnesses(&node, table.members().map(|record| record.node()).filter(|by| *by != view.me));
         if 2 * earlier.iter().filter(|by| table.has_vote(node, **by)).count() > earlier.len() {
             let key = &ctx.identity.key;
-            membership.vote(Vote::cast(table.cluster(), node, record.generation, key, ctx.now_ms()));
+            membership.add_vote(LossVote::cast(table.cluster(), node, record.generation, key, ctx.now_ms()));
         }
     }
 }
@@ -175,7 +176,7 @@ fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
 pub(crate) async fn run(
     ctx: Arc<NodeContext>,
     membership: Arc<Membership>,
-    scores: Arc<Scores>,
+    scores: Arc<PeerScores>,
     mut stop: watch::Receiver<bool>,
 ) {
     repeat_earlier_votes(&ctx, &membership);
@@ -198,8 +199,8 @@ pub(crate) async fn run(
             if is_witness && !view.table.has_vote(node, view.me) {
                 tracing::warn!(node = %node.short(), "a node has been away too long: voting that it is lost");
                 let cluster = view.table.cluster();
-                let vote = Vote::cast(cluster, node, record.generation, &ctx.identity.key, ctx.now_ms());
-                membership.vote(vote);
+                let vote = LossVote::cast(cluster, node, record.generation, &ctx.identity.key, ctx.now_ms());
+                membership.add_vote(vote);
             }
         }
         scores.set_absences(&absences.away);

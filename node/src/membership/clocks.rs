@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use potluck_proto::clocks::{ADVICE, ahead_of, judge, wrong};
+use potluck_proto::clocks::{WRONG_CLOCK_ADVICE, ahead_of, describe_skew, median_skew};
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 
-use super::Moment;
+use super::LocalTime;
 
 /// The maximum number of peers whose latest report is kept.
 const MAX_REPORTS: usize = 16;
@@ -33,23 +33,23 @@ struct ClockReport {
     from: NodeId,
     /// How far this node's clock was ahead of the peer's.
     ahead_ms: i64,
-    at: Moment,
+    at: LocalTime,
 }
 
 #[derive(Default)]
 struct ClockReports {
     heard: VecDeque<ClockReport>,
     /// The time of the last warning, while the clock stays wrong.
-    warned_at: Option<Moment>,
+    warned_at: Option<LocalTime>,
 }
 
 /// The times that peers have recently reported.
 #[derive(Default)]
-pub struct Clocks(Mutex<ClockReports>);
+pub(crate) struct PeerClocks(Mutex<ClockReports>);
 
-impl Clocks {
+impl PeerClocks {
     /// Records a peer's time, which arrived at `now` after `round_trip`. A time of 0 means "not sent" and is ignored.
-    pub fn heard(&self, from: NodeId, time_ms: u64, round_trip: Duration, now: Moment) {
+    pub(crate) fn record(&self, from: NodeId, time_ms: u64, round_trip: Duration, now: LocalTime) {
         if time_ms == 0 {
             return;
         }
@@ -58,11 +58,11 @@ impl Clocks {
         state.heard.push_back(ClockReport { from, ahead_ms: ahead_of(now.wall_ms, time_ms, round_trip), at: now });
         let surplus = state.heard.len().saturating_sub(MAX_REPORTS);
         state.heard.drain(..surplus);
-        match wrong(state.ahead_ms(now)) {
+        match describe_skew(state.ahead_ms(now)) {
             Some(off)
                 if state.warned_at.is_none_or(|warned_at| now.running - warned_at.running >= WARNING_INTERVAL) =>
             {
-                tracing::warn!("this machine's clock is {off} of the other nodes' clocks: {ADVICE}");
+                tracing::warn!("this machine's clock is {off} of the other nodes' clocks: {WRONG_CLOCK_ADVICE}");
                 state.warned_at = Some(now);
             }
             Some(_) => {}
@@ -73,12 +73,12 @@ impl Clocks {
 
     /// Returns how many milliseconds this node's clock is ahead (negative if behind), or `None` with too few reports.
     #[must_use]
-    pub fn ahead_ms(&self, now: Moment) -> Option<i64> {
+    pub(crate) fn ahead_ms(&self, now: LocalTime) -> Option<i64> {
         self.0.lock().ahead_ms(now)
     }
 
     /// Returns the wall clock time if at least one peer confirms it and at most half of the peers contradict it.
-    pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
+    pub(crate) fn confirmed_ms(&self, now: LocalTime) -> Option<u64> {
         let state = self.0.lock();
         let heard = || state.heard.iter().filter(|heard| heard.is_valid(now));
         let near = heard().filter(|heard| u128::from(heard.ahead_ms.unsigned_abs()) < TOLERANCE.as_millis()).count();
@@ -87,13 +87,13 @@ impl Clocks {
 }
 
 impl ClockReports {
-    fn ahead_ms(&self, now: Moment) -> Option<i64> {
-        judge(self.heard.iter().filter(|heard| heard.is_valid(now)).map(|heard| heard.ahead_ms).collect())
+    fn ahead_ms(&self, now: LocalTime) -> Option<i64> {
+        median_skew(self.heard.iter().filter(|heard| heard.is_valid(now)).map(|heard| heard.ahead_ms).collect())
     }
 }
 
 impl ClockReport {
-    fn is_valid(&self, now: Moment) -> bool {
+    fn is_valid(&self, now: LocalTime) -> bool {
         let running = now.running.duration_since(self.at.running);
         let by_wall = i128::from(now.wall_ms) - i128::from(self.at.wall_ms);
         running < REPORT_LIFETIME
@@ -110,19 +110,19 @@ mod tests {
     #[test]
     fn a_clock_is_wrong_until_it_is_set_right() {
         const DAY: u64 = 86_400_000;
-        let clocks = Clocks::default();
+        let clocks = PeerClocks::default();
         let began = Instant::now();
         // `seconds` after the start, on a clock that is `ahead` milliseconds fast.
-        let at = |seconds: u64, ahead: u64| Moment {
+        let at = |seconds: u64, ahead: u64| LocalTime {
             running: began + Duration::from_secs(seconds),
             wall_ms: 100 * DAY + seconds * 1000 + ahead,
         };
         let hear = |node: u8, seconds: u64, ahead: u64| {
-            clocks.heard(NodeId([node; 32]), 100 * DAY + seconds * 1000, Duration::ZERO, at(seconds, ahead));
+            clocks.record(NodeId([node; 32]), 100 * DAY + seconds * 1000, Duration::ZERO, at(seconds, ahead));
         };
         hear(1, 0, 3 * DAY);
         hear(1, 1, 3 * DAY);
-        clocks.heard(NodeId([2; 32]), 0, Duration::ZERO, at(1, 3 * DAY));
+        clocks.record(NodeId([2; 32]), 0, Duration::ZERO, at(1, 3 * DAY));
         assert_eq!(clocks.ahead_ms(at(1, 3 * DAY)), None, "one alone may be wrong, and an old version says nothing");
         hear(2, 2, 3 * DAY);
         assert_eq!(clocks.ahead_ms(at(2, 3 * DAY)), Some(3 * DAY as i64));

@@ -23,17 +23,17 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
 
 /// A dismissal also shuts out everyone whom the delegate admitted and this node does not know, so it needs a majority.
 fn is_due(view: &View) -> bool {
-    view.table.delegations().departed_delegates().next().is_some() && view.majority()
+    view.table.delegations().departed_delegates().next().is_some() && view.has_majority()
 }
 
 async fn dismiss_departed(membership: &Membership, key: &SecretKey) {
     let mut views = membership.watch();
     while views.wait_for(|view| is_due(view)).await.is_ok() {
-        membership.informed().await;
+        membership.caught_up().await;
         let view = membership.view();
-        for node in view.table.delegations().departed_delegates().filter(|_| view.majority()) {
+        for node in view.table.delegations().departed_delegates().filter(|_| view.has_majority()) {
             // The exchange saves the table, and spreads it.
-            membership.merge(&view.table.delegations().dismissal(key, node));
+            membership.merge(&view.table.delegations().sign_dismissal(key, node));
             tracing::info!(node = %node.short(), "a delegate that is no member any more has lost the right to invite");
         }
         // At most one attempt for each view, whatever it has achieved.

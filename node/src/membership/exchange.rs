@@ -14,9 +14,9 @@ use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
 use potluck_net::{CallError, Endpoint};
 use potluck_proto::id::NodeId;
-use potluck_proto::member::{Standing, TableSync};
+use potluck_proto::member::{MemberStatus, TableSync};
 use potluck_proto::peer::Peer;
-use potluck_proto::verdict::CUT_OFF;
+use potluck_proto::verdict::CUT_OFF_ADVICE;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use rand::RngExt as _;
@@ -63,12 +63,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The arguments of an exchange task.
-pub type Parts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
+pub(crate) type ExchangeParts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
 
 /// Answers an exchange or a probe. A stopping node refuses with `Code::Stopping`, so that probes find it down.
 ///
 /// `caller` is `None` for a device. `from` is the caller's address, or `None` if the call was relayed.
-pub fn answer(
+pub(crate) fn answer(
     membership: &Membership,
     swim: &SwimHandle,
     (caller, from): (Option<NodeId>, Option<IpAddr>),
@@ -81,7 +81,7 @@ pub fn answer(
         membership.merge(table);
     }
     if let Some(caller) = caller {
-        swim.hear(caller);
+        swim.report_contact(caller);
     }
     let view = membership.view();
     let digest = Bytes::copy_from_slice(view.digest.as_bytes());
@@ -91,7 +91,7 @@ pub fn answer(
     let differs = call.digest != digest;
     let reply = wire::MembersReply {
         table: None,
-        marks: if differs && !call.pulls { view.marks().to_vec() } else { Vec::new() },
+        entry_hashes: if differs && !call.pulls { view.entry_hashes().to_vec() } else { Vec::new() },
         digest,
         up: view.up_on_wire(),
         seen_from: from.map(|from| from.to_string()).unwrap_or_default(),
@@ -107,7 +107,7 @@ pub(super) fn probe() -> request::Kind {
 }
 
 /// Exchanges tables with `node`, and learns which nodes it sees as up. `news` holds the entries that it probably lacks.
-pub async fn with(
+pub(crate) async fn with_node(
     membership: &Membership,
     swim: &SwimHandle,
     endpoint: &Endpoint,
@@ -120,7 +120,7 @@ pub async fn with(
     let mut turn = None;
     loop {
         let view = membership.view();
-        let call = request::Kind::Members(sync.call(view.digest, view.marks().to_vec()));
+        let call = request::Kind::Members(sync.call(view.digest, view.entry_hashes().to_vec()));
         let began = Instant::now();
         let (answer, _) = endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await?;
         let reply::Kind::Members(answer) = answer else {
@@ -133,11 +133,11 @@ pub async fn with(
             }
         }
         if let Ok(seen) = answer.seen_from.parse() {
-            membership.outside.heard(node, seen);
+            membership.public_addresses.record(node, seen);
         }
-        membership.clocks.heard(node, answer.time_ms, began.elapsed(), membership.now());
-        swim.hear(node);
-        swim.hear_up(answer.up.iter().filter_map(|id| NodeId::from_slice(id)).collect());
+        membership.clocks.record(node, answer.time_ms, began.elapsed(), membership.now());
+        swim.report_contact(node);
+        swim.report_up(answer.up.iter().filter_map(|id| NodeId::from_slice(id)).collect());
         let view = membership.view();
         if sync.is_over(&view.table, view.digest, &answer)? {
             return Ok(());
@@ -149,18 +149,18 @@ pub async fn with(
 }
 
 /// Exchanges tables with whichever member answers first at these addresses, and returns its id.
-pub(crate) async fn at(
+pub(crate) async fn at_addresses(
     membership: &Membership,
     swim: &SwimHandle,
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
 ) -> Result<NodeId, CallError> {
     let met = |address| async move {
-        let node = NodeId::from(endpoint.meet(address).await?);
+        let node = NodeId::from(endpoint.connect_to_address(address).await?);
         if node == membership.me {
             return Err(CallError::Unreachable { peer: node.into(), reason: "that is this node itself".into() });
         }
-        with(membership, swim, endpoint, node, None).await.map(|()| node)
+        with_node(membership, swim, endpoint, node, None).await.map(|()| node)
     };
     if addresses.is_empty() {
         return Err(CallError::BadRequest("no address is given".into()));
@@ -179,14 +179,14 @@ impl IsolationWarning {
         let since = self.since.filter(|_| is_alone).unwrap_or_else(Instant::now);
         self.since = is_alone.then_some(since);
         if since.elapsed() >= WARNING_INTERVAL {
-            tracing::warn!("none of the other nodes answers. {CUT_OFF}");
+            tracing::warn!("none of the other nodes answers. {CUT_OFF_ADVICE}");
             self.since = None;
         }
     }
 }
 
 /// Exchanges tables with random peers until `stop` is set.
-pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run((membership, swim, endpoint, mut rng): ExchangeParts, mut stop: watch::Receiver<bool>) {
     let mut changes = membership.watch();
     let mut last_sent = membership.view();
     let mut next = Instant::now();
@@ -201,7 +201,7 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = membership.uninformed() => {}
+            () = membership.catch_up_wanted() => {}
             () = tokio::time::sleep_until(wake) => {}
             _ = changes.changed(), if !changed => continue,
         }
@@ -209,7 +209,7 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
         let began = membership.now();
         let up: Vec<NodeId> = view.others_up().collect();
         isolation_warning.update(up.is_empty() && possible_peers(&view).next().is_some());
-        catching_up_since = if membership.is_informed() { None } else { catching_up_since.or(Some(Instant::now())) };
+        catching_up_since = if membership.is_caught_up() { None } else { catching_up_since.or(Some(Instant::now())) };
         // After a suspension, the list of nodes that are up is stale.
         let is_isolated = up.is_empty() || catching_up_since.is_some();
         let partners: Vec<NodeId> = if is_isolated {
@@ -219,7 +219,8 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
             let count = if changed { FAN_OUT } else { 1 };
             up.sample(&mut rng, count).copied().collect()
         };
-        let news = changed.then(|| view.table.exchange().news_to(last_sent.digest.as_bytes(), last_sent.marks()));
+        let news = changed
+            .then(|| view.table.exchange().entries_missing_from(last_sent.digest.as_bytes(), last_sent.entry_hashes()));
         last_sent = view.clone();
         let exchanges = partners.into_iter().map(|node| {
             let membership = &membership;
@@ -227,7 +228,7 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
             let endpoint = &endpoint;
             let news = news.clone();
             async move {
-                let exchanged = with(membership, swim, endpoint, node, news).await;
+                let exchanged = with_node(membership, swim, endpoint, node, news).await;
                 exchanged.inspect_err(|error| tracing::debug!(with = %node.short(), %error, "no exchange of members"))
             }
         });
@@ -238,11 +239,11 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
             while let Some(exchanged) = exchanges.next().await {
                 successes += usize::from(exchanged.is_ok());
                 if successes == CATCH_UP_PEERS {
-                    membership.set_informed(began);
+                    membership.set_caught_up(began);
                 }
             }
             if successes >= enough || catching_up_since.is_none_or(|since| since.elapsed() >= CATCH_UP_TIMEOUT) {
-                membership.set_informed(began);
+                membership.set_caught_up(began);
             }
         };
         tokio::select! {
@@ -260,7 +261,8 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
 
 /// Returns the peers that may answer some day. A lost node may only be on the other side of a partition.
 fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
-    let may_be_there = |node: &NodeId| matches!(view.table.standing(node), Some(Standing::Member | Standing::Lost));
+    let may_be_there =
+        |node: &NodeId| matches!(view.table.status(node), Some(MemberStatus::Member | MemberStatus::Lost));
     view.table.records().map(|record| record.node()).filter(|node| *node != view.me).filter(may_be_there)
 }
 
@@ -268,14 +270,14 @@ fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
 ///
 /// A returning node normally finds its peers by itself. It does not after a partition in which each side still has
 /// peers, or after it has lost its table.
-pub async fn search((membership, swim, endpoint, mut rng): Parts, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn search((membership, swim, endpoint, mut rng): ExchangeParts, mut stop: watch::Receiver<bool>) {
     loop {
         let pause = SEARCH_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
         let update = async {
             tokio::time::sleep(pause).await;
             let view = membership.view();
             let Some(node) = possible_peers(&view).filter(|node| !view.is_up(node)).choose(&mut rng) else { return };
-            if with(&membership, &swim, &endpoint, node, None).await.is_ok() {
+            if with_node(&membership, &swim, &endpoint, node, None).await.is_ok() {
                 tracing::info!(node = %node.short(), "found again");
             }
         };
@@ -296,12 +298,12 @@ pub(crate) async fn greet(
     endpoint: Endpoint,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut unrecorded = membership.unrecorded.subscribe();
+    let mut unrecorded = membership.unknown_sender.subscribe();
     let greetings = async {
         while unrecorded.changed().await.is_ok() {
             let last = *unrecorded.borrow_and_update();
             let Some(node) = last.filter(|node| membership.view().table.record(node).is_none()) else { continue };
-            if let Err(error) = with(&membership, &swim, &endpoint, node, None).await {
+            if let Err(error) = with_node(&membership, &swim, &endpoint, node, None).await {
                 tracing::debug!(with = %node.short(), %error, "no exchange with an unknown member");
             }
             tokio::time::sleep(ISOLATED_INTERVAL).await;

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use potluck_net::{Caller, Gate, Role};
+use potluck_net::{Caller, Gate, PeerRole};
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::key::PublicKey;
-use potluck_proto::member::Standing;
+use potluck_proto::member::MemberStatus;
 use potluck_proto::wire;
 use potluck_proto::wire::Code;
 
@@ -20,23 +20,23 @@ use crate::identity::Identity;
 use crate::membership::Membership;
 
 /// The gate of a member node.
-pub struct MemberGate {
+pub(crate) struct MemberGate {
     /// This node's certificate, shown to every peer.
-    pub cert: MemberCert,
+    pub(crate) cert: MemberCert,
     /// The source of evictions and revocations.
-    pub membership: Arc<Membership>,
+    pub(crate) membership: Arc<Membership>,
     /// Used to check certificate expiry.
-    pub clock: WallClock,
+    pub(crate) clock: WallClock,
 }
 
 impl MemberGate {
     /// Creates this node's gate.
     #[must_use]
-    pub fn new(identity: &Identity, membership: &Arc<Membership>, clock: &WallClock) -> Self {
+    pub(crate) fn new(identity: &Identity, membership: &Arc<Membership>, clock: &WallClock) -> Self {
         Self { cert: identity.cert.clone(), membership: membership.clone(), clock: clock.clone() }
     }
 
-    fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault: &[u8]) -> Result<Role, wire::Error> {
+    fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault: &[u8]) -> Result<PeerRole, wire::Error> {
         let vault = VaultCert::decode(vault)?;
         if vault.cluster() != self.cert.cluster() {
             return Err(foreign_cluster_error(vault.cluster()));
@@ -48,28 +48,28 @@ impl MemberGate {
             ));
         }
         let table = self.membership.view().table.clone();
-        if table.delegations().upholds(vault.delegation()) {
+        if table.delegations().is_valid(vault.delegation()) {
             self.check_certificate(&cert)?;
-            self.membership.learn_vault(vault);
+            self.membership.add_vault(vault);
         } else if table.vault(&vault.vault()).is_none() {
-            return Err(shut_out(vault.vault()));
+            return Err(void_vault_error(vault.vault()));
         }
         self.check_device(&cert)?;
-        Ok(Role::Device(cert))
+        Ok(PeerRole::Device(cert))
     }
 
     fn check_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
         if self.membership.view().table.delegations().void_vault(&cert.vault()).is_some() {
-            return Err(shut_out(cert.vault()));
+            return Err(void_vault_error(cert.vault()));
         }
         self.check_certificate(cert)
     }
 
     fn check_certificate(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
-        if self.membership.view().table.vault_states().revoked(cert) {
+        if self.membership.view().table.vault_states().is_revoked(cert) {
             return Err(wire::Error::new(Code::Revoked, "this device's certificate was revoked by its vault"));
         }
-        if cert.expired((self.clock)()) {
+        if cert.is_expired((self.clock)()) {
             return Err(wire::Error::new(Code::Revoked, "this device's certificate has run out"));
         }
         Ok(())
@@ -77,7 +77,7 @@ impl MemberGate {
 }
 
 /// Returns the error for a vault whose certificate is void, because its inviter was dismissed.
-pub(crate) fn shut_out(vault: VaultId) -> wire::Error {
+pub(crate) fn void_vault_error(vault: VaultId) -> wire::Error {
     let message = format!(
         "this vault's inviter has lost the right to invite: the founder lets it in again with 'potluck node quota {} SIZE'",
         vault.short()
@@ -99,7 +99,7 @@ impl Gate for MemberGate {
         hello_of(&self.cert)
     }
 
-    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
+    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
         if !hello.member_cert.is_empty() {
             return StrangerGate { cluster: self.cert.cluster() }.admit(key, hello);
         }
@@ -108,28 +108,30 @@ impl Gate for MemberGate {
         }
         match ClusterId::from_slice(&hello.cluster) {
             Some(cluster) if cluster != self.cert.cluster() => Err(foreign_cluster_error(cluster)),
-            _ => Ok(Role::Stranger),
+            _ => Ok(PeerRole::Stranger),
         }
     }
 
     fn still_admitted(&self, caller: &Caller) -> Result<(), wire::Error> {
         match &caller.role {
-            Role::Node(cert) if self.membership.view().table.standing(&cert.node()) == Some(Standing::Evicted) => {
+            PeerRole::Node(cert)
+                if self.membership.view().table.status(&cert.node()) == Some(MemberStatus::Evicted) =>
+            {
                 Err(wire::Error::new(Code::Revoked, "this node was evicted from the cluster"))
             }
-            Role::Node(cert) if self.membership.view().table.delegations().voids(cert) => {
+            PeerRole::Node(cert) if self.membership.view().table.delegations().is_void(cert) => {
                 Err(wire::Error::new(Code::Revoked, "this node's inviter has lost the right to invite: join again"))
             }
-            Role::Device(cert) => self.check_device(cert),
+            PeerRole::Device(cert) => self.check_device(cert),
             _ => Ok(()),
         }
     }
 }
 
 /// The gate of a node that has not joined yet. It shows no certificate and accepts only members of one cluster.
-pub struct StrangerGate {
+pub(crate) struct StrangerGate {
     /// The cluster to accept.
-    pub cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
 }
 
 impl Gate for StrangerGate {
@@ -137,7 +139,7 @@ impl Gate for StrangerGate {
         wire::Hello { cluster: Bytes::copy_from_slice(self.cluster.as_bytes()), ..Default::default() }
     }
 
-    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
+    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
         let cert = MemberCert::decode(&hello.member_cert)?;
         if cert.cluster() != self.cluster {
             return Err(foreign_cluster_error(cert.cluster()));
@@ -145,7 +147,7 @@ impl Gate for StrangerGate {
         if NodeId::from(key) != cert.node() {
             return Err(wire::Error::new(Code::Forbidden, "the member certificate is another node's"));
         }
-        Ok(Role::Node(cert))
+        Ok(PeerRole::Node(cert))
     }
 }
 
@@ -160,7 +162,7 @@ impl Gate for OperatorGate {
         hello_of(&self.cert)
     }
 
-    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
+    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
         let role = StrangerGate { cluster: self.cert.cluster() }.admit(key, hello)?;
         if NodeId::from(key) != self.cert.node() {
             return Err(wire::Error::new(Code::Forbidden, "that is another node"));
@@ -173,7 +175,7 @@ impl Gate for OperatorGate {
 mod tests {
     use potluck_proto::cert::{Revocation, Rights};
     use potluck_proto::key::SecretKey;
-    use potluck_proto::member::{MemberTable, Statement, Verdict};
+    use potluck_proto::member::{MemberTable, RemovalReason, RemovalStatement};
 
     use super::*;
     use crate::store::segments::SegmentStore;
@@ -213,7 +215,7 @@ mod tests {
         result.unwrap_err().code()
     }
 
-    fn caller(key: &SecretKey, role: Role) -> Caller {
+    fn caller(key: &SecretKey, role: PeerRole) -> Caller {
         Caller { key: key.public(), role, address: ([127, 0, 0, 1], 1).into() }
     }
 
@@ -221,7 +223,7 @@ mod tests {
     fn nodes_come_in_with_their_own_certificate_of_this_cluster() {
         let gate = gate();
         let admit = |by: u8, hello: &wire::Hello| gate.admit(key(by).public(), hello);
-        assert!(matches!(admit(3, &node_hello(&key(1), &key(3))), Ok(Role::Node(_))));
+        assert!(matches!(admit(3, &node_hello(&key(1), &key(3))), Ok(PeerRole::Node(_))));
         assert_eq!(code(admit(3, &node_hello(&key(9), &key(3)))), Code::ForeignCluster);
         assert_eq!(code(admit(4, &node_hello(&key(1), &key(3)))), Code::Forbidden);
         let mut forged = node_hello(&key(1), &key(3)).member_cert.to_vec();
@@ -235,10 +237,15 @@ mod tests {
         let role = gate.admit(key(3).public(), &node_hello(&key(1), &key(3))).unwrap();
         let caller = caller(&key(3), role);
         assert!(gate.still_admitted(&caller).is_ok());
-        let lost = Statement::issue(&key(1), key(3).public().into(), Verdict::Lost { generation: 0 }, 0);
-        gate.membership.state(lost);
+        let lost = RemovalStatement::issue(&key(1), key(3).public().into(), RemovalReason::Lost { generation: 0 }, 0);
+        gate.membership.add_statement(lost);
         assert!(gate.still_admitted(&caller).is_ok(), "a lost node may come back");
-        gate.membership.state(Statement::issue(&key(1), key(3).public().into(), Verdict::Evicted, 0));
+        gate.membership.add_statement(RemovalStatement::issue(
+            &key(1),
+            key(3).public().into(),
+            RemovalReason::Evicted,
+            0,
+        ));
         assert_eq!(code(gate.still_admitted(&caller)), Code::Revoked);
     }
 
@@ -258,7 +265,7 @@ mod tests {
         assert!(gate.still_admitted(&caller).is_ok());
         let revocation = Revocation::issue(&key(5), key(6).public().into(), 0);
         let table = wire::Table { revocations: vec![revocation.as_bytes().clone()], ..Default::default() };
-        assert_eq!(gate.membership.merge(&table).news, 1);
+        assert_eq!(gate.membership.merge(&table).added, 1);
         assert_eq!(code(gate.still_admitted(&caller)), Code::Revoked);
         assert_eq!(code(admit(6, &device_hello(&key(1), 0))), Code::Revoked);
     }
@@ -268,7 +275,7 @@ mod tests {
         let gate = gate();
         let delegate = key(7);
         let table = || gate.membership.view().table.clone();
-        gate.membership.merge(&table().delegations().delegation_entry(&key(1), delegate.public().into()));
+        gate.membership.merge(&table().delegations().sign_delegation(&key(1), delegate.public().into()));
         let delegation = table().delegations().delegation(&delegate.public().into()).cloned();
         let issuer = potluck_proto::cert::Issuer { key: &delegate, delegation: delegation.as_ref() };
         let device = |vault: u8| {
@@ -277,9 +284,9 @@ mod tests {
             let hello = wire::Hello { device_cert: cert.as_bytes().clone(), vault_cert, ..Default::default() };
             gate.admit(key(6).public(), &hello)
         };
-        let node = caller(&key(3), Role::Node(MemberCert::issue(issuer, key(3).public().into(), "", 0, 0)));
+        let node = caller(&key(3), PeerRole::Node(MemberCert::issue(issuer, key(3).public().into(), "", 0, 0)));
         assert!(device(4).is_ok() && gate.still_admitted(&node).is_ok());
-        gate.membership.merge(&table().delegations().dismissal(&key(1), delegate.public().into()));
+        gate.membership.merge(&table().delegations().sign_dismissal(&key(1), delegate.public().into()));
         assert!(device(4).is_ok(), "the founder knew this vault");
         assert_eq!([code(device(5)), code(gate.still_admitted(&node))], [Code::Forbidden, Code::Revoked]);
     }
@@ -290,9 +297,9 @@ mod tests {
         let hello = |cluster: Bytes| wire::Hello { cluster, ..Default::default() };
         let of = |cluster: &SecretKey| hello(Bytes::copy_from_slice(&cluster.public().0));
         for known in [hello(Bytes::new()), of(&key(1))] {
-            assert!(matches!(gate.admit(key(8).public(), &known), Ok(Role::Stranger)));
+            assert!(matches!(gate.admit(key(8).public(), &known), Ok(PeerRole::Stranger)));
         }
         assert_eq!(code(gate.admit(key(8).public(), &of(&key(9)))), Code::ForeignCluster);
-        assert!(gate.still_admitted(&caller(&key(8), Role::Stranger)).is_ok());
+        assert!(gate.still_admitted(&caller(&key(8), PeerRole::Stranger)).is_ok());
     }
 }

@@ -8,45 +8,45 @@ use tokio::sync::mpsc;
 const QUEUE_CAPACITY: usize = 1024;
 
 /// One input of the failure detector. The methods of `SwimHandle` describe the variants.
-pub(super) enum Input {
+pub(super) enum SwimInput {
     Datagram(NodeId, Bytes),
-    Heard(NodeId),
+    Contact(NodeId),
     Up(Vec<NodeId>),
 }
 
 /// The sending end of the queue.
 #[derive(Clone)]
-pub struct SwimHandle(mpsc::Sender<Input>);
+pub struct SwimHandle(mpsc::Sender<SwimInput>);
 
 impl SwimHandle {
     /// Passes on a datagram from a node that TLS has authenticated.
     pub fn datagram(&self, from: NodeId, data: Bytes) {
-        let _ = self.0.try_send(Input::Datagram(from, data));
+        let _ = self.0.try_send(SwimInput::Datagram(from, data));
     }
 
     /// Reports that `node` has called or answered this one.
-    pub fn hear(&self, node: NodeId) {
-        let _ = self.0.try_send(Input::Heard(node));
+    pub(crate) fn report_contact(&self, node: NodeId) {
+        let _ = self.0.try_send(SwimInput::Contact(node));
     }
 
     /// Reports the nodes that a peer sees as up.
-    pub fn hear_up(&self, nodes: Vec<NodeId>) {
-        let _ = self.0.try_send(Input::Up(nodes));
+    pub(crate) fn report_up(&self, nodes: Vec<NodeId>) {
+        let _ = self.0.try_send(SwimInput::Up(nodes));
     }
 
     /// Returns whether the failure detector has stopped, because this node is shutting down.
     #[must_use]
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.0.is_closed()
     }
 }
 
 /// The receiving end of the queue.
-pub struct SwimQueue(pub(super) mpsc::Receiver<Input>, pub(super) SwimHandle);
+pub(crate) struct SwimQueue(pub(super) mpsc::Receiver<SwimInput>, pub(super) SwimHandle);
 
 /// Creates the queue.
 #[must_use]
-pub fn queue() -> (SwimHandle, SwimQueue) {
+pub(crate) fn queue() -> (SwimHandle, SwimQueue) {
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let handle = SwimHandle(sender);
     (handle.clone(), SwimQueue(receiver, handle))

@@ -12,27 +12,27 @@ use potluck_proto::wire;
 use potluck_sys::durable;
 use prost::Message;
 
-use crate::identity::TABLE;
+use crate::identity::TABLE_FILE;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
-use crate::store::segments::format::Kind;
+use crate::store::segments::format::RecordKind;
 
 /// Merges the member table file in `folder` into the table in the log.
-pub fn take_in(folder: &Path, cluster: ClusterId, store: &SegmentStore) -> Result<(), StoreError> {
-    let path = folder.join(TABLE);
+pub(crate) fn import_table_file(folder: &Path, cluster: ClusterId, store: &SegmentStore) -> Result<(), StoreError> {
+    let path = folder.join(TABLE_FILE);
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     if let Some(bytes) = durable::read(&path).map_err(named)? {
         let mut table = MemberTable::new(cluster);
-        match store.kept(Kind::Member, cluster.0) {
+        match store.read_fact(RecordKind::Member, cluster.0) {
             Ok(known) => merge(&mut table, &known),
             Err(StoreError::NotFound) => {}
-            Err(error) if error.lost() => {}
+            Err(error) if error.is_shard_lost() => {}
             Err(error) => return Err(error),
         }
         let known = table.digest();
         merge(&mut table, &bytes);
         if table.digest() != known {
-            store.keep(Kind::Member, cluster.0, &table.to_wire().encode_to_vec())?;
+            store.put_fact(RecordKind::Member, cluster.0, &table.to_wire().encode_to_vec())?;
         }
     }
     Ok(())
@@ -61,16 +61,16 @@ mod tests {
         let cluster_key = SecretKey::from_seed(&[3; 32]);
         let cluster = cluster_key.public().into();
         let store = SegmentStore::simulated(FaultyDisk::new(1, 1 << 30, Faults::default()), 1 << 30).unwrap();
-        take_in(folder.path(), cluster, &store).unwrap();
-        assert!(store.kept_keys(Kind::Member).is_empty());
+        import_table_file(folder.path(), cluster, &store).unwrap();
+        assert!(store.fact_keys(RecordKind::Member).is_empty());
         let mut table = MemberTable::new(cluster_key.public().into());
         table.add_vault(VaultCert::issue(&cluster_key, VaultId([9; 32]), 0, 0));
         let table = table.to_wire().encode_to_vec();
-        std::fs::write(at(TABLE), &table).unwrap();
+        std::fs::write(at(TABLE_FILE), &table).unwrap();
         for _ in 0..2 {
-            take_in(folder.path(), cluster, &store).unwrap();
-            assert_eq!(store.kept(Kind::Member, cluster.0).unwrap(), table);
-            assert!(at(TABLE).exists());
+            import_table_file(folder.path(), cluster, &store).unwrap();
+            assert_eq!(store.read_fact(RecordKind::Member, cluster.0).unwrap(), table);
+            assert!(at(TABLE_FILE).exists());
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The invites that this node has issued, and the rule that each can be redeemed by only one key.
 //!
 //! They are kept in a synced file (FORMAT.md, "Invites"), so a crash loses no token or certificate. The file holds only
-//! a hash of each token, its `Mark`. A token that admits both a node and a vault has two *parts*: two `Invite`s with
-//! the same mark.
+//! a hash of each token, its `InviteHash`. A token that admits both a node and a vault has two *parts*: two `Invite`s
+//! with the same mark.
 //!
 //! A node's capacity decides how often it is a head replica, and nobody can verify that claim. So each node is admitted
 //! with a capacity limit, and any capacity beyond the limit does not count.
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::admin_record::Owner;
+use potluck_proto::admin_record::VaultOwner;
 use potluck_proto::cert::{CERT_LIMIT, MemberCert, VaultCert};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, NodeId, VaultId};
@@ -41,7 +41,7 @@ const SMALL_CLUSTER_LIMIT: u64 = 4 << 40;
 
 /// Returns the default capacity limit of a new node, in bytes, given the members' capacities.
 #[must_use]
-pub fn usual_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
+pub(crate) fn default_capacity_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
     let mut offered: Vec<u64> = offered.into_iter().collect();
     offered.sort_unstable();
     let usual = offered.get(offered.len() / 2).map_or(0, |median| median.saturating_mul(DEFAULT_LIMIT_FACTOR)).max(1);
@@ -50,9 +50,9 @@ pub fn usual_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
 
 /// The hash that identifies an invite without revealing its token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mark(Digest);
+pub struct InviteHash(Digest);
 
-impl Mark {
+impl InviteHash {
     /// Returns the mark of a token whose secret is sent to the inviter.
     #[must_use]
     pub fn of_secret(secret: &[u8]) -> Self {
@@ -61,7 +61,7 @@ impl Mark {
 
     /// Returns the mark of a short token. Members that forward a claim see its name, so this differs from `of_secret`.
     #[must_use]
-    pub fn of_name(name: PublicKey) -> Self {
+    pub(crate) fn of_name(name: PublicKey) -> Self {
         Self(Digest(blake3::derive_key("potluck 2026 token 1 mark", &name.0)))
     }
 }
@@ -69,15 +69,16 @@ impl Mark {
 /// An invite for one node or one vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invite {
-    mark: Mark,
+    mark: InviteHash,
     /// What it admits.
-    pub kind: InviteKind,
+    pub(crate) kind: InviteKind,
     /// The node's zone. If empty, the new node chooses.
-    pub zone: String,
-    /// In bytes, a node's capacity limit (0: [`usual_limit`] at redemption) or a vault's quota (0: unlimited).
-    pub bytes: u64,
+    pub(crate) zone: String,
+    /// In bytes, a node's capacity limit (0: [`default_capacity_limit`] at redemption) or a vault's quota (0:
+    /// unlimited).
+    pub(crate) bytes: u64,
     /// The expiry time, in seconds since 1970.
-    pub expires_s: u64,
+    pub(crate) expires_s: u64,
     /// The absent node that the new node replaces. It is cleared when the invite is redeemed.
     pub(crate) replaces: Option<NodeId>,
     /// The key that redeemed it, and the certificate issued.
@@ -87,7 +88,7 @@ pub struct Invite {
 impl Invite {
     /// Creates an invite that nobody has redeemed yet.
     #[must_use]
-    pub fn new(mark: Mark, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
+    pub fn new(mark: InviteHash, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
         Self { mark, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
     }
 
@@ -108,7 +109,7 @@ impl Invite {
     }
 
     /// Returns the zone of the node that has redeemed this invite. The member table has a node only once it has run.
-    pub(crate) fn zone_given(&self) -> Option<String> {
+    pub(crate) fn assigned_zone(&self) -> Option<String> {
         Some(MemberCert::decode(&self.redeemed.as_ref()?.1).ok()?.zone().into())
     }
 }
@@ -125,7 +126,7 @@ pub struct Invites {
 
 impl Invites {
     /// Reads the invites of a data folder.
-    pub fn open(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join("invites");
         let invites = match durable::read(&path)? {
             None => Vec::new(),
@@ -170,9 +171,9 @@ impl Invites {
 
     /// Redeems an invite for `key`. `issue` makes the certificate from the matching invite and the list of all invites.
     /// The certificate is durable on return.
-    pub fn redeem(
+    pub(crate) fn redeem(
         &self,
-        mark: Mark,
+        mark: InviteHash,
         kind: InviteKind,
         key: PublicKey,
         now_s: u64,
@@ -196,18 +197,18 @@ impl Invites {
     }
 
     /// Returns the zone and the quota of an invite whose vault part can still be redeemed.
-    pub(crate) fn terms(&self, mark: Mark, now_s: u64) -> Result<(String, u64), wire::Error> {
+    pub(crate) fn terms(&self, mark: InviteHash, now_s: u64) -> Result<(String, u64), wire::Error> {
         let invites = self.invites.lock();
         let part = |kind| invites.iter().find(|it| it.mark == mark && it.kind == kind).ok_or_else(unknown);
         let node = part(InviteKind::Node)?;
         let vault = part(InviteKind::Vault)?;
         vault.check_open(&invites, now_s)?;
-        Ok((node.zone_given().unwrap_or_else(|| node.zone.clone()), vault.bytes))
+        Ok((node.assigned_zone().unwrap_or_else(|| node.zone.clone()), vault.bytes))
     }
 
     /// Cancels the parts of an invite that nobody has redeemed; durable on return. A redeemed part still gives its
     /// redeemer the same certificate.
-    pub(crate) fn use_up(&self, mark: Mark) -> Result<(), wire::Error> {
+    pub(crate) fn cancel(&self, mark: InviteHash) -> Result<(), wire::Error> {
         let mut invites = self.invites.lock();
         let mut changed = invites.clone();
         for invite in changed.iter_mut().filter(|invite| invite.mark == mark) {
@@ -222,8 +223,8 @@ impl Invites {
     }
 
     /// Returns the invites of which some part can still be redeemed, sorted by expiry.
-    pub(crate) fn open_ones(&self, now_s: u64) -> Vec<(Mark, wire::OpenInvite)> {
-        let mut open: BTreeMap<(u64, Mark), wire::OpenInvite> = BTreeMap::new();
+    pub(crate) fn redeemable(&self, now_s: u64) -> Vec<(InviteHash, wire::OpenInvite)> {
+        let mut open: BTreeMap<(u64, InviteHash), wire::OpenInvite> = BTreeMap::new();
         for part in self.invites.lock().iter().filter(|part| part.expires_s > now_s) {
             let all = open.entry((part.expires_s, part.mark)).or_default();
             (all.id, all.left_s) = (part.mark.0.short(), part.expires_s - now_s);
@@ -236,19 +237,19 @@ impl Invites {
     }
 
     /// Returns the node that an invite's node would replace if it joined now.
-    pub(crate) fn replaces(&self, mark: Mark) -> Option<NodeId> {
+    pub(crate) fn replaces(&self, mark: InviteHash) -> Option<NodeId> {
         self.invites.lock().iter().filter(|part| part.mark == mark).find_map(|part| part.replaces)
     }
 
     /// Returns the vaults that were admitted by a two-part token, each with its owner as the node part implies it.
-    pub(crate) fn owners(&self) -> Vec<(Mark, VaultId, Owner)> {
+    pub(crate) fn owners(&self) -> Vec<(InviteHash, VaultId, VaultOwner)> {
         let redeemer = |part: &Invite| part.redeemed.as_ref().map(|(key, _)| *key).filter(|key| *key != NOBODY);
         let owner = |pair: &[Invite]| {
             let [node, vault] = pair else { return None };
             let vault = VaultId::from(redeemer(vault)?);
-            let zone = node.zone_given().or_else(|| Some(node.zone.clone()).filter(|zone| !zone.is_empty()));
+            let zone = node.assigned_zone().or_else(|| Some(node.zone.clone()).filter(|zone| !zone.is_empty()));
             let zone = zone.unwrap_or_else(|| format!("vault-{}", vault.short()));
-            Some((node.mark, vault, Owner { zone, node: redeemer(node).map(NodeId::from) }))
+            Some((node.mark, vault, VaultOwner { zone, node: redeemer(node).map(NodeId::from) }))
         };
         self.invites.lock().chunk_by(|one, other| one.mark == other.mark).filter_map(owner).collect()
     }
@@ -285,7 +286,7 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
     decoder.version("invites", VERSION)?;
     let mut invites = Vec::new();
     for _ in 0..decoder.count("invites", MAX_INVITES)? {
-        let mark = Mark(decoder.id("mark")?);
+        let mark = InviteHash(decoder.id("mark")?);
         let (kind, replaces) = match decoder.u8("kind")? {
             1 => (InviteKind::Vault, None),
             2 => (InviteKind::Node, Some(decoder.id("replaced node")?)),
@@ -315,9 +316,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let secret = [7; SECRET_LEN];
         let invites = Invites::open(folder.path()).unwrap();
-        invites.add(&[Invite::new(Mark::of_secret(&secret), InviteKind::Node, "attic", 5, 100)], 0).unwrap();
+        invites.add(&[Invite::new(InviteHash::of_secret(&secret), InviteKind::Node, "attic", 5, 100)], 0).unwrap();
         let redeem = |invites: &Invites, key: u8, now, cert: u8| {
-            invites.redeem(Mark::of_secret(&secret), InviteKind::Node, PublicKey([key; 32]), now, |_, _| vec![cert])
+            invites
+                .redeem(InviteHash::of_secret(&secret), InviteKind::Node, PublicKey([key; 32]), now, |_, _| vec![cert])
         };
         let code = |result: Result<Vec<u8>, wire::Error>| result.unwrap_err().code();
         assert_eq!(code(redeem(&invites, 1, 100, 1)), Code::InviteExpired);
@@ -327,17 +329,22 @@ mod tests {
         assert_eq!(redeem(&invites, 1, 1_000, 2), Ok(vec![1]));
         assert_eq!(code(redeem(&invites, 2, 99, 2)), Code::InviteUsed);
         let wrong_kind =
-            invites.redeem(Mark::of_secret(&secret), InviteKind::Vault, PublicKey([1; 32]), 99, |_, _| vec![]);
+            invites.redeem(InviteHash::of_secret(&secret), InviteKind::Vault, PublicKey([1; 32]), 99, |_, _| vec![]);
         assert_eq!(code(wrong_kind), Code::InviteUnknown);
-        let unknown =
-            invites.redeem(Mark::of_secret(&[8; SECRET_LEN]), InviteKind::Node, PublicKey([1; 32]), 99, |_, _| vec![]);
+        let unknown = invites.redeem(
+            InviteHash::of_secret(&[8; SECRET_LEN]),
+            InviteKind::Node,
+            PublicKey([1; 32]),
+            99,
+            |_, _| vec![],
+        );
         assert_eq!(code(unknown), Code::InviteUnknown);
     }
 
     #[test]
     fn using_a_token_up_voids_only_its_open_half() {
         let folder = tempfile::tempdir().unwrap();
-        let [mark, other] = [1, 2].map(|name| Mark::of_name(PublicKey([name; 32])));
+        let [mark, other] = [1, 2].map(|name| InviteHash::of_name(PublicKey([name; 32])));
         let halves = |mark| [InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(mark, kind, "", 0, 100));
         let redeem = |invites: &Invites, mark, kind, key| {
             invites.redeem(mark, kind, key, 0, |_, _| vec![7]).map_err(|error| error.code())
@@ -346,7 +353,7 @@ mod tests {
         let key = PublicKey([3; 32]);
         invites.add(&[halves(mark), halves(other)].concat(), 0).unwrap();
         redeem(&invites, mark, InviteKind::Node, key).unwrap();
-        invites.use_up(mark).unwrap();
+        invites.cancel(mark).unwrap();
         let invites = Invites::open(folder.path()).unwrap();
         assert_eq!(redeem(&invites, mark, InviteKind::Node, key), Ok(vec![7]));
         for key in [key, NOBODY] {
@@ -360,14 +367,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let invites = Invites::open(folder.path()).unwrap();
         let is_called_cancelled = |name, is_half_used: bool| {
-            let mark = Mark::of_name(PublicKey([name; 32]));
+            let mark = InviteHash::of_name(PublicKey([name; 32]));
             invites
                 .add(&[InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(mark, kind, "", 0, 100)), 0)
                 .unwrap();
             if is_half_used {
                 invites.redeem(mark, InviteKind::Node, PublicKey([3; 32]), 0, |_, _| vec![7]).unwrap();
             }
-            invites.use_up(mark).unwrap();
+            invites.cancel(mark).unwrap();
             invites.terms(mark, 0).unwrap_err().message == CANCELLED
         };
         assert!(is_called_cancelled(1, false) && !is_called_cancelled(2, true));
@@ -377,7 +384,7 @@ mod tests {
     fn a_successors_invite_admits_one_node_and_no_other_vault_however_often_it_is_asked_for() {
         let folder = tempfile::tempdir().unwrap();
         let invites = Invites::open(folder.path()).unwrap();
-        let mark = Mark::of_name(PublicKey([1; 32]));
+        let mark = InviteHash::of_name(PublicKey([1; 32]));
         let cert = VaultCert::issue(&potluck_proto::key::SecretKey::from_seed(&[0; 32]), VaultId([2; 32]), 0, 0);
         let ask = |now_s| invites.add_successor(Invite::new(mark, InviteKind::Node, "", 0, now_s + 1), &cert, now_s);
         let redeem = |kind, key| invites.redeem(mark, kind, PublicKey([key; 32]), 5, |_, _| vec![7]).is_ok();
@@ -394,11 +401,11 @@ mod tests {
     #[test]
     fn the_default_capacity_limit_follows_the_median() {
         const GB: u64 = 1_000_000_000;
-        assert_eq!(usual_limit([]), SMALL_CLUSTER_LIMIT);
-        assert_eq!(usual_limit([100 * GB; 3]), SMALL_CLUSTER_LIMIT);
-        assert_eq!(usual_limit([8000 * GB; 3]), 32_000 * GB);
-        assert_eq!(usual_limit([500 * GB; 15]), 2000 * GB);
-        assert_eq!(usual_limit([500 * GB; 1000].into_iter().chain([u64::MAX; 12])), 2000 * GB);
+        assert_eq!(default_capacity_limit([]), SMALL_CLUSTER_LIMIT);
+        assert_eq!(default_capacity_limit([100 * GB; 3]), SMALL_CLUSTER_LIMIT);
+        assert_eq!(default_capacity_limit([8000 * GB; 3]), 32_000 * GB);
+        assert_eq!(default_capacity_limit([500 * GB; 15]), 2000 * GB);
+        assert_eq!(default_capacity_limit([500 * GB; 1000].into_iter().chain([u64::MAX; 12])), 2000 * GB);
     }
 
     /// The layout of FORMAT.md, "Invites", written here byte by byte.
@@ -407,10 +414,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("invites");
         let invites = Invites::open(folder.path()).unwrap();
-        invites.add(&[Invite::new(Mark::of_secret(&[1; SECRET_LEN]), InviteKind::Node, "attic", 7, 99)], 0).unwrap();
-        invites.add(&[Invite::new(Mark::of_secret(&[2; SECRET_LEN]), InviteKind::Vault, "", 0, 100)], 0).unwrap();
+        invites
+            .add(&[Invite::new(InviteHash::of_secret(&[1; SECRET_LEN]), InviteKind::Node, "attic", 7, 99)], 0)
+            .unwrap();
+        invites.add(&[Invite::new(InviteHash::of_secret(&[2; SECRET_LEN]), InviteKind::Vault, "", 0, 100)], 0).unwrap();
         let key = PublicKey([3; 32]);
-        invites.redeem(Mark::of_secret(&[2; SECRET_LEN]), InviteKind::Vault, key, 5, |_, _| b"cert".to_vec()).unwrap();
+        invites
+            .redeem(InviteHash::of_secret(&[2; SECRET_LEN]), InviteKind::Vault, key, 5, |_, _| b"cert".to_vec())
+            .unwrap();
         let hash = |byte: u8| *blake3::hash(&[byte; SECRET_LEN]).as_bytes();
         let first = [&hash(1)[..], &[0, 5], b"attic", &7u64.to_le_bytes(), &99u64.to_le_bytes(), &[0]].concat();
         let second =

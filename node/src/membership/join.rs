@@ -7,25 +7,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_net::{CallError, Endpoint, Limits};
+use potluck_net::{CallError, Endpoint, EndpointLimits};
 use potluck_proto::cert::MemberCert;
 use potluck_proto::id::NodeId;
-use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken};
+use potluck_proto::invite::{ClaimKind, Invitation, InviteKind, InviteToken};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{MemberTable, Standing};
+use potluck_proto::member::{MemberStatus, MemberTable};
 use potluck_proto::wire::{self, Code, reply};
 use potluck_sys::durable;
 use prost::Message;
 
 use super::gate::StrangerGate;
-use crate::identity::{self, Identity, IdentityError, TABLE};
+use crate::identity::{self, Identity, IdentityError, TABLE_FILE};
 use crate::parts::{Bind, system_clock};
 
 /// The timeout of the call to the inviter.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The usual reasons why a publicly reachable node does not answer.
-pub(crate) const NO_WAY_IN: &str = "Check that it is running, that its router forwards the port as UDP and not only as \
+pub(crate) const UNREACHABLE_ADVICE: &str = "Check that it is running, that its router forwards the port as UDP and not only as \
                                     TCP, and that no firewall here or there blocks UDP";
 
 /// Why joining failed. Running the same command again resumes it.
@@ -42,9 +42,9 @@ pub enum JoinError {
     Refused(wire::Error),
     /// The inviter cannot be reached.
     #[error(
-        "the inviting node cannot be reached ({}). {NO_WAY_IN}. Then run this again, with --node ADDRESS if the \
+        "the inviting node cannot be reached ({}). {UNREACHABLE_ADVICE}. Then run this again, with --node ADDRESS if the \
          token has the wrong one",
-        why(.0)
+        explain_call_error(.0)
     )]
     Unreachable(CallError),
     /// The node in the folder has left or was evicted.
@@ -68,7 +68,7 @@ pub enum JoinError {
 }
 
 /// Explains a failed call to a user who already knows which node was called.
-pub(crate) fn why(error: &CallError) -> String {
+pub(crate) fn explain_call_error(error: &CallError) -> String {
     match error {
         CallError::Unreachable { reason, .. } => reason.clone(),
         CallError::WrongPeer { expected } => {
@@ -89,17 +89,17 @@ pub async fn join(
 ) -> Result<MemberCert, JoinError> {
     let token = &token.into();
     check_kind(token)?;
-    let key = identity::prepare(folder, rng)?;
+    let key = identity::prepare_node_key(folder, rng)?;
     let (cert, table) = fetch_certificate(&key, token, zone, bind).await?;
     // There is no log yet. The node imports this file when it starts.
-    durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
-    identity::admit(folder, &cert)?;
+    durable::replace(&folder.join(TABLE_FILE), &table.encode_to_vec())?;
+    identity::save_certificate(folder, &cert)?;
     Ok(cert)
 }
 
 /// Refreshes the member table of a stopped member whose peers may all have changed address. The node keeps its identity
 /// and data. It takes the new certificate if the invite raises its capacity limit, or the old one is void.
-pub async fn find_again(folder: &Path, token: impl Into<Invitation>, bind: &Bind) -> Result<MemberCert, JoinError> {
+pub async fn rejoin(folder: &Path, token: impl Into<Invitation>, bind: &Bind) -> Result<MemberCert, JoinError> {
     let token = &token.into();
     check_kind(token)?;
     let (Identity { key, mut cert, .. }, _lock) = Identity::open(folder)?;
@@ -109,13 +109,13 @@ pub async fn find_again(folder: &Path, token: impl Into<Invitation>, bind: &Bind
     let (renewed, table) = fetch_certificate(&key, token, cert.zone(), bind).await?;
     let mut members = MemberTable::new(token.cluster());
     members.merge(&table);
-    let is_void = members.delegations().voids(&cert);
-    if !is_void && matches!(members.standing(&cert.node()), Some(Standing::Left | Standing::Evicted)) {
+    let is_void = members.delegations().is_void(&cert);
+    if !is_void && matches!(members.status(&cert.node()), Some(MemberStatus::Left | MemberStatus::Evicted)) {
         return Err(JoinError::Gone { folder: folder.into() });
     }
-    durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
+    durable::replace(&folder.join(TABLE_FILE), &table.encode_to_vec())?;
     if is_void || allows_more(&renewed, &cert) {
-        identity::admit(folder, &renewed)?;
+        identity::save_certificate(folder, &renewed)?;
         cert = renewed;
     }
     Ok(cert)
@@ -142,7 +142,7 @@ async fn fetch_certificate(
     bind: &Bind,
 ) -> Result<(MemberCert, wire::Table), JoinError> {
     let gate = Arc::new(StrangerGate { cluster: token.cluster() });
-    let endpoint = bind(key, gate, Limits::client())?;
+    let endpoint = bind(key, gate, EndpointLimits::client())?;
     let redeemed = redeem(&endpoint, token, zone).await;
     endpoint.close(Duration::from_secs(1)).await;
     let redeemed = redeemed?;
@@ -163,11 +163,11 @@ fn check_certificate(cert: &MemberCert, token: &Invitation, key: &SecretKey) -> 
 }
 
 async fn redeem(endpoint: &Endpoint, token: &Invitation, zone: &str) -> Result<wire::Redeemed, JoinError> {
-    match endpoint.redeem(token, Claimed::Node, zone, CALL_TIMEOUT).await {
+    match endpoint.redeem(token, ClaimKind::Node, zone, CALL_TIMEOUT).await {
         Ok(reply::Kind::Redeemed(redeemed)) => Ok(redeemed),
         Ok(_) => Err(JoinError::BadAnswer("an unexpected reply".into())),
         Err(CallError::Refused(error)) if error.code() == Code::InviteExpired => {
-            Err(JoinError::Expired(token.run_out(system_clock()() / 1000)))
+            Err(JoinError::Expired(token.expiry_message(system_clock()() / 1000)))
         }
         Err(CallError::Refused(error) | CallError::Unaccepted(error)) => Err(JoinError::Refused(error)),
         Err(error) => Err(JoinError::Unreachable(error)),

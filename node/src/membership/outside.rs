@@ -10,7 +10,7 @@ use potluck_proto::advertisement::is_global_ipv4;
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 
-use crate::os::route::{Family, own_address, same_network};
+use crate::os::route::{IpFamily, own_address, same_network};
 
 /// The maximum number of peers whose latest report is kept.
 const MAX_REPORTS: usize = 256;
@@ -23,11 +23,11 @@ const MAX_ADDRESSES: usize = 4;
 
 /// The address that each peer last reported.
 #[derive(Debug, Default)]
-pub struct Outside(Mutex<VecDeque<(NodeId, IpAddr)>>);
+pub(crate) struct PublicAddresses(Mutex<VecDeque<(NodeId, IpAddr)>>);
 
-impl Outside {
+impl PublicAddresses {
     /// Records the address at which a peer sees this node.
-    pub fn heard(&self, from: NodeId, seen: IpAddr) {
+    pub(crate) fn record(&self, from: NodeId, seen: IpAddr) {
         let mut heard = self.0.lock();
         heard.retain(|(node, _)| *node != from);
         heard.push_back((from, seen));
@@ -37,7 +37,7 @@ impl Outside {
 
     /// Returns the addresses that enough of the `others` peers report, in a stable order.
     #[must_use]
-    pub fn agreed(&self, others: usize) -> Vec<IpAddr> {
+    pub(crate) fn agreed(&self, others: usize) -> Vec<IpAddr> {
         let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
         for (_, seen) in &*self.0.lock() {
             *counts.entry(*seen).or_default() += 1;
@@ -52,13 +52,13 @@ impl Outside {
     ///
     /// `others` is the number of peers, and `before` the list that was last published. The fallback is loopback.
     #[must_use]
-    pub fn addresses(&self, listening: SocketAddr, others: usize, before: &[SocketAddr]) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(&self, listening: SocketAddr, others: usize, before: &[SocketAddr]) -> Vec<SocketAddr> {
         if !listening.ip().is_unspecified() {
             return vec![listening];
         }
-        let own_ipv6 = listening.is_ipv6().then(|| own_address(Family::V6)).flatten();
+        let own_ipv6 = listening.is_ipv6().then(|| own_address(IpFamily::V6)).flatten();
         let ips = addresses_to_publish(
-            own_address(Family::V4),
+            own_address(IpFamily::V4),
             own_ipv6,
             with_last_router_address(self.agreed(others), before),
         );
@@ -133,15 +133,15 @@ mod tests {
 
     #[test]
     fn an_address_holds_while_two_peers_report_it() {
-        let outside = Outside::default();
+        let outside = PublicAddresses::default();
         let ip = |last| IpAddr::from([203, 0, 113, last]);
-        let say = |node: u8, last| outside.heard(NodeId([node; 32]), ip(last));
+        let say = |node: u8, last| outside.record(NodeId([node; 32]), ip(last));
         say(1, 7);
         say(1, 7);
         assert_eq!((outside.agreed(5), outside.agreed(1)), (vec![], vec![ip(7)]));
         say(2, 7);
-        outside.heard(NodeId([3; 32]), IpAddr::from([127, 0, 0, 1]));
-        outside.heard(NodeId([4; 32]), IpAddr::from([127, 0, 0, 1]));
+        outside.record(NodeId([3; 32]), IpAddr::from([127, 0, 0, 1]));
+        outside.record(NodeId([4; 32]), IpAddr::from([127, 0, 0, 1]));
         assert_eq!(outside.agreed(5), [ip(7)]);
         // The provider assigns a new address, and the old one fades out.
         (3..=4).for_each(|node| say(node, 8));

@@ -12,15 +12,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, Standing};
+use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, MemberStatus};
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 
-use self::capacity::{Announced, OfferCap};
-use self::uptime::Attendance;
+use self::capacity::{AnnouncedCapacity, OfferCap};
+use self::uptime::UptimeMeter;
 use super::{Membership, View};
 use crate::context::{NodeContext, SOFTWARE, Subsystem};
-use crate::identity::RUNNING;
+use crate::identity::RUNNING_TIME_FILE;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
@@ -46,9 +46,9 @@ pub(crate) struct OwnRecord {
     membership: Arc<Membership>,
     store: Arc<SegmentStore>,
     add_mapped_addresses: AddMappedAddresses,
-    uptime: Attendance,
+    uptime: UptimeMeter,
     /// The capacity that was derived from the free space. Only used if none is configured. Held while it is saved.
-    measured_capacity: std::sync::Mutex<Option<Announced>>,
+    measured_capacity: std::sync::Mutex<Option<AnnouncedCapacity>>,
     offer_cap: Mutex<OfferCap>,
     /// The capacity in bytes that the operator has set since the start. It overrides the configured one.
     offered: Mutex<Option<u64>>,
@@ -72,8 +72,8 @@ impl OwnRecord {
         add_mapped_addresses: AddMappedAddresses,
     ) -> io::Result<Self> {
         Ok(Self {
-            measured_capacity: Announced::read(&ctx.config.data)?.into(),
-            uptime: Attendance::open(&ctx.config.data)?,
+            measured_capacity: AnnouncedCapacity::read(&ctx.config.data)?.into(),
+            uptime: UptimeMeter::open(&ctx.config.data)?,
             offer_cap: Mutex::default(),
             offered: Mutex::default(),
             is_leaving: AtomicBool::new(is_marked_leaving(&membership.view())),
@@ -135,12 +135,12 @@ impl OwnRecord {
             MemberRecord {
                 cert: self.ctx.identity.cert.clone(),
                 generation: 0,
-                life: old.map_or(0, |old| old.life) + u64::from(is_new_life),
+                start_count: old.map_or(0, |old| old.start_count) + u64::from(is_new_life),
                 addresses: (self.add_mapped_addresses)(addresses),
                 capacity,
                 left,
                 leaving: self.is_leaving(),
-                full: self.store.full(),
+                full: self.store.is_full(),
                 fill: self.fill(old.map(|old| old.fill), capacity),
                 software: SOFTWARE.into(),
             }
@@ -153,7 +153,7 @@ impl OwnRecord {
         let is_due = self.is_stale()? && self.membership.rival().is_none();
         let renewed = if is_due { self.renew(Renewal::Change) } else { Ok(()) };
         if renewed.is_err() {
-            self.membership.renew_room(self.capacity()?, self.store.full());
+            self.membership.renew_capacity_unsaved(self.capacity()?, self.store.is_full());
         }
         renewed
     }
@@ -161,7 +161,7 @@ impl OwnRecord {
     fn is_stale(&self) -> io::Result<bool> {
         let view = self.membership.view();
         let Some(record) = view.table.record(&view.me) else { return Ok(true) };
-        Ok(record.full != self.store.full()
+        Ok(record.full != self.store.is_full()
             || record.addresses != (self.add_mapped_addresses)(self.addresses())
             || record.capacity != self.capacity()?
             || record.fill != self.fill(Some(record.fill), record.capacity)
@@ -171,7 +171,7 @@ impl OwnRecord {
     /// Saves the running time, and updates the uptime percentage from it. Blocks on the disk.
     pub(crate) fn save_running_time(&self) -> io::Result<()> {
         let running_ms = self.ctx.running_ms();
-        durable::replace(&self.ctx.identity.folder.join(RUNNING), &running_ms.to_le_bytes())?;
+        durable::replace(&self.ctx.identity.folder.join(RUNNING_TIME_FILE), &running_ms.to_le_bytes())?;
         self.uptime.sample(self.ctx.now_ms(), running_ms)
     }
 
@@ -204,7 +204,7 @@ impl OwnRecord {
     /// Returns the bytes that the disks can hold, if that is clearly less than this node offers.
     pub(crate) fn disk_shortage(&self, announced: u64) -> Option<u64> {
         let offered = self.offered().unwrap_or(announced);
-        self.store.disk_holds().ok().filter(|holds| capacity::falls_short(*holds, offered))
+        self.store.max_size_on_disk().ok().filter(|holds| capacity::falls_short(*holds, offered))
     }
 
     /// Returns the capacity to publish: the operator's choice, or else one that is derived from the free space.
@@ -213,7 +213,7 @@ impl OwnRecord {
             let view = self.membership.view();
             let before = view.table.record(&view.me).map(|record| record.capacity);
             // A failing disk must not prevent the record that says that the node is full.
-            let holds = self.store.disk_holds().unwrap_or(before.unwrap_or(offered));
+            let holds = self.store.max_size_on_disk().unwrap_or(before.unwrap_or(offered));
             return Ok(self.offer_cap.lock().next(before, offered, holds, self.ctx.running_ms()));
         }
 
@@ -224,7 +224,7 @@ impl OwnRecord {
         let disk = shelves::space(if store.is_dir() { &store } else { folder }, &shelves::in_use(&store)?)?;
         let usage = self.store.usage();
         let measured = self.ctx.config.capacity_on(disk.free, usage.live + usage.trash);
-        let next = Announced::next(*announced, measured, self.ctx.running_ms());
+        let next = AnnouncedCapacity::next(*announced, measured, self.ctx.running_ms());
         if *announced != Some(next) {
             next.write(folder)?;
             *announced = Some(next);
@@ -237,7 +237,7 @@ impl OwnRecord {
         // A full node earns its member a share only for what it holds. After a change of the ring, much of that is
         // trash, which must stay for a week.
         let usage = self.store.usage();
-        let trash = if self.store.full() { usage.trash } else { 0 };
+        let trash = if self.store.is_full() { usage.trash } else { 0 };
         capacity::fill(before, usage.live + trash, capacity)
     }
 
@@ -251,7 +251,7 @@ impl OwnRecord {
         let discovered_before = Vec::from_iter(published.iter().filter(|at| !configured.contains(at)).copied());
         let peers = view.ring.len().saturating_sub(1);
         let discovered =
-            self.membership.outside.addresses(self.ctx.endpoint.local_address(), peers, &discovered_before);
+            self.membership.public_addresses.addresses(self.ctx.endpoint.local_address(), peers, &discovered_before);
         let is_useful =
             |at: &SocketAddr| configured.iter().all(|other| other.ip() != at.ip() && !at.ip().is_loopback());
         configured.iter().copied().chain(discovered.into_iter().filter(is_useful)).take(ADDRESS_LIMIT).collect()
@@ -264,5 +264,5 @@ fn is_marked_leaving(view: &View) -> bool {
 
 /// Returns whether the member table declares this node lost. A record of a higher generation revokes that.
 pub(crate) fn is_declared_lost(view: &View) -> bool {
-    view.table.standing(&view.me) == Some(Standing::Lost)
+    view.table.status(&view.me) == Some(MemberStatus::Lost)
 }

@@ -16,18 +16,18 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// The backoff state of one action.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct Backoff {
     /// The backoff resets after this long without an action, or twice the last wait if that is longer.
     quiet: Duration,
     /// Actions since the last reset.
-    row: u32,
+    attempts: u32,
     /// When the latest action ran or will run, and how long it had to wait.
     last: Option<(Instant, Duration)>,
 }
 
-impl Pace {
+impl Backoff {
     pub(crate) fn new(quiet: Duration) -> Self {
-        Self { quiet, row: 0, last: None }
+        Self { quiet, attempts: 0, last: None }
     }
 
     /// Schedules an action and returns its wait. `jitter`, from 0 to 1, scales the wait from half to full, so that two
@@ -35,21 +35,21 @@ impl Pace {
     pub(crate) fn wait(&mut self, now: Instant, jitter: f64) -> Duration {
         let is_quiet = |(last, wait)| now.saturating_duration_since(last) >= self.quiet.max(2 * wait);
         if self.last.is_none_or(is_quiet) {
-            self.row = 0;
+            self.attempts = 0;
         }
-        let whole = match self.row {
+        let whole = match self.attempts {
             0 => Duration::ZERO,
             row => MIN_WAIT.saturating_mul(1 << (row - 1).min(16)).min(MAX_WAIT),
         };
         let wait = whole.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
-        self.row = self.row.saturating_add(1);
+        self.attempts = self.attempts.saturating_add(1);
         self.last = Some((now + wait, wait));
         wait
     }
 
     /// Returns the number of actions since the last quiet period.
-    pub(crate) fn row(&self) -> u32 {
-        self.row
+    pub(crate) fn attempts(&self) -> u32 {
+        self.attempts
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn at_once_then_at_growing_intervals_until_it_was_quiet() {
-        let mut pace = Pace::new(Duration::from_secs(10));
+        let mut pace = Backoff::new(Duration::from_secs(10));
         let mut now = Instant::now();
         for expected in [0, 1, 2, 4, 8, 16, 32, 60, 60] {
             let wait = pace.wait(now, 1.0);
@@ -69,7 +69,7 @@ mod tests {
         assert_eq!(pace.wait(now, 0.0), MAX_WAIT / 2);
         now += MAX_WAIT / 2 + MAX_WAIT;
         assert_eq!(pace.wait(now, 1.0), Duration::ZERO);
-        assert_eq!(pace.row(), 1);
+        assert_eq!(pace.attempts(), 1);
         now += Duration::from_secs(9);
         assert_eq!(pace.wait(now, 1.0), MIN_WAIT);
         now += Duration::from_secs(11);

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{MemberTable, Statement, Verdict};
-use potluck_proto::vote::{Vote, witnesses};
+use potluck_proto::member::{MemberTable, RemovalReason, RemovalStatement};
+use potluck_proto::vote::{LossVote, witnesses};
 use tokio::sync::watch;
 
 use super::Membership;
@@ -20,7 +20,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     let follow = async {
         while views.changed().await.is_ok() {
             if abandoned_nodes(&membership.view().table).next().is_some() {
-                membership.informed().await;
+                membership.caught_up().await;
                 declare_lost(&membership, key.as_ref());
             }
         }
@@ -36,7 +36,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
 fn abandoned_nodes(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
     table
         .admin_records()
-        .replaced()
+        .replaced_nodes()
         .chain(table.losses().reported_lost().map(|report| (report.record.node(), report.record.generation)))
 }
 
@@ -45,14 +45,14 @@ fn declare_lost(membership: &Membership, key: Option<&SecretKey>) {
     let now_ms = (membership.clock)();
     let table = &view.table;
     for (node, generation) in abandoned_nodes(table).filter(|(node, _)| !view.is_up(node)) {
-        if !table.electors().any(|elector| elector == node) {
+        if !table.members_ignoring_votes().any(|elector| elector == node) {
             continue;
         }
         let is_witness = || witnesses(&node, table.members().map(|record| record.node())).contains(&view.me);
         if let Some(key) = key {
-            membership.state(Statement::issue(key, node, Verdict::Lost { generation }, now_ms));
+            membership.add_statement(RemovalStatement::issue(key, node, RemovalReason::Lost { generation }, now_ms));
         } else if !table.has_vote(node, view.me) && is_witness() {
-            membership.vote(Vote::cast(table.cluster(), node, generation, &membership.key, now_ms));
+            membership.add_vote(LossVote::cast(table.cluster(), node, generation, &membership.key, now_ms));
         }
     }
 }

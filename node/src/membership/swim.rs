@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-use super::handle::{Input, SwimHandle, SwimQueue};
-use super::pace::Pace;
+use super::handle::{SwimHandle, SwimInput, SwimQueue};
+use super::pace::Backoff;
 use super::{Membership, View, exchange};
 
 /// The largest gossip datagram.
@@ -132,9 +132,9 @@ impl Identity for Life {
 }
 
 /// The failure detector's task and its state.
-pub struct Swim {
+pub(crate) struct Swim {
     foca: Foca<Life, PostcardCodec, StdRng, NoCustomBroadcast>,
-    input: mpsc::Receiver<Input>,
+    input: mpsc::Receiver<SwimInput>,
     handle: SwimHandle,
     membership: Arc<Membership>,
     endpoint: Endpoint,
@@ -149,7 +149,7 @@ pub struct Swim {
     size: u32,
     /// When to refute that this node is down; `None` if there is no need.
     refute_at: Option<Instant>,
-    pace: Pace,
+    pace: Backoff,
     refutations: IntCounter,
     rng: StdRng,
 }
@@ -270,7 +270,7 @@ fn config(size: u32) -> foca::Config {
 impl Swim {
     /// Sets up the protocol with the life in this node's current record, fed by `queue`.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         queue: SwimQueue,
         membership: Arc<Membership>,
         endpoint: Endpoint,
@@ -278,7 +278,7 @@ impl Swim {
         seed: u64,
     ) -> Self {
         let view = membership.view();
-        let life = view.table.record(&view.me).map_or(0, |record| record.life);
+        let life = view.table.record(&view.me).map_or(0, |record| record.start_count);
         let mut rng = StdRng::seed_from_u64(seed);
         let foca = Foca::new(Life::new(view.me, life), config(1), StdRng::from_rng(&mut rng), PostcardCodec);
         let SwimQueue(input, handle) = queue;
@@ -295,14 +295,14 @@ impl Swim {
             effects: Effects::default(),
             size: 1,
             refute_at: None,
-            pace: Pace::new(REFUTATION_QUIET_PERIOD),
+            pace: Backoff::new(REFUTATION_QUIET_PERIOD),
             refutations,
             rng,
         }
     }
 
     /// Runs until `stop` is set, then says goodbye.
-    pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut changes = self.membership.watch();
         loop {
             let due = self.effects.timers.peek().map(|Reverse(pending)| pending.due);
@@ -341,14 +341,14 @@ impl Swim {
         }
     }
 
-    fn handle_input(&mut self, input: Input) {
+    fn handle_input(&mut self, input: SwimInput) {
         match input {
-            Input::Datagram(from, data) => self.handle_datagram(from, data),
-            Input::Heard(node) => {
+            SwimInput::Datagram(from, data) => self.handle_datagram(from, data),
+            SwimInput::Contact(node) => {
                 self.hear(node);
                 self.handle_reported_up(vec![node]);
             }
-            Input::Up(nodes) => self.handle_reported_up(nodes),
+            SwimInput::Up(nodes) => self.handle_reported_up(nodes),
         }
     }
 
@@ -362,9 +362,9 @@ impl Swim {
 
         let members = read_members(&data);
         let view = self.membership.view();
-        let recorded = |life: &Life| view.table.record(&NodeId(life.node)).map(|record| record.life);
+        let recorded = |life: &Life| view.table.record(&NodeId(life.node)).map(|record| record.start_count);
         if recorded(&sender).is_none() {
-            self.membership.unrecorded.send_replace(Some(from));
+            self.membership.unknown_sender.send_replace(Some(from));
         }
         let is_recorded = |member: &Member<Life>| recorded(member.id()).is_some();
         let is_plausible = |member: &Member<Life>| is_plausible_life(member.id(), recorded(member.id()).unwrap_or(0));
@@ -396,7 +396,7 @@ impl Swim {
         let lives: Vec<Life> = {
             let suspects = self.suspects.lock();
             let is_news = |node: &NodeId| *node != view.me && (!view.is_up(node) || suspects.nodes.contains(node));
-            let life = |node| view.table.record(&node).map(|record| Life::new(node, record.life));
+            let life = |node| view.table.record(&node).map(|record| Life::new(node, record.start_count));
             nodes.into_iter().filter(is_news).filter_map(life).collect()
         };
         let members: Vec<_> = lives.iter().copied().map(Member::alive).collect();
@@ -471,8 +471,8 @@ impl Swim {
 
     /// Switches to the life in this node's record, if that is newer.
     fn follow_life(&mut self) {
-        let Some(made) = self.membership.made() else { return };
-        let life = Life::new(made.node(), made.life);
+        let Some(made) = self.membership.last_signed_record() else { return };
+        let life = Life::new(made.node(), made.start_count);
         if life.win_addr_conflict(self.foca.identity()) {
             self.switch_life(life);
         }
@@ -496,7 +496,7 @@ impl Swim {
         self.refutations.inc();
         tracing::info!("peers considered this node down: it announced that it is up");
         // Refuting has not helped, so peers must know a far newer life of this node.
-        if self.pace.row() > MAX_REFUTATIONS {
+        if self.pace.attempts() > MAX_REFUTATIONS {
             self.membership.set_outlived();
         }
     }
@@ -586,13 +586,13 @@ impl Swim {
                 if is_news {
                     tracing::info!(node = %node.short(), "down");
                     // A broken connection keeps backing off. Drop it, so that the next call dials afresh.
-                    endpoint.forget(node.into());
+                    endpoint.disconnect(node.into());
                 }
                 if is_over {
                     return;
                 }
                 if answers {
-                    handle.hear(node);
+                    handle.report_contact(node);
                 }
                 // Sleep even if SWIM has the node back, so that repeated false reports cause no extra probes.
                 tokio::time::sleep(REPROBE_INTERVAL + spread).await;
@@ -662,7 +662,7 @@ async fn answers_probe(endpoint: &Endpoint, view: &View, node: &NodeId) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::grace::SILENCE_PATIENCE;
+    use crate::policy::grace::UNRESPONSIVE_GRACE;
 
     #[test]
     fn a_failure_is_detected_before_repair_stops_waiting_for_a_silent_node() {
@@ -671,7 +671,7 @@ mod tests {
             // The first probe and its failure, the time to refute it, and the confirming probe.
             let longest =
                 2 * config.probe_period + config.suspect_to_down_after + PROBE_SPREAD * size + CONFIRMING_PROBE_TIMEOUT;
-            assert!(longest < SILENCE_PATIENCE, "{longest:?} with {size} nodes");
+            assert!(longest < UNRESPONSIVE_GRACE, "{longest:?} with {size} nodes");
         }
     }
 

@@ -7,14 +7,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::clocks::Stamp;
+use potluck_proto::clocks::DualTimestamp;
 use potluck_proto::member::Arrivals;
 use potluck_sys::durable;
 use tokio::sync::watch;
 
 use super::Membership;
 use crate::context::NodeContext;
-use crate::identity::ARRIVALS;
+use crate::identity::ARRIVALS_FILE;
 
 /// The longest time between two checks. A node that no check has seen yet counts as new.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Runs until `stop` is set.
 pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut stop: watch::Receiver<bool>) {
     let folder = ctx.config.data.clone();
-    let read = ctx.executor.run(move || crate::identity::arrivals(&folder)).await;
+    let read = ctx.executor.run(move || crate::identity::read_arrivals(&folder)).await;
     let mut arrivals = read.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
         tracing::warn!(%error, "the list of arrivals cannot be read: all machines are vetted anew");
         Arrivals::default()
@@ -37,14 +37,14 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
         let view = membership.view();
         let now = membership.stamp(ctx.running_ms());
         // A node that has just joined does not know the others yet.
-        let is_informed = membership.is_informed();
-        is_unsaved |= is_informed && arrivals.follow(&view.table, now);
+        let is_informed = membership.is_caught_up();
+        is_unsaved |= is_informed && arrivals.observe(&view.table, now);
         // Keep the last confirmed time, so that a clock that is unconfirmed for a while makes no node new again.
         confirmed_ms = now.wall_ms.or(confirmed_ms);
-        membership.set_aged(arrivals.aged(Stamp { wall_ms: confirmed_ms, ..now }));
+        membership.set_aged(arrivals.aged(DualTimestamp { wall_ms: confirmed_ms, ..now }));
         if is_unsaved {
             let bytes = arrivals.encode();
-            let path = ctx.config.data.join(ARRIVALS);
+            let path = ctx.config.data.join(ARRIVALS_FILE);
             let saved = ctx.executor.run(move || durable::replace(&path, &bytes)).await;
             match saved.map_err(io::Error::other).flatten() {
                 Ok(()) => is_unsaved = false,

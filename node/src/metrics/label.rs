@@ -4,7 +4,7 @@ use potluck_proto::short::Reason;
 use potluck_proto::wire::{Code, request};
 
 /// A label whose values are all known beforehand.
-pub trait Label: Copy + 'static {
+pub(crate) trait Label: Copy + 'static {
     /// The label's name.
     const NAME: &'static str;
     /// Every value, in index order.
@@ -196,7 +196,7 @@ impl Label for Reason {
 
 impl Call {
     /// The call that a request makes.
-    pub fn of(request: Option<&request::Kind>) -> Self {
+    pub(crate) fn of(request: Option<&request::Kind>) -> Self {
         use request::Kind;
         match request {
             Some(Kind::Hello(_)) => Self::Hello,
@@ -227,6 +227,6 @@ impl Call {
 }
 
 /// The `code` label of a request: the wire's error name in lower case, or `ok`.
-pub fn code_text(refused: Option<Code>) -> String {
+pub(crate) fn code_text(refused: Option<Code>) -> String {
     refused.map_or_else(|| "ok".into(), |code| code.as_str_name().to_ascii_lowercase())
 }

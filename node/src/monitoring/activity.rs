@@ -14,30 +14,30 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use potluck_sys::durable;
 
-use self::history::History;
+use self::history::ActivityHistory;
 
 /// The history's file in the data folder.
 const FILE: &str = "activity";
 
 /// The history, shared between the task that writes it and the HTTP server.
 pub(crate) struct Activity {
-    history: Mutex<History>,
+    history: Mutex<ActivityHistory>,
 }
 
 impl Activity {
     /// Reads the saved history. A damaged one is dropped.
     pub(crate) fn open(folder: &Path) -> Self {
-        let history = match std::fs::File::open(folder.join(FILE)).and_then(History::read) {
+        let history = match std::fs::File::open(folder.join(FILE)).and_then(ActivityHistory::read) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(%error, "the history of this node's activity cannot be read: it begins anew");
-                History::default()
+                ActivityHistory::default()
             }
             read => read.unwrap_or_default(),
         };
         Self { history: Mutex::new(history) }
     }
 
-    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+    pub(crate) fn history(&self) -> MutexGuard<'_, ActivityHistory> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -24,7 +24,7 @@ pub(super) fn update(monitor: &Monitor, status: &wire::StatusReply) {
         monitor.ctx.metrics.stripes.with(state).set(i64::try_from(count).unwrap_or(i64::MAX));
     }
     for reason in Reason::ALL {
-        let part = status.short.iter().find(|part| part.reason() == reason);
+        let part = status.shortfalls.iter().find(|part| part.reason() == reason);
         let (stripes, bytes) = part.map_or((0, 0), |part| (part.stripes, part.bytes));
         monitor.ctx.metrics.short_stripes.with(reason).set(i64::try_from(stripes).unwrap_or(i64::MAX));
         monitor.ctx.metrics.short_bytes.with(reason).set(i64::try_from(bytes).unwrap_or(i64::MAX));
@@ -38,7 +38,7 @@ pub(super) fn update(monitor: &Monitor, status: &wire::StatusReply) {
         monitor.ctx.metrics.heads.with(state).set(i64::try_from(count).unwrap_or(i64::MAX));
     }
     let view = monitor.membership.view();
-    monitor.ctx.metrics.few_zones.set(view.ring.has_few_zones(view.club().scheme()).into());
+    monitor.ctx.metrics.few_zones.set(view.ring.has_few_zones(view.layout().scheme()).into());
     let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let suspect = status.suspect.len() as u64;
     let excluded = status.excluded.len() as u64;

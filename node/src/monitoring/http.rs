@@ -1,41 +1,43 @@
 //! The node's HTTP server: a page for people, metrics for Prometheus, `/healthz` for supervisors, JSON for scripts.
 //!
-//! It is read-only. It never reads a request body, and answers one request per connection. [`Access`] says which
+//! It is read-only. It never reads a request body, and answers one request per connection. [`HttpAccess`] says which
 //! callers get a [`Report`]. All other paths are open.
 //!
 //! Slow clients cannot block `/healthz`. The request has a short timeout and the response a longer one. At the
 //! connection limit, a new connection evicts the oldest idle one.
 
-use std::{io, sync::Arc, time::Duration};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
-use axum::{
-    Json, Router,
-    extract::{ConnectInfo, State},
-    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
-    response::{IntoResponse, Response},
-    routing::get,
-};
+use axum::extract::{ConnectInfo, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
 use futures_util::future::BoxFuture;
-use potluck_web::{Bounded, Limits, Line, Refusal, look};
+use potluck_web::{AccessRefusal, BoundedListener, ConnectionInfo, ListenerLimits, look};
+pub use potluck_web::{CredentialFileError, HttpAccess};
 use tokio::net::TcpListener;
-
-pub use potluck_web::{Access, FileError};
 
 /// The maximum number of connections at once: a few scrapers, supervisors and people, and as many slow clients. Each
 /// holds a file descriptor, which the store needs too.
-pub const CONNECTION_LIMIT: usize = 128;
+pub(crate) const CONNECTION_LIMIT: usize = 128;
 
 /// Timeout from accepting a connection to receiving its request. A request is one packet; this allows two losses.
-pub const REQUEST_TIME: Duration = Duration::from_secs(3);
+pub(crate) const REQUEST_TIME: Duration = Duration::from_secs(3);
 
 /// Timeout from accepting a connection to sending the last byte of the response.
-pub const CONNECTION_TIME: Duration = Duration::from_secs(10);
+pub(crate) const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
 /// The longest wait of `/api/v1/status` for a current verdict. It outlasts one call to a silent member.
 const STATUS_WAIT: Duration = Duration::from_secs(4);
 
-const LIMITS: Limits =
-    Limits { connections: CONNECTION_LIMIT, request_time: REQUEST_TIME, connection_time: CONNECTION_TIME };
+const LIMITS: ListenerLimits = ListenerLimits {
+    connections: CONNECTION_LIMIT,
+    request_timeout: REQUEST_TIME,
+    connection_timeout: CONNECTION_TIME,
+};
 
 /// The page's files: path, type and text. They hold no data, so a browser can load them and then ask for the token.
 const ASSETS: [(&str, &str, &str); 5] = [
@@ -115,7 +117,7 @@ pub trait Page: Send + Sync + 'static {
 pub async fn serve(
     listener: TcpListener,
     page: Arc<dyn Page>,
-    access: Access,
+    access: HttpAccess,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     serve_within(listener, page, access, stop, LIMITS).await
@@ -124,9 +126,9 @@ pub async fn serve(
 async fn serve_within(
     listener: TcpListener,
     page: Arc<dyn Page>,
-    access: Access,
+    access: HttpAccess,
     stop: impl Future<Output = ()> + Send + 'static,
-    limits: Limits,
+    limits: ListenerLimits,
 ) -> io::Result<()> {
     let mut routes = Router::new()
         .route("/metrics", get(metrics))
@@ -139,12 +141,12 @@ async fn serve_within(
     for (path, kind, report) in REPORTS {
         let page = page.clone();
         let access = access.clone();
-        let answer = move |ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap| async move {
+        let answer = move |ConnectInfo(line): ConnectInfo<ConnectionInfo>, headers: HeaderMap| async move {
             if let Err(refusal) = access.admit(&line.caller(), &headers) {
                 return refusal.response(format!("{}\n", why(refusal)));
             }
             if report != Report::Activity {
-                line.hold();
+                line.extend_deadline();
                 page.freshen().await;
             }
             match page.report(report) {
@@ -157,8 +159,10 @@ async fn serve_within(
         routes = routes.route(path, get(answer));
     }
     let routes = routes.layer(axum::middleware::map_response(add_headers)).with_state(page);
-    let listener = Bounded::new(listener, access.tls, limits);
-    axum::serve(listener, routes.into_make_service_with_connect_info::<Line>()).with_graceful_shutdown(stop).await
+    let listener = BoundedListener::new(listener, access.tls, limits);
+    axum::serve(listener, routes.into_make_service_with_connect_info::<ConnectionInfo>())
+        .with_graceful_shutdown(stop)
+        .await
 }
 
 async fn metrics(State(page): State<Arc<dyn Page>>) -> impl IntoResponse {
@@ -174,11 +178,11 @@ async fn health(State(page): State<Arc<dyn Page>>) -> (StatusCode, String) {
 
 /// Serves the status to any caller. The verdict's text names other members' nodes, so it is guarded like a `Report`.
 async fn status(
-    ConnectInfo(line): ConnectInfo<Line>,
-    State((page, access)): State<(Arc<dyn Page>, Access)>,
+    ConnectInfo(line): ConnectInfo<ConnectionInfo>,
+    State((page, access)): State<(Arc<dyn Page>, HttpAccess)>,
     headers: HeaderMap,
 ) -> Json<serde_json::Value> {
-    line.hold();
+    line.extend_deadline();
     let _ = tokio::time::timeout(STATUS_WAIT, page.freshen()).await;
     let mut status = page.status();
     if let (Err(refusal), Some(verdict)) = (access.admit(&line.caller(), &headers), status.get_mut("verdict")) {
@@ -188,15 +192,15 @@ async fn status(
     Json(status)
 }
 
-fn why(refusal: Refusal) -> &'static str {
+fn why(refusal: AccessRefusal) -> &'static str {
     match refusal {
-        Refusal::Origin => "pages of other sites may not read this",
-        Refusal::Unencrypted => "this node has a certificate: use https://",
-        Refusal::NoToken => {
+        AccessRefusal::Origin => "pages of other sites may not read this",
+        AccessRefusal::Unencrypted => "this node has a certificate: use https://",
+        AccessRefusal::NoToken => {
             "this node has no token, so it answers only as localhost: put one into the file http.token in its data \
              folder, and restart it"
         }
-        Refusal::Token => {
+        AccessRefusal::Token => {
             "send the header 'Authorization: Bearer TOKEN', with the token from http.token in the node's data folder"
         }
     }

@@ -12,10 +12,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::planner::Room;
+use potluck_proto::planner::FreeCapacity;
 use potluck_proto::shares::Shares;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::{Overview, Verdict, Wording};
+use potluck_proto::verdict::{ClusterOverview, Verdict, VerdictText};
 use potluck_proto::wire;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -25,39 +25,39 @@ use crate::membership::View;
 /// The latest overview, and the signal that requests a newer one.
 #[derive(Default)]
 pub(crate) struct OverviewCache {
-    pub gathered: watch::Sender<Option<Arc<Gathered>>>,
-    pub gather_wanted: Notify,
+    pub(crate) gathered: watch::Sender<Option<Arc<ClusterSnapshot>>>,
+    pub(crate) gather_wanted: Notify,
 }
 
 /// The result of asking the members once.
 #[derive(Clone)]
-pub(crate) struct Gathered {
-    pub overview: Overview,
+pub(crate) struct ClusterSnapshot {
+    pub(crate) overview: ClusterOverview,
     /// The parts of the verdict's text. `None` if the verdict has expired and was replaced by "unknown".
-    pub wording: Option<Wording>,
+    pub(crate) wording: Option<VerdictText>,
     /// The verdict on each vault by itself.
-    pub by_vault: BTreeMap<VaultId, Verdict>,
+    pub(crate) by_vault: BTreeMap<VaultId, Verdict>,
     /// How many vaults can save no backup, because too few of their head replicas answer.
-    pub vaults_without_quorum: usize,
+    pub(crate) vaults_without_quorum: usize,
     /// The scheme in force, and the free space that is left with it.
-    pub planned: (Scheme, Room),
-    pub shares: Shares,
+    pub(crate) planned: (Scheme, FreeCapacity),
+    pub(crate) shares: Shares,
     /// The time of each vault's last backup, as its devices have reported it.
-    pub backed_up_ms: BTreeMap<VaultId, u64>,
+    pub(crate) backed_up_ms: BTreeMap<VaultId, u64>,
     /// What each member that has answered has done since it started.
-    pub work: BTreeMap<NodeId, MemberWork>,
+    pub(crate) work: BTreeMap<NodeId, MemberWork>,
     /// Since when each member that is away has been so, in milliseconds since 1970.
-    pub away_since_ms: BTreeMap<NodeId, u64>,
+    pub(crate) away_since_ms: BTreeMap<NodeId, u64>,
     /// The last known address of each member's HTTP server.
-    pub pages: BTreeMap<NodeId, SocketAddr>,
+    pub(crate) pages: BTreeMap<NodeId, SocketAddr>,
     /// The view and the time at the start of the round.
-    pub view: Arc<View>,
-    pub at: Instant,
+    pub(crate) view: Arc<View>,
+    pub(crate) at: Instant,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct MemberWork {
-    pub repaired_bytes: u64,
+    pub(crate) repaired_bytes: u64,
     /// The member's other counters, if it has sent them.
-    pub rest: Option<wire::Work>,
+    pub(crate) rest: Option<wire::Work>,
 }

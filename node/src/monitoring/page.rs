@@ -15,20 +15,20 @@ use potluck_proto::wire;
 use super::http::{Page, Report};
 use super::{Monitor, gauges};
 use crate::network::reach;
-use crate::store::segments::recovery::Progress;
+use crate::store::segments::recovery::ReplayProgress;
 
 /// The `Page` of a real node.
 #[derive(Default)]
 pub(crate) struct NodePage {
     /// Progress of opening the store.
-    pub(crate) opening: Arc<Progress>,
+    pub(crate) opening: Arc<ReplayProgress>,
     /// The node, once it runs.
     running: OnceLock<Arc<Monitor>>,
 }
 
 impl NodePage {
     /// Switches from showing progress to showing the running node.
-    pub(crate) fn runs(&self, monitor: Arc<Monitor>) {
+    pub(crate) fn set_running(&self, monitor: Arc<Monitor>) {
         let _ = self.running.set(monitor);
     }
 
@@ -67,7 +67,7 @@ impl Page for NodePage {
             return Err("nothing can be stored here any more: the log says why; a restart may help".into());
         }
         let view = monitor.membership.view();
-        if view.majority() {
+        if view.has_majority() {
             Ok(())
         } else {
             let up = view.ring.nodes().iter().filter(|node| view.is_up(node)).count();
@@ -134,7 +134,7 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
             "unknown": status.stripes_unknown,
             "by_spare_shards": status.stripes_by_spare,
         },
-        "short_stripes": short_json(&status.short),
+        "short_stripes": short_json(&status.shortfalls),
         "repair_queue": status.repair_queue,
         "repair_left_ms": status.repair_left_ms,
         "suspect": status.suspect.iter().filter_map(id).collect::<Vec<_>>(),
@@ -171,7 +171,7 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
 }
 
 /// The short stripes, keyed by reason.
-fn short_json(short: &[wire::Short]) -> serde_json::Value {
+fn short_json(short: &[wire::Shortfall]) -> serde_json::Value {
     let parts = short.iter().map(|part| {
         let told = serde_json::json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
         (part.reason().name().to_string(), told)
@@ -187,8 +187,8 @@ mod tests {
 
     #[test]
     fn a_status_says_why_stripes_lack_shards() {
-        let short = vec![wire::Short { reason: Reason::Full.into(), stripes: 3, bytes: 70, wait_ms: 0 }];
-        let status = status_json(&wire::StatusReply { short, ..wire::StatusReply::default() });
+        let shortfalls = vec![wire::Shortfall { reason: Reason::Full.into(), stripes: 3, bytes: 70, wait_ms: 0 }];
+        let status = status_json(&wire::StatusReply { shortfalls, ..wire::StatusReply::default() });
         let expected = serde_json::json!({ "full": { "stripes": 3, "bytes": 70, "wait_ms": 0 } });
         assert_eq!(status["short_stripes"], expected);
     }

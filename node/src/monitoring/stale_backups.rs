@@ -12,7 +12,7 @@ use std::time::Duration;
 use potluck_proto::head::SignedHead;
 use potluck_proto::human::Span;
 use potluck_proto::id::VaultId;
-use potluck_proto::notice::{Channel, Notice, Targets};
+use potluck_proto::notice::{Notification, NotificationChannel, NotificationTargets};
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_sys::durable;
 use serde::de::DeserializeOwned;
@@ -36,11 +36,11 @@ const REMINDER_MS: u64 = 7 * DAY_MS;
 
 /// The settings of one watched vault.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Watch {
+pub struct VaultWatch {
     /// The time without a commit after which a notification is sent, in milliseconds.
     pub after_ms: u64,
     /// Where notifications are sent.
-    pub notify: Targets,
+    pub notify: NotificationTargets,
 }
 
 /// What this node has observed and reported about one vault.
@@ -51,21 +51,26 @@ struct WatchState {
     /// When one of them last grew, by this node's clock.
     changed_ms: u64,
     /// When each channel was last notified of the silence.
-    told_ms: BTreeMap<Channel, u64>,
+    told_ms: BTreeMap<NotificationChannel, u64>,
 }
 
 impl WatchState {
     /// Applies the current commit counters. Returns whether the vault is active, and the channels to notify of that.
-    fn update(&mut self, counters: BTreeMap<u64, u64>, watch: &Watch, now_ms: u64) -> (bool, Vec<Channel>) {
+    fn update(
+        &mut self,
+        counters: BTreeMap<u64, u64>,
+        watch: &VaultWatch,
+        now_ms: u64,
+    ) -> (bool, Vec<NotificationChannel>) {
         let has_written = counters.iter().any(|(writer, count)| self.counters.get(writer) < Some(count));
         if has_written || !(1..=now_ms).contains(&self.changed_ms) {
             self.counters = counters;
             self.changed_ms = now_ms;
         }
         let is_good = now_ms - self.changed_ms < watch.after_ms;
-        let is_due = |channel: &Channel| match self.told_ms.get(channel) {
+        let is_due = |channel: &NotificationChannel| match self.told_ms.get(channel) {
             Some(ms) => is_good || now_ms.abs_diff(*ms) >= REMINDER_MS,
-            None => !is_good || (has_written && *channel == Channel::Ping),
+            None => !is_good || (has_written && *channel == NotificationChannel::Ping),
         };
         (is_good, watch.notify.channels().into_iter().filter(is_due).collect())
     }
@@ -93,7 +98,7 @@ async fn keep_watching(vaults: &Arc<Vaults>) {
     });
     loop {
         tokio::time::sleep(READ_INTERVAL).await;
-        let watches = read::<Watch>(&folder.join(WATCHES));
+        let watches = read::<VaultWatch>(&folder.join(WATCHES));
         let now_ms = vaults.ctx.now_ms();
         let interval = watches.iter().flatten().map(|(_, watch)| watch.after_ms / 4).fold(CHECK_INTERVAL_MS, u64::min);
         if now_ms.abs_diff(checked_ms) < interval {
@@ -120,9 +125,9 @@ async fn keep_watching(vaults: &Arc<Vaults>) {
     }
 }
 
-async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &Watch, seen: &mut WatchState) {
+async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &VaultWatch, seen: &mut WatchState) {
     let view = vaults.membership.view();
-    let list = view.head_list(&vault);
+    let list = view.head_replicas(&vault);
     let answers = head_reads::ask_replicas(vaults, &view, vault).await;
     let could_miss_one = list.members().count() - answers.len() >= list.quorum();
     let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
@@ -148,7 +153,7 @@ async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &Watch, seen: 
         ("silent", "have stopped", format!("The vault has stored nothing for more than {time}. {advice}"))
     };
     let notice =
-        Notice { cause: cause.into(), title: format!("Potluck: the backups of {whose} {title}"), text, is_good };
+        Notification { cause: cause.into(), title: format!("Potluck: the backups of {whose} {title}"), text, is_good };
     for channel in channels {
         match potluck_notify::send(&watch.notify, channel, &notice).await {
             Ok(()) if is_good => _ = seen.told_ms.remove(&channel),
@@ -164,7 +169,7 @@ mod tests {
 
     #[test]
     fn a_silence_is_told_once_a_week_and_an_older_answer_does_not_end_it() {
-        let mut watch = Watch { after_ms: 72 * CHECK_INTERVAL_MS, notify: Targets::default() };
+        let mut watch = VaultWatch { after_ms: 72 * CHECK_INTERVAL_MS, notify: NotificationTargets::default() };
         let mut seen = WatchState::default();
         watch.notify.webhook = "set".into();
         let mut told = Vec::new();

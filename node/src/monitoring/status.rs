@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join;
 use potluck_proto::short::Reason;
-use potluck_proto::verdict::{VAULTS_LIMIT, long_mark, mark};
+use potluck_proto::verdict::{VAULTS_LIMIT, short_id_prefix, vault_prefix};
 use potluck_proto::wire;
 use tokio::time::Instant;
 
@@ -20,8 +20,8 @@ use crate::inventory::{report, sync};
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::network::reach;
-use crate::policy::counts::Counts;
-use crate::policy::progress::Progress;
+use crate::policy::counts::StripeCounts;
+use crate::policy::progress::RepairProgress;
 use crate::policy::scores::Trust;
 use crate::storage::scrub::schedule;
 
@@ -65,7 +65,7 @@ impl Monitor {
         let _ = join(sync::settle(&self.inventory_sync, for_count), tokio::time::timeout(for_pass, pass)).await;
         // A commit may have come while the pass ran.
         sync::settle(&self.inventory_sync, for_count.saturating_sub(began.elapsed())).await;
-        let mut status = wire::StatusReply { books: self.vaults.usage_report(), last_backups, ..self.status() };
+        let mut status = wire::StatusReply { usage_report: self.vaults.usage_report(), last_backups, ..self.status() };
         if call.brief {
             status.up.clear();
         }
@@ -90,8 +90,8 @@ impl Monitor {
         }
     }
 
-    fn is_outdated(&self, last: &Progress) -> bool {
-        let is_changing = last.is_changing || self.repair.alerts.has_moved();
+    fn is_outdated(&self, last: &RepairProgress) -> bool {
+        let is_changing = last.is_changing || self.repair.alerts.has_moves();
         last.is_interim
             || self
                 .repair
@@ -100,13 +100,13 @@ impl Monitor {
                 .as_ref()
                 .is_none_or(|survey| !survey.up.iter().eq(self.membership.view().up.keys()))
             || last.shards != self.store.usage().shards
-            || self.repair.alerts.is_any()
+            || self.repair.alerts.has_losses()
             || last.at.elapsed() >= if is_changing { MAX_PASS_AGE_WHILE_CHANGING } else { MAX_PASS_AGE }
     }
 
     fn largest_vaults(&self) -> Vec<wire::VaultBytes> {
         let view = self.membership.view();
-        let used = |vault| wire::VaultBytes { vault: long_mark(&vault), bytes: self.store.owned(&vault) };
+        let used = |vault| wire::VaultBytes { vault: vault_prefix(&vault), bytes: self.store.vault_bytes(&vault) };
         let mut all: Vec<_> = view.table.vaults().map(|cert| used(cert.vault())).filter(|it| it.bytes > 0).collect();
         all.sort_by_key(|vault| Reverse(vault.bytes));
         all.truncate(VAULTS_LIMIT);
@@ -126,13 +126,13 @@ impl Monitor {
     }
 
     fn doubted(&self, trust: Trust) -> Vec<Bytes> {
-        let doubted = self.repair.scores.doubted().into_iter().filter(|(_, found)| *found == trust);
+        let doubted = self.repair.scores.distrusted().into_iter().filter(|(_, found)| *found == trust);
         doubted.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
     }
 
     /// Returns the node's current status, without waiting for anything.
     #[must_use]
-    pub fn status(&self) -> wire::StatusReply {
+    pub(crate) fn status(&self) -> wire::StatusReply {
         let view = self.membership.view();
         let usage = self.store.usage();
         let stats = self.store.stats();
@@ -141,7 +141,7 @@ impl Monitor {
                 let age = survey.ended.elapsed().as_millis() as u64;
                 (survey.counts, age, !survey.up.iter().eq(view.up.keys()))
             }
-            None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
+            None => (StripeCounts { unknown: usage.shards, ..StripeCounts::default() }, u64::MAX, true),
         };
         let progress = self.repair.progress.borrow().clone();
         let count = sync::count(&self.inventory_sync, &view);
@@ -149,7 +149,7 @@ impl Monitor {
         let repair_rate = self.repair.speed.lock().rate(&self.ctx.config);
         let repair_bytes = progress.as_ref().map_or(0, |progress| progress.repair_bytes);
         if let Some(progress) = progress {
-            margin.replaced = progress.replaced.iter().map(|node| mark(&node.0)).collect();
+            margin.replaced = progress.replaced.iter().map(|node| short_id_prefix(&node.0)).collect();
             margin.repairing_ms = (progress.repairing_bytes * 1000).div_ceil(repair_rate);
         }
         let record = view.table.record(&view.me);
@@ -161,7 +161,7 @@ impl Monitor {
             capacity: record.map_or(0, |record| record.weight()),
             used: usage.live,
             trash: usage.trash,
-            trash_ready: self.store.ready(),
+            trash_ready: self.store.reclaimable_trash(),
             shards: usage.shards,
             stripes_whole: counts.whole,
             stripes_waiting: counts.waiting,
@@ -172,7 +172,7 @@ impl Monitor {
             stripes_by_spare: counts.by_spare.to_vec(),
             stripes_malformed: counts.malformed,
             stripes_unknown: counts.unknown,
-            short: short_on_wire(&counts, Instant::now()),
+            shortfalls: short_on_wire(&counts, Instant::now()),
             excess: self.record.excess_bytes(),
             excess_left_ms: if counts.is_stuck {
                 u64::MAX
@@ -186,8 +186,8 @@ impl Monitor {
             members_up: view.table.members().filter(|record| view.is_up(&record.node())).count() as u64,
             rebalanced_shards: self.ctx.metrics.rebalanced_shards.get(),
             moving_shards: self.ctx.metrics.moving_shards.get().max(0) as u64,
-            corrupt_shards: self.store.lost(),
-            full: self.store.full(),
+            corrupt_shards: self.store.lost_count(),
+            full: self.store.is_full(),
             leaving: self.record.is_leaving(),
             left: self.record.has_left(),
             survey_age_ms,
@@ -200,7 +200,7 @@ impl Monitor {
             suspect: self.doubted(Trust::Suspect),
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
-            key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
+            key_also_at: self.membership.rival_addresses().iter().map(ToString::to_string).collect(),
             margin: Some(margin),
             count: Some(count),
             stalls: self.vaults.heads.stalls(),
@@ -224,10 +224,10 @@ impl Monitor {
 }
 
 /// Returns the totals of the short stripes, for each reason that some stripe has.
-fn short_on_wire(counts: &Counts, now: Instant) -> Vec<wire::Short> {
+fn short_on_wire(counts: &StripeCounts, now: Instant) -> Vec<wire::Shortfall> {
     let parts = Reason::ALL.iter().zip(&counts.short).filter(|(_, short)| short.stripes > 0);
     let wait_ms = |until: Instant| until.saturating_duration_since(now).as_millis() as u64;
-    let totals = parts.map(|(reason, short)| wire::Short {
+    let totals = parts.map(|(reason, short)| wire::Shortfall {
         reason: (*reason).into(),
         stripes: short.stripes,
         bytes: short.bytes,

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::membership::handle::SwimHandle;
 use crate::membership::{Membership, exchange};
-use crate::os::route::{Family, own_address, same_network};
+use crate::os::route::{IpFamily, own_address, same_network};
 
 const SERVICE: &str = "_potluck._udp.local.";
 
@@ -84,7 +84,7 @@ async fn announce(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
             && !other.fullname.starts_with(&own)
             && is_tagged(cluster, &other.fullname)
         {
-            let own_ipv6 = own_address(Family::V6);
+            let own_ipv6 = own_address(IpFamily::V6);
             let near = other.addresses.iter().map(ScopedIp::to_ip_addr).filter(|ip| is_local(*ip, own_ipv6));
             follow(beacon, near.take(ADDRESS_LIMIT).map(|ip| (ip, other.port).into()).collect()).await;
         }
@@ -99,7 +99,7 @@ async fn follow(beacon: &Beacon, addresses: Vec<SocketAddr>) {
     if addresses.is_empty() || known.any(|address| addresses.contains(&address)) {
         return;
     }
-    match exchange::at(&beacon.membership, &beacon.swim, &beacon.endpoint, &addresses).await {
+    match exchange::at_addresses(&beacon.membership, &beacon.swim, &beacon.endpoint, &addresses).await {
         Ok(node) => tracing::info!(node = %node.short(), "found by its beacon"),
         Err(error) => tracing::debug!(?addresses, %error, "no member answers at a beacon"),
     }

@@ -59,7 +59,7 @@ pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) ->
 }
 
 fn is_public_in_dht_cluster(view: &View) -> bool {
-    view.table.routes().way(&view.me).is_open() && view.table.routes().has_founder_chosen_dht()
+    view.table.routes().reachability(&view.me).is_public() && view.table.routes().has_founder_chosen_dht()
 }
 
 fn may_use_dht(network: &Network) -> bool {
@@ -78,7 +78,10 @@ pub(crate) fn publishes(network: &Network, view: &View) -> bool {
     // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
     let is_chosen =
         network.ctx.config.dht.unwrap_or_else(|| network.dht_follows_founder && is_public_in_dht_cluster(view));
-    is_chosen && may_use_dht(network) && !view.table.routes().way(&view.me).is_hidden() && !network.record.has_left()
+    is_chosen
+        && may_use_dht(network)
+        && !view.table.routes().reachability(&view.me).is_behind_nat()
+        && !network.record.has_left()
 }
 
 /// Runs until `stop` is set.
@@ -149,7 +152,7 @@ impl Announcement {
             network.ctx.config.names.iter().map(|(_, port)| *port).chain(addresses.iter().map(|at| at.port()));
         let port = ports.find(|port| *port != listening).unwrap_or(listening);
         let vaults =
-            view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.vault_states().ends(vault));
+            view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.vault_states().has_ended(vault));
         let ids = [view.table.cluster().0].into_iter().chain(vaults.take(MAX_VAULTS).map(|vault| vault.0)).collect();
         Some(Self { ids, port, addresses })
     }
@@ -166,10 +169,12 @@ async fn keep_searching(network: &Network) {
         }
         pause = LONGEST_SEARCHING_PAUSE.min(2 * pause);
         match Dht::hints(view.table.cluster().0, network.ctx.now_ms()).await {
-            Ok(hints) => match exchange::at(&network.membership, &network.swim, &network.ctx.endpoint, &hints).await {
-                Ok(node) => tracing::info!(node = %node.short(), "found through the DHT"),
-                Err(error) => tracing::debug!(?hints, %error, "no member answers where the DHT says"),
-            },
+            Ok(hints) => {
+                match exchange::at_addresses(&network.membership, &network.swim, &network.ctx.endpoint, &hints).await {
+                    Ok(node) => tracing::info!(node = %node.short(), "found through the DHT"),
+                    Err(error) => tracing::debug!(?hints, %error, "no member answers where the DHT says"),
+                }
+            }
             Err(error) => tracing::debug!(%error, "the other members cannot be looked for"),
         }
     }
@@ -178,7 +183,9 @@ async fn keep_searching(network: &Network) {
 /// Returns whether some members may be publicly reachable, and none of them is up. Peers on the LAN may still be up.
 fn is_stranded(view: &View) -> bool {
     let open = Vec::from_iter(
-        view.table.electors().filter(|node| *node != view.me && !view.table.routes().way(node).is_hidden()),
+        view.table
+            .members_ignoring_votes()
+            .filter(|node| *node != view.me && !view.table.routes().reachability(node).is_behind_nat()),
     );
     !open.is_empty() && !open.iter().any(|node| view.is_up(node))
 }

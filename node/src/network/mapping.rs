@@ -14,15 +14,15 @@ use std::net::SocketAddr;
 
 use potluck_proto::sync::Mutex;
 
-pub use self::state::{Failure, Protocol, State};
+pub(crate) use self::state::{Failure, Protocol, State};
 #[cfg(feature = "testing")]
 pub use self::{pcp::parse_pcp, upnp::parse_upnp};
 use crate::config::Config;
-use crate::os::route::Family;
+use crate::os::route::IpFamily;
 
 /// The state of this node's port mappings.
 #[derive(Debug)]
-pub struct Mapping {
+pub(crate) struct Mapping {
     families: Mutex<[State; 2]>,
 }
 
@@ -39,17 +39,17 @@ impl Mapping {
 
     /// The state for one IP version.
     #[must_use]
-    pub fn state_for(&self, family: Family) -> State {
+    pub(crate) fn state_for(&self, family: IpFamily) -> State {
         self.families.lock()[family as usize]
     }
 
     /// Adds the mapped addresses to those of a record.
     pub(crate) fn added_to(&self, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
-        self.state_for(Family::V4).added_to(self.state_for(Family::V6).added_to(addresses))
+        self.state_for(IpFamily::V4).added_to(self.state_for(IpFamily::V6).added_to(addresses))
     }
 
     /// Returns whether the state changed.
-    pub(crate) fn set(&self, family: Family, state: State) -> bool {
+    pub(crate) fn set(&self, family: IpFamily, state: State) -> bool {
         let mut families = self.families.lock();
         std::mem::replace(&mut families[family as usize], state) != state
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use potluck_proto::advertisement::{Advertisement, Capabilities, RENDEZVOUS_NODES, Way, is_global};
+use potluck_proto::advertisement::{Advertisement, Capabilities, RENDEZVOUS_NODES, Reachability, is_global};
 use potluck_proto::id::NodeId;
 use potluck_proto::peer::Peer;
 use potluck_proto::wire;
@@ -19,11 +19,11 @@ use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use self::verdict::Facts;
-pub use self::verdict::{json, told};
+use self::verdict::ReachFacts;
+pub use self::verdict::{describe, json};
 use super::{Network, ReachTest};
 use crate::membership::View;
-use crate::os::route::Family;
+use crate::os::route::IpFamily;
 
 /// The time between two checks of the kept connections.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,11 +39,11 @@ const MAX_KEPT_CONNECTIONS: usize = 32;
 const WITNESSES: usize = 4;
 
 /// Gives the endpoint a way to look up the rendezvous nodes and relays of any member.
-pub(crate) fn guide(network: &Network) {
+pub(crate) fn install_directions(network: &Network) {
     let views = network.membership.watch();
-    network.ctx.endpoint.guide(move |key| {
+    network.ctx.endpoint.set_directions_source(move |key| {
         let view = views.borrow().clone();
-        view.table.routes().directions(&key.into(), |node| view.is_up(node))
+        view.table.routes().route_hints(&key.into(), |node| view.is_up(node))
     });
 }
 
@@ -71,7 +71,7 @@ async fn keep_connections(network: &Network) {
             publish_advertisement(network);
         }
         for peer in &kept {
-            network.ctx.endpoint.hold(peer);
+            network.ctx.endpoint.keep_connected(peer);
         }
         let stats = network.ctx.endpoint.stats();
         let metrics = &network.ctx.metrics;
@@ -84,8 +84,8 @@ async fn keep_connections(network: &Network) {
 /// Returns the peers to stay connected to: the rendezvous nodes, and direct peers if there are too few of those.
 fn peers_to_keep(network: &Network, view: &View) -> Vec<Peer> {
     // Without a rendezvous node, a connection that ends may never be made again.
-    let lacks_rendezvous =
-        view.table.routes().way(&view.me).is_hidden() && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
+    let lacks_rendezvous = view.table.routes().reachability(&view.me).is_behind_nat()
+        && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
     let linked = view.others_up().filter(|node| lacks_rendezvous && !network.ctx.endpoint.is_relayed((*node).into()));
     rendezvous_nodes(view).chain(linked.take(MAX_KEPT_CONNECTIONS)).filter_map(|node| view.peer(&node)).collect()
 }
@@ -93,7 +93,8 @@ fn peers_to_keep(network: &Network, view: &View) -> Vec<Peer> {
 fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
     let all = view.table.routes().rendezvous_nodes(&view.me, |node| view.is_up(node));
     // With no rendezvous node up, a hidden node keeps trying those that are down. They cannot dial it when they return.
-    let is_stranded = view.table.routes().way(&view.me).is_hidden() && !all.iter().any(|node| view.is_up(node));
+    let is_stranded =
+        view.table.routes().reachability(&view.me).is_behind_nat() && !all.iter().any(|node| view.is_up(node));
     all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(RENDEZVOUS_NODES)
 }
 
@@ -109,8 +110,8 @@ async fn test_periodically(network: &Arc<Network>) {
             .filter(|node| network.ctx.endpoint.direct_address((*node).into()).is_some_and(|at| is_global(at.ip())));
         let now = Some((
             addresses(&view),
-            network.mapping.state_for(Family::V4),
-            view.table.routes().way(&view.me),
+            network.mapping.state_for(IpFamily::V4),
+            view.table.routes().reachability(&view.me),
             view.up.len().min(WITNESSES + 1),
             outside.take(2).count(),
         ));
@@ -120,7 +121,7 @@ async fn test_periodically(network: &Arc<Network>) {
             next = Instant::now();
         }
         if Instant::now() >= next {
-            examine(network).await;
+            test_now(network).await;
             next = Instant::now() + pause;
             pause = (2 * pause).min(MAX_TEST_INTERVAL);
         }
@@ -129,7 +130,7 @@ async fn test_periodically(network: &Arc<Network>) {
 }
 
 /// Asks some members to dial this node, and publishes the result if it changed. If none answers, the last one stays.
-pub(crate) async fn examine(network: &Arc<Network>) {
+pub(crate) async fn test_now(network: &Arc<Network>) {
     if is_loopback_only(network) {
         return;
     }
@@ -146,19 +147,22 @@ pub(crate) async fn examine(network: &Arc<Network>) {
     // Only two ports are tried, so explicitly chosen ones go first.
     ports.sort_unstable_by_key(|port| (*port == network.ctx.endpoint.local_address().port(), *port));
     ports.dedup();
-    let answers = join_all(asked.iter().map(|(_, peer)| network.ctx.endpoint.witness(peer, &ports))).await;
+    let answers = join_all(asked.iter().map(|(_, peer)| network.ctx.endpoint.test_reachability(peer, &ports))).await;
     let mut witnesses = Vec::new();
     for ((node, _), answer) in asked.iter().zip(answers) {
         match answer {
             Ok(witness) => {
-                network.membership.outside.heard(*node, witness.sees.ip());
+                network.membership.public_addresses.record(*node, witness.external_address.ip());
                 witnesses.push(witness);
             }
             Err(error) => tracing::debug!(node = %node.short(), %error, "a witness did not knock"),
         }
     }
     if !witnesses.is_empty() {
-        if witnesses.iter().any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.sees.ip())) {
+        if witnesses
+            .iter()
+            .any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.external_address.ip()))
+        {
             network.publish_addresses().await;
         }
         *network.last_reach_test.lock() = ReachTest { witnesses, at: Some(Instant::now()) };
@@ -179,7 +183,7 @@ fn publish_advertisement(network: &Network) {
     }
     let facts = facts(network, &view);
     let relays = network.ctx.config.relay_budget > 0;
-    let said = Advertisement { way: facts.way(), relays, reads_delegations: true, names, name };
+    let said = Advertisement { reachability: facts.way(), relays, reads_delegations: true, names, name };
     let mut capabilities = Capabilities::default();
     capabilities.uptime_percent = network.record.uptime_percent();
     capabilities.helps = network.ctx.config.helper_budget > 0;
@@ -188,7 +192,7 @@ fn publish_advertisement(network: &Network) {
     capabilities.delays = true;
     capabilities.serves_gifts = true;
     capabilities.uses_dht = network.ctx.config.dht == Some(true);
-    if network.membership.tell_with(said, capabilities) && facts.way() != Way::Unknown {
+    if network.membership.advertise(said, capabilities) && facts.way() != Reachability::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }
 }
@@ -202,11 +206,11 @@ pub(crate) fn status(network: &Network) -> wire::Reach {
     wire::Reach { age_ms, is_on_dht, is_dht_undecided, ..facts(network, &view).status() }
 }
 
-fn facts(network: &Network, view: &View) -> Facts {
+fn facts(network: &Network, view: &View) -> ReachFacts {
     let linked: Vec<NodeId> = rendezvous_nodes(view)
         .filter(|node| view.is_up(node) && network.ctx.endpoint.direct_address((*node).into()).is_some())
         .collect();
-    Facts {
+    ReachFacts {
         listening: network.ctx.endpoint.local_address(),
         addresses: if network.ctx.config.advertise.is_empty() {
             addresses(view)
@@ -215,12 +219,16 @@ fn facts(network: &Network, view: &View) -> Facts {
         },
         is_advertised: !network.ctx.config.advertise.is_empty(),
         has_names: !network.ctx.config.names.is_empty(),
-        mapping: [Family::V4, Family::V6].map(|family| network.mapping.state_for(family)),
+        mapping: [IpFamily::V4, IpFamily::V6].map(|family| network.mapping.state_for(family)),
         witnesses: network.last_reach_test.lock().witnesses.clone(),
-        before: view.table.routes().way(&view.me),
+        before: view.table.routes().reachability(&view.me),
         rendezvous_nodes: linked.len() as u64,
         relays: linked.iter().filter(|node| view.table.routes().relays(node)).count() as u64,
-        open: view.table.members().filter(|record| view.table.routes().way(&record.node()).is_open()).count(),
+        open: view
+            .table
+            .members()
+            .filter(|record| view.table.routes().reachability(&record.node()).is_public())
+            .count(),
     }
 }
 

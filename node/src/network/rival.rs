@@ -16,10 +16,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Network;
-use crate::context::Ended;
+use crate::context::StopReason;
 use crate::membership::own_record::Renewal;
-use crate::membership::pace::Pace;
-use crate::vaults::heads::Heads;
+use crate::membership::pace::Backoff;
+use crate::vaults::heads::HeadReplicas;
 
 /// This soon after a start, an unknown newer record may only mean that the folder was restored from an older copy. Once
 /// that record is superseded, only a running process can make another.
@@ -38,9 +38,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Reports and supersedes records of this node that this process did not sign, until `stop` is set.
-pub(crate) async fn run(network: Arc<Network>, heads: Arc<Heads>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut stop: watch::Receiver<bool>) {
     let mut changes = network.membership.watch();
-    let mut pace = Pace::new(QUIET_PERIOD);
+    let mut pace = Backoff::new(QUIET_PERIOD);
     let mut rng = network.ctx.rng();
     let mut last_logged: Option<(Vec<SocketAddr>, Instant)> = None;
     loop {
@@ -57,15 +57,15 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<Heads>, mut stop: watc
         }
         let wait = pace.wait(Instant::now(), rng.random());
         if rival.is_some() {
-            heads.have_forgotten().await;
+            heads.mark_forgotten().await;
         }
         if let Some(rival) = rival
-            && report(&network, &rival, pace.row(), &mut last_logged)
+            && report(&network, &rival, pace.attempts(), &mut last_logged)
             && network.ctx.uptime() < MAX_AGE_TO_YIELD
             && is_older(&network, &rival).await
         {
             tracing::error!(there = ?rival.addresses, "this node runs already, and has for longer there: this process ends");
-            network.ctx.end(Ended::Elsewhere);
+            network.ctx.end(StopReason::KeyInUse);
             return;
         }
         tokio::select! {
@@ -103,7 +103,7 @@ fn report(
     row: u32,
     last_logged: &mut Option<(Vec<SocketAddr>, Instant)>,
 ) -> bool {
-    let here = network.membership.made().map(|made| made.addresses.clone()).unwrap_or_default();
+    let here = network.membership.last_signed_record().map(|made| made.addresses.clone()).unwrap_or_default();
     // A restored node may meet its peers much later. A real rival with the same addresses will sign again.
     if row == 1 && (network.ctx.uptime() < RESTORE_WINDOW || rival.addresses == here) {
         tracing::warn!(
@@ -113,7 +113,7 @@ fn report(
         return false;
     }
     network.ctx.metrics.identity_conflicts.inc();
-    network.membership.set_key_also_at(rival.addresses.clone());
+    network.membership.set_rival_addresses(rival.addresses.clone());
     let now = Instant::now();
     let known = last_logged.as_ref().is_some_and(|(there, at)| *there == rival.addresses && now - *at < LOG_INTERVAL);
     if !known {

@@ -32,22 +32,22 @@ use crate::network::mapping::Mapping;
 use crate::network::{Network, beacon, dht, mapping, reach, rival};
 use crate::parts::Parts;
 use crate::policy::refresh;
-use crate::policy::scores::Scores;
+use crate::policy::scores::PeerScores;
 use crate::repair::{Repair, audit, damaged, survey};
 use crate::rpc::admission::Admission;
-use crate::rpc::spread::budget::Helping;
+use crate::rpc::spread::budget::HelperBudget;
 use crate::rpc::{NodeService, Rpc};
 use crate::storage::{Storage, checkpoint, compaction, disk_watch, scrub, trash};
 use crate::store::segments::SegmentStore;
-use crate::store::segments::table::Table;
+use crate::store::segments::table::LogTable;
 use crate::throttle::Throttle;
 use crate::vaults::endings::Endings;
-use crate::vaults::heads::Heads;
+use crate::vaults::heads::HeadReplicas;
 use crate::vaults::key_bundles::KeyBundles;
 use crate::vaults::live_sets::LiveSets;
 use crate::vaults::promises::Promises;
 use crate::vaults::quota::Quotas;
-use crate::vaults::shares::Bookkeeper;
+use crate::vaults::shares::ShareAccounts;
 use crate::vaults::{Vaults, endings, history, live_sets, scheme_vote, shares};
 use crate::{autosave, inventory};
 
@@ -88,7 +88,8 @@ impl Subsystems {
         let membership = Arc::new(Membership::open(store.clone(), identity.key.clone(), empty_table, clock.clone())?);
         let gossip_seed = seeds.next_u64();
         let leap = (gossip_seed >> 32) as u32;
-        let heads = Arc::new(Heads::open(store.clone(), executor.clone(), membership.clone(), clock.clone(), leap)?);
+        let heads =
+            Arc::new(HeadReplicas::open(store.clone(), executor.clone(), membership.clone(), clock.clone(), leap)?);
         let new_gate = || MemberGate::new(&identity, &membership, &clock);
         let endpoint = bind(&identity.key, Arc::new(new_gate()), limits)?;
         let gate = new_gate();
@@ -100,7 +101,7 @@ impl Subsystems {
         let inventory_run = seeds.next_u64() ^ clock();
         let ran_before_ms = match running_ms(&folder)? {
             // The trash's times are only a fallback, because older records may hold a time in the future.
-            0 => store.with_table(Table::last_trashed),
+            0 => store.with_table(LogTable::last_trashed),
             saved_ms => saved_ms,
         };
         let ctx = Arc::new(NodeContext::new(config, identity, endpoint, executor, clock, seeds, ran_before_ms)?);
@@ -111,7 +112,7 @@ impl Subsystems {
             Box::new(move |addresses| mapping.added_to(addresses))
         };
         let record = Arc::new(OwnRecord::open(ctx.clone(), membership.clone(), store.clone(), add_mapped_addresses)?);
-        let scores = Arc::new(Scores::read(&folder)?);
+        let scores = Arc::new(PeerScores::read(&folder)?);
         let throttle = Arc::new(Throttle::new(ctx.clone()));
         let alerts = Arc::new(Alerts::default());
         let inventory = Arc::new(Inventory::open(&folder, inventory_run));
@@ -126,7 +127,7 @@ impl Subsystems {
             heads,
             promises: Promises::open(&folder)?,
             quotas: Quotas::open(&folder)?,
-            shares: Bookkeeper::open(&folder)?,
+            shares: ShareAccounts::open(&folder)?,
             endings: Endings::open(&folder)?,
             live_sets: LiveSets::open(store.clone()),
         });
@@ -217,7 +218,7 @@ impl Subsystems {
             throttle,
             admission,
             gate,
-            helping: Helping::new(ctx.config.helper_budget),
+            helping: HelperBudget::new(ctx.config.helper_budget),
         });
 
         let subsystems =
@@ -235,7 +236,7 @@ impl Subsystems {
         let cluster_key = &ctx.identity.cluster_key;
         let refutations = ctx.metrics.refutations.clone();
         let detector = Swim::new(gossip.queue, membership.clone(), endpoint.clone(), refutations, gossip.seed);
-        reach::guide(network);
+        reach::install_directions(network);
         endpoint.serve(Arc::new(NodeService(Arc::downgrade(rpc))));
 
         // All tasks are boxed, so that tokio's code for a task is compiled only once.

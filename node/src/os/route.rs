@@ -16,14 +16,14 @@ const UNSTABLE_FLAGS: u32 = 0x01 | 0x08 | 0x20 | 0x40;
 
 /// A version of IP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Family {
+pub enum IpFamily {
     /// IPv4.
     V4,
     /// IPv6.
     V6,
 }
 
-impl fmt::Display for Family {
+impl fmt::Display for IpFamily {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if *self == Self::V4 { "IPv4" } else { "IPv6" })
     }
@@ -31,7 +31,7 @@ impl fmt::Display for Family {
 
 /// The default route of one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Route {
+pub(crate) struct DefaultRoute {
     /// This machine's source address.
     pub(crate) own: IpAddr,
     pub(crate) router: IpAddr,
@@ -39,9 +39,9 @@ pub(crate) struct Route {
     pub(crate) interface: u32,
 }
 
-impl Route {
+impl DefaultRoute {
     /// Returns the default route, or `None` if there is no router that can reach this machine's source address.
-    pub(crate) fn find(family: Family) -> Option<Self> {
+    pub(crate) fn find(family: IpFamily) -> Option<Self> {
         let own = own_address(family)?;
         let listed = match own {
             IpAddr::V4(_) => ipv4_router(&network_table("route")).map(|router| (router, 0)),
@@ -49,7 +49,7 @@ impl Route {
         };
         let (router, interface) = listed.or_else(|| os::router(own))?;
         // If a tunnel carries all traffic, the source address is the tunnel's, which the router cannot reach.
-        (family == Family::V6 || source(router) == Some(own)).then_some(Self { own, router, interface })
+        (family == IpFamily::V6 || source(router) == Some(own)).then_some(Self { own, router, interface })
     }
 
     /// A socket address on the router's link, with the scope id for IPv6.
@@ -63,8 +63,8 @@ impl Route {
 
 /// Returns the address to bind for `wanted`: `[::]` becomes `0.0.0.0` if IPv6 is disabled.
 #[must_use]
-pub fn bindable(wanted: SocketAddr) -> SocketAddr {
-    let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() || own_address(Family::V6).is_some();
+pub(crate) fn bindable(wanted: SocketAddr) -> SocketAddr {
+    let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() || own_address(IpFamily::V6).is_some();
     if wanted.ip() == Ipv6Addr::UNSPECIFIED && !has_ipv6() {
         (Ipv4Addr::UNSPECIFIED, wanted.port()).into()
     } else {
@@ -74,11 +74,11 @@ pub fn bindable(wanted: SocketAddr) -> SocketAddr {
 
 /// This machine's outgoing address. Prefers a stable IPv6 address to a temporary one in the same network.
 #[must_use]
-pub fn own_address(family: Family) -> Option<IpAddr> {
+pub fn own_address(family: IpFamily) -> Option<IpAddr> {
     // Documentation addresses (RFC 5737, RFC 3849), which only the default route matches.
     let remote = match family {
-        Family::V4 => IpAddr::from([192, 0, 2, 1]),
-        Family::V6 => IpAddr::from([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1]),
+        IpFamily::V4 => IpAddr::from([192, 0, 2, 1]),
+        IpFamily::V6 => IpAddr::from([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1]),
     };
     match source(remote)? {
         ip if ip.is_unspecified() => None,
@@ -93,15 +93,15 @@ pub fn own_address(family: Family) -> Option<IpAddr> {
 #[must_use]
 pub fn is_in_private_network(ip: IpAddr) -> bool {
     let is_usual =
-        ip.is_loopback() || ip.is_unspecified() || [Family::V4, Family::V6].map(own_address).contains(&Some(ip));
-    !is_usual && !is_global(ip) && own_address(Family::V4).is_some() && source(ip) == Some(ip)
+        ip.is_loopback() || ip.is_unspecified() || [IpFamily::V4, IpFamily::V6].map(own_address).contains(&Some(ip));
+    !is_usual && !is_global(ip) && own_address(IpFamily::V4).is_some() && source(ip) == Some(ip)
 }
 
 /// Returns instructions for forwarding this UDP port by hand, in the router's settings.
 #[must_use]
-pub fn how_to_forward(port: u16) -> String {
-    match Route::find(Family::V4).filter(|route| !is_global(route.own)) {
-        Some(Route { own, router, .. }) => format!(
+pub fn port_forwarding_advice(port: u16) -> String {
+    match DefaultRoute::find(IpFamily::V4).filter(|route| !is_global(route.own)) {
+        Some(DefaultRoute { own, router, .. }) => format!(
             "open your router's settings at http://{router}/, and find \"port forwarding\" or \"port sharing\". Add a \
              rule there to forward UDP port {port} to {own}, which is this machine. Where it asks for two ports, type \
              {port} in both. If it offers to always give this machine the same address, say yes"

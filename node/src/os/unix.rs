@@ -25,29 +25,29 @@ pub fn permission_denied_text() -> String {
 
 /// Returns a path that exists for as long as the folder's block device is attached, to detect an unplugged disk. Only
 /// Linux has one, and not for btrfs, ZFS or a network drive.
-pub fn device_entry(folder: &Path) -> Option<PathBuf> {
+pub(crate) fn device_entry(folder: &Path) -> Option<PathBuf> {
     let device = rustix::fs::stat(folder).ok()?.st_dev;
     let entry = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
     entry.exists().then_some(entry)
 }
 
 /// Whether the process or the system has too many open files.
-pub fn is_out_of_files(error: &io::Error) -> bool {
+pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 /// The error of a process that has too many open files.
-pub fn out_of_files() -> io::Error {
+pub(crate) fn out_of_files() -> io::Error {
     Errno::MFILE.into()
 }
 
 /// How many files this process may have open, if there is a limit.
-pub fn open_files_limit() -> Option<u64> {
+pub(crate) fn open_files_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
 /// Raises the limit on open files, as far as the system allows. launchd starts a program with only 256.
-pub fn raise_open_files_limit() -> io::Result<()> {
+pub(crate) fn raise_open_files_limit() -> io::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(WANTED_OPEN_FILES, |maximum| maximum.min(WANTED_OPEN_FILES));
     if current.is_some_and(|current| current < wanted) {
@@ -58,7 +58,7 @@ pub fn raise_open_files_limit() -> io::Result<()> {
 
 /// The error of a failing disk.
 #[cfg(any(test, feature = "testing"))]
-pub fn disk_error() -> io::Error {
+pub(crate) fn disk_error() -> io::Error {
     Errno::IO.into()
 }
 
@@ -74,7 +74,7 @@ pub fn other_owner(file: &Metadata) -> Option<u32> {
 
 /// Gives the file at `path` the owner and mode of the file that it has replaced, as far as this user and file system
 /// allow.
-pub fn inherit(path: &Path, old: &Metadata) {
+pub(crate) fn inherit(path: &Path, old: &Metadata) {
     if let Ok(new) = rustix::fs::open(path, OFlags::NOFOLLOW | OFlags::NONBLOCK, Mode::empty()).map(File::from) {
         let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
         let _ = new.set_permissions(old.permissions());
@@ -83,19 +83,19 @@ pub fn inherit(path: &Path, old: &Metadata) {
 
 /// Returns whether standard error goes to systemd's journal. `JOURNAL_STREAM` alone does not prove that, as redirected
 /// children inherit it.
-pub fn is_stderr_the_journal() -> bool {
+pub(crate) fn is_stderr_the_journal() -> bool {
     let own = rustix::fs::fstat(io::stderr()).map(|stream| format!("{}:{}", stream.st_dev, stream.st_ino));
     own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }
 
 /// Reads a Linux network table; empty elsewhere. Avoids `/proc/net`, which systemd's `ProcSubset=pid` hides.
-pub fn network_table(name: &str) -> String {
+pub(crate) fn network_table(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }
 
 /// Returns the default router for the address `own`, and its interface, where there are no tables in `/proc`. Only IPv4
 /// on macOS is supported.
-pub fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
+pub(crate) fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
     if !cfg!(target_os = "macos") || !own.is_ipv4() {
         return None;
     }
@@ -109,7 +109,7 @@ pub fn release() -> Option<String> {
 }
 
 /// Runs the platform's checks for `potluck doctor`: on macOS, of the launchd daemon and the firewall. Linux needs none.
-pub fn examine(_: &Path) -> Vec<super::Check> {
+pub fn examine(_: &Path) -> Vec<super::DoctorCheck> {
     if !cfg!(target_os = "macos") {
         return Vec::new();
     }

@@ -24,7 +24,7 @@ pub mod owner {
 
     /// Grants the node's service access to a data directory on another disk. If that fails, the service's next start
     /// reports the directory.
-    pub fn give_to_owner_of(_: &Path, data_directory: &Path) {
+    pub(crate) fn give_to_owner_of(_: &Path, data_directory: &Path) {
         let _ = access::user().and_then(|user| access::reserve_folder(data_directory, &[access::ACCOUNT, &user]));
     }
 
@@ -37,35 +37,35 @@ pub fn other_owner(_: &Metadata) -> Option<u32> {
     None
 }
 
-pub fn inherit(_: &Path, _: &Metadata) {}
+pub(crate) fn inherit(_: &Path, _: &Metadata) {}
 
 pub fn permission_denied_text() -> String {
     io::Error::from_raw_os_error(codes::ERROR_ACCESS_DENIED.cast_signed()).to_string()
 }
 
-pub fn device_entry(_: &Path) -> Option<PathBuf> {
+pub(crate) fn device_entry(_: &Path) -> Option<PathBuf> {
     None
 }
 
-pub fn is_out_of_files(error: &io::Error) -> bool {
+pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
     is_among(error, &[codes::ERROR_TOO_MANY_OPEN_FILES, codes::ERROR_NO_SYSTEM_RESOURCES])
 }
 
-pub fn out_of_files() -> io::Error {
+pub(crate) fn out_of_files() -> io::Error {
     io::Error::from_raw_os_error(codes::ERROR_TOO_MANY_OPEN_FILES.cast_signed())
 }
 
 /// A process may have millions of handles.
-pub fn open_files_limit() -> Option<u64> {
+pub(crate) fn open_files_limit() -> Option<u64> {
     None
 }
 
-pub fn raise_open_files_limit() -> io::Result<()> {
+pub(crate) fn raise_open_files_limit() -> io::Result<()> {
     Ok(())
 }
 
 #[cfg(any(test, feature = "testing"))]
-pub fn disk_error() -> io::Error {
+pub(crate) fn disk_error() -> io::Error {
     io::Error::from_raw_os_error(codes::ERROR_IO_DEVICE.cast_signed())
 }
 
@@ -73,16 +73,16 @@ pub fn may_write(path: &Path) -> bool {
     File::options().write(true).open(path).is_ok()
 }
 
-pub fn is_stderr_the_journal() -> bool {
+pub(crate) fn is_stderr_the_journal() -> bool {
     false
 }
 
-pub fn network_table(_: &str) -> String {
+pub(crate) fn network_table(_: &str) -> String {
     String::new()
 }
 
 /// The router of the adapter that has the address `own`, and for IPv6 that adapter's index.
-pub fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
+pub(crate) fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
     let adapters =
         ipconfig::get_adapters().inspect_err(|error| tracing::warn!(%error, "cannot list the adapters")).ok()?;
     let adapter = adapters.iter().find(|adapter| adapter.ip_addresses().contains(&own))?;

@@ -8,11 +8,11 @@ use potluck_proto::id::StripeId;
 use tokio::time::Instant;
 
 /// The most stripes in one assessment. This bounds its memory, however much the node stores.
-pub const BATCH: usize = 1024;
+pub(crate) const ASSESSMENT_BATCH: usize = 1024;
 
 /// Why a stripe is assessed, most urgent first. The cause also decides which nodes are asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub(crate) enum AssessmentCause {
     /// The stripe has left the repair queue. Another holder may have repaired it meanwhile.
     Repair,
     /// A shard is known to be gone, so no grace period applies.
@@ -25,42 +25,42 @@ pub enum Cause {
     Verify,
 }
 
-impl Cause {
+impl AssessmentCause {
     /// Returns whether the assessment asks nodes beyond the stripe's holders and homes.
     #[must_use]
-    pub fn searches(self) -> bool {
+    pub(crate) fn searches(self) -> bool {
         matches!(self, Self::Repair | Self::Loss | Self::Search)
     }
 }
 
 /// The scheduled assessments, in the order of their time.
 #[derive(Debug, Default)]
-pub struct Agenda(BTreeMap<(Instant, Cause), BTreeSet<StripeId>>);
+pub(crate) struct Agenda(BTreeMap<(Instant, AssessmentCause), BTreeSet<StripeId>>);
 
 impl Agenda {
     /// Schedules an assessment of `stripe`, not before `time`.
-    pub fn add(&mut self, stripe: StripeId, time: Instant, cause: Cause) {
+    pub(crate) fn add(&mut self, stripe: StripeId, time: Instant, cause: AssessmentCause) {
         self.0.entry((time, cause)).or_default().insert(stripe);
     }
 
     /// Returns when the next assessment is due.
     #[must_use]
-    pub fn next(&self) -> Option<Instant> {
+    pub(crate) fn next(&self) -> Option<Instant> {
         self.0.keys().next().map(|(time, _)| *time)
     }
 
     /// Takes a batch of the due stripes with the most urgent cause, oldest first.
-    pub fn take(&mut self, now: Instant) -> Option<(Cause, Vec<StripeId>)> {
+    pub(crate) fn take(&mut self, now: Instant) -> Option<(AssessmentCause, Vec<StripeId>)> {
         let cause = self.0.keys().take_while(|(time, _)| *time <= now).map(|(_, cause)| *cause).min()?;
         Some((cause, self.take_for(cause, now)))
     }
 
     /// Takes a batch of the due stripes with this cause, oldest first.
-    pub fn take_for(&mut self, cause: Cause, now: Instant) -> Vec<StripeId> {
+    pub(crate) fn take_for(&mut self, cause: AssessmentCause, now: Instant) -> Vec<StripeId> {
         let mut batch = BTreeSet::new();
         self.0.retain(|(time, other), stripes| {
             if *time <= now && *other == cause {
-                batch.extend(std::iter::from_fn(|| stripes.pop_first()).take(BATCH - batch.len()));
+                batch.extend(std::iter::from_fn(|| stripes.pop_first()).take(ASSESSMENT_BATCH - batch.len()));
             }
             !stripes.is_empty()
         });

@@ -20,12 +20,13 @@ pub const INTERVAL: Duration = Duration::from_secs(30);
 
 /// The most due shards that a node challenges in a round. That is 4,600 a day, and covers all shards of a node with up
 /// to about 8,000. A peer that has dropped one shard in a thousand fails several audits a day.
-pub(crate) const AUDITED: usize = 8;
+pub(crate) const AUDITS_PER_ROUND: usize = 8;
 /// The most audits that a node makes in one cycle.
-pub(crate) const AUDITED_IN_CYCLE: u64 = AUDITED as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / shift::ONE_IN as u64;
+pub(crate) const AUDITS_PER_CYCLE: u64 =
+    AUDITS_PER_ROUND as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / shift::CYCLE_HOURS as u64;
 
 /// Extra challenges per round for peers that have failed some, so that they are soon excluded or cleared.
-pub(crate) const DOUBTED: usize = 4;
+pub(crate) const SUSPECT_AUDITS_PER_ROUND: usize = 4;
 
 /// Returns the number of the current cycle.
 pub(crate) fn cycle(now_ms: u64) -> usize {
@@ -33,15 +34,15 @@ pub(crate) fn cycle(now_ms: u64) -> usize {
 }
 
 /// Returns a stripe's position in the cycle.
-pub(crate) fn place_of(stripe: &StripeId) -> u64 {
+pub(crate) fn position_of(stripe: &StripeId) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = stripe.0;
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
 /// Returns the positions that fall due between two readings of `disk_hours::working_ms`, as two ranges because the
 /// cycle wraps. After a clock change or a suspend, at most two intervals' worth is due.
-pub(crate) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
-    let longest = (2 * shift::ONE_IN * INTERVAL).as_millis() as u64;
+pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
+    let longest = (2 * shift::CYCLE_HOURS * INTERVAL).as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
     let position = |ms: u64| {
         let cycle = CYCLE.as_millis();
@@ -55,7 +56,11 @@ pub(crate) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
 }
 
 /// Returns the holder and shard that `me` challenges. Each holder has one challenger, which changes with every cycle.
-pub(crate) fn turn(live: &BTreeMap<NodeId, BTreeSet<usize>>, me: NodeId, cycle: usize) -> Option<(NodeId, usize)> {
+pub(crate) fn challenge_target(
+    live: &BTreeMap<NodeId, BTreeSet<usize>>,
+    me: NodeId,
+    cycle: usize,
+) -> Option<(NodeId, usize)> {
     let own = live.keys().position(|node| *node == me)?;
     let others = live.len().checked_sub(1).filter(|others| *others > 0)?;
     let (node, held) = live.iter().nth((own + 1 + cycle % others) % live.len())?;
@@ -75,7 +80,7 @@ mod tests {
         while now < 6 * cycle {
             let last = now;
             now = (now + INTERVAL.as_millis() as u64 + now % 977).min(6 * cycle);
-            for places in places(last, now) {
+            for places in due_positions(last, now) {
                 if !places.is_empty() {
                     assert_eq!(places.start, next);
                     next = places.end;
@@ -87,9 +92,12 @@ mod tests {
         let hours: BTreeSet<u64> = (0..4).map(|turn| turn * cycle / 3_600_000 % 24).collect();
         assert_eq!(hours, BTreeSet::from([0, 13, 2, 15]));
         // Setting the clock by years causes no storm.
-        let storm: u64 = places(cycle, 500 * cycle).iter().map(|places| places.end - places.start).sum();
+        let storm: u64 = due_positions(cycle, 500 * cycle).iter().map(|places| places.end - places.start).sum();
         assert!(storm < u64::MAX / 1_000);
-        assert_eq!(places(9 * cycle, 3 * cycle + 5).iter().map(|places| places.end - places.start).sum::<u64>(), 0);
+        assert_eq!(
+            due_positions(9 * cycle, 3 * cycle + 5).iter().map(|places| places.end - places.start).sum::<u64>(),
+            0
+        );
     }
 
     #[test]
@@ -114,11 +122,11 @@ mod tests {
         let mut pairs = BTreeSet::new();
         for cycle in 0..7 {
             let challenged: BTreeSet<NodeId> =
-                live.keys().map(|me| turn(&live, *me, cycle).unwrap()).map(|(node, _)| node).collect();
+                live.keys().map(|me| challenge_target(&live, *me, cycle).unwrap()).map(|(node, _)| node).collect();
             assert_eq!(challenged.len(), 8);
-            pairs.extend(live.keys().map(|me| (*me, turn(&live, *me, cycle).unwrap())));
+            pairs.extend(live.keys().map(|me| (*me, challenge_target(&live, *me, cycle).unwrap())));
         }
         assert!(pairs.len() == 56 && pairs.iter().all(|(me, (node, _))| me != node));
-        assert_eq!(turn(&live, NodeId([99; 32]), 0), None);
+        assert_eq!(challenge_target(&live, NodeId([99; 32]), 0), None);
     }
 }

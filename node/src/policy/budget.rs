@@ -23,7 +23,7 @@ fn clients_are_active(since_client: Option<Duration>) -> bool {
 
 /// Returns the budget cost of moving `bytes`, given the time since a client was last served.
 #[must_use]
-pub fn background_cost(bytes: usize, since_client: Option<Duration>, urgent: bool) -> usize {
+pub(crate) fn background_cost(bytes: usize, since_client: Option<Duration>, urgent: bool) -> usize {
     if !clients_are_active(since_client) {
         return bytes;
     }
@@ -44,13 +44,13 @@ const MIN_SHARD_COST: usize = 64 << 10;
 
 /// Returns the budget cost of moving `bytes` of one shard while no clients are served.
 #[must_use]
-pub fn shard_cost(bytes: usize) -> usize {
+pub(crate) fn shard_cost(bytes: usize) -> usize {
     bytes.max(MIN_SHARD_COST)
 }
 
 /// Returns how many of `bytes` to move in one transfer.
 #[must_use]
-pub fn stretch(bytes: usize, since_client: Option<Duration>) -> usize {
+pub(crate) fn transfer_len(bytes: usize, since_client: Option<Duration>) -> usize {
     if clients_are_active(since_client) { bytes.min(MAX_TRANSFER_WITH_CLIENTS) } else { bytes }
 }
 
@@ -64,9 +64,9 @@ mod tests {
         assert_eq!(cost(None), [100, 100]);
         assert_eq!(cost(Some(Duration::ZERO)), [1000, 400], "what is urgent less");
         assert_eq!(cost(Some(CLIENT_ACTIVE_WINDOW)), [100, 100]);
-        assert_eq!([None, Some(Duration::ZERO)].map(|since| stretch(1 << 20, since)), [1 << 20, 256 << 10]);
+        assert_eq!([None, Some(Duration::ZERO)].map(|since| transfer_len(1 << 20, since)), [1 << 20, 256 << 10]);
         assert_eq!([None, Some(Duration::ZERO)].map(|since| seek_pause(10, since).as_millis()), [0, 900]);
-        assert_eq!(stretch(100, Some(Duration::ZERO)), 100);
+        assert_eq!(transfer_len(100, Some(Duration::ZERO)), 100);
     }
 
     #[test]

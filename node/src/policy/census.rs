@@ -12,26 +12,26 @@ use tokio::time::Instant;
 
 use super::budget::shard_cost;
 use super::plan::StripeFacts;
-use crate::store::{Held, ShardState, VaultTag};
+use crate::store::{ShardInfo, ShardState, VaultTag};
 
 /// A set of nodes for each stripe.
-pub type NodesByStripe = BTreeMap<StripeId, BTreeSet<NodeId>>;
+pub(crate) type NodesByStripe = BTreeMap<StripeId, BTreeSet<NodeId>>;
 
 /// Shard indices, by the node that has them.
 type Indices = BTreeMap<NodeId, BTreeSet<usize>>;
 
 /// The result of asking peers about a batch of stripes.
 #[derive(Debug, Default)]
-pub struct Answers {
+pub(crate) struct CensusBatch {
     /// The nodes that were asked first about each stripe.
-    pub asked: NodesByStripe,
+    pub(crate) asked: NodesByStripe,
     /// The census of each of those stripes that this node holds.
-    pub stripes: BTreeMap<StripeId, Census>,
+    pub(crate) stripes: BTreeMap<StripeId, Census>,
     /// The store lineage of this node and of each node asked, or `None` if that node did not answer.
-    pub lineages: BTreeMap<NodeId, Option<Bytes>>,
+    pub(crate) lineages: BTreeMap<NodeId, Option<Bytes>>,
 }
 
-impl Answers {
+impl CensusBatch {
     pub(super) fn was_asked(&self, node: &NodeId, stripe: &StripeId) -> bool {
         self.asked.get(stripe).is_some_and(|nodes| nodes.contains(node))
     }
@@ -53,18 +53,18 @@ impl Answers {
 
 /// What the inventory says about a stripe that is not marked complete: has a committed head ever referred to it?
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub(crate) enum HeadReference {
     /// Not yet: this node's inventory lists every acknowledged stripe, and not this one.
     Pending,
     /// Not as far as this node's inventory shows, but that may have missed a head.
-    Unheard,
+    NotSeen,
     /// Unknown, because this node does not keep the vault's inventory.
     Unknown,
 }
 
 /// Which node claims which shards of one stripe.
 #[derive(Debug, Clone)]
-pub struct Census {
+pub(crate) struct Census {
     pub(crate) scheme: Scheme,
     /// Bytes of each shard.
     pub(crate) len: u32,
@@ -73,7 +73,7 @@ pub struct Census {
     pub(crate) is_ending: bool,
     /// Whether some holder has once confirmed k shards, or lists the stripe in its inventory.
     pub(crate) complete: bool,
-    pub(crate) claim: Claim,
+    pub(crate) head_reference: HeadReference,
     /// The time until which the writer may still be uploading the other shards.
     pub(crate) arrives_until: Option<Instant>,
     pub(crate) live: Indices,
@@ -81,27 +81,27 @@ pub struct Census {
     /// Claims of evicted or distrusted nodes. They do not count, but repair may read from them.
     pub(crate) evicted: Indices,
     /// Shards that only temporarily absent nodes have, as far as this node remembers.
-    pub(crate) asleep: Indices,
+    pub(crate) absent: Indices,
     /// Nodes that consider themselves homes of the stripe.
     pub(crate) homes: BTreeSet<NodeId>,
 }
 
 impl Census {
     /// Starts a census with this node's own shards. Returns `None` if there are none.
-    pub(crate) fn new(me: NodeId, held: &[Held], is_ending: bool) -> Option<Self> {
-        let &Held { scheme, len, vault, .. } = held.first()?;
+    pub(crate) fn new(me: NodeId, held: &[ShardInfo], is_ending: bool) -> Option<Self> {
+        let &ShardInfo { scheme, len, vault, .. } = held.first()?;
         let mut census = Self {
             scheme,
             len,
             vault,
             is_ending,
             complete: held.iter().any(|shard| shard.complete),
-            claim: Claim::Unknown,
+            head_reference: HeadReference::Unknown,
             arrives_until: None,
             live: Indices::new(),
             trash: Indices::new(),
             evicted: Indices::new(),
-            asleep: Indices::new(),
+            absent: Indices::new(),
             homes: BTreeSet::new(),
         };
         for shard in held {
@@ -121,7 +121,7 @@ impl Census {
     }
 
     /// Stops counting anything that `node` claims.
-    pub(crate) fn discount(&mut self, node: NodeId) {
+    pub(crate) fn ignore_node(&mut self, node: NodeId) {
         self.homes.remove(&node);
         for index in [self.live.remove(&node), self.trash.remove(&node)].into_iter().flatten().flatten() {
             self.evicted.entry(node).or_default().insert(index);
@@ -129,7 +129,7 @@ impl Census {
     }
 
     /// Stops counting one shard that `node` claims.
-    pub(crate) fn disbelieve(&mut self, node: NodeId, index: usize) {
+    pub(crate) fn ignore_claim(&mut self, node: NodeId, index: usize) {
         for held in [&mut self.live, &mut self.trash] {
             let Some(indices) = held.get_mut(&node) else { continue };
             if indices.remove(&index) {
@@ -147,9 +147,9 @@ impl Census {
     }
 
     /// Returns the planner's input, without fallback nodes.
-    pub(super) fn facts<'a>(&'a self, walk: &'a [NodeId], up: &'a BTreeSet<NodeId>) -> StripeFacts<'a> {
-        let &Self { scheme, complete, ref live, ref asleep, ref trash, ref evicted, .. } = self;
-        StripeFacts { scheme, walk, stand_ins: &[], up, live, asleep, trash, evicted, complete }
+    pub(super) fn facts<'a>(&'a self, preference_list: &'a [NodeId], up: &'a BTreeSet<NodeId>) -> StripeFacts<'a> {
+        let &Self { scheme, complete, ref live, ref absent, ref trash, ref evicted, .. } = self;
+        StripeFacts { scheme, preference_list, fallbacks: &[], up, live, absent, trash, evicted, complete }
     }
 }
 
@@ -164,7 +164,7 @@ pub(crate) fn shards(held: &Indices) -> impl Iterator<Item = (NodeId, usize)> {
 }
 
 /// Iterates over the indices of the shards that are not in the trash.
-pub(crate) fn live_indices(held: &[Held]) -> impl Iterator<Item = usize> {
+pub(crate) fn live_indices(held: &[ShardInfo]) -> impl Iterator<Item = usize> {
     held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
 }
 

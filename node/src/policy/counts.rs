@@ -2,53 +2,53 @@
 //! that lack shards by the reason.
 
 use potluck_proto::short::Reason;
-pub use potluck_proto::verdict::SPARES;
+pub use potluck_proto::verdict::SPARE_BUCKETS;
 use tokio::time::Instant;
 
-use super::plan::Condition;
-use super::reason::Lack;
+use super::plan::StripeCondition;
+use super::reason::Deficit;
 
 /// Counts of the stripes whose first holder is this node, so that each stripe is counted once in the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub(crate) struct StripeCounts {
     /// Stripes with all shards on nodes that are up.
-    pub whole: u64,
+    pub(crate) whole: u64,
     /// Stripes with some shards on temporarily absent nodes.
-    pub waiting: u64,
+    pub(crate) waiting: u64,
     /// Stripes with missing shards.
-    pub degraded: u64,
+    pub(crate) degraded: u64,
     /// Stripes that tolerate at most one more failure.
-    pub at_risk: u64,
+    pub(crate) at_risk: u64,
     /// Stripes with fewer than k reachable shards.
-    pub unreadable: u64,
+    pub(crate) unreadable: u64,
     /// Abandoned uploads.
-    pub unconfirmed: u64,
+    pub(crate) unconfirmed: u64,
     /// Stripes whose rebuilt shards do not match their header.
-    pub malformed: u64,
+    pub(crate) malformed: u64,
     /// Local stripes that were not assessed yet.
-    pub unknown: u64,
+    pub(crate) unknown: u64,
     /// Readable stripes by how many more shards they may lose. The last bucket includes all higher numbers.
-    pub by_spare: [u64; SPARES],
+    pub(crate) by_spare: [u64; SPARE_BUCKETS],
     /// Whether this node is over its capacity, and no other node accepts its excess shards.
-    pub is_stuck: bool,
+    pub(crate) is_stuck: bool,
     /// The stripes that lack shards, by reason, in the order of `Reason::ALL`.
-    pub short: [Short; Reason::ALL.len()],
+    pub(crate) short: [DeficitTotal; Reason::ALL.len()],
 }
 
 /// The totals of the stripes that lack shards for one reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Short {
+pub(crate) struct DeficitTotal {
     /// The number of stripes.
-    pub stripes: u64,
+    pub(crate) stripes: u64,
     /// Bytes of their missing shards.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// When the first of them is repaired if no holder returns.
-    pub until: Option<Instant>,
+    pub(crate) until: Option<Instant>,
 }
 
-impl Counts {
+impl StripeCounts {
     /// Counts a stripe that lacks shards.
-    pub(super) fn lacks(&mut self, lack: &Lack) {
+    pub(super) fn add_deficit(&mut self, lack: &Deficit) {
         let Some(position) = Reason::ALL.iter().position(|reason| *reason == lack.reason) else { return };
         let short = &mut self.short[position];
         short.stripes += 1;
@@ -57,17 +57,17 @@ impl Counts {
     }
 
     /// Counts a stripe in this condition that may lose `spare` more shards.
-    pub(super) fn count(&mut self, condition: Condition, spare: usize) {
-        if condition < Condition::Unreadable {
-            self.by_spare[spare.min(SPARES - 1)] += 1;
+    pub(super) fn count(&mut self, condition: StripeCondition, spare: usize) {
+        if condition < StripeCondition::Unreadable {
+            self.by_spare[spare.min(SPARE_BUCKETS - 1)] += 1;
         }
         let counter = match condition {
-            Condition::Whole => &mut self.whole,
-            Condition::Waiting => &mut self.waiting,
-            Condition::Degraded => &mut self.degraded,
-            Condition::AtRisk => &mut self.at_risk,
-            Condition::Unreadable => &mut self.unreadable,
-            Condition::Unconfirmed => &mut self.unconfirmed,
+            StripeCondition::Whole => &mut self.whole,
+            StripeCondition::Waiting => &mut self.waiting,
+            StripeCondition::Degraded => &mut self.degraded,
+            StripeCondition::AtRisk => &mut self.at_risk,
+            StripeCondition::Unreadable => &mut self.unreadable,
+            StripeCondition::Unconfirmed => &mut self.unconfirmed,
         };
         *counter += 1;
     }
@@ -82,17 +82,17 @@ mod tests {
     #[test]
     fn deficits_are_summed_by_reason_and_keep_the_earliest_deadline() {
         let now = Instant::now();
-        let mut counts = Counts::default();
-        let lack = |reason, seconds: Option<u64>| Lack {
+        let mut counts = StripeCounts::default();
+        let lack = |reason, seconds: Option<u64>| Deficit {
             reason,
             bytes: 100,
             until: seconds.map(|seconds| now + Duration::from_secs(seconds)),
         };
         let lacks = [(Reason::Away, Some(50)), (Reason::Full, None), (Reason::Away, Some(20)), (Reason::Away, None)];
-        lacks.iter().for_each(|(reason, seconds)| counts.lacks(&lack(*reason, *seconds)));
+        lacks.iter().for_each(|(reason, seconds)| counts.add_deficit(&lack(*reason, *seconds)));
         let short = Reason::ALL.into_iter().zip(counts.short).filter(|(_, short)| short.stripes > 0);
-        let full = Short { stripes: 1, bytes: 100, until: None };
-        let away = Short { stripes: 3, bytes: 300, until: Some(now + Duration::from_secs(20)) };
+        let full = DeficitTotal { stripes: 1, bytes: 100, until: None };
+        let away = DeficitTotal { stripes: 3, bytes: 300, until: Some(now + Duration::from_secs(20)) };
         assert_eq!(short.collect::<Vec<_>>(), [(Reason::Full, full), (Reason::Away, away)]);
     }
 }

@@ -11,7 +11,7 @@ use super::plan::{self, StripeFacts, assignment};
 
 /// How a node gets rid of a shard, least harmful first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Relief {
+pub(crate) enum ShedAction {
     /// Another node has the shard too. This copy is dropped once that node has proved its own.
     Drop {
         /// The node with the other copy.
@@ -32,17 +32,17 @@ pub enum Relief {
 /// Returns how `me` may shed one of its shards, or `None` if the stripe would become less safe. The fallbacks in
 /// `facts` must accept shards. `zone` gives a node's zone, and an empty name counts as a zone of its own.
 #[must_use]
-pub fn relief<'a>(
+pub(crate) fn shed_action<'a>(
     facts: &StripeFacts<'_>,
     me: NodeId,
     index: usize,
     zone: impl Fn(&NodeId) -> &'a str,
-) -> Option<Relief> {
+) -> Option<ShedAction> {
     if let Some(keeper) = plan::keepers(facts, me, index).next() {
-        return plan::is_spare(facts, me, index).then_some(Relief::Drop { keeper });
+        return plan::is_spare(facts, me, index).then_some(ShedAction::Drop { keeper });
     }
 
-    let others = || facts.live.keys().chain(facts.asleep.keys()).filter(move |node| **node != me);
+    let others = || facts.live.keys().chain(facts.absent.keys()).filter(move |node| **node != me);
     let mut holders_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
     for zone in others().map(&zone).filter(|zone| !zone.is_empty()) {
         *holders_by_zone.entry(zone).or_default() += 1;
@@ -53,7 +53,7 @@ pub fn relief<'a>(
         zone_size_with(&me).max(holders_by_zone.values().copied().max().unwrap_or(0)).max(facts.scheme.zone_cap());
 
     let is_free = |node: &&NodeId| **node != me && facts.up.contains(*node) && !others().any(|other| other == *node);
-    let free: Vec<NodeId> = facts.stand_ins.iter().filter(is_free).copied().collect();
+    let free: Vec<NodeId> = facts.fallbacks.iter().filter(is_free).copied().collect();
     // Leave enough free nodes for the stripe's missing shards.
     let missing = plan::plan(facts).missing;
     let mut targets: Vec<NodeId> = free.iter().filter(|node| zone_size_with(node) <= zone_limit).copied().collect();
@@ -62,7 +62,7 @@ pub fn relief<'a>(
         return None;
     }
     let is_home = !assignment(facts).is_surplus(&me, index);
-    Some(if is_home { Relief::Move { targets } } else { Relief::Pass { targets } })
+    Some(if is_home { ShedAction::Move { targets } } else { ShedAction::Pass { targets } })
 }
 
 #[cfg(test)]
@@ -99,26 +99,26 @@ mod tests {
         }
 
         /// The first node's relief, with one letter for each node's zone.
-        fn relief(&self, zones: &str) -> Option<Relief> {
+        fn relief(&self, zones: &str) -> Option<ShedAction> {
             let none = BTreeMap::new();
             let facts = StripeFacts {
                 scheme: Scheme::new(2, 2).unwrap(),
-                walk: &self.walk,
-                stand_ins: &self.takers,
+                preference_list: &self.walk,
+                fallbacks: &self.takers,
                 up: &self.up,
                 live: &self.live,
-                asleep: &self.asleep,
+                absent: &self.asleep,
                 trash: &none,
                 evicted: &none,
                 complete: true,
             };
             let zone = |node: &NodeId| zones.get(usize::from(node.0[0]) - 1..usize::from(node.0[0])).unwrap_or("");
-            relief(&facts, node(1), 0, zone)
+            shed_action(&facts, node(1), 0, zone)
         }
     }
 
-    fn moves(targets: &[u8]) -> Option<Relief> {
-        Some(Relief::Move { targets: targets.iter().copied().map(node).collect() })
+    fn moves(targets: &[u8]) -> Option<ShedAction> {
+        Some(ShedAction::Move { targets: targets.iter().copied().map(node).collect() })
     }
 
     #[test]
@@ -154,15 +154,15 @@ mod tests {
     fn a_copy_is_dropped_before_anything_moves() {
         let mut world = World::new(8, &[5, 6]);
         world.live.insert(node(7), BTreeSet::from([0]));
-        assert_eq!(world.relief(""), Some(Relief::Drop { keeper: node(7) }));
+        assert_eq!(world.relief(""), Some(ShedAction::Drop { keeper: node(7) }));
         // That holder counts for another index.
         world.live.insert(node(7), BTreeSet::from([0, 3]));
         assert_eq!(world.relief(""), moves(&[5, 6]));
         // A fallback node's shard goes before one that is at home.
         world.live.remove(&node(7));
         world.walk.rotate_left(1);
-        let passes = Some(Relief::Pass { targets: vec![node(5), node(6)] });
+        let passes = Some(ShedAction::Pass { targets: vec![node(5), node(6)] });
         assert_eq!(world.relief(""), passes);
-        assert!(Some(Relief::Drop { keeper: node(9) }) < passes && passes < moves(&[5]));
+        assert!(Some(ShedAction::Drop { keeper: node(9) }) < passes && passes < moves(&[5]));
     }
 }

@@ -25,7 +25,7 @@ impl FailedAudits {
     }
 
     /// Clears an entry: the node has proved the shard, or no longer claims it.
-    pub fn remove(&self, stripe: &StripeId, node: NodeId, index: usize) {
+    pub(crate) fn remove(&self, stripe: &StripeId, node: NodeId, index: usize) {
         let mut stripes = self.0.lock();
         if let Some(claims) = stripes.get_mut(stripe) {
             claims.remove(&(node, index));
@@ -46,9 +46,9 @@ impl FailedAudits {
 mod tests {
     use potluck_proto::stripe::Scheme;
 
-    use super::super::plan::{Step, StripeFacts, plan};
+    use super::super::plan::{RepairStep, StripeFacts, plan};
     use super::*;
-    use crate::policy::census::{Census, Claim};
+    use crate::policy::census::{Census, HeadReference};
     use crate::store::VaultTag;
 
     #[test]
@@ -61,23 +61,23 @@ mod tests {
             len: 1,
             vault: VaultTag::default(),
             complete: true,
-            claim: Claim::Unknown,
+            head_reference: HeadReference::Unknown,
             arrives_until: None,
             is_ending: false,
             live: (0..3).map(|index| (nodes[index], held(index))).collect(),
             trash: BTreeMap::from([(nodes[3], held(3))]),
             evicted: BTreeMap::new(),
             homes: BTreeSet::new(),
-            asleep: BTreeMap::new(),
+            absent: BTreeMap::new(),
         };
         let steps = |census: &Census| {
-            let facts = StripeFacts { stand_ins: &nodes, ..census.facts(&nodes, &up) };
+            let facts = StripeFacts { fallbacks: &nodes, ..census.facts(&nodes, &up) };
             plan(&facts).steps
         };
-        assert_eq!(steps(&census), [Step::Revive { node: nodes[3], index: 3 }]);
-        census.disbelieve(nodes[3], 3);
-        assert!(matches!(&steps(&census)[..], [Step::Rebuild { index: 3, .. }]), "{:?}", steps(&census));
-        census.disbelieve(nodes[0], 0);
+        assert_eq!(steps(&census), [RepairStep::Revive { node: nodes[3], index: 3 }]);
+        census.ignore_claim(nodes[3], 3);
+        assert!(matches!(&steps(&census)[..], [RepairStep::Rebuild { index: 3, .. }]), "{:?}", steps(&census));
+        census.ignore_claim(nodes[0], 0);
         assert!(!census.claims(&nodes[0], 0) && census.claims(&nodes[1], 1));
         assert_eq!(steps(&census).len(), 2);
         assert_eq!(census.evicted.len(), 2, "they may still be read from");

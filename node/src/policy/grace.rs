@@ -9,7 +9,7 @@ use std::time::Duration;
 use potluck_proto::id::NodeId;
 use potluck_proto::stripe::Scheme;
 
-use super::plan::Condition;
+use super::plan::StripeCondition;
 
 /// Survey intervals that each of a stripe's leaders gives the previous one before it takes over.
 const TAKEOVER_PASSES: u32 = 10;
@@ -19,13 +19,13 @@ const TAKEOVER_MIN: Duration = Duration::from_secs(15);
 
 /// How long repair waits while some node's state is unknown. It exceeds the time to detect a death, and the time to
 /// find all peers after a start.
-pub const SILENCE_PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const UNRESPONSIVE_GRACE: Duration = Duration::from_secs(30);
 
 /// The least time that repair waits for a possible upload. An assessment during a put sees only some of the shards.
-pub const UPLOAD_PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const UPLOAD_GRACE: Duration = Duration::from_secs(10);
 
 /// `repair_lazy_after` is divided by this for a stripe that is close to being lost.
-pub(super) const HASTE: u32 = 3;
+pub(super) const AT_RISK_DIVISOR: u32 = 3;
 
 /// Returns how long a stripe's holders may be absent before their shards count as lost. `kept` gives the number of its
 /// shards on nodes that are up, or have been absent for less than the given time.
@@ -33,8 +33,8 @@ pub(super) const HASTE: u32 = 3;
 /// The result is `lazy_after`, unless some holders are absent for a third of it. It is that third if they would leave
 /// no spare shard, and two thirds if they would leave one of three or more. The repair README compares this rule with
 /// others.
-pub fn patience(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration) -> usize) -> Duration {
-    let short = lazy_after / HASTE;
+pub(crate) fn absence_grace(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration) -> usize) -> Duration {
+    let short = lazy_after / AT_RISK_DIVISOR;
     match kept(short).saturating_sub(scheme.k()) {
         0 => short,
         1 if scheme.m() > 2 => 2 * short,
@@ -49,14 +49,14 @@ const THIN_MARGIN_WAIT: Duration = Duration::from_secs(3600);
 /// Returns how long repair waits despite a thin margin, if `absent` shards may be on absent nodes but are not known to
 /// be. It is zero if there is no margin, or if those nodes cannot have all the missing shards.
 #[must_use]
-pub fn nap(scheme: Scheme, reachable: usize, absent: usize) -> Duration {
+pub(crate) fn thin_margin_wait(scheme: Scheme, reachable: usize, absent: usize) -> Duration {
     let spare = reachable > scheme.k() && reachable + absent >= scheme.n();
     if spare { THIN_MARGIN_WAIT / scheme.k() as u32 } else { Duration::ZERO }
 }
 
 /// A stripe's rank in the repair queue. The smallest is repaired first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Urgency {
+pub(crate) struct Urgency {
     /// Reachable shards beyond k.
     margin: usize,
     /// This node's position among the leaders. Its own stripes come before those that it takes over.
@@ -68,69 +68,69 @@ pub struct Urgency {
 impl Urgency {
     /// Ranks a stripe with `margin` reachable shards beyond k, for the leader with this `turn`. `uptimes` gives the
     /// fraction of time that each absent holder is up.
-    pub fn new(margin: usize, turn: usize, uptimes: impl Iterator<Item = f64>) -> Self {
+    pub(crate) fn new(margin: usize, turn: usize, uptimes: impl Iterator<Item = f64>) -> Self {
         Self { margin, turn, likely_back: (uptimes.sum::<f64>() * 1000.0) as u32 }
     }
 }
 
 /// An assessment's findings about a stripe that lacks shards, from which its grace period follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub(crate) struct GraceInputs {
     /// The stripe's health.
-    pub condition: Condition,
+    pub(crate) condition: StripeCondition,
     /// Whether some member is absent and may have the missing shards.
-    pub away: bool,
+    pub(crate) away: bool,
     /// The wait for absent nodes despite a thin margin: see `thin_margin_wait`.
-    pub nap: Duration,
+    pub(crate) thin_margin_wait: Duration,
     /// Whether some member's liveness is unknown: see `is_any_unresponsive`.
-    pub silent: bool,
+    pub(crate) is_any_unresponsive: bool,
     /// Whether the stripe was never seen whole, so that its upload may still be running.
-    pub uploading: bool,
+    pub(crate) uploading: bool,
     /// Whether a shard of the stripe is known to be permanently lost.
-    pub alerted: bool,
+    pub(crate) is_loss_known: bool,
 }
 
-impl Seen {
+impl GraceInputs {
     /// Describes a stripe whose holders are all known, with `reachable` shards and `absent` more on absent nodes.
     #[must_use]
-    pub fn new(scheme: Scheme, condition: Condition, reachable: usize, absent: usize) -> Self {
+    pub(crate) fn new(scheme: Scheme, condition: StripeCondition, reachable: usize, absent: usize) -> Self {
         Self {
             condition,
             away: false,
-            nap: nap(scheme, reachable, absent),
-            silent: false,
+            thin_margin_wait: thin_margin_wait(scheme, reachable, absent),
+            is_any_unresponsive: false,
             uploading: false,
-            alerted: false,
+            is_loss_known: false,
         }
     }
 }
 
 /// The longest time until a stripe that lacks shards is assessed again.
-pub const RECHECK_MOST: Duration = Duration::from_secs(3600);
+pub(crate) const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Returns the pause before a stripe that lacks shards is assessed again. It can grow, since any change triggers an
 /// assessment.
 #[must_use]
-pub fn recheck(short_for: Duration, survey_interval: Duration) -> Duration {
-    (short_for / 2).clamp(survey_interval / 2, RECHECK_MOST.max(survey_interval))
+pub(crate) fn recheck_interval(short_for: Duration, survey_interval: Duration) -> Duration {
+    (short_for / 2).clamp(survey_interval / 2, MAX_RECHECK_INTERVAL.max(survey_interval))
 }
 
 /// Returns how long a stripe must have lacked shards before its first leader acts. `lazy_after` is as configured.
 #[must_use]
-pub fn wait(findings: Seen, lazy_after: Duration) -> Duration {
-    if findings.alerted {
+pub(crate) fn wait(findings: GraceInputs, lazy_after: Duration) -> Duration {
+    if findings.is_loss_known {
         return Duration::ZERO;
     }
-    let is_lazy = findings.condition == Condition::Degraded && findings.away;
-    let absence = if is_lazy { lazy_after } else { findings.nap.min(lazy_after) };
-    let silence = if findings.silent { SILENCE_PATIENCE } else { Duration::ZERO };
-    let upload = if findings.uploading { UPLOAD_PATIENCE } else { Duration::ZERO };
+    let is_lazy = findings.condition == StripeCondition::Degraded && findings.away;
+    let absence = if is_lazy { lazy_after } else { findings.thin_margin_wait.min(lazy_after) };
+    let silence = if findings.is_any_unresponsive { UNRESPONSIVE_GRACE } else { Duration::ZERO };
+    let upload = if findings.uploading { UPLOAD_GRACE } else { Duration::ZERO };
     absence.max(silence).max(upload)
 }
 
 /// Returns how long the leader with this `turn` leaves a due repair to the earlier ones.
 #[must_use]
-pub fn takeover(turn: usize, survey_interval: Duration) -> Duration {
+pub(crate) fn takeover_delay(turn: usize, survey_interval: Duration) -> Duration {
     let turn = u32::try_from(turn).unwrap_or(u32::MAX);
     TAKEOVER_MIN.max(survey_interval.saturating_mul(TAKEOVER_PASSES)).saturating_mul(turn)
 }
@@ -138,14 +138,14 @@ pub fn takeover(turn: usize, survey_interval: Duration) -> Duration {
 /// Returns whether some member's liveness is unknown. That holds for a node that gossip reports up but that does not
 /// answer. For `UNRESPONSIVE_GRACE` after startup it also holds for absent members, which may just not have been found
 /// yet.
-pub fn silent(
+pub(crate) fn is_any_unresponsive(
     members: impl IntoIterator<Item = NodeId>,
     up: impl IntoIterator<Item = NodeId>,
     answered: &BTreeSet<NodeId>,
     uptime: Duration,
 ) -> bool {
     let has_not_answered = |node: NodeId| !answered.contains(&node);
-    up.into_iter().any(has_not_answered) || (uptime < SILENCE_PATIENCE && members.into_iter().any(has_not_answered))
+    up.into_iter().any(has_not_answered) || (uptime < UNRESPONSIVE_GRACE && members.into_iter().any(has_not_answered))
 }
 
 #[cfg(test)]
@@ -154,32 +154,34 @@ mod tests {
 
     const LAZY: Duration = Duration::from_secs(3600);
     const SURVEY: Duration = Duration::from_secs(60);
-    const SETTLED: Seen = Seen {
-        condition: Condition::Whole,
+    const SETTLED: GraceInputs = GraceInputs {
+        condition: StripeCondition::Whole,
         away: false,
-        nap: Duration::ZERO,
-        silent: false,
+        thin_margin_wait: Duration::ZERO,
+        is_any_unresponsive: false,
         uploading: false,
-        alerted: false,
+        is_loss_known: false,
     };
-    const AT_RISK: Seen = Seen { condition: Condition::AtRisk, ..SETTLED };
-    const DEGRADED: Seen = Seen { condition: Condition::Degraded, ..AT_RISK };
+    const AT_RISK: GraceInputs = GraceInputs { condition: StripeCondition::AtRisk, ..SETTLED };
+    const DEGRADED: GraceInputs = GraceInputs { condition: StripeCondition::Degraded, ..AT_RISK };
 
-    fn waits(findings: Seen) -> Duration {
+    fn waits(findings: GraceInputs) -> Duration {
         wait(findings, LAZY)
     }
 
     #[test]
     fn a_thin_margin_waits_only_for_unresponsive_nodes() {
         assert_eq!(waits(AT_RISK), Duration::ZERO);
-        assert_eq!(waits(Seen { away: true, ..AT_RISK }), Duration::ZERO);
-        assert_eq!(waits(Seen { silent: true, ..AT_RISK }), SILENCE_PATIENCE);
+        assert_eq!(waits(GraceInputs { away: true, ..AT_RISK }), Duration::ZERO);
+        assert_eq!(waits(GraceInputs { is_any_unresponsive: true, ..AT_RISK }), UNRESPONSIVE_GRACE);
     }
 
     #[test]
     fn a_restart_causes_no_rebuild_while_one_more_failure_is_tolerated() {
         let scheme = Scheme::new(2, 2).unwrap();
-        let waits = |reachable, absent, lazy| wait(Seen { nap: nap(scheme, reachable, absent), ..AT_RISK }, lazy);
+        let waits = |reachable, absent, lazy| {
+            wait(GraceInputs { thin_margin_wait: thin_margin_wait(scheme, reachable, absent), ..AT_RISK }, lazy)
+        };
         assert_eq!(waits(3, 1, LAZY), THIN_MARGIN_WAIT / 2);
         assert_eq!(waits(3, 1, SURVEY), SURVEY, "no longer than where many may go");
         assert_eq!(waits(3, 0, LAZY), Duration::ZERO, "it is gone for good");
@@ -188,7 +190,8 @@ mod tests {
 
     #[test]
     fn fewer_spare_shards_shorten_the_wait_for_absent_holders() {
-        let thirds = |k, m, kept| patience(Scheme::new(k, m).unwrap(), LAZY, |_| kept).as_secs() * 3 / LAZY.as_secs();
+        let thirds =
+            |k, m, kept| absence_grace(Scheme::new(k, m).unwrap(), LAZY, |_| kept).as_secs() * 3 / LAZY.as_secs();
         assert_eq!([2, 3, 4, 5].map(|kept| thirds(3, 3, kept)), [1, 1, 2, 3]);
         assert_eq!([2, 3].map(|kept| thirds(2, 2, kept)), [1, 3]);
     }
@@ -196,31 +199,34 @@ mod tests {
     #[test]
     fn a_wide_margin_waits_for_absent_nodes() {
         assert_eq!(waits(DEGRADED), Duration::ZERO);
-        assert_eq!(waits(Seen { away: true, ..DEGRADED }), LAZY);
-        assert_eq!(waits(Seen { silent: true, ..DEGRADED }), SILENCE_PATIENCE);
-        assert_eq!(waits(Seen { away: true, silent: true, ..DEGRADED }), LAZY);
+        assert_eq!(waits(GraceInputs { away: true, ..DEGRADED }), LAZY);
+        assert_eq!(waits(GraceInputs { is_any_unresponsive: true, ..DEGRADED }), UNRESPONSIVE_GRACE);
+        assert_eq!(waits(GraceInputs { away: true, is_any_unresponsive: true, ..DEGRADED }), LAZY);
     }
 
     #[test]
     fn an_upload_under_way_is_given_time() {
-        assert_eq!(waits(Seen { uploading: true, ..AT_RISK }), UPLOAD_PATIENCE);
-        assert_eq!(waits(Seen { uploading: true, ..DEGRADED }), UPLOAD_PATIENCE);
-        assert_eq!(waits(Seen { uploading: true, silent: true, ..AT_RISK }), SILENCE_PATIENCE);
+        assert_eq!(waits(GraceInputs { uploading: true, ..AT_RISK }), UPLOAD_GRACE);
+        assert_eq!(waits(GraceInputs { uploading: true, ..DEGRADED }), UPLOAD_GRACE);
+        assert_eq!(waits(GraceInputs { uploading: true, is_any_unresponsive: true, ..AT_RISK }), UNRESPONSIVE_GRACE);
     }
 
     #[test]
     fn a_known_loss_has_no_grace_period() {
         for findings in [AT_RISK, DEGRADED] {
-            let all_else = Seen { away: true, silent: true, uploading: true, ..findings };
-            assert_eq!(waits(Seen { alerted: true, ..all_else }), Duration::ZERO);
+            let all_else = GraceInputs { away: true, is_any_unresponsive: true, uploading: true, ..findings };
+            assert_eq!(waits(GraceInputs { is_loss_known: true, ..all_else }), Duration::ZERO);
         }
     }
 
     #[test]
     fn later_leaders_give_the_earlier_ones_time() {
-        assert_eq!([0, 1, 2].map(|turn| takeover(turn, SURVEY)), [0, 1, 2].map(|turn| turn * TAKEOVER_PASSES * SURVEY));
-        assert_eq!(takeover(1, Duration::from_secs(1)), TAKEOVER_MIN);
-        assert_eq!(takeover(usize::MAX, Duration::MAX), Duration::MAX);
+        assert_eq!(
+            [0, 1, 2].map(|turn| takeover_delay(turn, SURVEY)),
+            [0, 1, 2].map(|turn| turn * TAKEOVER_PASSES * SURVEY)
+        );
+        assert_eq!(takeover_delay(1, Duration::from_secs(1)), TAKEOVER_MIN);
+        assert_eq!(takeover_delay(usize::MAX, Duration::MAX), Duration::MAX);
     }
 
     #[test]
@@ -237,13 +243,13 @@ mod tests {
         let node = |number| NodeId([number; 32]);
         let ask = |members: &[u8], up: &[u8], answered: &[u8], uptime| {
             let nodes = |numbers: &[u8]| numbers.iter().copied().map(node).collect::<BTreeSet<_>>();
-            silent(nodes(members), nodes(up), &nodes(answered), uptime)
+            is_any_unresponsive(nodes(members), nodes(up), &nodes(answered), uptime)
         };
         assert!(!ask(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3], LAZY));
         assert!(ask(&[1, 2, 3], &[1, 2, 3], &[1, 2], LAZY));
         // A node that is down is known to be, except just after a start.
-        assert!(!ask(&[1, 2, 3], &[1, 2], &[1, 2], SILENCE_PATIENCE));
-        assert!(ask(&[1, 2, 3], &[1, 2], &[1, 2], SILENCE_PATIENCE - Duration::from_millis(1)));
+        assert!(!ask(&[1, 2, 3], &[1, 2], &[1, 2], UNRESPONSIVE_GRACE));
+        assert!(ask(&[1, 2, 3], &[1, 2], &[1, 2], UNRESPONSIVE_GRACE - Duration::from_millis(1)));
         // A departing node that is no longer a member counts while it is up.
         assert!(ask(&[1], &[1, 9], &[1], LAZY));
         assert!(!ask(&[1], &[1, 9], &[1, 9], Duration::ZERO));

@@ -18,34 +18,34 @@ use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
 use tokio::time::Instant;
 
-pub use self::assess::Outcome;
+pub(crate) use self::assess::RepairOutcome;
 use self::assess::Shortage;
-pub(crate) use self::window::Inventoried;
+pub(crate) use self::window::InventoriedStripe;
 use self::window::Window;
-use super::agenda::{Agenda, BATCH, Cause};
-use super::census::{Answers, NodesByStripe, live_indices};
-use super::counts::Counts;
-use super::locations::{Judgement, Locations};
-use super::moves::Assessed;
-use super::plan::{Condition, Surplus};
-use super::progress::Progress;
-use super::queue::Queue;
+use super::agenda::{ASSESSMENT_BATCH, Agenda, AssessmentCause};
+use super::census::{CensusBatch, NodesByStripe, live_indices};
+use super::counts::StripeCounts;
+use super::locations::{LocationCache, StripeSummary};
+use super::moves::AssessedBatch;
+use super::plan::{StripeCondition, Surplus};
+use super::progress::RepairProgress;
+use super::queue::RepairQueue;
 use super::refresh::Refresh;
-use super::situation::Situation;
+use super::situation::RepairContext;
 use crate::membership::View;
-use crate::store::Held;
+use crate::store::ShardInfo;
 
 /// The most stripes that one pass assesses. The next pass resumes after them.
-pub const ASKED_A_PASS: usize = 16 * BATCH;
+pub(crate) const MAX_ASSESSED_PER_PASS: usize = 16 * ASSESSMENT_BATCH;
 
 /// Everything that repair remembers between passes.
-pub struct Ledger {
+pub(crate) struct RepairLedger {
     /// The stripes to assess.
-    pub agenda: Agenda,
+    pub(crate) agenda: Agenda,
     /// The stripes that this node is to repair now.
-    pub queue: Queue,
+    pub(crate) queue: RepairQueue,
     /// Where each shard was last seen.
-    pub locations: Locations,
+    pub(crate) locations: LocationCache,
     /// The stripes that lacked shards at their last assessment.
     shortages: BTreeMap<StripeId, Shortage>,
     /// Stripes whose shards do not decode to what their header says. They are not tried again.
@@ -70,7 +70,7 @@ pub struct Ledger {
 /// The state of the current pass.
 #[derive(Default)]
 struct Pass {
-    counts: Counts,
+    counts: StripeCounts,
     /// The number of stripes visited.
     held: usize,
     /// Stripes that are counted when their answers are in.
@@ -79,14 +79,14 @@ struct Pass {
     resume: Option<StripeId>,
 }
 
-impl Ledger {
+impl RepairLedger {
     /// Creates the ledger of a node that has just started.
     #[must_use]
-    pub fn new(view: Arc<View>) -> Self {
+    pub(crate) fn new(view: Arc<View>) -> Self {
         Self {
             agenda: Agenda::default(),
-            queue: Queue::new(view.me),
-            locations: Locations::default(),
+            queue: RepairQueue::new(view.me),
+            locations: LocationCache::default(),
             shortages: BTreeMap::new(),
             malformed: BTreeSet::new(),
             refresh: Refresh::default(),
@@ -104,7 +104,7 @@ impl Ledger {
     /// Returns whether a node has gone down since the latest pass began. Repairing its shards then comes before any
     /// move.
     #[must_use]
-    pub fn misses_anybody(&self, view: &View) -> bool {
+    pub(crate) fn has_node_gone_down(&self, view: &View) -> bool {
         self.up.iter().any(|node| !view.is_up(node))
     }
 
@@ -112,7 +112,7 @@ impl Ledger {
     /// arrival waits for the interval, unless this node is still finding the others, or a stripe is at risk or lacks
     /// nodes.
     #[must_use]
-    pub fn is_pressing(&self, context: &Situation<'_>, before: &View) -> bool {
+    pub(crate) fn needs_immediate_pass(&self, context: &RepairContext<'_>, before: &View) -> bool {
         before.up.iter().any(|(node, since)| context.view.up.get(node) != Some(since))
             || before.ring.nodes().iter().any(|node| !context.view.ring.contains(node))
             || restarted(before, &context.view).next().is_some()
@@ -122,56 +122,57 @@ impl Ledger {
 
     /// Returns whether all stripes were assessed with this ring, and none waits for repair.
     #[must_use]
-    pub fn is_settled(&self, view: &View) -> bool {
+    pub(crate) fn is_settled(&self, view: &View) -> bool {
         self.has_seen_ring(view) && self.unassessed == 0 && self.queue.is_empty() && !self.window.has_pending_moves()
     }
 
     /// Returns whether stripes wait to enter the window, and the work in it is done.
-    pub(crate) fn wants_more(&self) -> bool {
+    pub(crate) fn can_refill_window(&self) -> bool {
         (self.window.has_pending_moves() || self.window.has_pending_repairs()) && self.queue.is_empty()
     }
 
     /// Returns whether no stripe needs an assessment or a repair, unless something changes.
     pub(crate) fn is_idle(&self, now: Instant) -> bool {
         let has_backlog = self.pass.resume.is_some() || !self.queue.is_empty() || self.agenda.next().is_some();
-        let is_unsettled = self.pass.counts.unknown > 0 || self.locations.has_doubts();
+        let is_unsettled = self.pass.counts.unknown > 0 || self.locations.has_rechecks();
         !has_backlog && !is_unsettled && self.shortages.values().all(|shortage| shortage.recheck > now)
     }
 
     /// Returns a batch of the short stripes for which some node has reported a change, or may have more shards.
     pub(crate) fn unsettled(&self, view: &View) -> Vec<StripeId> {
-        self.shortages.keys().filter(|stripe| self.is_unsettled(view, stripe)).take(BATCH).copied().collect()
+        self.shortages.keys().filter(|stripe| self.is_unsettled(view, stripe)).take(ASSESSMENT_BATCH).copied().collect()
     }
 
     /// Returns how many stripes in the ledger lack shards.
-    pub(crate) fn short(&self) -> usize {
+    pub(crate) fn short_count(&self) -> usize {
         self.shortages.len()
     }
 
     /// Summarises the remaining work. `shards` is the number of live shards in the store.
-    pub(crate) fn progress(&self, context: &Situation<'_>, shards: u64, is_interim: bool) -> Progress {
+    pub(crate) fn progress(&self, context: &RepairContext<'_>, shards: u64, is_interim: bool) -> RepairProgress {
         let mut repairing_bytes = self.window.cost;
         let mut replaced = BTreeSet::new();
-        let readable = self.shortages.iter().filter(|(_, entry)| entry.judgement.condition < Condition::Unreadable);
+        let readable = self.shortages.iter().filter(|(_, entry)| entry.summary.condition < StripeCondition::Unreadable);
         for (stripe, shortage) in readable {
             if shortage.is_due() && !self.malformed.contains(stripe) {
                 repairing_bytes += shortage.bytes;
             }
-            let given_up = Vec::from_iter(self.locations.given_up(stripe, self.patience(context, stripe), context.now));
+            let given_up =
+                Vec::from_iter(self.locations.given_up(stripe, self.absence_grace(context, stripe), context.now));
             // The inventory does not say who had a shard that is gone.
-            if given_up.is_empty() && self.locations.gone(stripe) > 0 {
+            if given_up.is_empty() && self.locations.lost_count(stripe) > 0 {
                 replaced.extend(&self.locations.losers);
             }
             replaced.extend(given_up);
         }
         let repair_bytes = self.repair_bytes();
-        let is_changing = self.has_short() || self.locations.has_doubts();
-        Progress { repair_bytes, repairing_bytes, replaced, is_changing, is_interim, shards, at: context.now }
+        let is_changing = self.has_short() || self.locations.has_rechecks();
+        RepairProgress { repair_bytes, repairing_bytes, replaced, is_changing, is_interim, shards, at: context.now }
     }
 
     /// Returns the cost of the repairs that this node leads, in bytes of the background budget.
     #[must_use]
-    pub fn repair_bytes(&self) -> u64 {
+    pub(crate) fn repair_bytes(&self) -> u64 {
         self.window.cost + self.shortages.values().map(|shortage| shortage.bytes).sum::<u64>()
     }
 
@@ -181,36 +182,37 @@ impl Ledger {
 
     /// Returns the number of short stripes whose first holder is this node, so that each counts once in the cluster.
     #[must_use]
-    pub fn backlog(&self) -> usize {
-        self.window.short + self.shortages.values().filter(|shortage| shortage.judgement.first == self.view.me).count()
+    pub(crate) fn backlog(&self) -> usize {
+        self.window.short + self.shortages.values().filter(|shortage| shortage.summary.first == self.view.me).count()
     }
 
     /// Returns whether any stripe lacked shards at its last assessment.
     #[must_use]
-    pub fn has_short(&self) -> bool {
+    pub(crate) fn has_short(&self) -> bool {
         !self.shortages.is_empty()
     }
 
     /// Returns whether this stripe lacked shards at its last assessment.
     #[must_use]
-    pub fn is_short(&self, stripe: &StripeId) -> bool {
+    pub(crate) fn is_short(&self, stripe: &StripeId) -> bool {
         self.shortages.contains_key(stripe)
     }
 
     /// Returns whether assessing a stripe may change its count: it is new, or nodes that are not counted may have
     /// shards of it.
     #[must_use]
-    pub fn is_unsettled(&self, view: &View, stripe: &StripeId) -> bool {
-        let Some(doubted) = self.locations.doubted(stripe) else { return true };
+    pub(crate) fn is_unsettled(&self, view: &View, stripe: &StripeId) -> bool {
+        let Some(doubted) = self.locations.nodes_to_recheck(stripe) else { return true };
         let is_up = |node: NodeId| view.is_up(&node);
-        self.locations.unheard(stripe).any(is_up) || (self.is_short(stripe) && doubted.into_iter().any(is_up))
+        self.locations.unreported_holders(stripe).any(is_up)
+            || (self.is_short(stripe) && doubted.into_iter().any(is_up))
     }
 
     /// Applies the current view, and the reports that some nodes' shards have `moved`. Returns the nodes that have come
     /// back. They count as absent until `record_lineage` is called for them.
-    pub fn follow(&mut self, context: &Situation<'_>, moved: NodesByStripe) -> Vec<NodeId> {
+    pub(crate) fn apply_view(&mut self, context: &RepairContext<'_>, moved: NodesByStripe) -> Vec<NodeId> {
         for (stripe, nodes) in moved {
-            self.locations.doubt(stripe, nodes);
+            self.locations.mark_for_recheck(stripe, nodes);
             self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck = context.now);
         }
         let before = std::mem::replace(&mut self.followed, context.view.clone());
@@ -223,41 +225,45 @@ impl Ledger {
             }
         }
         let excluded = context.scores.excluded();
-        self.locations.follow(&context.view.up, |node| context.view.gone(node) || excluded.contains(node), context.now)
+        self.locations.apply_view(
+            &context.view.up,
+            |node| context.view.is_gone(node) || excluded.contains(node),
+            context.now,
+        )
     }
 
     /// Schedules a search if a short stripe has a live shard here again. A read revives a shard without notifying
     /// repair.
-    pub(crate) fn note_live(&mut self, context: &Situation<'_>, stripe: StripeId, held: &[Held]) {
+    pub(crate) fn note_live(&mut self, context: &RepairContext<'_>, stripe: StripeId, held: &[ShardInfo]) {
         if self.shortages.get(&stripe).is_some_and(|entry| !entry.was_live_here && live_indices(held).next().is_some())
         {
-            self.agenda.add(stripe, context.now, Cause::Search);
+            self.agenda.add(stripe, context.now, AssessmentCause::Search);
         }
     }
 
     /// Records a node's store lineage. A new one means that the node has lost shards.
-    pub fn heard(&mut self, context: &Situation<'_>, node: NodeId, lineage: &Bytes) {
+    pub(crate) fn record_lineage(&mut self, context: &RepairContext<'_>, node: NodeId, lineage: &Bytes) {
         // The first half identifies the disk. Only a change there counts against the node: a renewal of the second half
         // is undone by the next restart, so one loss would count twice.
         let disk = &lineage[..lineage.len().div_ceil(2)];
         let is_same_disk = self.locations.lineage(&node).is_some_and(|before| before.starts_with(disk));
-        if context.view.up.get(&node).is_some_and(|since| self.locations.heard(node, *since, lineage)) {
+        if context.view.up.get(&node).is_some_and(|since| self.locations.record_lineage(node, *since, lineage)) {
             tracing::info!(node = %node.short(), "a node has lost what it had: its stripes are asked about");
             if !is_same_disk {
-                context.scores.lost(node);
+                context.scores.record_loss(node);
             }
         }
     }
 
     /// Returns the stripe after which the next pass begins, if the last one has reached its limit.
     #[must_use]
-    pub fn resume(&self) -> Option<StripeId> {
+    pub(crate) fn resume(&self) -> Option<StripeId> {
         self.pass.resume
     }
 
     /// Begins a pass. Returns whether a node has arrived, gained space or left the ring, any of which may unblock
     /// repairs that were stuck.
-    pub fn begin_pass(&mut self, context: &Situation<'_>) -> bool {
+    pub(crate) fn begin_pass(&mut self, context: &RepairContext<'_>) -> bool {
         // A node whose exclusion ends counts as an arrival, since its shards were ignored.
         let up = &context.view.up.keys().copied().collect::<BTreeSet<_>>() - &context.scores.excluded();
         let arrived = if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up };
@@ -266,7 +272,7 @@ impl Ledger {
         let has_gained_space =
             up.iter().any(|node| context.view.table.takes_shards(node) && !self.view.table.takes_shards(node));
         let has_shrunk = self.view.ring.nodes().iter().any(|node| !context.view.ring.contains(node));
-        let may_help = context.refusals.follow(&context.view.table, context.now)
+        let may_help = context.refusals.forget_improved(&context.view.table, context.now)
             || has_gained_space
             || has_shrunk
             || !arrived.is_empty();
@@ -291,14 +297,14 @@ impl Ledger {
     }
 
     /// Counts a stripe from memory, or puts it on the agenda.
-    pub fn visit(&mut self, context: &Situation<'_>, stripe: StripeId) {
+    pub(crate) fn visit(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
         self.pass.held += 1;
         let has_new_home = self.recheck_new_homes(&context.view, &stripe);
         let shortage = self.shortages.get(&stripe);
         let known = match shortage {
             Some(_) if self.is_unsettled(&context.view, &stripe) => None,
-            Some(shortage) => (shortage.recheck > context.now).then_some(shortage.judgement),
-            None => self.locations.judge(&stripe, context.config.repair_lazy_after, context.now),
+            Some(shortage) => (shortage.recheck > context.now).then_some(shortage.summary),
+            None => self.locations.summarize(&stripe, context.config.repair_lazy_after, context.now),
         };
 
         // A fallback node must refresh its own stripes, as no other node will send its shard home.
@@ -308,12 +314,12 @@ impl Ledger {
                 || self.locations.scheme(&stripe).is_some_and(is_fallback)
         };
         let is_due = context.leaving || self.refresh.has(&stripe, is_relied_on);
-        let is_unreadable = |shortage: &Shortage| shortage.judgement.condition >= Condition::Unreadable;
+        let is_unreadable = |shortage: &Shortage| shortage.summary.condition >= StripeCondition::Unreadable;
         let cause = match shortage {
-            Some(shortage) if is_due || (known.is_none() && is_unreadable(shortage)) => Some(Cause::Search),
+            Some(shortage) if is_due || (known.is_none() && is_unreadable(shortage)) => Some(AssessmentCause::Search),
             // A possible loss must not wait behind the moves that follow a verification.
-            _ if is_due && (known.is_some() || context.leaving) => Some(Cause::Verify),
-            _ => (known.is_none() || has_new_home).then_some(Cause::Change),
+            _ if is_due && (known.is_some() || context.leaving) => Some(AssessmentCause::Verify),
+            _ => (known.is_none() || has_new_home).then_some(AssessmentCause::Change),
         };
 
         if let Some(cause) = cause
@@ -321,7 +327,7 @@ impl Ledger {
         {
             self.agenda.add(stripe, context.now, cause);
             self.pass.pending.insert(stripe);
-            self.pass.resume = (self.pass.pending.len() == ASKED_A_PASS).then_some(stripe);
+            self.pass.resume = (self.pass.pending.len() == MAX_ASSESSED_PER_PASS).then_some(stripe);
             return;
         }
         match known {
@@ -345,43 +351,43 @@ impl Ledger {
             let is_new = self.arrivals.contains(home) || before.as_ref().is_some_and(|homes| !homes.contains(home));
             is_new && *home != view.me && view.is_up(home) && !self.locations.holds(home, stripe)
         });
-        self.locations.doubt(*stripe, new.iter().copied());
+        self.locations.mark_for_recheck(*stripe, new.iter().copied());
         !new.is_empty()
     }
 
-    fn count(&mut self, context: &Situation<'_>, stripe: &StripeId, judgement: Judgement) {
+    fn count(&mut self, context: &RepairContext<'_>, stripe: &StripeId, judgement: StripeSummary) {
         self.pass.counts.count(judgement.condition, judgement.spare);
-        if judgement.condition == Condition::Waiting
-            && let Some(lack) = self.locations.waits(stripe, context.config.repair_lazy_after, context.now)
+        if judgement.condition == StripeCondition::Waiting
+            && let Some(lack) = self.locations.awaited_deficit(stripe, context.config.repair_lazy_after, context.now)
         {
-            self.pass.counts.lacks(&lack);
+            self.pass.counts.add_deficit(&lack);
         }
     }
 
     /// Ends the pass, forgets the stripes that are no longer `held`, and returns the counts of the others.
-    pub fn end_pass(&mut self, held: impl Fn(&StripeId) -> bool) -> Counts {
+    pub(crate) fn end_pass(&mut self, held: impl Fn(&StripeId) -> bool) -> StripeCounts {
         // Without a majority nothing was sent home, so the next pass must treat the same homes as new.
-        if self.view.majority() {
+        if self.view.has_majority() {
             let unassessed = if self.has_seen_ring(&self.view) { self.unassessed } else { self.pass.held };
-            self.unassessed = self.pass.resume.map_or(0, |_| unassessed.saturating_sub(ASKED_A_PASS));
+            self.unassessed = self.pass.resume.map_or(0, |_| unassessed.saturating_sub(MAX_ASSESSED_PER_PASS));
             self.ring = Some(self.view.ring.clone());
             self.arrivals.clear();
         }
 
         self.shortages.retain(|stripe, _| held(stripe));
         self.malformed.retain(&held);
-        if self.locations.len() > self.pass.held + self.pass.held / 8 + BATCH {
+        if self.locations.len() > self.pass.held + self.pass.held / 8 + ASSESSMENT_BATCH {
             self.locations.retain(held);
         }
-        if self.shortages.keys().all(|stripe| self.locations.gone(stripe) == 0) {
+        if self.shortages.keys().all(|stripe| self.locations.lost_count(stripe) == 0) {
             self.locations.losers.clear();
         }
 
-        let mut counts = Counts { malformed: self.malformed.len() as u64, ..self.pass.counts };
-        let mut own = Counts::default();
-        for lack in self.shortages.values().flat_map(|shortage| &shortage.lack) {
-            counts.lacks(lack);
-            own.lacks(lack);
+        let mut counts = StripeCounts { malformed: self.malformed.len() as u64, ..self.pass.counts };
+        let mut own = StripeCounts::default();
+        for lack in self.shortages.values().flat_map(|shortage| &shortage.deficit) {
+            counts.add_deficit(lack);
+            own.add_deficit(lack);
         }
         // Stripes outside the window get the commonest of these reasons. The inventory shows the others by itself.
         let is_hidden = |reason| matches!(reason, Reason::Repairing | Reason::Quota | Reason::Malformed);
@@ -394,30 +400,38 @@ impl Ledger {
     /// Returns the nodes to ask first about a stripe. Their number depends on the scheme, not on the size of the
     /// cluster.
     #[must_use]
-    pub fn whom(&self, context: &Situation<'_>, stripe: &StripeId, scheme: Scheme, cause: Cause) -> BTreeSet<NodeId> {
-        let doubted = self.locations.doubted(stripe);
+    pub(crate) fn nodes_to_ask(
+        &self,
+        context: &RepairContext<'_>,
+        stripe: &StripeId,
+        scheme: Scheme,
+        cause: AssessmentCause,
+    ) -> BTreeSet<NodeId> {
+        let doubted = self.locations.nodes_to_recheck(stripe);
         // If the leader has not reported a repair that is long due, it may know of a shard that this node has missed.
-        let is_left_to_leader = |entry: &Shortage| entry.stays_due(context) && entry.judgement.first != context.view.me;
+        let is_left_to_leader = |entry: &Shortage| entry.stays_due(context) && entry.summary.first != context.view.me;
         let is_overdue =
             self.shortages.get(stripe).is_some_and(is_left_to_leader) && doubted.iter().all(BTreeSet::is_empty);
-        let cause = if is_overdue { Cause::Search } else { cause };
+        let cause = if is_overdue { AssessmentCause::Search } else { cause };
 
         let mut nodes = match cause {
             _ if cause.searches() => context.nearby(stripe, scheme),
-            Cause::Change if doubted.is_some() => BTreeSet::new(),
-            _ => context.likely(stripe, scheme),
+            AssessmentCause::Change if doubted.is_some() => BTreeSet::new(),
+            _ => context.likely_holders(stripe, scheme),
         };
         nodes.extend(doubted.into_iter().flatten());
         // A holder may be back before a pass has recorded its lineage.
         nodes.extend(self.locations.away(stripe).filter(|node| context.view.is_up(node)));
-        if cause != Cause::Change {
-            nodes.extend(self.locations.there(stripe).map(|(_, node)| node));
+        if cause != AssessmentCause::Change {
+            nodes.extend(self.locations.reachable(stripe).map(|(_, node)| node));
         }
         if let Some(shortage) = self.shortages.get(stripe) {
             let arrived = context.view.up.iter().filter(|(_, since)| **since > shortage.asked).map(|(node, _)| node);
             nodes.extend(arrived.chain(&self.arrivals));
             // A put may have reached a node late, or the notification of a repair may have been lost.
-            nodes.extend(context.likely(stripe, scheme).into_iter().filter(|node| !self.locations.holds(node, stripe)));
+            nodes.extend(
+                context.likely_holders(stripe, scheme).into_iter().filter(|node| !self.locations.holds(node, stripe)),
+            );
         }
         nodes
     }
@@ -425,31 +439,31 @@ impl Ledger {
     /// Returns the number of shards below which a search asks all nodes. That is k, but n if no holder is
     /// remembered, because after the ring has grown the old holders can be anywhere.
     #[must_use]
-    pub fn enough(&self, stripe: &StripeId, scheme: Scheme) -> usize {
+    pub(crate) fn enough_shards(&self, stripe: &StripeId, scheme: Scheme) -> usize {
         if self.locations.scheme(stripe).is_some() { scheme.k() } else { scheme.n() }
     }
 
     /// Completes `answers` with the remembered shards of the nodes that were not asked.
-    pub fn complete(&mut self, context: &Situation<'_>, answers: &mut Answers) {
+    pub(crate) fn fill_in_remembered(&mut self, context: &RepairContext<'_>, answers: &mut CensusBatch) {
         let excluded = context.scores.excluded();
         for (node, lineage) in answers.lineages.iter().filter(|(node, _)| !excluded.contains(node)) {
             if let Some(lineage) = lineage {
-                self.heard(context, *node, lineage);
+                self.record_lineage(context, *node, lineage);
             }
         }
         for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
-            for (index, node) in self.locations.there(stripe).filter(|(_, node)| !asked.contains(node)) {
+            for (index, node) in self.locations.reachable(stripe).filter(|(_, node)| !asked.contains(node)) {
                 census.live.entry(node).or_default().insert(index);
             }
         }
     }
 
     /// Returns the shards to move after an assessment. A node that `is_full` drops copies sooner.
-    pub fn moves(
+    pub(crate) fn moves(
         &mut self,
-        context: &Situation<'_>,
-        found: &Assessed,
-        cause: Cause,
+        context: &RepairContext<'_>,
+        found: &AssessedBatch,
+        cause: AssessmentCause,
         is_full: bool,
     ) -> Vec<(StripeId, usize, Surplus)> {
         let mut all = Vec::new();
@@ -459,9 +473,13 @@ impl Ledger {
             match cause {
                 // Sends take long, so they come last. They also need every holder's answer: only one shard is
                 // remembered per node, and two homes could get the same shard in turn.
-                Cause::Change | Cause::Search if sends => self.agenda.add(*stripe, context.now, Cause::Verify),
+                AssessmentCause::Change | AssessmentCause::Search if sends => {
+                    self.agenda.add(*stripe, context.now, AssessmentCause::Verify)
+                }
                 // An assessment before a repair moves nothing. The recheck brings the stripe back in the next pass.
-                Cause::Repair => self.locations.doubt(*stripe, moves.iter().map(|(_, surplus)| surplus.home())),
+                AssessmentCause::Repair => {
+                    self.locations.mark_for_recheck(*stripe, moves.iter().map(|(_, surplus)| surplus.home()))
+                }
                 _ => all.extend(moves.into_iter().map(|(index, surplus)| (*stripe, index, surplus))),
             }
         }
@@ -471,11 +489,17 @@ impl Ledger {
 
     /// Returns the nodes to notify that this one has lost its shards of a stripe: all, if even the scheme is unknown.
     #[must_use]
-    pub fn to_alert(&self, context: &Situation<'_>, stripe: &StripeId, scheme: Option<Scheme>) -> BTreeSet<NodeId> {
+    pub(crate) fn to_alert(
+        &self,
+        context: &RepairContext<'_>,
+        stripe: &StripeId,
+        scheme: Option<Scheme>,
+    ) -> BTreeSet<NodeId> {
         let Some(scheme) = scheme.or_else(|| self.locations.scheme(stripe)) else {
             return context.view.others_up().collect();
         };
-        let nodes = self.locations.there(stripe).map(|(_, node)| node).chain(context.likely(stripe, scheme));
+        let nodes =
+            self.locations.reachable(stripe).map(|(_, node)| node).chain(context.likely_holders(stripe, scheme));
         nodes.filter(|node| *node != context.view.me && context.view.is_up(node)).collect()
     }
 }
@@ -484,10 +508,11 @@ impl Ledger {
 /// disk.
 fn restarted(before: &View, now: &View) -> impl Iterator<Item = NodeId> {
     let records = now.table.records().filter(|record| record.node() != now.me);
-    let newer = records.filter(|record| before.table.record(&record.node()).is_some_and(|old| old.life < record.life));
+    let newer = records
+        .filter(|record| before.table.record(&record.node()).is_some_and(|old| old.start_count < record.start_count));
     newer.map(|record| record.node())
 }
 
 fn homes(ring: &Ring, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
-    ring.walk_stripe(stripe, scheme).take(scheme.n())
+    ring.stripe_preference_list(stripe, scheme).take(scheme.n())
 }

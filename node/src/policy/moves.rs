@@ -11,11 +11,11 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 
 use super::census::{Census, has, shards};
-use super::excess::{Relief, relief};
+use super::excess::{ShedAction, shed_action};
 use super::plan;
-use super::plan::{Plan, StripeFacts, Surplus};
+use super::plan::{RepairPlan, StripeFacts, Surplus};
 use super::scores::Trust;
-use super::situation::Situation;
+use super::situation::RepairContext;
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -23,7 +23,7 @@ use crate::store::VaultTag;
 pub const STEADY_AFTER: Duration = Duration::from_secs(86_400);
 
 /// The most nodes that one shard is offered to in a pass. After this many refusals, assume that all nodes refuse.
-pub(crate) const TRIES: usize = 3;
+pub(crate) const MAX_OFFERS: usize = 3;
 
 /// How a leaving node gets rid of a shard.
 #[derive(Debug, PartialEq, Eq)]
@@ -53,23 +53,23 @@ pub(crate) fn is_left_behind(table: &MemberTable, tag: VaultTag) -> bool {
 }
 
 /// The result of assessing a batch of stripes.
-pub struct Assessed {
+pub(crate) struct AssessedBatch {
     /// The view by which the nodes were asked.
-    pub view: Arc<View>,
+    pub(crate) view: Arc<View>,
     /// The nodes that are up, not excluded, and did not fail to answer.
-    pub up: BTreeSet<NodeId>,
+    pub(crate) up: BTreeSet<NodeId>,
     /// Which node holds what.
-    pub stripes: BTreeMap<StripeId, Census>,
+    pub(crate) stripes: BTreeMap<StripeId, Census>,
     /// The repairs to carry out now. Only the last assessment before a repair has any.
-    pub plans: Vec<(StripeId, Plan)>,
+    pub(crate) plans: Vec<(StripeId, RepairPlan)>,
 }
 
-impl Assessed {
+impl AssessedBatch {
     /// Returns one stripe's placement. Scores, refusals and the time come from `context`; the view stays that of the
     /// assessment.
-    pub(crate) fn placement<'a>(&'a self, context: &Situation<'a>, stripe: &'a StripeId) -> Placement<'a> {
+    pub(crate) fn placement<'a>(&'a self, context: &RepairContext<'a>, stripe: &'a StripeId) -> Placement<'a> {
         Placement {
-            context: Situation { view: self.view.clone(), ..*context },
+            context: RepairContext { view: self.view.clone(), ..*context },
             up: &self.up,
             stripe,
             census: &self.stripes[stripe],
@@ -79,20 +79,20 @@ impl Assessed {
 
 /// Returns whether an assessment that found this `census` would move a local shard.
 pub(super) fn would_move(
-    context: &Situation<'_>,
+    context: &RepairContext<'_>,
     up: &BTreeSet<NodeId>,
     stripe: &StripeId,
     census: &Census,
     is_full: bool,
 ) -> bool {
-    !Placement { context: Situation { view: context.view.clone(), ..*context }, up, stripe, census }
+    !Placement { context: RepairContext { view: context.view.clone(), ..*context }, up, stripe, census }
         .rebalance(is_full)
         .is_empty()
 }
 
 /// One stripe's holders as an assessment has found them, with everything needed to choose sources and targets.
 pub(crate) struct Placement<'a> {
-    context: Situation<'a>,
+    context: RepairContext<'a>,
     up: &'a BTreeSet<NodeId>,
     stripe: &'a StripeId,
     census: &'a Census,
@@ -102,7 +102,7 @@ impl Placement<'_> {
     /// Returns a predicate: whether a node would accept a shard of the stripe and is trusted no less than `worst`.
     fn takers(&self, worst: Trust) -> impl Fn(&NodeId) -> bool {
         let refusing = self.context.refusals.of(self.census.vault, self.census.len, self.context.now);
-        move |node| self.context.takes(node, &refusing) && self.context.scores.trust(node) <= worst
+        move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= worst
     }
 
     fn local_indices(&self) -> impl Iterator<Item = usize> {
@@ -115,7 +115,7 @@ impl Placement<'_> {
         let Self { context, up, stripe, census } = self;
         let steady_after = STEADY_AFTER.min(context.config.lost_after);
         let is_steady = |home| context.view.up.get(home).is_some_and(|since| context.now - *since >= steady_after);
-        let walk = context.walk(stripe, census.scheme);
+        let walk = context.preference_list(stripe, census.scheme);
         let surplus = plan::surplus(&census.facts(&walk, up), context.view.me);
 
         // A thief who can invite would otherwise draw all shards to new machines, or to the stolen one.
@@ -126,13 +126,13 @@ impl Placement<'_> {
         // A founder's first backups will be recoded. On a friend's smaller disk they would use up the founder's share.
         let awaits_recode = census.scheme.m() == 0
             && context.view.table.admin_records().has_shares()
-            && context.view.club().scheme().m() > 0;
+            && context.view.layout().scheme().m() > 0;
         let can_go = surplus.iter().filter(|(index, surplus)| match surplus {
             Surplus::Send { .. } if is_needed || (awaits_recode && !is_full) => false,
             // If the home has the shard in its trash, repair revives it there, which moves nothing.
             Surplus::Send { home } => !has(&census.trash, home, *index) && self.takers(Trust::Full)(home),
-            Surplus::Hand { .. } if is_vetting => false,
-            Surplus::Hand { home } => {
+            Surplus::Release { .. } if is_vetting => false,
+            Surplus::Release { home } => {
                 census.homes.contains(home) && (is_full || (is_steady(home) && !self.keeps_copy_for(home)))
             }
         });
@@ -154,7 +154,7 @@ impl Placement<'_> {
     /// of the stripe. Vetted nodes are preferred.
     pub(crate) fn departure(&self) -> Vec<(usize, Handoff)> {
         let me = self.context.view.me;
-        let walk = self.context.walk(self.stripe, self.census.scheme);
+        let walk = self.context.preference_list(self.stripe, self.census.scheme);
         let facts = self.census.facts(&walk, self.up);
         let assignment = plan::assignment(&facts);
         let mut others = plan::holders(&facts);
@@ -180,7 +180,7 @@ impl Placement<'_> {
             let home = assignment.home_of(index).filter(|home| *home != me && self.up.contains(home));
             let is_unvetted = |node: &NodeId| !self.context.view.is_vetted(node);
             let keepers = home.filter(|home| has(facts.live, home, index)).into_iter();
-            let free = plan::refuges(&facts, me).filter(|node| Some(*node) != home);
+            let free = plan::free_nodes(&facts, me).filter(|node| Some(*node) != home);
             let mut takers = Vec::from_iter(home.into_iter().chain(free).filter(self.takers(Trust::Suspect)));
             takers.sort_by_key(is_unvetted);
             match keepers.chain(plan::keepers(&facts, me, index)).min_by_key(is_unvetted) {
@@ -203,7 +203,8 @@ impl Placement<'_> {
     /// while the home is full or not vetted.
     fn hand_to_duplicate_holder(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
         let me = self.context.view.me;
-        let staying = BTreeSet::from_iter(facts.walk.iter().copied().filter(|it| *it != me && self.up.contains(it)));
+        let staying =
+            BTreeSet::from_iter(facts.preference_list.iter().copied().filter(|it| *it != me && self.up.contains(it)));
         let holders = BTreeMap::from_iter(plan::holders(&StripeFacts { up: &staying, ..*facts }));
         match holders.iter().find(|(_, held)| **held == index) {
             Some((&keeper, _)) if plan::is_spare(facts, me, index) => Handoff::Drop { keeper, is_home: false },
@@ -235,18 +236,18 @@ impl Placement<'_> {
     }
 
     /// Returns the local shards that may go when this node stores more than its capacity.
-    pub(crate) fn reliefs(&self) -> Vec<(Relief, StripeId, usize)> {
+    pub(crate) fn shed_actions(&self) -> Vec<(ShedAction, StripeId, usize)> {
         let Self { context, up, stripe, census } = self;
         let view = &self.context.view;
         // Leaving this node out of the preference list keeps the zones within their cap.
         let present = view.ring.present(|node| *node != view.me && up.contains(node));
-        let others = view.ring.walk_stripe(stripe, census.scheme).among(&present);
+        let others = view.ring.stripe_preference_list(stripe, census.scheme).among(&present);
         let takers: Vec<NodeId> = others.iter().filter(self.takers(Trust::Full)).collect();
-        let walk = context.walk(stripe, census.scheme);
-        let facts = StripeFacts { stand_ins: &takers, ..census.facts(&walk, up) };
+        let walk = context.preference_list(stripe, census.scheme);
+        let facts = StripeFacts { fallbacks: &takers, ..census.facts(&walk, up) };
         let zone = |node: &NodeId| view.table.record(node).map_or("", |record| record.cert.zone());
         self.local_indices()
-            .filter_map(|index| Some((relief(&facts, view.me, index, zone)?, **stripe, index)))
+            .filter_map(|index| Some((shed_action(&facts, view.me, index, zone)?, **stripe, index)))
             .collect()
     }
 
@@ -283,17 +284,17 @@ impl Placement<'_> {
     pub(crate) fn is_precaution(&self) -> bool {
         let view = &self.context.view;
         let scheme = self.census.scheme;
-        let homes = view.ring.walk_stripe(self.stripe, scheme).take(scheme.n());
-        let walk = self.context.walk(self.stripe, scheme);
+        let homes = view.ring.stripe_preference_list(self.stripe, scheme).take(scheme.n());
+        let walk = self.context.preference_list(self.stripe, scheme);
         homes.iter().any(|home| !view.is_up(home))
             && plan::holders(&self.census.facts(&walk, self.up)).len() > scheme.k()
     }
 
     /// Returns the nodes to notify when a shard has moved: the other holders and the homes.
-    pub(crate) fn audience(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_to_notify(&self) -> BTreeSet<NodeId> {
         let view = &self.context.view;
         let scheme = self.census.scheme;
-        let homes = view.ring.walk_stripe(self.stripe, scheme).take(scheme.n());
+        let homes = view.ring.stripe_preference_list(self.stripe, scheme).take(scheme.n());
         let nodes = homes.into_iter().chain(self.census.live.keys().copied());
         nodes.filter(|node| *node != view.me && view.is_up(node)).collect()
     }

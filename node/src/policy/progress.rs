@@ -6,19 +6,19 @@ use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
 /// The repair work that is left.
-pub(crate) struct Progress {
+pub(crate) struct RepairProgress {
     /// The cost of the repairs that this node leads, in bytes of the background budget.
-    pub repair_bytes: u64,
+    pub(crate) repair_bytes: u64,
     /// The part of that cost whose grace period is over.
-    pub repairing_bytes: u64,
+    pub(crate) repairing_bytes: u64,
     /// The nodes whose shards are being rebuilt elsewhere.
-    pub replaced: BTreeSet<NodeId>,
+    pub(crate) replaced: BTreeSet<NodeId>,
     /// Whether some stripe needs work, so that the next pass may find other figures.
-    pub is_changing: bool,
+    pub(crate) is_changing: bool,
     /// Whether this was published in the middle of a pass, so that the figures are incomplete.
-    pub is_interim: bool,
+    pub(crate) is_interim: bool,
     /// The number of live shards in the store.
-    pub shards: u64,
+    pub(crate) shards: u64,
     /// When these figures were computed.
-    pub at: Instant,
+    pub(crate) at: Instant,
 }

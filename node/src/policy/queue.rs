@@ -9,27 +9,27 @@ use potluck_proto::id::{NodeId, StripeId};
 use super::grace::Urgency;
 
 /// The most stripes that are taken at once.
-pub(crate) const TOGETHER: usize = 64;
+pub(crate) const MAX_BATCH: usize = 64;
 
 /// The stripes that are due for repair.
 #[derive(Debug)]
-pub struct Queue {
+pub(crate) struct RepairQueue {
     me: NodeId,
     /// Bytes to be moved, by rank.
     order: BTreeMap<(Urgency, StripeId), u64>,
     urgencies: HashMap<StripeId, Urgency>,
 }
 
-impl Queue {
+impl RepairQueue {
     /// Creates an empty queue for the node `me`.
     #[must_use]
-    pub fn new(me: NodeId) -> Self {
+    pub(crate) fn new(me: NodeId) -> Self {
         Self { me, order: BTreeMap::new(), urgencies: HashMap::new() }
     }
 
     /// Returns whether no stripe is queued.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
 
@@ -44,24 +44,24 @@ impl Queue {
     }
 
     /// Queues a stripe, or updates its rank.
-    pub fn insert(&mut self, stripe: StripeId, urgency: Urgency, bytes: u64) {
+    pub(crate) fn insert(&mut self, stripe: StripeId, urgency: Urgency, bytes: u64) {
         self.remove(&stripe);
         self.urgencies.insert(stripe, urgency);
         self.order.insert((urgency, self.scrambled(&stripe)), bytes);
     }
 
     /// Removes a stripe, if it is queued.
-    pub fn remove(&mut self, stripe: &StripeId) {
+    pub(crate) fn remove(&mut self, stripe: &StripeId) {
         if let Some(urgency) = self.urgencies.remove(stripe) {
             self.order.remove(&(urgency, self.scrambled(stripe)));
         }
     }
 
     /// Takes the most urgent stripe, and further ones while their total cost is within `max_bytes`.
-    pub fn take(&mut self, max_bytes: u64) -> Vec<StripeId> {
+    pub(crate) fn take(&mut self, max_bytes: u64) -> Vec<StripeId> {
         let mut taken = Vec::new();
         let mut sum = 0;
-        while taken.len() < TOGETHER
+        while taken.len() < MAX_BATCH
             && let Some(first) = self.order.first_entry()
             && (taken.is_empty() || sum + *first.get() <= max_bytes)
         {
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn the_most_urgent_stripe_is_taken_first_and_once() {
-        let mut queue = Queue::new(NodeId([0; 32]));
+        let mut queue = RepairQueue::new(NodeId([0; 32]));
         queue.insert(stripe(1), urgency(2, 0), 1);
         queue.insert(stripe(2), urgency(1, 1), 1);
         queue.insert(stripe(3), urgency(1, 0), 1);
@@ -103,10 +103,10 @@ mod tests {
 
     #[test]
     fn a_batch_is_limited_in_count_and_bytes() {
-        let mut queue = Queue::new(NodeId([0; 32]));
+        let mut queue = RepairQueue::new(NodeId([0; 32]));
         (0..100).for_each(|number| queue.insert(stripe(number), urgency(1, 0), 1));
-        assert_eq!(queue.take(100).len(), TOGETHER);
-        let mut queue = Queue::new(NodeId([0; 32]));
+        assert_eq!(queue.take(100).len(), MAX_BATCH);
+        let mut queue = RepairQueue::new(NodeId([0; 32]));
         let bytes = [20, 9, 1, 1].into_iter().zip(0..);
         bytes.for_each(|(bytes, number)| queue.insert(stripe(number), urgency(1, 0), bytes));
         assert_eq!([queue.take(10).len(), queue.take(10).len(), queue.take(10).len()], [1, 2, 1]);
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn each_node_breaks_ties_in_its_own_order() {
         let order = |me: u8| {
-            let mut queue = Queue::new(NodeId([me; 32]));
+            let mut queue = RepairQueue::new(NodeId([me; 32]));
             (0..8).for_each(|number| queue.insert(stripe(number), urgency(1, 0), 1));
             queue.take(100)
         };

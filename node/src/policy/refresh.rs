@@ -53,7 +53,7 @@ impl Refresh {
         self.last = Some(now);
     }
 
-    /// Returns whether a stripe is due. `relied_on` says whether the other holders rely on this node for it.
+    /// Returns whether a stripe is due. `trusted_up_nodes` says whether the other holders rely on this node for it.
     pub(super) fn has(&self, stripe: &StripeId, relied_on: impl FnOnce() -> bool) -> bool {
         let prefix = u16::from_be_bytes([stripe.0[0], stripe.0[1]]);
         let is_in_window = u32::from(prefix.wrapping_sub(self.start)) < self.width;

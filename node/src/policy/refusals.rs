@@ -19,7 +19,7 @@ use crate::store::VaultTag;
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 
 /// The longest pause, which allows four futile attempts per node and day.
-pub const PAUSE_MOST: Duration = Duration::from_secs(6 * 3600);
+pub(crate) const MAX_REFUSAL_BACKOFF: Duration = Duration::from_secs(6 * 3600);
 
 /// After this many nodes refuse a vault for its quota, assume that all do.
 const QUOTA_REFUSALS_FOR_ALL: usize = 3;
@@ -32,9 +32,9 @@ const MAX_REFUSALS: usize = 16_384;
 
 /// Why a node refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refused {
+pub(crate) enum RefusalReason {
     /// It has no space for a shard of this size.
-    Room {
+    NoSpace {
         /// Bytes of the shard.
         len: u32,
     },
@@ -54,7 +54,7 @@ enum StateAtRefusal {
 
 impl StateAtRefusal {
     fn of_node(record: Option<&MemberRecord>) -> Self {
-        let (life, capacity) = record.map_or((0, 0), |record| (record.life, record.capacity));
+        let (life, capacity) = record.map_or((0, 0), |record| (record.start_count, record.capacity));
         let (fill, full) = record.map_or((0, false), |record| (record.fill, record.full));
         Self::Node { life, capacity, fill, full }
     }
@@ -67,7 +67,7 @@ impl StateAtRefusal {
     fn has_improved(self, node: &NodeId, table: &MemberTable) -> bool {
         match self {
             Self::Node { life, capacity, fill, full } => table.record(node).is_none_or(|record| {
-                record.life != life || record.capacity > capacity || record.fill < fill || (full && !record.full)
+                record.start_count != life || record.capacity > capacity || record.fill < fill || (full && !record.full)
             }),
             Self::Quota { vault, bytes } => {
                 let now = table.vault(&vault).map_or(0, VaultCert::quota);
@@ -90,40 +90,40 @@ struct Refusal {
 
 /// Recent refusals. Quota refusals carry the vault's tag.
 #[derive(Debug, Default)]
-pub struct Refusals(Mutex<BTreeMap<(Option<VaultTag>, NodeId), Refusal>>);
+pub(crate) struct Refusals(Mutex<BTreeMap<(Option<VaultTag>, NodeId), Refusal>>);
 
 /// The nodes that refuse shards of one stripe.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Refusing {
+pub(crate) struct RefusingNodes {
     nodes: BTreeSet<NodeId>,
     /// Whether some refuse because the vault has used up its quota.
-    pub over_quota: bool,
+    pub(crate) over_quota: bool,
     /// Whether so many do that all nodes are assumed to.
     all: bool,
 }
 
-impl Refusing {
+impl RefusingNodes {
     /// Returns whether `node` refuses.
     #[must_use]
-    pub fn has(&self, node: &NodeId) -> bool {
+    pub(crate) fn has(&self, node: &NodeId) -> bool {
         self.all || self.nodes.contains(node)
     }
 }
 
 /// Returns the exponential backoff after `times` failed attempts.
 #[must_use]
-pub fn pause(first: Duration, times: u32) -> Duration {
-    first.saturating_mul(1 << times.saturating_sub(1).min(30)).min(PAUSE_MOST.max(first))
+pub(crate) fn backoff(first: Duration, times: u32) -> Duration {
+    first.saturating_mul(1 << times.saturating_sub(1).min(30)).min(MAX_REFUSAL_BACKOFF.max(first))
 }
 
 impl Refusals {
     /// Records that a node refused a shard.
-    pub fn add(&self, node: NodeId, refused: Refused, table: &MemberTable, now: Instant) {
+    pub(crate) fn add(&self, node: NodeId, refused: RefusalReason, table: &MemberTable, now: Instant) {
         let (key, len, state) = match refused {
-            Refused::Room { len } => {
+            RefusalReason::NoSpace { len } => {
                 ((None, node), len, StateAtRefusal::of_node(table.record(&node).map(|record| &**record)))
             }
-            Refused::Quota { vault } => {
+            RefusalReason::Quota { vault } => {
                 ((Some(VaultTag::from(&vault)), node), 0, StateAtRefusal::of_vault(vault, table))
             }
         };
@@ -132,12 +132,13 @@ impl Refusals {
             return;
         }
         let times = refusals.get(&key).map_or(0, |before| before.times) + 1;
-        refusals.insert(key, Refusal { len, times, until: now + pause(FIRST_PAUSE, times), state, is_deleted: false });
+        refusals
+            .insert(key, Refusal { len, times, until: now + backoff(FIRST_PAUSE, times), state, is_deleted: false });
     }
 
     /// Records that a node refused a shard because it has deleted the ended `vault`.
     pub(crate) fn add_deleted(&self, node: NodeId, vault: VaultId, table: &MemberTable, now: Instant) {
-        self.add(node, Refused::Quota { vault }, table, now);
+        self.add(node, RefusalReason::Quota { vault }, table, now);
         self.0.lock().entry((Some(VaultTag::from(&vault)), node)).and_modify(|refusal| refusal.is_deleted = true);
     }
 
@@ -156,7 +157,7 @@ impl Refusals {
     }
 
     /// Records that a node accepted a shard of this vault.
-    pub fn remove(&self, node: NodeId, vault: &VaultId) {
+    pub(crate) fn remove(&self, node: NodeId, vault: &VaultId) {
         let mut refusals = self.0.lock();
         if !refusals.is_empty() {
             refusals.remove(&(None, node));
@@ -166,9 +167,9 @@ impl Refusals {
 
     /// Returns the nodes that refuse a vault's shard of `len` bytes.
     #[must_use]
-    pub fn of(&self, vault: VaultTag, len: u32, now: Instant) -> Refusing {
+    pub(crate) fn of(&self, vault: VaultTag, len: u32, now: Instant) -> RefusingNodes {
         let refusals = self.0.lock();
-        let mut refusing = Refusing::default();
+        let mut refusing = RefusingNodes::default();
         if refusals.is_empty() {
             return refusing;
         }
@@ -188,10 +189,10 @@ impl Refusals {
 
     /// Forgets the refusals whose node has gained space or whose vault has gained quota. Returns whether there were
     /// any.
-    pub fn follow(&self, table: &MemberTable, now: Instant) -> bool {
+    pub(crate) fn forget_improved(&self, table: &MemberTable, now: Instant) -> bool {
         let mut refusals = self.0.lock();
         // Keep the count beyond the pause, so that the next refusal backs off further.
-        refusals.retain(|_, refusal| refusal.until + PAUSE_MOST > now);
+        refusals.retain(|_, refusal| refusal.until + MAX_REFUSAL_BACKOFF > now);
         let before = refusals.len();
         refusals.retain(|(_, node), refusal| !refusal.state.has_improved(node, table));
         refusals.len() < before
@@ -227,7 +228,7 @@ mod tests {
         let mut times = 0;
         while now < began + Duration::from_secs(86_400) {
             if !refusals.of(tag(7), 100, now).has(&node(1)) {
-                refusals.add(node(1), Refused::Room { len: 100 }, &table, now);
+                refusals.add(node(1), RefusalReason::NoSpace { len: 100 }, &table, now);
                 times += 1;
             }
             now += Duration::from_secs(30);
@@ -235,7 +236,7 @@ mod tests {
         assert_eq!(times, 12, "1 min, 2 min, ... 6 h, 6 h");
         assert!(!refusals.of(tag(7), 99, now).has(&node(1)), "a shorter one may find room");
         refusals.remove(node(1), &VAULT);
-        assert_eq!(refusals.of(tag(7), 100, began), Refusing::default());
+        assert_eq!(refusals.of(tag(7), 100, began), RefusingNodes::default());
     }
 
     #[test]
@@ -245,12 +246,12 @@ mod tests {
         let table = MemberTable::new(ClusterId([1; 32]));
         for number in 1..=3 {
             assert!(!refusals.of(tag(7), 1, now).has(&node(9)));
-            refusals.add(node(number), Refused::Quota { vault: VAULT }, &table, now);
+            refusals.add(node(number), RefusalReason::Quota { vault: VAULT }, &table, now);
             let refusing = refusals.of(tag(7), 1, now);
             assert!(refusing.over_quota && refusing.has(&node(number)));
         }
         assert!(refusals.of(tag(7), 1, now).has(&node(9)));
-        assert_eq!(refusals.of(tag(8), 1, now), Refusing::default(), "another vault");
+        assert_eq!(refusals.of(tag(8), 1, now), RefusingNodes::default(), "another vault");
     }
 
     #[test]
@@ -261,15 +262,25 @@ mod tests {
         let id = NodeId::from(key.public());
         let mut table = MemberTable::new(cluster.public().into());
         let mut generation = 0;
-        let mut publish = |table: &mut MemberTable, life, capacity, fill, full| {
+        let mut publish = |table: &mut MemberTable, start_count, capacity, fill, full| {
             generation += 1;
             let cert = MemberCert::issue(&cluster, id, "a", 0, 0);
             let addresses = Vec::new();
             let software = String::new();
             let left = false;
             let leaving = false;
-            let record =
-                MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software };
+            let record = MemberRecord {
+                cert,
+                generation,
+                start_count,
+                addresses,
+                capacity,
+                left,
+                leaving,
+                full,
+                fill,
+                software,
+            };
             assert!(table.add_record(record.sign(&key)));
         };
         let refusals = Refusals::default();
@@ -283,10 +294,10 @@ mod tests {
             ((2, 100, 9, false), true),
         ] {
             publish(&mut table, 1, 100, 9, false);
-            refusals.add(id, Refused::Room { len: 5 }, &table, now);
+            refusals.add(id, RefusalReason::NoSpace { len: 5 }, &table, now);
             publish(&mut table, after.0, after.1, after.2, after.3);
             assert_eq!(
-                (refusals.follow(&table, now), refusals.of(tag(7), 5, now).has(&id)),
+                (refusals.forget_improved(&table, now), refusals.of(tag(7), 5, now).has(&id)),
                 (helps, !helps),
                 "{after:?}"
             );

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
-use potluck_proto::shares::CREDIT;
+use potluck_proto::shares::INITIAL_CREDIT;
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 use tokio::time::Instant;
@@ -38,7 +38,7 @@ const MIN_FAILURES: f64 = 2.5;
 const WINDOW: Duration = Duration::from_secs(6 * 3600);
 const WINDOWS: usize = 120;
 /// How far back the uptime history goes.
-pub(crate) const REMEMBERED: Duration = WINDOW.saturating_mul(WINDOWS as u32);
+pub(crate) const HISTORY_LEN: Duration = WINDOW.saturating_mul(WINDOWS as u32);
 
 /// Windows that must be known before absence counts: a week.
 const MIN_WINDOWS: usize = 28;
@@ -58,7 +58,7 @@ const VERSION: u16 = 3;
 
 /// How far a peer is trusted with shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Trust {
+pub(crate) enum Trust {
     /// Fully trusted.
     Full,
     /// It gets shards only as a last resort: it has failed audits, lost disks, or is seldom up.
@@ -96,11 +96,11 @@ struct PeerScore {
 
 /// How long a node has been away.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Absence {
+pub(crate) struct Absence {
     /// The generation of its record throughout the absence. Each start raises it.
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// The length, up to the observer's last check.
-    pub time: Duration,
+    pub(crate) time: Duration,
 }
 
 impl PeerScore {
@@ -151,20 +151,20 @@ impl PeerScore {
 
 /// The scores of all peers.
 #[derive(Debug, Default)]
-pub struct Scores {
+pub struct PeerScores {
     peers: Mutex<BTreeMap<NodeId, PeerScore>>,
     /// When the absences were last checked, in milliseconds since 1970.
     checked_ms: Mutex<Option<u64>>,
 }
 
-impl Scores {
+impl PeerScores {
     /// Records whether a peer proved a shard that it claimed.
-    pub fn audited(&self, node: NodeId, passed: bool) {
+    pub fn record_audit(&self, node: NodeId, passed: bool) {
         self.count(node, f64::from(u8::from(passed)), f64::from(u8::from(!passed)));
     }
 
     /// Records that a peer has lost its shards, as its new lineage shows.
-    pub fn lost(&self, node: NodeId) {
+    pub(crate) fn record_loss(&self, node: NodeId) {
         let mut peers = self.peers.lock();
         let history = &mut peers.entry(node).or_default().history;
         history.push_back(WindowState::Lost);
@@ -172,7 +172,7 @@ impl Scores {
     }
 
     /// Records that a peer which is up did not answer a challenge for a shard that it claimed.
-    pub fn evaded(&self, node: NodeId, now: Instant) {
+    pub(crate) fn record_unanswered(&self, node: NodeId, now: Instant) {
         let last = self.peers.lock().entry(node).or_default().evaded;
         if last.is_none_or(|last| now.saturating_duration_since(last) >= UNANSWERED_INTERVAL) {
             self.count(node, 0.0, UNANSWERED_WEIGHT);
@@ -192,7 +192,7 @@ impl Scores {
     }
 
     /// Samples which members are up at this running time, and forgets all other nodes.
-    pub fn saw(&self, members: impl IntoIterator<Item = (NodeId, bool)>, running_ms: u64) {
+    pub(crate) fn sample_uptime(&self, members: impl IntoIterator<Item = (NodeId, bool)>, running_ms: u64) {
         let window = running_ms / WINDOW.as_millis() as u64;
         let mut peers = self.peers.lock();
         let mut before = std::mem::take(&mut *peers);
@@ -205,13 +205,13 @@ impl Scores {
 
     /// Returns how far a peer is trusted.
     #[must_use]
-    pub fn trust(&self, node: &NodeId) -> Trust {
+    pub(crate) fn trust(&self, node: &NodeId) -> Trust {
         self.peers.lock().get(node).map_or(Trust::Full, PeerScore::trust)
     }
 
     /// Returns the fraction of the time that a peer is up, or a half if little is known.
     #[must_use]
-    pub fn presence(&self, node: &NodeId) -> f64 {
+    pub(crate) fn uptime(&self, node: &NodeId) -> f64 {
         self.peers.lock().get(node).map_or(0.5, PeerScore::presence)
     }
 
@@ -230,21 +230,21 @@ impl Scores {
     ///
     /// A newcomer gets a week of credit in advance. If it `owes_proof` and is never found to hold a shard, that credit
     /// ends after a month.
-    pub(crate) fn merit(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
+    pub(crate) fn credited_fraction(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
         let peers = self.peers.lock();
-        let Some(peer) = peers.get(node) else { return CREDIT };
+        let Some(peer) = peers.get(node) else { return INITIAL_CREDIT };
         let (up_count, away) = peer.uptime_windows();
         let audits = peer.passed + peer.failed;
         let unseen = MIN_WINDOWS.saturating_sub(up_count + away) as f64;
         let served = (up_count as f64 / usual).min((up_count + away) as f64);
-        let uptime = (served + CREDIT * unseen) / (up_count + away).max(MIN_WINDOWS) as f64;
+        let uptime = (served + INITIAL_CREDIT * unseen) / (up_count + away).max(MIN_WINDOWS) as f64;
         if audits > 0.0 {
             // One damaged shard at the first audit must not cost everything.
             uptime * (peer.passed + MIN_FAILURES) / (audits + MIN_FAILURES)
         } else if owes_proof && peer.history.len() >= WINDOWS {
             0.0
         } else {
-            uptime.min(CREDIT)
+            uptime.min(INITIAL_CREDIT)
         }
     }
 
@@ -260,7 +260,7 @@ impl Scores {
 
     /// Returns the peers that are not fully trusted.
     #[must_use]
-    pub fn doubted(&self) -> BTreeMap<NodeId, Trust> {
+    pub(crate) fn distrusted(&self) -> BTreeMap<NodeId, Trust> {
         let peers = self.peers.lock();
         let trusts = peers.iter().map(|(node, peer)| (*node, peer.trust()));
         trusts.filter(|(_, trust)| *trust != Trust::Full).collect()
@@ -268,7 +268,7 @@ impl Scores {
 
     /// Returns the peers that are distrusted for failed audits. Further audits may clear them.
     #[must_use]
-    pub fn failing(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn failing(&self) -> BTreeSet<NodeId> {
         let peers = self.peers.lock();
         let failing = peers.iter().filter(|(_, peer)| peer.failed > SUSPECT_FROM * (peer.passed + peer.failed));
         failing.map(|(node, _)| *node).collect()
@@ -276,13 +276,13 @@ impl Scores {
 
     /// Returns the peers that get no shards and whose claims do not count.
     #[must_use]
-    pub fn excluded(&self) -> BTreeSet<NodeId> {
-        self.doubted().into_iter().filter(|(_, trust)| *trust == Trust::Excluded).map(|(node, _)| node).collect()
+    pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
+        self.distrusted().into_iter().filter(|(_, trust)| *trust == Trust::Excluded).map(|(node, _)| node).collect()
     }
 
     /// Returns the absences last given to `set_absences`.
     #[must_use]
-    pub fn absences(&self) -> BTreeMap<NodeId, Absence> {
+    pub(crate) fn absences(&self) -> BTreeMap<NodeId, Absence> {
         let peers = self.peers.lock();
         let away = peers.iter().filter(|(_, peer)| !peer.absence.time.is_zero());
         away.map(|(node, peer)| (*node, peer.absence)).collect()
@@ -290,14 +290,14 @@ impl Scores {
 
     /// Returns when a peer with this record generation went down, or `now` if this node has not noticed.
     #[must_use]
-    pub fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
+    pub(crate) fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
         let absence = self.peers.lock().get(node).map(|peer| peer.absence);
         let absence = absence.filter(|absence| Some(absence.generation) == generation);
         absence.and_then(|absence| now.checked_sub(absence.time)).unwrap_or(now)
     }
 
     /// Stores the absences, so that they survive a restart.
-    pub fn set_absences(&self, away: &BTreeMap<NodeId, Absence>) {
+    pub(crate) fn set_absences(&self, away: &BTreeMap<NodeId, Absence>) {
         for (node, peer) in self.peers.lock().iter_mut() {
             peer.absence = away.get(node).copied().unwrap_or_default();
         }
@@ -313,7 +313,7 @@ impl Scores {
     }
 
     /// Reads the scores saved in `folder`. They start empty if the file is missing or damaged.
-    pub fn read(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn read(folder: &Path) -> io::Result<Self> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
         let read = decode(&bytes);
         let warn =
@@ -322,7 +322,7 @@ impl Scores {
     }
 
     /// Saves the scores. They are durable on return.
-    pub fn write(&self, folder: &Path) -> io::Result<()> {
+    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
         let mut encoder = Encoder::new();
         {
             let peers = self.peers.lock();
@@ -344,7 +344,7 @@ fn thousandths(sum: f64) -> u32 {
     (sum * 1000.0).round() as u32
 }
 
-fn decode(bytes: &[u8]) -> Result<Scores, DecodeError> {
+fn decode(bytes: &[u8]) -> Result<PeerScores, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     let version = decoder.version("peers", VERSION)?;
     let mut peers = BTreeMap::new();
@@ -370,7 +370,7 @@ fn decode(bytes: &[u8]) -> Result<Scores, DecodeError> {
     }
     let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
     decoder.finish()?;
-    Ok(Scores { peers: Mutex::new(peers), checked_ms: Mutex::new(Some(checked_ms).filter(|ms| *ms > 0)) })
+    Ok(PeerScores { peers: Mutex::new(peers), checked_ms: Mutex::new(Some(checked_ms).filter(|ms| *ms > 0)) })
 }
 
 #[cfg(test)]
@@ -381,69 +381,69 @@ mod tests {
 
     #[test]
     fn credit_depends_on_uptime_and_audits() {
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         let [good, sleepy, failing, empty] = [1, 2, 3, 4].map(|id| NodeId([id; 32]));
-        assert_eq!(scores.merit(&good, true, 1.0), CREDIT);
+        assert_eq!(scores.credited_fraction(&good, true, 1.0), INITIAL_CREDIT);
         for window in 0..=WINDOWS as u64 {
             let up = [(good, true), (sleepy, window % 4 == 0), (failing, true), (empty, true)];
-            scores.saw(up, window * WINDOW.as_millis() as u64);
-            [good, sleepy, failing].into_iter().for_each(|node| scores.audited(node, node != failing));
+            scores.sample_uptime(up, window * WINDOW.as_millis() as u64);
+            [good, sleepy, failing].into_iter().for_each(|node| scores.record_audit(node, node != failing));
         }
         assert_eq!(
-            [good, sleepy, failing, empty].map(|node| (scores.merit(&node, true, 1.0) * 100.0).round()),
+            [good, sleepy, failing, empty].map(|node| (scores.credited_fraction(&node, true, 1.0) * 100.0).round()),
             [100.0, 25.0, 11.0, 0.0]
         );
-        assert_eq!(scores.merit(&empty, false, 1.0), CREDIT);
+        assert_eq!(scores.credited_fraction(&empty, false, 1.0), INITIAL_CREDIT);
     }
 
     #[test]
     fn typical_downtime_costs_nothing() {
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         let laptops = [1, 2, 3].map(|id| NodeId([id; 32]));
         for window in 0..=WINDOWS as u64 {
-            scores.saw(laptops.map(|node| (node, window % 5 < 2)), window * WINDOW.as_millis() as u64);
-            scores.audited(laptops[0], true);
+            scores.sample_uptime(laptops.map(|node| (node, window % 5 < 2)), window * WINDOW.as_millis() as u64);
+            scores.record_audit(laptops[0], true);
         }
-        assert!(scores.merit(&laptops[0], true, scores.usual_uptime(Some(0.4))) > 0.99);
+        assert!(scores.credited_fraction(&laptops[0], true, scores.usual_uptime(Some(0.4))) > 0.99);
     }
 
     const PEER: NodeId = NodeId([7; 32]);
 
-    fn audits(scores: &Scores, passed: bool, count: usize) -> Trust {
-        (0..count).for_each(|_| scores.audited(PEER, passed));
+    fn audits(scores: &PeerScores, passed: bool, count: usize) -> Trust {
+        (0..count).for_each(|_| scores.record_audit(PEER, passed));
         scores.trust(&PEER)
     }
 
     /// Samples hourly for `count` days. `up_count` says whether the peer is up in an hour.
-    fn days(scores: &Scores, from: u64, count: u64, up_count: impl Fn(u64) -> bool) -> Trust {
+    fn days(scores: &PeerScores, from: u64, count: u64, up_count: impl Fn(u64) -> bool) -> Trust {
         for hour in 24 * from..24 * (from + count) {
-            scores.saw([(PEER, up_count(hour))], hour * 3_600_000);
+            scores.sample_uptime([(PEER, up_count(hour))], hour * 3_600_000);
         }
         scores.trust(&PEER)
     }
 
     #[test]
     fn failed_audits_exclude_a_peer_and_passed_ones_clear_it() {
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         assert_eq!(audits(&scores, true, 50), Trust::Full);
         assert_eq!(audits(&scores, false, 1), Trust::Full, "a bad sector is nobody's fault");
         assert_eq!(audits(&scores, false, 2), Trust::Suspect);
         assert_eq!(audits(&scores, false, 10), Trust::Excluded);
-        assert_eq!(scores.doubted(), BTreeMap::from([(PEER, Trust::Excluded)]));
+        assert_eq!(scores.distrusted(), BTreeMap::from([(PEER, Trust::Excluded)]));
         assert_eq!(audits(&scores, true, 10), Trust::Suspect);
         assert_eq!(audits(&scores, true, 50), Trust::Full);
         // A peer that has never proved anything is excluded quickly.
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         assert_eq!(audits(&scores, false, 2), Trust::Suspect);
         assert_eq!(audits(&scores, false, 1), Trust::Excluded);
     }
 
     #[test]
     fn a_peer_that_never_answers_challenges_is_excluded() {
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         let begin = Instant::now();
         let evade = |minutes: Range<u64>| {
-            minutes.for_each(|minute| scores.evaded(PEER, begin + Duration::from_secs(60 * minute)));
+            minutes.for_each(|minute| scores.record_unanswered(PEER, begin + Duration::from_secs(60 * minute)));
             scores.trust(&PEER)
         };
         assert_eq!(audits(&scores, true, 50), Trust::Full);
@@ -454,28 +454,28 @@ mod tests {
 
     #[test]
     fn nights_and_holidays_cost_no_trust_but_low_uptime_does() {
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         assert_eq!(days(&scores, 0, 30, |hour| hour % 24 < 12), Trust::Full, "off at night");
-        assert!((scores.presence(&PEER) - 0.5).abs() < 0.01);
+        assert!((scores.uptime(&PEER) - 0.5).abs() < 0.01);
         assert_eq!(days(&scores, 30, 30, |_| true), Trust::Full);
         assert_eq!(days(&scores, 60, 14, |_| false), Trust::Full, "two weeks away of thirty days");
         assert_eq!(days(&scores, 74, 10, |_| false), Trust::Suspect);
         assert_eq!(days(&scores, 84, 30, |_| true), Trust::Full);
-        let new = Scores::default();
+        let new = PeerScores::default();
         assert_eq!(days(&new, 0, 6, |_| false), Trust::Full, "not known for a week");
         // Unobserved time does not count, and non-members are forgotten.
         assert_eq!(days(&new, 400, 1, |_| false), Trust::Full);
-        new.saw([], 0);
+        new.sample_uptime([], 0);
         assert!(new.peers.lock().is_empty());
     }
 
     #[test]
     fn repeated_disk_losses_cost_trust() {
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         audits(&scores, true, 50);
-        scores.lost(PEER);
+        scores.record_loss(PEER);
         assert_eq!(days(&scores, 0, 5, |_| true), Trust::Full, "a disk broke");
-        scores.lost(PEER);
+        scores.record_loss(PEER);
         assert_eq!(days(&scores, 5, 20, |_| true), Trust::Suspect);
         assert_eq!(audits(&scores, true, 50), Trust::Suspect, "the next may be on that disk too");
         assert_eq!(days(&scores, 25, 10, |_| true), Trust::Full);
@@ -484,16 +484,16 @@ mod tests {
     #[test]
     fn scores_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
-        assert!(Scores::read(folder.path()).unwrap().peers.lock().is_empty());
-        let scores = Scores::default();
+        assert!(PeerScores::read(folder.path()).unwrap().peers.lock().is_empty());
+        let scores = PeerScores::default();
         audits(&scores, false, 5);
         days(&scores, 0, 9, |hour| hour % 24 < 3);
-        scores.lost(PEER);
+        scores.record_loss(PEER);
         let away = BTreeMap::from([(PEER, Absence { generation: 3, time: Duration::from_secs(7) })]);
         scores.set_absences(&away);
         scores.set_checked_ms(Some(9));
         scores.write(folder.path()).unwrap();
-        let read = Scores::read(folder.path()).unwrap();
+        let read = PeerScores::read(folder.path()).unwrap();
         assert_eq!((read.absences(), read.checked_ms()), (away.clone(), Some(9)));
         let bytes = std::fs::read(folder.path().join(FILE)).unwrap();
         let of_version_2 = decode(&[&[2, 0], &bytes[2..bytes.len() - 8]].concat()).unwrap();
@@ -504,6 +504,6 @@ mod tests {
         read.failed = written.failed;
         assert_eq!(read, written);
         std::fs::write(folder.path().join(FILE), b"\x01\x00\xff").unwrap();
-        assert!(Scores::read(folder.path()).unwrap().peers.lock().is_empty());
+        assert!(PeerScores::read(folder.path()).unwrap().peers.lock().is_empty());
     }
 }

@@ -28,12 +28,12 @@ pub(crate) fn is_large(shard_len: u32) -> bool {
 }
 
 /// Returns how long the leader with this `turn` leaves a due repair to the first one.
-pub(crate) fn takeover(turn: usize) -> Duration {
+pub(crate) fn takeover_delay(turn: usize) -> Duration {
     if turn == 0 { Duration::ZERO } else { HEAD_START }
 }
 
 /// A node whose repair `takes` this long overtakes a rebuilder that needs more than the returned time.
-pub(crate) fn overdue(takes: Duration) -> Duration {
+pub(crate) fn overtake_threshold(takes: Duration) -> Duration {
     2 * takes + Duration::from_secs(2)
 }
 
@@ -45,9 +45,9 @@ struct Rebuilder {
 
 /// The reservations for the shards that other nodes are rebuilding for this one.
 #[derive(Default)]
-pub(crate) struct Awaited(Mutex<BTreeMap<(StripeId, usize), Rebuilder>>);
+pub(crate) struct RebuildReservations(Mutex<BTreeMap<(StripeId, usize), Rebuilder>>);
 
-impl Awaited {
+impl RebuildReservations {
     /// Returns whether `node`, which expects that it `takes` this long, may rebuild a shard. A rebuilder that is late
     /// is assumed to need as long again.
     pub(crate) fn assign(&self, shard: (StripeId, usize), node: NodeId, takes: Duration, now: Instant) -> bool {
@@ -55,7 +55,7 @@ impl Awaited {
         reservations.retain(|_, rebuilder| now - rebuilder.since < RESERVATION_TIMEOUT);
         if let Some(other) = reservations.get(&shard) {
             let spent = now - other.since;
-            if other.node == node || spent.max(other.takes.saturating_sub(spent)) <= overdue(takes) {
+            if other.node == node || spent.max(other.takes.saturating_sub(spent)) <= overtake_threshold(takes) {
                 return other.node == node;
             }
         }
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn one_of_equals_rebuilds_and_a_slow_or_late_one_is_overtaken() {
-        let awaited = Awaited::default();
+        let awaited = RebuildReservations::default();
         let began = Instant::now();
         let seconds = Duration::from_secs;
         let assign = |stripe, node, takes, after| {

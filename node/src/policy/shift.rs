@@ -10,27 +10,27 @@ use potluck_proto::time_units::HOUR_MS;
 
 /// The length of the cycle in hours. The first is a disk hour. A day is no multiple of it, so every time of day gets
 /// its turn.
-pub(crate) const ONE_IN: u32 = 5;
+pub(crate) const CYCLE_HOURS: u32 = 5;
 
 /// The time between two saves of routine state during a disk hour.
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(1200);
 
-const PERIOD_MS: u64 = ONE_IN as u64 * HOUR_MS;
+const PERIOD_MS: u64 = CYCLE_HOURS as u64 * HOUR_MS;
 
 /// Returns whether this wall-clock time lies in a disk hour.
-pub(crate) fn is_on(now_ms: u64) -> bool {
+pub(crate) fn is_disk_hour(now_ms: u64) -> bool {
     now_ms % PERIOD_MS < HOUR_MS
 }
 
 /// Returns whether to save routine state that was last saved `since` ago.
 pub(crate) fn is_time_to_save(now_ms: u64, since: Duration) -> bool {
-    is_on(now_ms) && since >= SAVE_INTERVAL
+    is_disk_hour(now_ms) && since >= SAVE_INTERVAL
 }
 
 /// Converts wall-clock time to a clock that stands still between disk hours, and runs faster during them to catch up.
 pub(crate) fn working_ms(now_ms: u64) -> u64 {
     let within = now_ms % PERIOD_MS;
-    (now_ms - within).saturating_add(within.min(HOUR_MS) * u64::from(ONE_IN))
+    (now_ms - within).saturating_add(within.min(HOUR_MS) * u64::from(CYCLE_HOURS))
 }
 
 #[cfg(test)]
@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn the_working_clock_runs_only_during_disk_hours() {
         for now in (0..3 * PERIOD_MS).step_by(60_000) {
-            assert_eq!(working_ms(now + 1) > working_ms(now), is_on(now), "{now}");
+            assert_eq!(working_ms(now + 1) > working_ms(now), is_disk_hour(now), "{now}");
         }
         assert_eq!(working_ms(3 * PERIOD_MS), 3 * PERIOD_MS);
     }

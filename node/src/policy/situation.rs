@@ -9,56 +9,56 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
 use tokio::time::Instant;
 
-use super::refusals::{Refusals, Refusing};
-use super::scores::Scores;
+use super::refusals::{Refusals, RefusingNodes};
+use super::scores::PeerScores;
 use crate::config::Config;
 use crate::membership::View;
 
 /// The cluster as one node sees it at one moment.
-pub struct Situation<'a> {
+pub(crate) struct RepairContext<'a> {
     /// The members, and which of them are up.
-    pub view: Arc<View>,
+    pub(crate) view: Arc<View>,
     /// How far each peer is trusted.
-    pub scores: &'a Scores,
+    pub(crate) scores: &'a PeerScores,
     /// The peers that refused shards lately.
-    pub refusals: &'a Refusals,
+    pub(crate) refusals: &'a Refusals,
     /// The operator's settings.
-    pub config: &'a Config,
+    pub(crate) config: &'a Config,
     /// Whether this node is leaving the cluster.
-    pub leaving: bool,
+    pub(crate) leaving: bool,
     /// Time since this node started.
-    pub uptime: Duration,
+    pub(crate) uptime: Duration,
     /// The current time.
-    pub now: Instant,
+    pub(crate) now: Instant,
 }
 
-impl Situation<'_> {
+impl RepairContext<'_> {
     /// Returns the stripe's preference list: all nodes of the ring in its order.
-    pub(super) fn walk(&self, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
-        self.view.ring.walk_stripe(stripe, scheme).iter().collect()
+    pub(super) fn preference_list(&self, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
+        self.view.ring.stripe_preference_list(stripe, scheme).iter().collect()
     }
 
     /// Returns whether `node` has free space and is not among those `refusing`.
-    pub(super) fn takes(&self, node: &NodeId, refusing: &Refusing) -> bool {
+    pub(super) fn accepts(&self, node: &NodeId, refusing: &RefusingNodes) -> bool {
         self.view.table.takes_shards(node) && !refusing.has(node)
     }
 
     /// Returns the nodes that a put would choose now, and the full ones that it would skip.
-    pub(super) fn likely(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
-        self.along_walk(stripe, scheme, scheme.n(), |_| true)
+    pub(super) fn likely_holders(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
+        self.first_preferred(stripe, scheme, scheme.n(), |_| true)
     }
 
     /// Returns the likely holders, as many nodes again that may once have been fallbacks for them, and the nodes that
     /// are leaving.
     pub(crate) fn nearby(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
-        let mut nodes = self.along_walk(stripe, scheme, 2 * scheme.n(), |_| true);
+        let mut nodes = self.first_preferred(stripe, scheme, 2 * scheme.n(), |_| true);
         nodes.extend(self.view.off_ring());
         nodes
     }
 
     /// Returns the nodes that are up, in the stripe's order of preference, until `count` of them have free space and
     /// are `trusted`.
-    pub(crate) fn along_walk(
+    pub(crate) fn first_preferred(
         &self,
         stripe: &StripeId,
         scheme: Scheme,
@@ -70,6 +70,12 @@ impl Situation<'_> {
             count -= usize::from(is_wanted && self.view.table.takes_shards(node) && trusted(node));
             is_wanted
         };
-        self.view.ring.walk_stripe(stripe, scheme).among(self.view.present()).iter().take_while(is_wanted).collect()
+        self.view
+            .ring
+            .stripe_preference_list(stripe, scheme)
+            .among(self.view.present())
+            .iter()
+            .take_while(is_wanted)
+            .collect()
     }
 }

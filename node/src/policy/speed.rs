@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use potluck_proto::planner::HOME_UPLINK;
+use potluck_proto::planner::ASSUMED_REPAIR_RATE;
 
 use crate::config::Config;
 
@@ -15,12 +15,12 @@ const DECAY_SECONDS: f64 = 1800.0;
 
 /// Decayed sums of the bytes, as the budget counts them, and the durations of recent repair steps.
 #[derive(Debug, Default)]
-pub(crate) struct Speed {
+pub(crate) struct RepairSpeed {
     bytes: f64,
     seconds: f64,
 }
 
-impl Speed {
+impl RepairSpeed {
     /// Records a step that has moved `bytes`.
     pub(crate) fn add(&mut self, bytes: u64, took: Duration) {
         let decay = (-took.as_secs_f64() / DECAY_SECONDS).exp();
@@ -30,7 +30,7 @@ impl Speed {
 
     /// Returns bytes per second. Before any repair, that is what a typical home uplink or the node's settings allow.
     pub(crate) fn rate(&self, config: &Config) -> u64 {
-        let assumed = HOME_UPLINK.min(config.background_budget).min(config.limit_upload.unwrap_or(u64::MAX));
+        let assumed = ASSUMED_REPAIR_RATE.min(config.background_budget).min(config.limit_upload.unwrap_or(u64::MAX));
         let rate = (assumed as f64 * PRIOR_SECONDS + self.bytes) / (PRIOR_SECONDS + self.seconds);
         (rate as u64).clamp(1, config.background_budget.max(1))
     }
@@ -46,8 +46,11 @@ mod tests {
     #[test]
     fn the_rate_starts_at_a_home_uplink_and_follows_measurements() {
         let config = |limit_upload| Settings { limit_upload, ..Settings::default() }.finish("data".into()).unwrap();
-        let mut speed = Speed::default();
-        assert_eq!([None, Some(ByteSize(300_000))].map(|limit| speed.rate(&config(limit))), [HOME_UPLINK, 300_000]);
+        let mut speed = RepairSpeed::default();
+        assert_eq!(
+            [None, Some(ByteSize(300_000))].map(|limit| speed.rate(&config(limit))),
+            [ASSUMED_REPAIR_RATE, 300_000]
+        );
         for (rate, steps) in [(400_000, 10), (12_000_000, 100), (400_000, 300)] {
             (0..steps).for_each(|_| speed.add(rate * 30, Duration::from_secs(30)));
             let ratio = speed.rate(&config(None)) as f64 / rate as f64;

@@ -16,17 +16,17 @@ use potluck_proto::member::{MemberRecord, MemberTable};
 use potluck_proto::stripe::Scheme;
 use tokio::time::Instant;
 
-use super::agenda::Cause;
-use super::census::{Answers, Census};
-use super::counts::Counts;
-use super::ledger::Ledger;
-use super::moves::Assessed;
+use super::agenda::AssessmentCause;
+use super::census::{Census, CensusBatch};
+use super::counts::StripeCounts;
+use super::ledger::RepairLedger;
+use super::moves::AssessedBatch;
 use super::refusals::Refusals;
-use super::scores::Scores;
-use super::situation::Situation;
+use super::scores::PeerScores;
+use super::situation::RepairContext;
 use crate::config::{Config, Settings};
 use crate::membership::View;
-use crate::store::{Held, ShardState, VaultTag};
+use crate::store::{ShardInfo, ShardState, VaultTag};
 
 /// The stripe of most tests. Its refresh comes last, so it disturbs none that takes less than a day.
 const STRIPE: StripeId = StripeId([255; 32]);
@@ -38,7 +38,7 @@ const SHARD_LEN: u32 = 64 << 10;
 struct World {
     walk: Vec<NodeId>,
     view: Arc<View>,
-    scores: Scores,
+    scores: PeerScores,
     refusals: Refusals,
     config: Config,
     now: Instant,
@@ -51,7 +51,7 @@ struct World {
     /// Nodes whose disk was replaced.
     wiped: BTreeSet<usize>,
     /// Each assessment of the latest pass, with the other nodes that it asked.
-    looks: Vec<(Cause, Vec<usize>)>,
+    looks: Vec<(AssessmentCause, Vec<usize>)>,
 }
 
 fn scheme() -> Scheme {
@@ -60,7 +60,7 @@ fn scheme() -> Scheme {
 
 impl World {
     /// All `nodes` are up, and each home holds its shard.
-    fn new(nodes: u8, me: usize) -> (Self, Ledger) {
+    fn new(nodes: u8, me: usize) -> (Self, RepairLedger) {
         let cluster = SecretKey::from_seed(&[0; 32]);
         let mut table = MemberTable::new(cluster.public().into());
         for key in (1..=nodes).map(|seed| SecretKey::from_seed(&[seed; 32])) {
@@ -70,7 +70,7 @@ impl World {
             let record = MemberRecord {
                 cert,
                 generation: 1,
-                life: 1,
+                start_count: 1,
                 addresses,
                 capacity: 1 << 30,
                 left,
@@ -83,12 +83,12 @@ impl World {
         }
         let ring = Arc::new(table.ring());
         let now = Instant::now();
-        let walk: Vec<NodeId> = ring.walk_stripe(&STRIPE, scheme()).iter().collect();
+        let walk: Vec<NodeId> = ring.stripe_preference_list(&STRIPE, scheme()).iter().collect();
         let view = Arc::new(View::new(walk[me], &table, ring, walk.iter().map(|node| (*node, now)).collect()));
         let (scores, refusals, silent, wiped, looks) = Default::default();
         let config = Settings::defaults().finish("data".into()).unwrap();
         let held = (0..6).zip(0..).collect();
-        let ledger = Ledger::new(view.clone());
+        let ledger = RepairLedger::new(view.clone());
         (
             Self {
                 walk,
@@ -109,15 +109,15 @@ impl World {
     }
 
     /// As [`World::new`], after a first pass.
-    fn settled(nodes: u8, me: usize) -> (Self, Ledger) {
+    fn settled(nodes: u8, me: usize) -> (Self, RepairLedger) {
         let (mut world, mut ledger) = Self::new(nodes, me);
         world.pass(&mut ledger);
         (world, ledger)
     }
 
-    fn at(&self) -> Situation<'_> {
+    fn at(&self) -> RepairContext<'_> {
         let Self { scores, refusals, config, .. } = self;
-        Situation {
+        RepairContext {
             view: self.view.clone(),
             scores,
             refusals,
@@ -148,10 +148,10 @@ impl World {
         (!self.silent.contains(&place)).then(|| vec![u8::from(self.wiped.contains(&place))].into())
     }
 
-    fn mine(&self) -> Held {
+    fn mine(&self) -> ShardInfo {
         let index = self.held[&self.place(&self.view.me)] as usize;
         let vault = VaultTag::default();
-        Held {
+        ShardInfo {
             index,
             state: ShardState::Live,
             complete: self.complete,
@@ -162,11 +162,11 @@ impl World {
         }
     }
 
-    fn answers(&mut self, ledger: &Ledger, cause: Cause) -> Answers {
+    fn answers(&mut self, ledger: &RepairLedger, cause: AssessmentCause) -> CensusBatch {
         let me = self.view.me;
         let scheme = scheme();
         let mut census = Census::new(me, &[self.mine()], false).unwrap();
-        let asked = ledger.whom(&self.at(), &STRIPE, scheme, cause);
+        let asked = ledger.nodes_to_ask(&self.at(), &STRIPE, scheme, cause);
         let others = self.places(&(&asked & &self.view.others_up().collect()));
         for place in others.iter().filter(|place| !self.silent.contains(place)) {
             census.add(self.walk[*place], self.held.get(place).copied().as_slice(), &[]);
@@ -175,20 +175,20 @@ impl World {
         let all = others.iter().copied().chain([self.place(&me)]);
         let lineages = all.map(|place| (self.walk[place], self.lineage(place))).collect();
         self.looks.push((cause, others));
-        Answers { asked: [(STRIPE, asked)].into(), stripes: [(STRIPE, census)].into(), lineages }
+        CensusBatch { asked: [(STRIPE, asked)].into(), stripes: [(STRIPE, census)].into(), lineages }
     }
 
-    fn look(&mut self, ledger: &mut Ledger, cause: Cause) -> Assessed {
-        ledger.follow(&self.at(), BTreeMap::new());
+    fn look(&mut self, ledger: &mut RepairLedger, cause: AssessmentCause) -> AssessedBatch {
+        ledger.apply_view(&self.at(), BTreeMap::new());
         let mut answers = self.answers(ledger, cause);
-        ledger.complete(&self.at(), &mut answers);
+        ledger.fill_in_remembered(&self.at(), &mut answers);
         ledger.assess(&self.at(), cause, answers)
     }
 
-    fn pass(&mut self, ledger: &mut Ledger) -> Counts {
+    fn pass(&mut self, ledger: &mut RepairLedger) -> StripeCounts {
         self.looks.clear();
-        for node in ledger.follow(&self.at(), BTreeMap::new()) {
-            self.lineage(self.place(&node)).iter().for_each(|lineage| ledger.heard(&self.at(), node, lineage));
+        for node in ledger.apply_view(&self.at(), BTreeMap::new()) {
+            self.lineage(self.place(&node)).iter().for_each(|lineage| ledger.record_lineage(&self.at(), node, lineage));
         }
         ledger.begin_pass(&self.at());
         ledger.visit(&self.at(), STRIPE);
@@ -199,7 +199,7 @@ impl World {
     }
 
     /// Makes a pass in every interval until the stripe is queued. Takes it out and returns the minutes passed.
-    fn minutes_until_queued(&mut self, ledger: &mut Ledger) -> u64 {
+    fn minutes_until_queued(&mut self, ledger: &mut RepairLedger) -> u64 {
         let began = self.now;
         loop {
             self.pass(ledger);

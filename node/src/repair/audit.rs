@@ -22,8 +22,10 @@ use super::{Repair, challenge, poll};
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::{AuditResult, Loop};
-use crate::policy::agenda::BATCH;
-use crate::policy::audit_schedule::{AUDITED, DOUBTED, INTERVAL, cycle, place_of, places, turn};
+use crate::policy::agenda::ASSESSMENT_BATCH;
+use crate::policy::audit_schedule::{
+    AUDITS_PER_ROUND, INTERVAL, SUSPECT_AUDITS_PER_ROUND, challenge_target, cycle, due_positions, position_of,
+};
 use crate::policy::census::shards;
 use crate::policy::shift;
 
@@ -43,7 +45,7 @@ const MAX_CHALLENGERS: usize = 32;
 const RECHECK_ONE_IN: u32 = 16;
 
 /// Challenges co-holders until `stop` is set.
-pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     repair.ctx.metrics.loop_started(Loop::Audit, repair.ctx.uptime());
     let mut rng = repair.ctx.rng();
     let mut last_ms = shift::working_ms(repair.ctx.now_ms());
@@ -59,24 +61,25 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         let due = due(&repair, std::mem::replace(&mut last_ms, now_ms), now_ms, &mut rng);
         let new = new_stripes(&repair, StripeId(rng.random()));
         let view = repair.membership.view();
-        let members = view.table.electors().filter(|node| *node != view.me);
-        repair.scores.saw(members.map(|node| (node, view.is_up(&node))), repair.ctx.running_ms());
-        let doubted = repair.scores.doubted();
+        let members = view.table.members_ignoring_votes().filter(|node| *node != view.me);
+        repair.scores.sample_uptime(members.map(|node| (node, view.is_up(&node))), repair.ctx.running_ms());
+        let doubted = repair.scores.distrusted();
         let mut failing = repair.scores.failing();
         let others = view.others_up().count().max(1);
-        let mut extra_audits_left = DOUBTED;
+        let mut extra_audits_left = SUSPECT_AUDITS_PER_ROUND;
         if !rng.random_bool(f64::min(MAX_CHALLENGERS as f64 / others as f64, 1.0)) {
             failing.clear();
         }
-        let sample_size = if failing.is_empty() { 0 } else { SCAN_FACTOR * DOUBTED };
+        let sample_size = if failing.is_empty() { 0 } else { SCAN_FACTOR * SUSPECT_AUDITS_PER_ROUND };
         let sample = some_stripes(&repair, StripeId(rng.random()), sample_size);
         let stripes: BTreeSet<StripeId> = due.iter().chain(&new).copied().chain(sample).collect();
         let stripes: Vec<StripeId> = stripes.into_iter().collect();
-        for stripes in stripes.chunks(BATCH) {
+        for stripes in stripes.chunks(ASSESSMENT_BATCH) {
             let situation = repair.situation();
             let nodes_to_ask = |stripe: &StripeId, scheme: Scheme| {
                 if new.contains(stripe) || due.contains(stripe) {
-                    &situation.along_walk(stripe, scheme, scheme.n(), |node| !doubted.contains_key(node)) | &failing
+                    &situation.first_preferred(stripe, scheme, scheme.n(), |node| !doubted.contains_key(node))
+                        | &failing
                 } else {
                     // The sample only serves to find shards of the failing peers.
                     failing.clone()
@@ -103,7 +106,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
                         prove(&repair, &view, stripe, census.scheme.k(), mine, &others).await;
                     }
                 } else if due.contains(&stripe)
-                    && let Some((node, index)) = turn(&census.live, view.me, cycle(now_ms))
+                    && let Some((node, index)) = challenge_target(&census.live, view.me, cycle(now_ms))
                 {
                     challenge::challenge(&repair, &view, stripe, node, index).await;
                 }
@@ -156,7 +159,7 @@ fn some_stripes(repair: &Repair, after: StripeId, count: usize) -> BTreeSet<Stri
 fn new_stripes(repair: &Repair, from: StripeId) -> BTreeSet<StripeId> {
     let stripes = some_stripes(repair, from, NEW_STRIPES_PER_ROUND * SCAN_FACTOR).into_iter();
     stripes
-        .filter(|stripe| !repair.store.held(stripe).iter().any(|held| held.complete))
+        .filter(|stripe| !repair.store.shards_of(stripe).iter().any(|held| held.complete))
         .take(NEW_STRIPES_PER_ROUND)
         .collect()
 }
@@ -164,14 +167,14 @@ fn new_stripes(repair: &Repair, from: StripeId) -> BTreeSet<StripeId> {
 /// Returns the stripes that fell due between two times, or a sample of them that no peer can predict.
 fn due(repair: &Repair, last_ms: u64, now_ms: u64, rng: &mut StdRng) -> BTreeSet<StripeId> {
     let mut due = Vec::new();
-    for places in places(last_ms, now_ms).into_iter().filter(|places| !places.is_empty()) {
+    for places in due_positions(last_ms, now_ms).into_iter().filter(|places| !places.is_empty()) {
         let mut from = [0; 32];
         from[..8].copy_from_slice(&places.start.to_be_bytes());
         let stripes = repair.store.stripes(Some(StripeId(from)), MAX_DUE_STRIPES).into_iter();
-        due.extend(stripes.take_while(|stripe| place_of(stripe) < places.end));
+        due.extend(stripes.take_while(|stripe| position_of(stripe) < places.end));
     }
-    if due.len() > AUDITED {
+    if due.len() > AUDITS_PER_ROUND {
         due.shuffle(rng);
     }
-    due.into_iter().take(AUDITED).collect()
+    due.into_iter().take(AUDITS_PER_ROUND).collect()
 }

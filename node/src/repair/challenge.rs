@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_net::CallError;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::proof::proves;
+use potluck_proto::proof::verify_proof;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
@@ -30,7 +30,7 @@ const CHALLENGES_BEFORE_DROP: usize = 4;
 const PROOF_COST: usize = 4096;
 
 /// Returns whether a node passes enough challenges for a shard that another copy may be dropped.
-pub(crate) async fn is_safe_with(
+pub(crate) async fn proves_reliably(
     repair: &Arc<Repair>,
     view: &View,
     stripe: StripeId,
@@ -54,13 +54,13 @@ pub(crate) async fn challenge(
     index: usize,
 ) -> AuditResult {
     match repair.blocking(move |repair| repair.store.header(&stripe)).await {
-        Ok(Ok(header)) => challenge_by(repair, view, &header, node, index).await,
+        Ok(Ok(header)) => challenge_with_header(repair, view, &header, node, index).await,
         _ => AuditResult::Unanswered,
     }
 }
 
 /// Like `challenge`, with the header already read.
-pub(super) async fn challenge_by(
+pub(super) async fn challenge_with_header(
     repair: &Arc<Repair>,
     view: &View,
     header: &SignedHeader,
@@ -74,11 +74,11 @@ pub(super) async fn challenge_by(
     let call = request::Kind::ProveShard(wire::ProveShard { stripe: stripe_id, index: index as u32, offset });
     repair.throttle.pace(PROOF_COST).await;
     let began = Instant::now();
-    let result = match repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+    let result = match repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await {
         Ok((reply::Kind::ProveShard(proof), _)) => {
             let root = header.shards.get(index);
             let len = u64::from(header.shard_len);
-            let proved = root.is_some_and(|root| proves(root, len, offset, &proof.chunk, &proof.siblings));
+            let proved = root.is_some_and(|root| verify_proof(root, len, offset, &proof.chunk, &proof.siblings));
             if proved { AuditResult::Passed } else { AuditResult::Failed }
         }
         Ok(_) => AuditResult::Failed,
@@ -86,19 +86,19 @@ pub(super) async fn challenge_by(
         Err(error) => {
             let is_evading = matches!(error, CallError::Deadline | CallError::Refused(_));
             if is_evading && error.code() != Some(Code::Stopping) {
-                repair.scores.evaded(node, Instant::now());
+                repair.scores.record_unanswered(node, Instant::now());
             }
             AuditResult::Unanswered
         }
     };
     repair.ctx.metrics.audits.with(result).inc();
     if result != AuditResult::Unanswered {
-        repair.scores.audited(node, result == AuditResult::Passed);
+        repair.scores.record_audit(node, result == AuditResult::Passed);
     }
     if result == AuditResult::Failed {
         repair.failed_audits.add(stripe, node, index);
         // The cached holders are now wrong, so the stripe must be assessed again.
-        repair.alerts.add_moved(stripe, BTreeSet::from([node]));
+        repair.alerts.add_move(stripe, BTreeSet::from([node]));
         tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
         ask_to_check(repair, view, stripe, node, index).await;
     }
@@ -111,7 +111,7 @@ pub(crate) async fn ask_to_check(repair: &Repair, view: &View, stripe: StripeId,
     let Some(peer) = view.peer(&node) else { return false };
     let stripe = Bytes::copy_from_slice(stripe.as_bytes());
     let call = request::Kind::CheckShard(wire::CheckShard { stripe, index: index as u32 });
-    match repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+    match repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await {
         Ok((reply, _)) => matches!(reply, reply::Kind::CheckShard(check) if check.sound),
         Err(error) => {
             tracing::debug!(%error, "a node did not re-read a doubtful shard");
@@ -123,7 +123,7 @@ pub(crate) async fn ask_to_check(repair: &Repair, view: &View, stripe: StripeId,
 /// Records on a stripe's local shards that k of its shards have been proved.
 pub(crate) async fn mark_complete(repair: &Arc<Repair>, stripe: StripeId) {
     let marked = repair.blocking(move |repair| {
-        for index in live_indices(&repair.store.held(&stripe)) {
+        for index in live_indices(&repair.store.shards_of(&stripe)) {
             repair.store.set_complete(ShardKey { stripe, index })?;
         }
         Ok::<_, StoreError>(())
@@ -135,4 +135,4 @@ pub(crate) async fn mark_complete(repair: &Arc<Repair>, stripe: StripeId) {
 }
 
 /// The timeout for a call about one shard, not counting the transfer of its bytes.
-pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);

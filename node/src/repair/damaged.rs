@@ -20,14 +20,14 @@ use tokio::time::Instant;
 
 use self::rows::RowRebuild;
 use self::sources::{Source, SourceState};
-use super::challenge::{ask_to_check, challenge_by};
+use super::challenge::{ask_to_check, challenge_with_header};
 use super::{Repair, notify};
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::agenda::BATCH;
-use crate::store::{Held, ShardKey, ShardState, StoreError, VaultTag};
-use crate::vaults::live_sets::followed::Fate;
+use crate::policy::agenda::ASSESSMENT_BATCH;
+use crate::store::{ShardInfo, ShardKey, ShardState, StoreError, VaultTag};
+use crate::vaults::live_sets::followed::Liveness;
 
 /// Bounds of the pause between two passes. It doubles while nothing changes.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
@@ -71,11 +71,11 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
 /// Returns whether some acknowledged stripe that its vault needs depends on a damaged shard of this node.
 pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     let view = repair.membership.view();
-    for keys in repair.store.damaged_keys(None, usize::MAX).chunks(BATCH) {
+    for keys in repair.store.damaged_keys(None, usize::MAX).chunks(ASSESSMENT_BATCH) {
         for (key, sources) in keys.iter().zip(sources::find(repair, &view, keys).await) {
-            let is_needed = |held: &Held| {
+            let is_needed = |held: &ShardInfo| {
                 (held.complete || repair.inventory.lists(held.vault, &key.stripe))
-                    && repair.vaults.live_sets.fate_of_damaged(&key.stripe, held) == Fate::Needed
+                    && repair.vaults.live_sets.liveness_of_damaged(&key.stripe, held) == Liveness::Needed
                     && !has_k_intact(held, &sources)
             };
             if repair.store.damaged(&key.stripe).iter().any(is_needed) {
@@ -86,7 +86,7 @@ pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     false
 }
 
-fn has_k_intact(held: &Held, sources: &[Source]) -> bool {
+fn has_k_intact(held: &ShardInfo, sources: &[Source]) -> bool {
     let intact = sources.iter().filter(|source| source.state == SourceState::Live);
     BTreeSet::from_iter(intact.map(|source| source.index)).len() >= held.scheme.k()
 }
@@ -126,7 +126,7 @@ impl DamagedShardRepair<'_> {
         let keys = repair.blocking(move |repair| repair.store.damaged_keys(after, MAX_SHARDS_PER_PASS)).await?;
         self.after = keys.get(MAX_SHARDS_PER_PASS - 1).copied();
         let mut result = Ok(());
-        for keys in keys.chunks(BATCH) {
+        for keys in keys.chunks(ASSESSMENT_BATCH) {
             let view = repair.membership.view();
             for (key, sources) in keys.iter().zip(sources::find(repair, &view, keys).await) {
                 result = self.visit(&view, *key, sources).await.and(result);
@@ -140,11 +140,11 @@ impl DamagedShardRepair<'_> {
         let repair = self.repair;
         let shards = repair.store.damaged(&key.stripe);
         let Some(held) = shards.into_iter().find(|held| held.index == key.index) else { return Ok(()) };
-        let liveness = repair.vaults.live_sets.fate_of_damaged(&key.stripe, &held);
-        self.record_need(key, &held, liveness != Fate::Needed).await?;
-        let is_condemned = liveness == Fate::Condemned;
+        let liveness = repair.vaults.live_sets.liveness_of_damaged(&key.stripe, &held);
+        self.record_need(key, &held, liveness != Liveness::Needed).await?;
+        let is_condemned = liveness == Liveness::Garbage;
         // An unreadable shard is kept, because its disk may come back. A node without a majority deletes nothing.
-        let may_delete = view.majority() && repair.store.with_table(|table| table.damaged_entry(&key).is_some());
+        let may_delete = view.has_majority() && repair.store.with_table(|table| table.damaged_entry(&key).is_some());
         if may_delete
             && ((is_condemned && self.has_expired(view, &held)) || self.is_replaced(view, key, &sources).await)
         {
@@ -167,7 +167,7 @@ impl DamagedShardRepair<'_> {
     }
 
     /// Records in the store whether, and since when, the shard's vault no longer needs it.
-    async fn record_need(&self, key: ShardKey, held: &Held, is_unneeded: bool) -> Result<(), StoreError> {
+    async fn record_need(&self, key: ShardKey, held: &ShardInfo, is_unneeded: bool) -> Result<(), StoreError> {
         let state = match held.state {
             ShardState::Live if is_unneeded => ShardState::Trash { since_ms: self.repair.ctx.running_ms() },
             ShardState::Trash { .. } if !is_unneeded => ShardState::Live,
@@ -178,7 +178,7 @@ impl DamagedShardRepair<'_> {
 
     /// Returns whether the shard has been unneeded for as long as an intact one would be kept: grace period plus trash
     /// time.
-    fn has_expired(&self, view: &View, held: &Held) -> bool {
+    fn has_expired(&self, view: &View, held: &ShardInfo) -> bool {
         let ShardState::Trash { since_ms } = held.state else { return false };
         let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == held.vault);
         let delay = vault
@@ -195,7 +195,7 @@ impl DamagedShardRepair<'_> {
         for copy in sources.iter().filter(|source| source.index == key.index && source.state == SourceState::Live) {
             if ask_to_check(repair, view, key.stripe, copy.node, key.index).await
                 && let Some(header) = sources::header(repair, view, key, sources).await
-                && challenge_by(repair, view, &header, copy.node, key.index).await == AuditResult::Passed
+                && challenge_with_header(repair, view, &header, copy.node, key.index).await == AuditResult::Passed
             {
                 return true;
             }
@@ -204,7 +204,13 @@ impl DamagedShardRepair<'_> {
     }
 
     /// Rebuilds a shard row by row, and stores it. Returns false if there were too few intact blocks.
-    async fn rebuild(&self, view: &View, key: ShardKey, held: Held, sources: &[Source]) -> Result<bool, StoreError> {
+    async fn rebuild(
+        &self,
+        view: &View,
+        key: ShardKey,
+        held: ShardInfo,
+        sources: &[Source],
+    ) -> Result<bool, StoreError> {
         let repair = self.repair;
         let Some(header) = sources::header(repair, view, key, sources).await else { return Ok(false) };
         let own = Source { state: SourceState::Damaged, node: view.me, index: key.index };
@@ -230,7 +236,13 @@ impl DamagedShardRepair<'_> {
         Ok(true)
     }
 
-    async fn store(&self, header: SignedHeader, held: Held, shard: Bytes, tree: BlockTree) -> Result<(), StoreError> {
+    async fn store(
+        &self,
+        header: SignedHeader,
+        held: ShardInfo,
+        shard: Bytes,
+        tree: BlockTree,
+    ) -> Result<(), StoreError> {
         let stored = self.repair.blocking(move |repair| {
             let key = ShardKey { stripe: header.id(), index: held.index };
             repair.store.put(
@@ -238,7 +250,7 @@ impl DamagedShardRepair<'_> {
                 key.index,
                 &shard,
                 &tree,
-                held.touched.max(repair.vaults.live_sets.touched(&key.stripe)),
+                held.touched.max(repair.vaults.live_sets.newest_named(&key.stripe)),
             )?;
             repair.ctx.metrics.repaired_shards.inc();
             repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
@@ -249,7 +261,7 @@ impl DamagedShardRepair<'_> {
     }
 
     async fn announce(&self, view: &View, stripe: StripeId, sources: &[Source]) {
-        self.repair.alerts.add(stripe);
+        self.repair.alerts.add_loss(stripe);
         let others = sources.iter().map(|source| source.node).filter(|node| *node != view.me);
         notify::rebuilt_here(self.repair, view, stripe, others.collect()).await;
     }

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use potluck_proto::id::{NodeId, StripeId};
 
 use super::Repair;
-use super::challenge::is_safe_with;
-use super::rebuild::{self, Sent};
+use super::challenge::proves_reliably;
+use super::rebuild::{self, SendResult};
 use crate::context::Subsystem;
 use crate::membership::own_record::Renewal;
 use crate::membership::{View, exchange};
 use crate::policy::census::NodesByStripe;
-use crate::policy::moves::{Assessed, Handoff, TRIES};
+use crate::policy::moves::{AssessedBatch, Handoff, MAX_OFFERS};
 
 /// The peers with which tables were exchanged, so that each side knows whether the other is leaving.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ impl SyncedPeers {
     /// Returns whether `node` stays on the ring, according to a table that was exchanged with it.
     async fn stays(&mut self, repair: &Repair, node: NodeId) -> bool {
         if !self.0.contains(&node) {
-            let synced = exchange::with(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
+            let synced = exchange::with_node(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
             if let Err(error) = synced {
                 tracing::debug!(node = %node.short(), %error, "cannot tell a peer that this node is leaving");
                 return false;
@@ -41,7 +41,7 @@ impl SyncedPeers {
 }
 
 /// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
-pub(super) async fn hand_on(repair: &Arc<Repair>, batch: &Assessed) -> NodesByStripe {
+pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -> NodesByStripe {
     let view = &batch.view;
     let mut synced = SyncedPeers::default();
     let mut moved = NodesByStripe::new();
@@ -100,7 +100,7 @@ pub(super) async fn hand_on(repair: &Arc<Repair>, batch: &Assessed) -> NodesBySt
 /// That node may be the only target for a shard. A node that joined later, or was often off, would otherwise have to
 /// keep the vault for up to 90 days more before it could leave.
 fn is_unwanted(repair: &Repair, view: &View, stripe: &StripeId) -> bool {
-    let held = repair.store.held(stripe);
+    let held = repair.store.shards_of(stripe);
     repair.vaults.endings.is_ending(&held)
         && held.first().is_some_and(|held| repair.refusals.is_deleted_elsewhere(held.vault, view.ring.nodes()))
 }
@@ -114,7 +114,7 @@ async fn drop_if_covered(
     holders: Vec<(NodeId, usize)>,
 ) -> bool {
     for (node, held) in holders {
-        if !(synced.stays(repair, node).await && is_safe_with(repair, view, stripe, node, held).await) {
+        if !(synced.stays(repair, node).await && proves_reliably(repair, view, stripe, node, held).await) {
             return false;
         }
     }
@@ -129,12 +129,12 @@ pub(super) async fn offer(
     index: usize,
     targets: Vec<NodeId>,
 ) -> Option<NodeId> {
-    for target in targets.into_iter().take(TRIES) {
+    for target in targets.into_iter().take(MAX_OFFERS) {
         match rebuild::send(repair, view, stripe, index, target).await {
-            Sent::Taken => return Some(target),
+            SendResult::Taken => return Some(target),
             // It may have the shard although its answer was lost.
-            Sent::Unheard => repair.alerts.add_moved(stripe, [target].into()),
-            Sent::Refused => {}
+            SendResult::NoAnswer => repair.alerts.add_move(stripe, [target].into()),
+            SendResult::Refused => {}
         }
     }
     None

@@ -11,31 +11,31 @@ use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, request};
 
 use super::Repair;
-use super::poll::{ASK_DEADLINE, ASKED_AT_ONCE};
+use super::poll::{CENSUS_TIMEOUT, MAX_CONCURRENT_CALLS};
 use crate::membership::View;
 use crate::policy::census::NodesByStripe;
-use crate::policy::ledger::Ledger;
-use crate::policy::moves::Assessed;
+use crate::policy::ledger::RepairLedger;
+use crate::policy::moves::AssessedBatch;
 
 /// Informs the ledger, and each stripe's holders and homes, of the nodes whose shards have changed.
-pub(super) async fn moved(repair: &Repair, ledger: &mut Ledger, batch: &Assessed, changes: NodesByStripe) {
+pub(super) async fn moved(repair: &Repair, ledger: &mut RepairLedger, batch: &AssessedBatch, changes: NodesByStripe) {
     let changes = Vec::from_iter(changes.into_iter().map(|(stripe, changed)| (batch, stripe, changed)));
-    moved_after_looks(repair, ledger, changes).await;
+    moved_in_batches(repair, ledger, changes).await;
 }
 
 /// Like `moved`, for stripes from different assessments.
-pub(super) async fn moved_after_looks(
+pub(super) async fn moved_in_batches(
     repair: &Repair,
-    ledger: &mut Ledger,
-    changes: Vec<(&Assessed, StripeId, BTreeSet<NodeId>)>,
+    ledger: &mut RepairLedger,
+    changes: Vec<(&AssessedBatch, StripeId, BTreeSet<NodeId>)>,
 ) {
     let situation = repair.situation();
     let mut moves_by_node = BTreeMap::<NodeId, Vec<wire::Moved>>::new();
     for (batch, stripe, changed) in changes.into_iter().filter(|(.., changed)| !changed.is_empty()) {
         let nodes = changed.iter().map(|node| Bytes::copy_from_slice(node.as_bytes())).collect();
         let moved = wire::Moved { stripe: Bytes::copy_from_slice(stripe.as_bytes()), nodes };
-        ledger.locations.doubt(stripe, changed);
-        for node in batch.placement(&situation, &stripe).audience() {
+        ledger.locations.mark_for_recheck(stripe, changed);
+        for node in batch.placement(&situation, &stripe).nodes_to_notify() {
             moves_by_node.entry(node).or_default().push(moved.clone());
         }
     }
@@ -48,12 +48,12 @@ pub(super) async fn moved_after_looks(
 }
 
 /// Informs the other holders that this node has lost its live shards of these stripes.
-pub(super) async fn lost(repair: &Repair, ledger: &Ledger, stripes: &[StripeId]) {
+pub(super) async fn lost(repair: &Repair, ledger: &RepairLedger, stripes: &[StripeId]) {
     let situation = repair.situation();
     let mut alerts = Vec::new();
     for stripe in stripes {
         let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
-        let scheme = repair.store.held(stripe).first().map(|held| held.scheme);
+        let scheme = repair.store.shards_of(stripe).first().map(|held| held.scheme);
         alerts.extend(ledger.to_alert(&situation, stripe, scheme).into_iter().map(|node| (node, alert.clone())));
     }
     send_alerts(repair, &situation.view, alerts.into_iter()).await;
@@ -73,10 +73,10 @@ async fn send_alerts(repair: &Repair, view: &View, alerts: impl Iterator<Item = 
     let calls = alerts.map(|(node, alert)| async move {
         let Some(peer) = view.peer(&node).filter(|_| !silent.lock().contains(&node)) else { return };
         let alert = request::Kind::Alert(alert);
-        if let Err(error) = repair.ctx.endpoint.call(&peer, alert, Vec::new(), ASK_DEADLINE).await {
+        if let Err(error) = repair.ctx.endpoint.call(&peer, alert, Vec::new(), CENSUS_TIMEOUT).await {
             tracing::debug!(%error, "an alert was not delivered");
             silent.lock().insert(node);
         }
     });
-    stream::iter(calls).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<()>>().await;
+    stream::iter(calls).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<Vec<()>>().await;
 }

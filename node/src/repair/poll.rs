@@ -15,15 +15,15 @@ use potluck_proto::wire::{self, reply, request};
 
 use super::Repair;
 use crate::membership::View;
-use crate::policy::census::{Answers, Census, Claim};
+use crate::policy::census::{Census, CensusBatch, HeadReference};
 use crate::store::VaultTag;
 use crate::store::segments::LINEAGE_LEN;
 
 /// The maximum number of nodes that are asked at once.
-pub(crate) const ASKED_AT_ONCE: usize = 16;
+pub(crate) const MAX_CONCURRENT_CALLS: usize = 16;
 
 /// How long one node may take to answer a batch.
-pub(crate) const ASK_DEADLINE: Duration = Duration::from_secs(10);
+pub(crate) const CENSUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Takes a census of each of `stripes` that is held here. `nodes_to_ask` chooses the peers for a stripe.
 pub(crate) async fn ask(
@@ -31,8 +31,9 @@ pub(crate) async fn ask(
     view: &View,
     stripes: &[StripeId],
     nodes_to_ask: impl Fn(&StripeId, Scheme) -> BTreeSet<NodeId>,
-) -> Answers {
-    let mut answers = Answers { lineages: [(view.me, Some(repair.store.lineage()))].into(), ..Answers::default() };
+) -> CensusBatch {
+    let mut answers =
+        CensusBatch { lineages: [(view.me, Some(repair.store.lineage()))].into(), ..CensusBatch::default() };
     let mut stripes_by_node: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
     for stripe in stripes {
         let held = repair.local_shards(stripe);
@@ -40,7 +41,7 @@ pub(crate) async fn ask(
             continue;
         };
         if !census.complete {
-            census.claim = claim(repair, view, census.vault);
+            census.head_reference = claim(repair, view, census.vault);
         }
         census.arrives_until = repair.uploads.until(stripe, view);
         let nodes = nodes_to_ask(stripe, census.scheme);
@@ -53,18 +54,18 @@ pub(crate) async fn ask(
 }
 
 /// Returns whether a head may still come to refer to a stripe that the inventory does not list.
-fn claim(repair: &Repair, view: &View, vault: VaultTag) -> Claim {
+fn claim(repair: &Repair, view: &View, vault: VaultTag) -> HeadReference {
     let mut vaults = view.table.vaults().map(|cert| cert.vault());
     let vault = vaults.find(|id| VaultTag::from(id) == vault);
-    match vault.filter(|vault| view.head_list(vault).contains(&view.me)) {
-        Some(_) if repair.inventory.lists_all(view) => Claim::Pending,
-        Some(_) => Claim::Unheard,
-        None => Claim::Unknown,
+    match vault.filter(|vault| view.head_replicas(vault).contains(&view.me)) {
+        Some(_) if repair.inventory.lists_all(view) => HeadReference::Pending,
+        Some(_) => HeadReference::NotSeen,
+        None => HeadReference::Unknown,
     }
 }
 
 /// Asks all remaining nodes about the `short` stripes among the `answers`.
-pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut Answers, short: &[StripeId]) {
+pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut CensusBatch, short: &[StripeId]) {
     let asked = std::mem::take(&mut answers.asked);
     // A node that has just timed out would delay the assessment again.
     let nodes: Vec<_> = view.others_up().filter(|node| answers.lineages.get(node) != Some(&None)).collect();
@@ -75,7 +76,7 @@ pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut An
 }
 
 /// Asks evicted nodes about the stripes that cannot be rebuilt without them. What they later send is verified by hash.
-pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Answers) {
+pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut CensusBatch) {
     let short = view.evicted().next().map(|_| short_of(repair, answers, |_, scheme| scheme.k())).unwrap_or_default();
     let mut replies =
         ask_each(repair, view, view.evicted().filter(|_| !short.is_empty()).map(|node| (node, short.clone())));
@@ -83,7 +84,7 @@ pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Answ
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
             let Some(census) = answers.stripes.get_mut(stripe) else { continue };
             census.add(node, &holding.live, &holding.trash);
-            census.discount(node);
+            census.ignore_node(node);
         }
     }
 }
@@ -91,7 +92,7 @@ pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Answ
 /// Returns the stripes with fewer than `enough` trusted shards.
 pub(super) fn short_of(
     repair: &Repair,
-    answers: &Answers,
+    answers: &CensusBatch,
     enough: impl Fn(&StripeId, Scheme) -> usize,
 ) -> Vec<StripeId> {
     let excluded = repair.scores.excluded();
@@ -103,7 +104,7 @@ pub(super) fn short_of(
 async fn gather(
     repair: &Repair,
     view: &View,
-    answers: &mut Answers,
+    answers: &mut CensusBatch,
     asked: impl Iterator<Item = (NodeId, Vec<StripeId>)>,
 ) {
     let mut replies = ask_each(repair, view, asked);
@@ -131,7 +132,7 @@ pub(crate) fn ask_each<'a>(
         };
         (node, stripes, answer)
     });
-    Box::pin(stream::iter(answers).buffer_unordered(ASKED_AT_ONCE))
+    Box::pin(stream::iter(answers).buffer_unordered(MAX_CONCURRENT_CALLS))
 }
 
 async fn ask_one(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Option<wire::HaveShardsReply> {
@@ -139,7 +140,7 @@ async fn ask_one(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Opti
         stripes: stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect(),
         hold: None,
     });
-    match endpoint.call(peer, call, Vec::new(), ASK_DEADLINE).await {
+    match endpoint.call(peer, call, Vec::new(), CENSUS_TIMEOUT).await {
         Ok((reply::Kind::HaveShards(reply), _))
             if reply.holdings.len() == stripes.len() && reply.lineage.len() == LINEAGE_LEN =>
         {

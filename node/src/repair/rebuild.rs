@@ -13,35 +13,35 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, StreamExt};
-use potluck_net::{CallError, frame_time};
+use potluck_net::{CallError, frame_timeout};
 use potluck_proto::blocks::{self, BlockTree};
 use potluck_proto::codec::{Codec, CodecError};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code, reply, request};
-use potluck_sys::buffers::{Buffer, Pool};
+use potluck_sys::buffers::{BufferPool, PooledBuffer};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::sources::download;
 use self::turn::Slots;
 use super::Repair;
-use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
+use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, challenge_with_header, mark_complete, proves_reliably};
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::budget::shard_cost;
-use crate::policy::ledger::Outcome;
-use crate::policy::lines::{MOST_SLOTS, SourceLines};
-use crate::policy::moves::Assessed;
-use crate::policy::plan::{Condition, Plan, Step};
-use crate::policy::refusals::Refused;
-use crate::store::{Check, ShardKey, StoreError, VaultTag};
+use crate::policy::ledger::RepairOutcome;
+use crate::policy::lines::{MAX_SLOTS, SourceLinks};
+use crate::policy::moves::AssessedBatch;
+use crate::policy::plan::{RepairPlan, RepairStep, StripeCondition};
+use crate::policy::refusals::RefusalReason;
+use crate::store::{ShardKey, StoreError, VaultTag, VerifyBy};
 
 /// The slots for stripes that are being fetched, and as many for those being placed: two of 16 MiB, or four small ones.
 /// With k = 2 a stripe comes over only one link, so two stripes would leave links idle.
-const TRANSFER_SLOTS: usize = 2 * MOST_SLOTS as usize;
+const TRANSFER_SLOTS: usize = 2 * MAX_SLOTS as usize;
 
 /// The maximum number of shards being placed on one node. With more, its first proof would queue behind them and time
 /// out.
@@ -53,18 +53,18 @@ pub(super) const STRIPES_AT_ONCE: usize = 2 * TRANSFER_SLOTS;
 /// Bytes of idle buffers kept for rebuilt shards.
 const POOL_LIMIT: usize = 16 << 20;
 
-static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
 /// Returns the timeout for fetching or placing a shard of this size. Repair yields to other traffic, so it may be slow.
-pub(super) fn deadline(bytes: usize) -> Duration {
-    CALL_DEADLINE + frame_time(bytes) - frame_time(0)
+pub(super) fn transfer_timeout(bytes: usize) -> Duration {
+    CALL_TIMEOUT + frame_timeout(bytes) - frame_timeout(0)
 }
 
 /// Nodes that failed to answer in this step. They are tried last, so that one cannot hold up every stripe.
 #[derive(Default)]
-struct Slow(Mutex<BTreeSet<NodeId>>);
+struct SlowNodes(Mutex<BTreeSet<NodeId>>);
 
-impl Slow {
+impl SlowNodes {
     fn note(&self, node: NodeId, error: &CallError) {
         if matches!(error, CallError::Deadline | CallError::Unreachable { .. }) {
             self.add(node);
@@ -75,20 +75,20 @@ impl Slow {
         self.0.lock().insert(node);
     }
 
-    fn is(&self, node: &NodeId) -> bool {
+    fn contains(&self, node: &NodeId) -> bool {
         self.0.lock().contains(node)
     }
 }
 
 /// The plans of one assessment, and the slow nodes that their repairs encounter.
 pub(super) struct RepairBatch {
-    pub(super) found: Assessed,
-    slow: Slow,
+    pub(super) assessed: AssessedBatch,
+    slow: SlowNodes,
 }
 
 impl RepairBatch {
-    pub(super) fn new(found: Assessed) -> Self {
-        Self { found, slow: Slow::default() }
+    pub(super) fn new(assessed: AssessedBatch) -> Self {
+        Self { assessed, slow: SlowNodes::default() }
     }
 }
 
@@ -96,7 +96,7 @@ impl RepairBatch {
 pub(super) struct RepairOrder {
     pub(super) batch: Arc<RepairBatch>,
     pub(super) stripe: StripeId,
-    pub(super) plan: Plan,
+    pub(super) plan: RepairPlan,
     pub(super) done: oneshot::Sender<RepairResult>,
 }
 
@@ -104,22 +104,23 @@ pub(super) struct RepairOrder {
 pub(super) struct RepairResult {
     pub(super) batch: Arc<RepairBatch>,
     pub(super) stripe: StripeId,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: RepairOutcome,
     /// The nodes that have gained shards.
     pub(super) changed: BTreeSet<NodeId>,
 }
 
 /// Executes orders as they arrive, a few at once, within the background budget. It runs beside the survey, so that the
 /// links stay busy during an assessment.
-pub(super) async fn carry_out(repair: &Arc<Repair>, mut orders: mpsc::Receiver<RepairOrder>) {
+pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<RepairOrder>) {
     let memory = &Semaphore::new(STRIPES_AT_ONCE);
     let fetches = &Semaphore::new(TRANSFER_SLOTS);
     let places = &Semaphore::new(TRANSFER_SLOTS);
     let targets = &Mutex::default();
-    let lines = &Mutex::new(SourceLines::new(Instant::now()));
+    let links = &Mutex::new(SourceLinks::new(Instant::now()));
     let carry_out_one = |RepairOrder { batch, stripe, plan, done }| async move {
-        let RepairBatch { found, slow } = &*batch;
-        let round = Round { repair, view: &found.view, found, slow, lines, memory, fetches, places, targets };
+        let RepairBatch { assessed: found, slow } = &*batch;
+        let round =
+            StripeRepair { repair, view: &found.view, batch: found, slow, links, memory, fetches, places, targets };
         let mut changed = BTreeSet::new();
         let outcome = round.repair_stripe(stripe, plan, &mut changed).await;
         // The survey stops listening only when the node stops.
@@ -129,12 +130,12 @@ pub(super) async fn carry_out(repair: &Arc<Repair>, mut orders: mpsc::Receiver<R
 }
 
 /// The context of one stripe's repair: its batch, and the limits that all repairs share.
-struct Round<'a> {
+struct StripeRepair<'a> {
     repair: &'a Arc<Repair>,
     view: &'a View,
-    found: &'a Assessed,
-    slow: &'a Slow,
-    lines: &'a Mutex<SourceLines>,
+    batch: &'a AssessedBatch,
+    slow: &'a SlowNodes,
+    links: &'a Mutex<SourceLinks>,
     /// Slots to hold a stripe's shards, to fetch them, and to place one.
     memory: &'a Semaphore,
     fetches: &'a Semaphore,
@@ -143,25 +144,25 @@ struct Round<'a> {
     targets: &'a Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
-impl Round<'_> {
+impl StripeRepair<'_> {
     /// Executes one plan. Adds the nodes that gain shards to `changed`.
-    async fn repair_stripe(&self, stripe: StripeId, plan: Plan, changed: &mut BTreeSet<NodeId>) -> Outcome {
+    async fn repair_stripe(&self, stripe: StripeId, plan: RepairPlan, changed: &mut BTreeSet<NodeId>) -> RepairOutcome {
         let repair = self.repair;
         let view = self.view;
         let began = Instant::now();
-        let mut outcome = Outcome::Whole;
+        let mut outcome = RepairOutcome::Whole;
         let mut to_rebuild = Vec::new();
-        let urgent = matches!(plan.condition, Condition::AtRisk | Condition::Unreadable);
+        let urgent = matches!(plan.condition, StripeCondition::AtRisk | StripeCondition::Unreadable);
         for step in plan.steps {
             match step {
-                Step::Revive { node, index } => {
+                RepairStep::Revive { node, index } => {
                     if revive(repair, view, stripe, node, index).await {
                         changed.insert(node);
                     } else {
-                        outcome = Outcome::Partly;
+                        outcome = RepairOutcome::Partly;
                     }
                 }
-                Step::Rebuild { index, targets } => to_rebuild.push((index, targets)),
+                RepairStep::Rebuild { index, targets } => to_rebuild.push((index, targets)),
             }
         }
         if to_rebuild.is_empty() {
@@ -170,17 +171,17 @@ impl Round<'_> {
         let shared = repair.clone();
         let header = match repair.ctx.executor.run(move || shared.store.header(&stripe)).await {
             Ok(Ok(header)) => Arc::new(header),
-            _ => return Outcome::Partly,
+            _ => return RepairOutcome::Partly,
         };
         let missing_at_start = to_rebuild.len();
         let (done, slots) = self.await_turn(&header, &mut to_rebuild, changed).await;
         let still_missing = missing_at_start - done;
         if to_rebuild.len() < still_missing {
-            outcome = Outcome::Partly;
+            outcome = RepairOutcome::Partly;
         }
         let Some(Slots { memory: _memory, fetch: turn, first }) = slots else { return outcome };
         let started = Instant::now();
-        let is_confirmed = plan.condition != Condition::Unconfirmed;
+        let is_confirmed = plan.condition != StripeCondition::Unconfirmed;
         let work = async {
             let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
             let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
@@ -196,23 +197,23 @@ impl Round<'_> {
         let placed = tokio::select! {
             biased;
             placed = work => {
-                if placed == Outcome::Whole && self.is_shared(&header) {
-                    self.lines.lock().repaired(header.shard_len, started.elapsed());
+                if placed == RepairOutcome::Whole && self.is_shared(&header) {
+                    self.links.lock().record_repair(header.shard_len, started.elapsed());
                 }
                 placed
             }
             // With several shards, the first may be this node's own work.
             () = self.overtaken(&header, first), if still_missing == 1 && self.is_shared(&header) => {
                 changed.insert(first.1);
-                Outcome::Whole
+                RepairOutcome::Whole
             }
         };
-        if placed == Outcome::Whole { outcome } else { placed }
+        if placed == RepairOutcome::Whole { outcome } else { placed }
     }
 
     /// Returns how many slots a stripe of this size takes.
     fn slots(&self, header: &SignedHeader) -> u32 {
-        self.lines.lock().slots(header.data_len.into())
+        self.links.lock().slots(header.data_len.into())
     }
 
     fn permits_of(&self, target: NodeId) -> Arc<Semaphore> {
@@ -225,7 +226,7 @@ impl Round<'_> {
         header: &Arc<SignedHeader>,
         wanted: &[usize],
         urgent: bool,
-    ) -> Result<Vec<(usize, Bytes, BlockTree)>, Outcome> {
+    ) -> Result<Vec<(usize, Bytes, BlockTree)>, RepairOutcome> {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
@@ -233,25 +234,29 @@ impl Round<'_> {
         loop {
             let asked = Instant::now();
             let siblings = self.fetch(header, &wrong, urgent).await;
-            self.lines.lock().transferred(asked.elapsed(), deadline(header.shard_len as usize), Instant::now());
-            let siblings = Arc::new(siblings.ok_or(Outcome::Partly)?);
+            self.links.lock().record_transfer(
+                asked.elapsed(),
+                transfer_timeout(header.shard_len as usize),
+                Instant::now(),
+            );
+            let siblings = Arc::new(siblings.ok_or(RepairOutcome::Partly)?);
             match rebuild(repair, header, &siblings, wanted).await {
                 Ok(Some(shards)) => return Ok(shards),
                 Ok(None) => {}
                 Err(error) => {
                     tracing::error!(%stripe, %error, "a stripe cannot be rebuilt");
-                    return Err(Outcome::Partly);
+                    return Err(RepairOutcome::Partly);
                 }
             }
             let corrupt_siblings = corrupt_siblings(repair, header, &siblings).await;
             if corrupt_siblings.is_empty() {
                 tracing::error!(%stripe, "malformed: its shards match their hashes, but the rebuilt ones do not match the header");
-                return Err(Outcome::Malformed);
+                return Err(RepairOutcome::Malformed);
             }
             for (node, index) in corrupt_siblings {
                 tracing::warn!(from = %node.short(), %stripe, index, "a node gave wrong bytes");
                 if node != view.me {
-                    repair.scores.audited(node, false);
+                    repair.scores.record_audit(node, false);
                     repair.failed_audits.add(stripe, node, index);
                 }
                 ask_to_check(repair, view, stripe, node, index).await;
@@ -269,14 +274,14 @@ impl Round<'_> {
         urgent: bool,
         began: Instant,
         changed: &mut BTreeSet<NodeId>,
-    ) -> Outcome {
+    ) -> RepairOutcome {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
-        let mut outcome = Outcome::Whole;
+        let mut outcome = RepairOutcome::Whole;
         let mut taken = BTreeSet::new();
         let vault = VaultTag::from(&header.vault);
-        let is_precaution = self.found.placement(&repair.situation(), &stripe).is_precaution();
+        let is_precaution = self.batch.placement(&repair.situation(), &stripe).is_precaution();
         for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
             let mut placed = false;
             for target in targets {
@@ -292,14 +297,16 @@ impl Round<'_> {
                 let to_place = ShardToPlace { header, index, shard: &shard, tree: &tree, is_precaution };
                 let sent = Instant::now();
                 let is_taken = place(repair, view, self.slow, to_place, target).await;
-                self.lines.lock().transferred(sent.elapsed(), deadline(shard.len()), Instant::now());
+                self.links.lock().record_transfer(sent.elapsed(), transfer_timeout(shard.len()), Instant::now());
                 if !is_taken {
                     continue;
                 }
                 // Even without a proof the target may have this shard, so it gets no other.
                 taken.insert(target);
                 changed.insert(target);
-                if target == view.me || challenge_by(repair, view, header, target, index).await == AuditResult::Passed {
+                if target == view.me
+                    || challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed
+                {
                     repair.ctx.metrics.repaired_shards.inc();
                     repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
                     let took_ms = began.elapsed().as_millis() as u64;
@@ -309,7 +316,7 @@ impl Round<'_> {
                 }
             }
             if !placed {
-                outcome = Outcome::Partly;
+                outcome = RepairOutcome::Partly;
             }
         }
         outcome
@@ -338,7 +345,7 @@ async fn rebuild(
     let wanted = wanted.to_vec();
     let rebuilt = repair.ctx.executor.run(move || {
         let present: Vec<(usize, &[u8])> = siblings.iter().map(|sibling| (sibling.index, &sibling.bytes[..])).collect();
-        let mut shards: Vec<Buffer> = wanted.iter().map(|_| POOL.take(header.shard_len as usize)).collect();
+        let mut shards: Vec<PooledBuffer> = wanted.iter().map(|_| POOL.take(header.shard_len as usize)).collect();
         let mut room: Vec<&mut [u8]> = shards.iter_mut().map(|shard| &mut shard[..]).collect();
         Codec::new(header.scheme).rebuild_into(&present, &wanted, &mut room)?;
         let checked = wanted.iter().zip(shards).map(|(&index, shard)| {
@@ -351,7 +358,7 @@ async fn rebuild(
 }
 
 /// Returns whether a node delivers a whole shard with the right bytes. That costs less than rebuilding the shard.
-pub(super) async fn is_whole_with(
+pub(super) async fn delivers_intact(
     repair: &Arc<Repair>,
     view: &View,
     stripe: StripeId,
@@ -359,15 +366,15 @@ pub(super) async fn is_whole_with(
     index: usize,
 ) -> bool {
     let Ok(Ok(header)) = repair.blocking(move |repair| repair.store.header(&stripe)).await else { return false };
-    let Some(bytes) = download(repair, view, &Slow::default(), &header, (node, index), false).await else {
-        repair.scores.evaded(node, Instant::now());
+    let Some(bytes) = download(repair, view, &SlowNodes::default(), &header, (node, index), false).await else {
+        repair.scores.record_unanswered(node, Instant::now());
         return false;
     };
     let is_intact = move || header.shards.get(index).is_some_and(|root| *blake3::hash(&bytes).as_bytes() == root.0);
     let Ok(is_intact) = repair.ctx.executor.run(is_intact).await else { return false };
     if !is_intact {
         // A holder that has not noticed the damage would keep its copy instead of accepting the rebuilt shard.
-        repair.scores.audited(node, false);
+        repair.scores.record_audit(node, false);
         ask_to_check(repair, view, stripe, node, index).await;
     }
     is_intact
@@ -399,12 +406,18 @@ struct ShardToPlace<'a> {
 }
 
 /// Stores a shard on `target`, which may be this node. Returns whether it is verified and on disk there.
-async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, to_place: ShardToPlace<'_>, target: NodeId) -> bool {
+async fn place(
+    repair: &Arc<Repair>,
+    view: &View,
+    slow: &SlowNodes,
+    to_place: ShardToPlace<'_>,
+    target: NodeId,
+) -> bool {
     let ShardToPlace { header, index, shard, tree, is_precaution } = to_place;
     let refused = |refused| repair.refusals.add(target, refused, &view.table, Instant::now());
-    let no_space = Refused::Room { len: header.shard_len };
+    let no_space = RefusalReason::NoSpace { len: header.shard_len };
     // The receiver must know which live sets the shard survives.
-    let live_set = repair.vaults.live_sets.touched(&header.id());
+    let live_set = repair.vaults.live_sets.newest_named(&header.id());
     if target == view.me {
         let shared = repair.clone();
         let header = header.clone();
@@ -429,7 +442,7 @@ async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, to_place: ShardTo
         is_precaution,
         ..Default::default()
     });
-    match repair.ctx.endpoint.call(&peer, call, vec![shard.clone()], deadline(shard.len())).await {
+    match repair.ctx.endpoint.call(&peer, call, vec![shard.clone()], transfer_timeout(shard.len())).await {
         Ok((reply::Kind::PutShard(_), _)) => {
             repair.refusals.remove(target, &header.vault);
             true
@@ -442,7 +455,7 @@ async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, to_place: ShardTo
                 Some(Code::VaultEnded) => {
                     repair.refusals.add_deleted(target, header.vault, &view.table, Instant::now())
                 }
-                Some(Code::Quota) => refused(Refused::Quota { vault: header.vault }),
+                Some(Code::Quota) => refused(RefusalReason::Quota { vault: header.vault }),
                 // A failing disk counts as full.
                 Some(Code::Full | Code::Internal) => refused(no_space),
                 _ => {}
@@ -477,10 +490,11 @@ pub(crate) async fn take_from_trash(
     }
     let Some(peer) = view.peer(&node) else { return false };
     let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
-    let call =
-        request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(repair.vaults.live_sets.touched(&stripe)) });
-    let Ok((reply::Kind::HaveShards(reply), _)) =
-        repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await
+    let call = request::Kind::HaveShards(wire::HaveShards {
+        stripes,
+        hold: Some(repair.vaults.live_sets.newest_named(&stripe)),
+    });
+    let Ok((reply::Kind::HaveShards(reply), _)) = repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await
     else {
         return false;
     };
@@ -494,44 +508,46 @@ pub(crate) async fn take_from_trash(
 
 /// The result of sending a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sent {
+pub(crate) enum SendResult {
     /// The node has it.
     Taken,
     /// The node refused it, or it cannot be read here.
     Refused,
     /// The node did not answer.
-    Unheard,
+    NoAnswer,
 }
 
 /// Sends a local shard to another node.
-pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> Sent {
+pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> SendResult {
     let shared = repair.clone();
     let read = repair.ctx.executor.run(move || {
-        let read = shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
+        let read = shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, VerifyBy::Store)?;
         let header = shared.store.header(&stripe)?;
         Ok::<_, StoreError>((Arc::new(header), read))
     });
-    let Ok(Ok((header, read))) = read.await else { return Sent::Refused };
+    let Ok(Ok((header, read))) = read.await else { return SendResult::Refused };
     repair.throttle.pace_transfer(shard_cost(read.data.len()), repair.record.is_leaving()).await;
-    let slow = Slow::default();
+    let slow = SlowNodes::default();
     let to_place = ShardToPlace { header: &header, index, shard: &read.data, tree: &read.tree, is_precaution: false };
     if !place(repair, view, &slow, to_place, to).await {
-        return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
+        return if slow.contains(&to) { SendResult::NoAnswer } else { SendResult::Refused };
     }
     // The holder that is first in the preference list is charged. The next pass finds the same, but perhaps hours
     // later.
-    if view.ring.walk_stripe(&stripe, header.scheme).iter().find(|node| [to, view.me].contains(node)) == Some(to) {
+    if view.ring.stripe_preference_list(&stripe, header.scheme).iter().find(|node| [to, view.me].contains(node))
+        == Some(to)
+    {
         repair.vaults.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
     }
     repair.ctx.metrics.rebalanced_shards.inc();
     tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
-    Sent::Taken
+    SendResult::Taken
 }
 
 /// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
 pub(crate) async fn hand_over(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
-    let copy = repair.store.held(&stripe).into_iter().find(|held| held.index == index);
-    let is_trashed = is_safe_with(repair, view, stripe, home, index).await && trash(repair, stripe, index).await;
+    let copy = repair.store.shards_of(&stripe).into_iter().find(|held| held.index == index);
+    let is_trashed = proves_reliably(repair, view, stripe, home, index).await && trash(repair, stripe, index).await;
     if let Some(copy) = copy.filter(|_| is_trashed) {
         repair.vaults.shares.uncharged.lock().remove(&copy);
     }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use super::Repair;
 use super::challenge::challenge;
-use super::rebuild::is_whole_with;
+use super::rebuild::delivers_intact;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::census::Answers;
+use crate::policy::census::CensusBatch;
 
 /// Discounts the claims that have failed an audit. With `retry`, each node may first clear its claim by sending the
 /// shard.
-pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut Answers, retry: bool) {
+pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut CensusBatch, retry: bool) {
     // A node that times out, or fails to deliver, is not waited for twice.
     let mut silent = repair.scores.excluded();
     for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
@@ -26,7 +26,7 @@ pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut An
             }
             if retry && !silent.contains(&node) {
                 match challenge(repair, view, *stripe, node, index).await {
-                    AuditResult::Passed if is_whole_with(repair, view, *stripe, node, index).await => {
+                    AuditResult::Passed if delivers_intact(repair, view, *stripe, node, index).await => {
                         repair.failed_audits.remove(stripe, node, index);
                         continue;
                     }
@@ -34,7 +34,7 @@ pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut An
                     AuditResult::Passed | AuditResult::Unanswered => _ = silent.insert(node),
                 }
             }
-            census.disbelieve(node, index);
+            census.ignore_claim(node, index);
         }
     }
 }

@@ -21,17 +21,17 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use self::pass::{Passed, inventoried};
+use self::pass::{CompletedPass, inventoried};
 use self::shedding::Shedding;
 use self::steps::RunningRepairs;
 use super::{Repair, notify, poll, rebuild, retrial};
 use crate::metrics::label::Loop;
-use crate::policy::agenda::{BATCH, Cause};
+use crate::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
 use crate::policy::census::live_indices;
-use crate::policy::ledger::Ledger;
-use crate::policy::moves::Assessed;
+use crate::policy::ledger::RepairLedger;
+use crate::policy::moves::AssessedBatch;
 pub use crate::policy::moves::STEADY_AFTER;
-use crate::policy::situation::Situation;
+use crate::policy::situation::RepairContext;
 
 /// How long changes of the view are batched before the pass that they trigger.
 const VIEW_BATCH_DELAY: Duration = Duration::from_millis(500);
@@ -57,21 +57,21 @@ enum SurveyWork {
 
 struct Survey<'a> {
     repair: &'a Arc<Repair>,
-    ledger: Ledger,
+    ledger: RepairLedger,
     shedding: Shedding,
     running: RunningRepairs,
     /// When the survey last turned from repair to other work.
-    repaired: Instant,
+    last_repair_step: Instant,
     /// The figures are not published again between passes before this time.
     next_update: Instant,
-    passed: Option<Passed>,
+    last_pass: Option<CompletedPass>,
     /// Some shard has been placed or moved since the last pass began.
     has_moved: bool,
 }
 
 /// Surveys and repairs until `stop` is set.
-pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
-    let ledger = Ledger::new(repair.membership.view());
+pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
+    let ledger = RepairLedger::new(repair.membership.view());
     let now = Instant::now();
     let (running, ordered) = RunningRepairs::new();
     let mut survey = Survey {
@@ -79,16 +79,16 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         ledger,
         shedding: Shedding::default(),
         running,
-        repaired: now,
+        last_repair_step: now,
         next_update: now,
-        passed: None,
+        last_pass: None,
         has_moved: false,
     };
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
         () = survey.run() => {}
-        () = rebuild::carry_out(&repair, ordered) => {}
+        () = rebuild::run_orders(&repair, ordered) => {}
     }
 }
 
@@ -104,7 +104,7 @@ impl<'a> Survey<'a> {
         let mut soonest_pass = next_pass;
         let mut catch_up_due = None;
         loop {
-            if self.has_moved && self.ledger.wants_more() {
+            if self.has_moved && self.ledger.can_refill_window() {
                 next_pass = next_pass.min(Instant::now() + VIEW_BATCH_DELAY);
             }
             let work = tokio::select! {
@@ -112,7 +112,7 @@ impl<'a> Survey<'a> {
                 () = sleep_until(next_pass) => SurveyWork::Pass,
                 _ = views.changed() => {
                     let situation = repair.situation();
-                    if self.ledger.is_pressing(&situation, &view) {
+                    if self.ledger.needs_immediate_pass(&situation, &view) {
                         next_pass = next_pass.min(situation.now + VIEW_BATCH_DELAY);
                     } else if view.up != situation.view.up {
                         catch_up_due = self.sooner(catch_up_due, VIEW_BATCH_DELAY);
@@ -130,7 +130,7 @@ impl<'a> Survey<'a> {
                 }
                 () = sleep_until(catch_up_due.unwrap_or(next_pass)) => SurveyWork::CatchUp,
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => SurveyWork::Agenda,
-                () = repair.alerts.wait() => SurveyWork::Agenda,
+                () = repair.alerts.wait_for_loss() => SurveyWork::Agenda,
                 () = std::future::ready(()), if self.has_repairs() => SurveyWork::Repair,
                 () = std::future::ready(()), if self.shedding.is_cut_short => SurveyWork::Shed,
             };
@@ -165,21 +165,21 @@ impl<'a> Survey<'a> {
     }
 
     /// Informs the ledger of the current view and of moved shards, and asks nodes that have returned for their lineage.
-    async fn follow(&mut self) -> Situation<'a> {
+    async fn update_ledger(&mut self) -> RepairContext<'a> {
         let repair = self.repair;
         let situation = self.repair.situation();
         for node in repair.inventory.holders() {
             let generation = situation.view.table.record(&node).map(|record| record.generation);
-            self.ledger.locations.meet(node, || repair.scores.away_since(&node, generation, situation.now));
+            self.ledger.locations.register(node, || repair.scores.away_since(&node, generation, situation.now));
         }
-        self.ledger.set_unheard(repair.inventory.unheard(&situation.view));
-        let mut returned = self.ledger.follow(&situation, repair.alerts.take_moved());
+        self.ledger.set_unreported(repair.inventory.unreported(&situation.view));
+        let mut returned = self.ledger.apply_view(&situation, repair.alerts.take_moves());
         returned.retain(|node| *node != situation.view.me);
-        self.ledger.heard(&situation, situation.view.me, &repair.store.lineage());
+        self.ledger.record_lineage(&situation, situation.view.me, &repair.store.lineage());
         let mut replies = poll::ask_each(repair, &situation.view, returned.into_iter().map(|node| (node, Vec::new())));
         while let Some((node, _, reply)) = replies.next().await {
             if let Some(reply) = reply {
-                self.ledger.heard(&situation, node, &reply.lineage);
+                self.ledger.record_lineage(&situation, node, &reply.lineage);
             }
         }
         drop(replies);
@@ -190,19 +190,19 @@ impl<'a> Survey<'a> {
     async fn work_agenda(&mut self) {
         self.take_alerts().await;
         while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
-            if cause == Cause::Verify && self.ledger.misses_anybody(&self.repair.membership.view()) {
+            if cause == AssessmentCause::Verify && self.ledger.has_node_gone_down(&self.repair.membership.view()) {
                 let later = Instant::now() + self.repair.ctx.config.survey_interval;
                 for stripe in stripes {
                     self.ledger.agenda.add(stripe, later, cause);
                 }
                 return;
             }
-            let found = self.look(&stripes, cause).await;
+            let found = self.assess(&stripes, cause).await;
             self.publish_if_due();
             self.repair_step().await;
             self.rebalance(&found, cause).await;
             // Two batches of alerts never run back to back, or a stream of them would keep the pass from ending.
-            if cause != Cause::Loss {
+            if cause != AssessmentCause::Loss {
                 self.take_alerts().await;
             }
         }
@@ -213,42 +213,43 @@ impl<'a> Survey<'a> {
     async fn take_alerts(&mut self) {
         let repair = self.repair;
         let now = Instant::now();
-        let is_held = |stripe: &StripeId| live_indices(&repair.store.held(stripe)).next().is_some();
-        let (held, gone): (Vec<_>, Vec<_>) = repair.alerts.take().into_iter().partition(is_held);
+        let is_held = |stripe: &StripeId| live_indices(&repair.store.shards_of(stripe)).next().is_some();
+        let (held, gone): (Vec<_>, Vec<_>) = repair.alerts.take_losses().into_iter().partition(is_held);
         for stripe in held {
-            self.ledger.agenda.add(stripe, now, Cause::Loss);
+            self.ledger.agenda.add(stripe, now, AssessmentCause::Loss);
         }
-        for batch in gone.chunks(BATCH) {
+        for batch in gone.chunks(ASSESSMENT_BATCH) {
             notify::lost(repair, &self.ledger, batch).await;
         }
     }
 
     /// Takes a census of a batch of stripes, and lets the ledger plan their repairs.
-    async fn look(&mut self, stripes: &[StripeId], cause: Cause) -> Assessed {
+    async fn assess(&mut self, stripes: &[StripeId], cause: AssessmentCause) -> AssessedBatch {
         let repair = self.repair;
         let ledger = &mut self.ledger;
         let situation = repair.situation();
-        ledger.follow(&situation, repair.alerts.take_moved());
-        let is_wanted = |stripe: &&StripeId| !repair.vaults.live_sets.is_given_up(stripe, &repair.store.held(stripe));
+        ledger.apply_view(&situation, repair.alerts.take_moves());
+        let is_wanted =
+            |stripe: &&StripeId| !repair.vaults.live_sets.is_abandoned(stripe, &repair.store.shards_of(stripe));
         let wanted: Vec<_> = stripes.iter().filter(is_wanted).copied().collect();
         for stripe in &wanted {
             if ledger.locations.scheme(stripe).is_none()
-                && let Some(known) = inventoried(repair, &situation.view, *stripe, &repair.store.held(stripe))
+                && let Some(known) = inventoried(repair, &situation.view, *stripe, &repair.store.shards_of(stripe))
             {
                 ledger.remember(&situation, known, false);
             }
         }
         let mut answers = poll::ask(repair, &situation.view, &wanted, |stripe, scheme| {
-            ledger.whom(&situation, stripe, scheme, cause)
+            ledger.nodes_to_ask(&situation, stripe, scheme, cause)
         })
         .await;
         if cause.searches() {
-            let short = poll::short_of(repair, &answers, |stripe, scheme| ledger.enough(stripe, scheme));
+            let short = poll::short_of(repair, &answers, |stripe, scheme| ledger.enough_shards(stripe, scheme));
             poll::ask_everybody(repair, &situation.view, &mut answers, &short).await;
         }
-        ledger.complete(&situation, &mut answers);
-        retrial::discount(repair, &situation.view, &mut answers, cause == Cause::Repair).await;
+        ledger.fill_in_remembered(&situation, &mut answers);
+        retrial::discount(repair, &situation.view, &mut answers, cause == AssessmentCause::Repair).await;
         poll::ask_evicted(repair, &situation.view, &mut answers).await;
-        ledger.assess(&Situation { view: situation.view, ..repair.situation() }, cause, answers)
+        ledger.assess(&RepairContext { view: situation.view, ..repair.situation() }, cause, answers)
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use potluck_net::frame_time;
+use potluck_net::frame_timeout;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
@@ -35,7 +35,7 @@ impl Uploads {
             return;
         }
         all.truncate(MAX_UPLOADS - 1);
-        all.push_front(Upload { stripe, until: Instant::now() + frame_time(bytes), view });
+        all.push_front(Upload { stripe, until: Instant::now() + frame_timeout(bytes), view });
     }
 
     /// Returns until when a stripe's missing shards may still be on their way. Returns `None` if a node has gone down
@@ -43,8 +43,8 @@ impl Uploads {
     pub(crate) fn until(&self, stripe: &StripeId, now: &View) -> Option<Instant> {
         let all = self.0.lock();
         let Upload { until, view: then, .. } = all.iter().find(|upload| upload.stripe == *stripe)?;
-        let life = |view: &View, node: &NodeId| view.table.record(node).map(|record| record.life);
-        let has_stayed = |node: &NodeId| now.is_up(node) && !now.gone(node) && life(now, node) == life(then, node);
+        let life = |view: &View, node: &NodeId| view.table.record(node).map(|record| record.start_count);
+        let has_stayed = |node: &NodeId| now.is_up(node) && !now.is_gone(node) && life(now, node) == life(then, node);
         then.up.keys().all(has_stayed).then_some(*until)
     }
 }

@@ -1,22 +1,23 @@
 //! The calls that admit new nodes, vaults and devices, and that let an owner recover a vault.
 //!
-//! An invite has a long token, whose secret is sent (`Redeem`), or a short one, which signs a *claim* (`Claim`). Only
-//! the node that issued an invite redeems it, and other members forward the call to that node.
+//! An invite has a long token, whose secret is sent (`Redeem`), or a short one, which signs a *claim* (`TokenClaim`).
+//! Only the node that issued an invite redeems it, and other members forward the call to that node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_net::{CallError, Caller, Role};
-use potluck_proto::admin_record::{Owner, Ruling};
+use potluck_net::{CallError, Caller, PeerRole};
+use potluck_proto::admin_record::{RecordedDecision, VaultOwner};
 use potluck_proto::cert::{Issuer, MemberCert, VaultCert, ZONE_LIMIT};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{
-    Claim, Claimed, INVITER_LEN, InviteKind, InviteToken, Opens, SECRET_LEN, ShortToken, TOKEN_ADDRESS_LIMIT,
+    ClaimKind, INVITER_LEN, InviteKind, InviteToken, SECRET_LEN, ShortToken, TOKEN_ADDRESS_LIMIT, TokenClaim,
+    TokenScope,
 };
 use potluck_proto::key::PublicKey;
-use potluck_proto::member::{MemberTable, SignedRecord, Standing};
-use potluck_proto::vote::Vote;
+use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
+use potluck_proto::vote::LossVote;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, admin, reply, request};
 use rand::Rng;
@@ -24,9 +25,9 @@ use rand::Rng;
 use crate::config::zone;
 use crate::context::{NodeContext, Subsystem};
 use crate::identity;
-use crate::membership::gate::shut_out;
-use crate::membership::invites::{Invite, Invites, Mark, usual_limit};
-use crate::membership::join::why;
+use crate::membership::gate::void_vault_error;
+use crate::membership::invites::{Invite, InviteHash, Invites, default_capacity_limit};
+use crate::membership::join::explain_call_error;
 use crate::membership::{Membership, View};
 use crate::vaults::key_bundles::KeyBundles;
 
@@ -74,7 +75,7 @@ fn issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer
     let node = admission.ctx.identity.node();
     match (admission.ctx.identity.usable_cluster_key(), table.delegations().delegation(&node)) {
         (Some(key), _) => Ok(key.into()),
-        (None, _) if table.standing(&node) != Some(Standing::Member) => {
+        (None, _) if table.status(&node) != Some(MemberStatus::Member) => {
             let message = format!(
                 "node {} has no right to invite, as it has left the cluster or counts as lost: ask another member",
                 node.short()
@@ -107,12 +108,12 @@ async fn is_absent(admission: &Admission, node: NodeId) -> bool {
 /// cannot reach each other would each declare the other lost.
 pub(super) async fn retire_partner(admission: &Arc<Admission>, node: NodeId) -> Result<(), wire::Error> {
     let view = admission.membership.view();
-    let record = view.table.record(&node).filter(|_| view.table.partner(view.me) == Some(node));
+    let record = view.table.record(&node).filter(|_| view.table.other_of_two(view.me) == Some(node));
     let record = record.ok_or_else(|| wire::Error::new(Code::BadRequest, "that is not the other machine of two"))?;
     if !is_absent(admission, node).await {
         return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
     }
-    admission.membership.vote(Vote::cast(
+    admission.membership.add_vote(LossVote::cast(
         view.table.cluster(),
         node,
         record.generation,
@@ -129,7 +130,7 @@ pub(super) async fn invite(
 ) -> Result<wire::AdminReply, wire::Error> {
     let view = admission.membership.view();
     issuer(admission, &view.table)?;
-    view.table.exchange().check_room()?;
+    view.table.exchange().check_can_admit()?;
     if call.zone.len() > ZONE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
     }
@@ -158,14 +159,14 @@ pub(super) async fn invite(
     };
     let (token, invites) = if call.both {
         let token = short_token(&view, secret);
-        let mark = Mark::of_name(token.name());
+        let mark = InviteHash::of_name(token.public_key());
         (token.to_string(), vec![part(mark, InviteKind::Node), part(mark, InviteKind::Vault)])
     } else {
         let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
         let mut addresses = view.peer(&view.me).map(|peer| peer.addresses).unwrap_or_default();
         addresses.truncate(TOKEN_ADDRESS_LIMIT);
         let token = InviteToken { kind, cluster, inviter: view.me, secret, expires_s, addresses };
-        (token.to_string(), vec![part(Mark::of_secret(&secret), kind)])
+        (token.to_string(), vec![part(InviteHash::of_secret(&secret), kind)])
     };
     admission
         .blocking(move |admission| admission.invites.add(&invites, now_s))
@@ -176,10 +177,15 @@ pub(super) async fn invite(
 }
 
 fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
-    let opens = Opens::Cluster { inviter: view.me.0.as_chunks::<INVITER_LEN>().0[0] };
-    let doors =
-        view.table.routes().doors(Some(view.me), |node| view.is_up(node)).into_iter().map(|(_, door)| door).collect();
-    ShortToken { opens, cluster: view.table.cluster(), secret, doors }
+    let scope = TokenScope::Cluster { inviter: view.me.0.as_chunks::<INVITER_LEN>().0[0] };
+    let addresses = view
+        .table
+        .routes()
+        .bootstrap_addresses(Some(view.me), |node| view.is_up(node))
+        .into_iter()
+        .map(|(_, door)| door)
+        .collect();
+    ShortToken { scope, cluster: view.table.cluster(), secret, addresses }
 }
 
 /// Issues the invite for a node that replaces one which the owner of `vault` has reported lost.
@@ -193,9 +199,9 @@ pub(super) async fn invite_successor(
     let view = admission.membership.view();
     let now_ms = admission.ctx.now_ms();
     issuer(admission, &view.table)?;
-    view.table.exchange().check_room()?;
+    view.table.exchange().check_can_admit()?;
     let (former, cert) =
-        view.table.losses().to_succeed(&vault, now_ms).zip(view.table.vault(&vault)).ok_or_else(|| {
+        view.table.losses().replaceable_node(&vault, now_ms).zip(view.table.vault(&vault)).ok_or_else(|| {
             wire::Error::new(Code::Forbidden, "that member has no lost machine whose place a new one may take unasked")
         })?;
     let zone = former.cert.zone();
@@ -203,7 +209,7 @@ pub(super) async fn invite_successor(
     let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
     hasher.update(&admission.ctx.identity.key.seed()[..]).update(&nodes_in_zone.to_le_bytes()).update(zone.as_bytes());
     let token = short_token(&view, hasher.finalize().as_bytes().as_chunks().0[0]);
-    let mark = Mark::of_name(token.name());
+    let mark = InviteHash::of_name(token.public_key());
     let now_s = now_ms / 1000;
     let node = Invite::new(mark, InviteKind::Node, zone, former.cert.capacity_limit(), now_s + SUCCESSOR_VALIDITY_S);
     let cert = cert.clone();
@@ -222,7 +228,7 @@ pub(super) async fn redeem(
     let inviter: NodeId = wire::id("inviter", &call.inviter)?;
     let key: PublicKey = match (&caller.role, call.for_key.is_empty()) {
         (_, true) => caller.key,
-        (Role::Node(_), false) => wire::id("key", &call.for_key)?,
+        (PeerRole::Node(_), false) => wire::id("key", &call.for_key)?,
         (_, false) => return Err(wire::Error::new(Code::Forbidden, "only members forward invites")),
     };
     if inviter != admission.ctx.identity.node() {
@@ -230,7 +236,7 @@ pub(super) async fn redeem(
         return forward(admission, Some(inviter), request::Kind::Redeem(call)).await;
     }
     let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
-    admit(admission, Mark::of_secret(&call.secret), kind, key, call.zone, false).await
+    admit(admission, InviteHash::of_secret(&call.secret), kind, key, call.zone, false).await
 }
 
 /// Redeems a short token.
@@ -239,19 +245,19 @@ pub(super) async fn claim(
     caller: &Caller,
     call: wire::Claim,
 ) -> Result<reply::Kind, wire::Error> {
-    let Claim { cluster, token, claimed, key, zone } = Claim::decode(&call.claim)?;
+    let TokenClaim { cluster, token, kind: claimed, key, zone } = TokenClaim::decode(&call.claim)?;
     check_cluster(admission, cluster.as_bytes())?;
-    let is_forwarded = matches!(caller.role, Role::Node(_)) && claimed != Claimed::Device;
+    let is_forwarded = matches!(caller.role, PeerRole::Node(_)) && claimed != ClaimKind::Device;
     if key != caller.key && !is_forwarded {
         return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
     }
     let kind = match claimed {
-        Claimed::Node => Some(InviteKind::Node),
-        Claimed::Vault => Some(InviteKind::Vault),
-        Claimed::Return if admission.membership.view().table.vault(&key.into()).is_some() => Some(InviteKind::Vault),
-        Claimed::Return => return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault")),
-        Claimed::Nothing | Claimed::Preview => None,
-        Claimed::Device => {
+        ClaimKind::Node => Some(InviteKind::Node),
+        ClaimKind::Vault => Some(InviteKind::Vault),
+        ClaimKind::Return if admission.membership.view().table.vault(&key.into()).is_some() => Some(InviteKind::Vault),
+        ClaimKind::Return => return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault")),
+        ClaimKind::VoidRest | ClaimKind::Preview => None,
+        ClaimKind::Device => {
             let sealed =
                 admission.blocking(move |admission| admission.key_bundles.get(token)).await.map_err(internal)?;
             let sealed = sealed.ok_or_else(|| wire::Error::new(Code::InviteUnknown, "no such token"))?;
@@ -260,18 +266,18 @@ pub(super) async fn claim(
     };
     let view = admission.membership.view();
     if view.me.0.starts_with(&call.inviter) {
-        let mark = Mark::of_name(token);
+        let mark = InviteHash::of_name(token);
         if let Some(kind) = kind {
-            return admit(admission, mark, kind, key, zone, claimed == Claimed::Return).await;
+            return admit(admission, mark, kind, key, zone, claimed == ClaimKind::Return).await;
         }
-        if claimed == Claimed::Preview {
+        if claimed == ClaimKind::Preview {
             let terms =
                 admission.blocking(move |admission| admission.invites.terms(mark, admission.ctx.now_ms() / 1000));
             let (zone, quota) = terms.await.map_err(internal)??;
             let table = view.table.exchange().for_newcomer(view.contacts());
             return Ok(reply::Kind::Redeemed(wire::Redeemed { table: Some(table), zone, quota, ..Default::default() }));
         }
-        admission.blocking(move |admission| admission.invites.use_up(mark)).await.map_err(internal)??;
+        admission.blocking(move |admission| admission.invites.cancel(mark)).await.map_err(internal)??;
         return Ok(reply::Kind::Redeemed(wire::Redeemed::default()));
     }
     let inviter = view.table.members().map(SignedRecord::node).find(|node| node.0.starts_with(&call.inviter));
@@ -281,7 +287,7 @@ pub(super) async fn claim(
 /// Issues the certificate for an invite of this node. If `is_returning`, the vault exists and keeps its certificate.
 async fn admit(
     admission: &Arc<Admission>,
-    mark: Mark,
+    mark: InviteHash,
     kind: InviteKind,
     key: PublicKey,
     requested_zone: String,
@@ -289,7 +295,7 @@ async fn admit(
 ) -> Result<reply::Kind, wire::Error> {
     if admission.ctx.identity.usable_cluster_key().is_none() {
         // A delegate that was off may have been dismissed meanwhile.
-        admission.membership.informed().await;
+        admission.membership.caught_up().await;
     }
     let former = match kind {
         InviteKind::Node => {
@@ -313,7 +319,7 @@ async fn admit(
         let now_ms = admission.ctx.now_ms();
         let issuer = issuer(admission, &view.table)?;
         if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
-            view.table.exchange().check_room()?;
+            view.table.exchange().check_can_admit()?;
         }
         let kept = view.table.vault(&key.into()).filter(|_| is_returning);
         let cert = admission.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
@@ -322,11 +328,11 @@ async fn admit(
                     ("", "") => identity::default_zone(key.into()),
                     ("", named) | (named, _) => {
                         let known = view.table.members().map(|record| record.cert.zone().into());
-                        let given = all.iter().filter_map(Invite::zone_given);
+                        let given = all.iter().filter_map(Invite::assigned_zone);
                         zone::spelling(named, &known.chain(given).collect::<Vec<_>>())
                     }
                 };
-                let usual = || usual_limit(view.table.members().map(|record| record.weight()));
+                let usual = || default_capacity_limit(view.table.members().map(|record| record.weight()));
                 let limit = if invite.bytes > 0 { invite.bytes } else { usual() };
                 MemberCert::issue(issuer, key.into(), &zone, limit, now_ms).as_bytes().to_vec()
             }
@@ -336,12 +342,12 @@ async fn admit(
             }
         })?;
         if kind == InviteKind::Vault {
-            admission.membership.learn_vault(VaultCert::decode(&cert)?);
+            admission.membership.add_vault(VaultCert::decode(&cert)?);
         }
         let owner = admission.invites.owners().into_iter().find(|(of, ..)| *of == mark);
         let rulings = rulings(&view, absent, owner.map(|(_, vault, owner)| (vault, owner)), is_returning);
         let has_new_records =
-            admission.membership.merge(&view.table.admin_records().admin_record(issuer, rulings)).news > 0;
+            admission.membership.merge(&view.table.admin_records().sign_decisions(issuer, rulings)).added > 0;
         if (kind == InviteKind::Vault || has_new_records)
             && let Err(error) = admission.membership.persist()
         {
@@ -362,26 +368,31 @@ async fn admit(
 
 /// Returns the admin records that follow from the redeemed parts of an invite: who owns its vault, and whether its node
 /// replaces the `absent` one.
-fn rulings(view: &View, absent: Option<NodeId>, owned: Option<(VaultId, Owner)>, is_returning: bool) -> Vec<Ruling> {
+fn rulings(
+    view: &View,
+    absent: Option<NodeId>,
+    owned: Option<(VaultId, VaultOwner)>,
+    is_returning: bool,
+) -> Vec<RecordedDecision> {
     let belongs = owned.filter(|(vault, new)| match view.table.admin_records().owner(vault) {
         None => !is_returning || new.node.is_some(),
-        Some(Owner { node: None, .. }) => new.node.is_some(),
-        Some(Owner { node: old, .. }) => is_returning && *old == absent && new.node.is_some() && new.node != *old,
+        Some(VaultOwner { node: None, .. }) => new.node.is_some(),
+        Some(VaultOwner { node: old, .. }) => is_returning && *old == absent && new.node.is_some() && new.node != *old,
     });
     let former = absent.filter(|_| !is_returning || belongs.is_some()).and_then(|node| view.table.record(&node));
-    let replaced = former.map(|record| Ruling::Replaced(record.node(), record.generation));
-    belongs.map(|(vault, owner)| Ruling::Belongs(vault, owner)).into_iter().chain(replaced).collect()
+    let replaced = former.map(|record| RecordedDecision::NodeReplaced(record.node(), record.generation));
+    belongs.map(|(vault, owner)| RecordedDecision::AssignVault(vault, owner)).into_iter().chain(replaced).collect()
 }
 
 /// Lists the open invites, or cancels and lists those that the operator names.
 pub(super) async fn invites(admission: &Arc<Admission>, call: admin::Invites) -> Result<wire::AdminReply, wire::Error> {
     let listed = admission.blocking(move |admission| {
-        let mut open = admission.invites.open_ones(admission.ctx.now_ms() / 1000);
+        let mut open = admission.invites.redeemable(admission.ctx.now_ms() / 1000);
         if let Some(named) = call.cancel {
             open.retain(|(_, it)| {
-                it.id.eq_ignore_ascii_case(&named) || (!named.is_empty() && zone::same(&it.zone, &named))
+                it.id.eq_ignore_ascii_case(&named) || (!named.is_empty() && zone::is_same(&it.zone, &named))
             });
-            open.iter().try_for_each(|(mark, _)| admission.invites.use_up(*mark))?;
+            open.iter().try_for_each(|(mark, _)| admission.invites.cancel(*mark))?;
         }
         Ok(wire::AdminReply { invites: open.into_iter().map(|(_, invite)| invite).collect(), ..Default::default() })
     });
@@ -402,8 +413,10 @@ async fn forward(
         Ok(_) => Err(internal("the inviter sent an unexpected reply")),
         Err(CallError::Refused(error)) => Err(error),
         Err(error) => {
-            let message =
-                format!("the node that made this invite is not reachable now ({}): try again later", why(&error));
+            let message = format!(
+                "the node that made this invite is not reachable now ({}): try again later",
+                explain_call_error(&error)
+            );
             Err(wire::Error::new(Code::Overloaded, message))
         }
     }
@@ -417,7 +430,7 @@ pub(super) async fn key_bundle(
 ) -> Result<wire::KeyBundle, wire::Error> {
     let name = wire::id("name", &call.name)?;
     admission
-        .blocking(move |admission| admission.key_bundles.leave(vault, name, &call.sealed))
+        .blocking(move |admission| admission.key_bundles.store(vault, name, &call.sealed))
         .await
         .map_err(internal)??;
     Ok(wire::KeyBundle::default())
@@ -435,7 +448,7 @@ pub(super) async fn fetch_vault(
     let view = admission.membership.view();
     let vault = VaultId::from(caller.key);
     if view.table.delegations().void_vault(&vault).is_some() {
-        return Err(shut_out(vault));
+        return Err(void_vault_error(vault));
     }
     let cert = view.table.vault(&vault).ok_or_else(|| {
         wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")

@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures_util::stream;
 use futures_util::stream::StreamExt;
 use potluck_net::Caller;
-use potluck_proto::admin_record::{Owner, Ruling};
+use potluck_proto::admin_record::{RecordedDecision, VaultOwner};
 use potluck_proto::cert::VaultCert;
-use potluck_proto::ending::Ending;
-use potluck_proto::human::rough;
+use potluck_proto::ending::VaultEnding;
+use potluck_proto::human::format_size;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{ADDRESS_LIMIT, MemberTable, Standing, Statement, Verdict};
+use potluck_proto::member::{ADDRESS_LIMIT, MemberStatus, MemberTable, RemovalReason, RemovalStatement};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, admin, reply, request};
@@ -25,7 +25,7 @@ use potluck_proto::wire::{Code, admin, reply, request};
 use super::{Rpc, admission};
 use crate::context::Subsystem;
 use crate::membership::exchange;
-use crate::membership::join::{NO_WAY_IN, why};
+use crate::membership::join::{UNREACHABLE_ADVICE, explain_call_error};
 use crate::network::reach;
 
 /// The timeout for asking a node for a vault's usage.
@@ -58,7 +58,7 @@ pub(super) async fn admin(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Admin) ->
         Some(admin::Kind::Delegate(state)) => delegate(rpc, authority, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Dismiss(state)) => dismiss(rpc, authority, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Confirm(state)) => confirm(rpc, authority, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(rpc, true).await),
+        Some(admin::Kind::Weigh(_)) => Ok(leaving::check_departure(rpc, true).await),
         Some(admin::Kind::Leave(_)) => leaving::leave(rpc).await,
         Some(admin::Kind::Stay(_)) => leaving::stay(rpc).await,
         Some(admin::Kind::Lost(state)) => declare(rpc, authority, &state, true).await,
@@ -69,7 +69,7 @@ pub(super) async fn admin(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Admin) ->
         Some(admin::Kind::Report(state)) => Ok(super::report::of(rpc, wire::id("node", &state.node)?).await),
         Some(admin::Kind::Meet(call)) => meet(rpc, &call).await,
         Some(admin::Kind::Examine(_)) => {
-            reach::examine(&rpc.network).await;
+            reach::test_now(&rpc.network).await;
             Ok(wire::AdminReply::default())
         }
         Some(admin::Kind::Shares(call)) => switch_shares(rpc, authority, call.on).await,
@@ -95,9 +95,13 @@ async fn offer(rpc: &Arc<Rpc>, bytes: u64) -> Result<wire::AdminReply, wire::Err
 /// Contacts a member at a new address. The other members then learn that address from this node.
 async fn meet(rpc: &Arc<Rpc>, call: &admin::Meet) -> Result<wire::AdminReply, wire::Error> {
     let addresses: Vec<_> = call.addresses.iter().filter_map(|at| at.parse().ok()).take(ADDRESS_LIMIT).collect();
-    let node = exchange::at(&rpc.membership, &rpc.swim, &rpc.ctx.endpoint, &addresses).await.map_err(|error| {
-        wire::Error::new(Code::NotFound, format!("no other member answers there ({}). {NO_WAY_IN}", why(&error)))
-    })?;
+    let node =
+        exchange::at_addresses(&rpc.membership, &rpc.swim, &rpc.ctx.endpoint, &addresses).await.map_err(|error| {
+            wire::Error::new(
+                Code::NotFound,
+                format!("no other member answers there ({}). {UNREACHABLE_ADVICE}", explain_call_error(&error)),
+            )
+        })?;
     let text = rpc.membership.view().table.names().labels().remove(&node).unwrap_or_else(|| node.short());
     Ok(wire::AdminReply { text, ..Default::default() })
 }
@@ -111,13 +115,13 @@ async fn declare(
 ) -> Result<wire::AdminReply, wire::Error> {
     let node: NodeId = wire::id("node", &state.node)?;
     let view = rpc.membership.view();
-    let Some(standing) = view.table.standing(&node) else {
+    let Some(standing) = view.table.status(&node) else {
         return Err(wire::Error::new(Code::NotFound, "no such node in this cluster"));
     };
     if node == view.me {
         return Err(wire::Error::new(Code::BadRequest, "that is this node itself: use 'leave'"));
     }
-    if lost && authority.0.is_none() && view.table.partner(view.me) == Some(node) {
+    if lost && authority.0.is_none() && view.table.other_of_two(view.me) == Some(node) {
         admission::retire_partner(&rpc.admission, node).await?;
         return Ok(wire::AdminReply { text: "lost".into(), ..Default::default() });
     }
@@ -126,23 +130,23 @@ async fn declare(
             return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
         }
         // A node that is lost by votes alone may still be declared lost for good.
-        if !view.table.electors().any(|elector| elector == node) {
+        if !view.table.members_ignoring_votes().any(|elector| elector == node) {
             return Err(wire::Error::new(
                 Code::BadRequest,
                 format!("that node is {standing:?} already").to_lowercase(),
             ));
         }
         let generation = view.table.record(&node).map_or(0, |record| record.generation);
-        Verdict::Lost { generation }
+        RemovalReason::Lost { generation }
     } else {
-        Verdict::Evicted
+        RemovalReason::Evicted
     };
     // A node that holds the cluster key dismisses a lost delegate by itself. With a lent key, it must happen now.
-    let is_last_chance = rpc.ctx.identity.usable_cluster_key().is_none() && view.majority();
+    let is_last_chance = rpc.ctx.identity.usable_cluster_key().is_none() && view.has_majority();
     if (!lost || is_last_chance) && view.table.delegations().delegation(&node).is_some() {
         dismiss(rpc, authority, node).await?;
     }
-    rpc.membership.state(Statement::issue(authority.key()?, node, verdict, rpc.ctx.now_ms()));
+    rpc.membership.add_statement(RemovalStatement::issue(authority.key()?, node, verdict, rpc.ctx.now_ms()));
     persist_table(rpc).await?;
     Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
 }
@@ -151,10 +155,10 @@ async fn declare(
 async fn delegate(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     let key = authority.key()?;
     let view = rpc.membership.view();
-    if view.table.standing(&node) != Some(Standing::Member) {
+    if view.table.status(&node) != Some(MemberStatus::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
-    rpc.membership.merge(&view.table.delegations().delegation_entry(key, node));
+    rpc.membership.merge(&view.table.delegations().sign_delegation(key, node));
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -162,29 +166,29 @@ async fn delegate(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Res
 async fn confirm(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     let key = authority.key()?;
     let view = rpc.membership.view();
-    if view.table.standing(&node) != Some(Standing::Member) {
+    if view.table.status(&node) != Some(MemberStatus::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
-    if !view.table.delegations().confirms(&node) {
-        rpc.membership.merge(&MemberTable::confirmation(key, node));
+    if !view.table.delegations().is_confirmed(&node) {
+        rpc.membership.merge(&MemberTable::sign_confirmation(key, node));
     }
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Revokes a delegate's right to invite. Those of its nodes and vaults that this node knows stay.
 async fn dismiss(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
-    rpc.membership.informed().await;
+    rpc.membership.caught_up().await;
     let key = authority.key()?;
     let view = rpc.membership.view();
     if view.table.delegations().delegation(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
-    if !view.majority() {
+    if !view.has_majority() {
         let message = "nothing was changed: this node reaches at most half of the members, so it may not know all whom \
                        that delegate has admitted, and would shut them out. Wait for more, or declare the dead ones lost";
         return Err(wire::Error::new(Code::Overloaded, message));
     }
-    rpc.membership.merge(&view.table.delegations().dismissal(key, node));
+    rpc.membership.merge(&view.table.delegations().sign_dismissal(key, node));
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -203,7 +207,7 @@ async fn set_quota(
     };
     // The newer certificate wins, so this one must be newer even if a clock was wrong.
     let issued_ms = rpc.ctx.now_ms().max(old.issued_ms() + 1);
-    rpc.membership.learn_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
+    rpc.membership.add_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
     persist_table(rpc).await?;
     let used = if call.bytes == 0 { 0 } else { used_by(rpc, vault).await };
     let text = (used > call.bytes && call.bytes > 0).then(|| {
@@ -211,7 +215,7 @@ async fn set_quota(
             "it stores about {} already, which is more. All of that stays, and is repaired as before. Its devices can \
              store nothing new until they have deleted enough: 'potluck forget', 'potluck rm' and 'potluck prune' \
              always work",
-            rough(used)
+            format_size(used)
         )
     });
     Ok(wire::AdminReply { text: text.unwrap_or_default(), ..Default::default() })
@@ -226,9 +230,10 @@ async fn switch_shares(rpc: &Arc<Rpc>, authority: Authority<'_>, on: bool) -> Re
         .owners()
         .into_iter()
         .filter(|(_, vault, owner)| table.admin_records().owner(vault).is_none() && owner.node.is_some());
-    let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
-    rpc.membership
-        .merge(&table.admin_records().admin_record(authority.key()?.into(), older.chain([Ruling::Shares(on)])));
+    let older = older.map(|(_, vault, owner)| RecordedDecision::AssignVault(vault, owner));
+    rpc.membership.merge(
+        &table.admin_records().sign_decisions(authority.key()?.into(), older.chain([RecordedDecision::Shares(on)])),
+    );
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -238,11 +243,11 @@ async fn choose_scheme(
     authority: Authority<'_>,
     call: admin::Scheme,
 ) -> Result<wire::AdminReply, wire::Error> {
-    rpc.membership.informed().await;
+    rpc.membership.caught_up().await;
     let view = rpc.membership.view();
     let refusal = |why: String| wire::Error::new(Code::BadRequest, format!("nothing was changed: {why}"));
     let scheme = Scheme::new(call.k as usize, call.m as usize).map_err(|why| refusal(why.to_string()))?;
-    view.club().check_choice(&view.table, scheme).map_err(|why| refusal(why.to_string()))?;
+    view.layout().check_choice(&view.table, scheme).map_err(|why| refusal(why.to_string()))?;
     rpc.membership.merge(&view.table.admin_records().choose_scheme(authority.key()?, scheme));
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
@@ -258,8 +263,9 @@ async fn assign(
     let view = rpc.membership.view();
     let record = view.table.vault(&vault).and(view.table.record(&node));
     let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
-    let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
-    rpc.membership.merge(&view.table.admin_records().admin_record(authority.key()?.into(), [belongs]));
+    let belongs =
+        RecordedDecision::AssignVault(vault, VaultOwner { zone: record.cert.zone().into(), node: Some(node) });
+    rpc.membership.merge(&view.table.admin_records().sign_decisions(authority.key()?.into(), [belongs]));
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -276,12 +282,12 @@ async fn state_end(
     if view.table.vault(&vault).is_none() {
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     }
-    if view.table.vault_states().ends(&vault) == ends {
+    if view.table.vault_states().has_ended(&vault) == ends {
         let message = if ends { "that vault is already ending" } else { "nobody has ended that vault" };
         return Err(wire::Error::new(Code::BadRequest, message));
     }
-    let number = view.table.vault_states().ending(&vault).map_or(0, Ending::number) + 1;
-    rpc.membership.state_end(Ending::issue(key, vault, number, ends, rpc.ctx.now_ms()));
+    let number = view.table.vault_states().ending(&vault).map_or(0, VaultEnding::number) + 1;
+    rpc.membership.add_ending(VaultEnding::issue(key, vault, number, ends, rpc.ctx.now_ms()));
     persist_table(rpc).await?;
     Ok(wire::AdminReply::default())
 }

@@ -16,8 +16,8 @@ use super::Rpc;
 use crate::policy::scores::Trust;
 use crate::repair::poll;
 use crate::store::ShardState;
-use crate::vaults::quota::{Account, is_stored, part_of};
-use crate::vaults::shares::Balance;
+use crate::vaults::quota::{QuotaAccount, is_stored, part_of};
+use crate::vaults::shares::ShareBalance;
 
 /// The maximum number of nodes asked about a stripe.
 const MAX_ASKED_NODES: usize = 64;
@@ -27,9 +27,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a put is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Room {
+pub(crate) enum PutGrounds {
     /// It fits the quota.
-    Within,
+    Quota,
     /// It uses the reserve.
     Reserve,
     /// It is a repair, which no quota limits.
@@ -37,57 +37,61 @@ pub(crate) enum Room {
 }
 
 /// Returns the account of a stripe's vault under its quota, or `None` if it has no quota.
-fn account(rpc: &Rpc, header: &SignedHeader) -> Option<Account> {
+fn account(rpc: &Rpc, header: &SignedHeader) -> Option<QuotaAccount> {
     let view = rpc.membership.view();
     let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
-    (quota > 0).then(|| Account {
-        part: part_of(quota, view.ring.share(&view.me), header.scheme),
-        owned: rpc.vaults.charged_bytes(&header.vault),
-        ground: rpc.vaults.quotas.ground(&header.vault),
+    (quota > 0).then(|| QuotaAccount {
+        allowed: part_of(quota, view.ring.share(&view.me), header.scheme),
+        used: rpc.vaults.charged_bytes(&header.vault),
+        baseline: rpc.vaults.quotas.baseline(&header.vault),
     })
 }
 
 /// Returns the account of a vault with a share. It may use what it had here, and this node's part of what is left.
-fn account_by_share(rpc: &Rpc, header: &SignedHeader, Balance { here, taken, allowed, .. }: Balance) -> Account {
+fn account_by_share(
+    rpc: &Rpc,
+    header: &SignedHeader,
+    ShareBalance { here, taken, allowed, .. }: ShareBalance,
+) -> QuotaAccount {
     let view = rpc.membership.view();
     let part = match allowed.checked_sub(taken) {
         Some(left) => here.saturating_add(part_of(left, view.ring.share(&view.me), header.scheme)),
         None => (here as f64 * allowed as f64 / taken as f64) as u64,
     };
-    let ground = rpc.vaults.quotas.ground(&header.vault);
-    Account { part, owned: rpc.vaults.charged_bytes(&header.vault), ground }
+    let baseline = rpc.vaults.quotas.baseline(&header.vault);
+    QuotaAccount { allowed: part, used: rpc.vaults.charged_bytes(&header.vault), baseline }
 }
 
 /// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
-pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
+pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: bool) -> Result<PutGrounds, wire::Error> {
     let has_share = rpc.membership.view().table.admin_records().has_share(&header.vault);
     if has_share && by_node {
         // No other node could confirm the repair of a last copy, and exceeding a share is no abuse.
-        return Ok(Room::Repair);
+        return Ok(PutGrounds::Repair);
     }
     let balance = has_share.then(|| rpc.vaults.shares.balance(&header.vault)).flatten();
     let by_share = balance.map(|balance| account_by_share(rpc, header, balance));
-    let Some(account) = by_share.or_else(|| account(rpc, header)) else { return Ok(Room::Within) };
+    let Some(account) = by_share.or_else(|| account(rpc, header)) else { return Ok(PutGrounds::Quota) };
     let vault = header.vault;
     let bytes = u64::from(header.shard_len);
     if account.is_within(bytes) {
-        if account.ground.is_some() {
-            rpc.vaults.quotas.set_ground(vault, None);
+        if account.baseline.is_some() {
+            rpc.vaults.quotas.set_baseline(vault, None);
         }
-        return Ok(Room::Within);
+        return Ok(PutGrounds::Quota);
     }
-    let held = rpc.store.held(&header.id());
+    let held = rpc.store.shards_of(&header.id());
     if held.iter().any(|held| held.index == index && held.state == ShardState::Live) {
-        return Ok(Room::Within);
+        return Ok(PutGrounds::Quota);
     }
-    if by_node && rpc.vaults.quotas.recall(&header.id()) == Some(true) {
-        return Ok(Room::Repair);
+    if by_node && rpc.vaults.quotas.cached_lookup(&header.id()) == Some(true) {
+        return Ok(PutGrounds::Repair);
     }
     let epoch =
         rpc.membership.view().table.vault_states().vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
-    if account.takes(bytes, header.born > rpc.vaults.live_sets.number(&vault), epoch) {
-        rpc.vaults.quotas.set_ground(vault, Some(account.ground()));
-        return Ok(Room::Reserve);
+    if account.fits_reserve(bytes, header.born > rpc.vaults.live_sets.number(&vault), epoch) {
+        rpc.vaults.quotas.set_baseline(vault, Some(account.baseline()));
+        return Ok(PutGrounds::Reserve);
     }
     Err(match balance {
         None => wire::Error::new(Code::Quota, "the vault's quota is used up on this node"),
@@ -99,27 +103,27 @@ pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: boo
 }
 
 /// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.
-pub(crate) fn stored(rpc: &Rpc, header: &SignedHeader, room: Room) {
-    let ground = rpc.vaults.quotas.ground(&header.vault);
-    if let (Room::Repair, Some(ground)) = (room, ground) {
-        rpc.vaults.quotas.set_ground(header.vault, Some(ground + u64::from(header.shard_len)));
+pub(crate) fn stored(rpc: &Rpc, header: &SignedHeader, room: PutGrounds) {
+    let ground = rpc.vaults.quotas.baseline(&header.vault);
+    if let (PutGrounds::Repair, Some(ground)) = (room, ground) {
+        rpc.vaults.quotas.set_baseline(header.vault, Some(ground + u64::from(header.shard_len)));
     }
 }
 
 /// If a shard from the node `sender` exceeds the quota, finds out whether its stripe was stored before, and caches that
 /// for `check`. It asks other nodes, because the sender's own claim does not count.
-pub(crate) async fn look_for_others(rpc: &Arc<Rpc>, header: &SignedHeader, sender: NodeId) -> Result<(), wire::Error> {
+pub(crate) async fn confirm_repair(rpc: &Arc<Rpc>, header: &SignedHeader, sender: NodeId) -> Result<(), wire::Error> {
     let stripe = header.id();
     let exceeds_quota = account(rpc, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
-    if !exceeds_quota || rpc.vaults.quotas.recall(&stripe).is_some() {
+    if !exceeds_quota || rpc.vaults.quotas.cached_lookup(&stripe).is_some() {
         return Ok(());
     }
     let k = header.scheme.k();
     let found = tokio::time::timeout(LOOKUP_TIMEOUT, async {
-        let _turn = rpc.vaults.quotas.asking.acquire().await.ok()?;
+        let _turn = rpc.vaults.quotas.lookups.acquire().await.ok()?;
         let view = rpc.membership.view();
-        let mut others: BTreeSet<usize> = rpc.store.held(&stripe).iter().map(|held| held.index).collect();
-        let walk: Vec<NodeId> = view.ring.walk_stripe(&stripe, header.scheme).iter().collect();
+        let mut others: BTreeSet<usize> = rpc.store.shards_of(&stripe).iter().map(|held| held.index).collect();
+        let walk: Vec<NodeId> = view.ring.stripe_preference_list(&stripe, header.scheme).iter().collect();
         let leaving = view.others_up().filter(|node| !walk.contains(node));
         let asked: Vec<NodeId> = walk
             .iter()
@@ -143,7 +147,7 @@ pub(crate) async fn look_for_others(rpc: &Arc<Rpc>, header: &SignedHeader, sende
     });
     match found.await {
         Ok(Some(found)) => {
-            rpc.vaults.quotas.remember(stripe, found);
+            rpc.vaults.quotas.cache_lookup(stripe, found);
             Ok(())
         }
         // Not a quota error, which would stop the sender from retrying.

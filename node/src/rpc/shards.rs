@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_net::{Answer, Caller, Role};
+use potluck_net::{Caller, PeerRole, ServiceResponse};
 use potluck_proto::cert::Rights;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
@@ -22,9 +22,9 @@ use crate::metrics::label::FoundBy;
 use crate::policy::census::live_indices;
 use crate::storage::trash;
 use crate::store::segments::format::shard_extent;
-use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
-use crate::vaults::live_sets::followed::Fate;
-use crate::vaults::live_sets::task::check_named;
+use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError, VaultTag, VerifyBy};
+use crate::vaults::live_sets::followed::Liveness;
+use crate::vaults::live_sets::task::check_claimed_live_set;
 
 /// A shard of at least this size belongs to an upload that occupies the uplink for a while.
 const LARGE_SHARD_BYTES: usize = 512 << 10;
@@ -51,7 +51,7 @@ pub(super) fn store_error(error: StoreError) -> wire::Error {
 
 /// Like `store_error`, but tells the sender to retry if space can be reclaimed.
 fn put_error(rpc: &Rpc, error: StoreError, bytes: u64) -> wire::Error {
-    if !matches!(error, StoreError::Full) || !rpc.store.will_take(bytes) {
+    if !matches!(error, StoreError::Full) || !rpc.store.can_accept(bytes) {
         return store_error(error);
     }
     rpc.storage.space_wanted.notify_one();
@@ -86,26 +86,26 @@ pub(super) async fn put(
     if rpc.record.is_leaving() {
         return Err(wire::Error::new(Code::Full, "this node is leaving the cluster"));
     }
-    if device.is_some() && payload.len() >= LARGE_SHARD_BYTES && rpc.ctx.endpoint.is_in_house(caller.key) {
-        rpc.helping.house_uploads();
+    if device.is_some() && payload.len() >= LARGE_SHARD_BYTES && rpc.ctx.endpoint.is_on_lan(caller.key) {
+        rpc.helping.note_lan_upload();
     }
     if let Some(vault) = writer {
         rpc.throttle.note_client_activity();
         let born = StripeHeader::born_of(&call.header).unwrap_or(0);
-        check_named(&rpc.vaults, vault, born.max(call.live_set)).await?;
+        check_claimed_live_set(&rpc.vaults, vault, born.max(call.live_set)).await?;
     }
     let known = match &caller.role {
         // No quota limits repair, but other nodes must confirm that this is a repair.
-        Role::Node(cert) if writer.is_none() => {
+        PeerRole::Node(cert) if writer.is_none() => {
             let bytes = call.header.clone();
             let header = work(rpc, move |rpc| read_header(rpc, bytes, None)).await?;
-            quota::look_for_others(rpc, &header, cert.node()).await?;
+            quota::confirm_repair(rpc, &header, cert.node()).await?;
             Some(header)
         }
         _ => None,
     };
     let extent = shard_extent(call.header.len(), payload.len());
-    trash::wait_for_room(&rpc.storage, extent).await;
+    trash::wait_for_space(&rpc.storage, extent).await;
     let stored = work(rpc, move |rpc| {
         if call.is_precaution && !rpc.store.can_spare(extent) {
             return Err(wire::Error::new(Code::Full, "this node keeps the rest of its room for backups"));
@@ -128,7 +128,7 @@ pub(super) async fn put(
             return Err(condemned());
         }
         // A shard that is sent again must not postpone repair again.
-        if call.enrolls && payload.len() >= LARGE_SHARD_BYTES && rpc.store.held(&header.id()).is_empty() {
+        if call.enrolls && payload.len() >= LARGE_SHARD_BYTES && rpc.store.shards_of(&header.id()).is_empty() {
             rpc.repair.uploads.add(header.id(), payload.len() * header.scheme.n(), rpc.membership.view());
         }
         let stored = rpc.store.put(&header, index, &payload, &tree, call.live_set);
@@ -176,10 +176,10 @@ fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Res
         Some(vault) if vault != header.vault => {
             Err(wire::Error::new(Code::Forbidden, "the stripe belongs to another vault"))
         }
-        Some(_) if view.table.vault_states().revoked(&header.device) => {
+        Some(_) if view.table.vault_states().is_revoked(&header.device) => {
             Err(wire::Error::new(Code::Revoked, "the certificate of the device that signed the stripe was revoked"))
         }
-        Some(vault) if view.table.vault_states().ends(&vault) => Err(wire::Error::new(
+        Some(vault) if view.table.vault_states().has_ended(&vault) => Err(wire::Error::new(
             Code::VaultEnded,
             "whoever runs the cluster has ended this vault: it can be read for some time, and takes nothing new",
         )),
@@ -192,7 +192,7 @@ fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Res
 fn is_hidden(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) -> Result<bool, wire::Error> {
     let Some(vault) = caller_vault else { return Ok(false) };
     // The header would cost a seek. Only the oldest records name no vault.
-    if let Some(held) = rpc.store.held(stripe).iter().find(|held| held.vault != VaultTag::default()) {
+    if let Some(held) = rpc.store.shards_of(stripe).iter().find(|held| held.vault != VaultTag::default()) {
         return Ok(held.vault != VaultTag::from(&vault));
     }
     match rpc.store.header(stripe) {
@@ -204,7 +204,7 @@ fn is_hidden(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) -> Res
 }
 
 /// Reads a range of a shard, or its header.
-pub(super) async fn get(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
+pub(super) async fn get(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -> Result<ServiceResponse, wire::Error> {
     let reader = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     if reader.is_some() {
         rpc.throttle.note_client_activity();
@@ -225,16 +225,20 @@ fn check_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
 /// gift.
 fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
     rpc.vaults.live_sets.has_condemned(stripe)
-        || rpc.vaults.live_sets.is_waiting(stripe, &rpc.store.held(stripe))
+        || rpc.vaults.live_sets.is_in_grace_period(stripe, &rpc.store.shards_of(stripe))
         || rpc
             .store
             .damaged(stripe)
             .iter()
-            .any(|held| rpc.vaults.live_sets.fate_of_damaged(stripe, held) != Fate::Needed)
+            .any(|held| rpc.vaults.live_sets.liveness_of_damaged(stripe, held) != Liveness::Needed)
 }
 
 /// Like `get`, for the recipient of a gift.
-pub(super) async fn get_given(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
+pub(super) async fn get_given(
+    rpc: &Arc<Rpc>,
+    caller: &Caller,
+    call: wire::GetShard,
+) -> Result<ServiceResponse, wire::Error> {
     check_recipient(rpc, caller)?;
     if is_pruned(rpc, &wire::id("stripe", &call.stripe)?) {
         return Err(store_error(StoreError::NotFound));
@@ -260,7 +264,7 @@ pub(super) async fn have_given(
 }
 
 /// Reads a shard of the `reader`'s vault, or of any vault for `None`.
-async fn read(rpc: &Arc<Rpc>, reader: Option<VaultId>, call: wire::GetShard) -> Result<Answer, wire::Error> {
+async fn read(rpc: &Arc<Rpc>, reader: Option<VaultId>, call: wire::GetShard) -> Result<ServiceResponse, wire::Error> {
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
     work(rpc, move |rpc| match read_held(rpc, reader, stripe, &call) {
         Err(error) if matches!(error.code(), Code::NotFound | Code::Corrupt) => {
@@ -276,8 +280,8 @@ fn read_held(
     reader: Option<VaultId>,
     stripe: StripeId,
     call: &wire::GetShard,
-) -> Result<Answer, wire::Error> {
-    let held = rpc.store.held(&stripe);
+) -> Result<ServiceResponse, wire::Error> {
+    let held = rpc.store.shards_of(&stripe);
     let wanted = wanted_shard(&held, call).ok_or_else(|| store_error(StoreError::NotFound))?;
     if is_hidden(rpc, &stripe, reader)? {
         return Err(store_error(StoreError::NotFound));
@@ -289,8 +293,8 @@ fn read_held(
         return Ok(header_answer(wanted, &rpc.store.header(&stripe).map_err(store_error)?));
     }
     let key = ShardKey { stripe, index: wanted.index };
-    let read = rpc.vaults.live_sets.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
-        if error.lost() {
+    let read = rpc.vaults.live_sets.read(key, wanted_range(wanted, call), VerifyBy::Reader).map_err(|error| {
+        if error.is_shard_lost() {
             rpc.storage.report_corrupt(stripe, FoundBy::Read);
         }
         store_error(error)
@@ -299,7 +303,12 @@ fn read_held(
 }
 
 /// Reads from a damaged shard. The reader finds out which of the blocks are intact.
-fn read_damaged(rpc: &Rpc, reader: Option<VaultId>, stripe: StripeId, call: &wire::GetShard) -> Option<Answer> {
+fn read_damaged(
+    rpc: &Rpc,
+    reader: Option<VaultId>,
+    stripe: StripeId,
+    call: &wire::GetShard,
+) -> Option<ServiceResponse> {
     let damaged = visible_damaged(rpc, &stripe, reader);
     let wanted = wanted_shard(&damaged, call)?;
     let key = ShardKey { stripe, index: wanted.index };
@@ -310,7 +319,7 @@ fn read_damaged(rpc: &Rpc, reader: Option<VaultId>, stripe: StripeId, call: &wir
 }
 
 /// Returns the damaged shards of a stripe that the caller may see. See `is_hidden`.
-fn visible_damaged(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) -> Vec<Held> {
+fn visible_damaged(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) -> Vec<ShardInfo> {
     let mut damaged = rpc.store.damaged(stripe);
     if let Some(vault) = caller_vault {
         damaged.retain(|held| {
@@ -324,29 +333,29 @@ fn visible_damaged(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) 
     damaged
 }
 
-fn wanted_shard<'a>(shards: &'a [Held], call: &wire::GetShard) -> Option<&'a Held> {
+fn wanted_shard<'a>(shards: &'a [ShardInfo], call: &wire::GetShard) -> Option<&'a ShardInfo> {
     match call.index {
         Some(index) => shards.iter().find(|held| held.index == index as usize),
         None => shards.iter().min_by_key(|held| held.state != ShardState::Live),
     }
 }
 
-fn wanted_range(shard: &Held, call: &wire::GetShard) -> Range<u64> {
+fn wanted_range(shard: &ShardInfo, call: &wire::GetShard) -> Range<u64> {
     match call.length {
         0 => call.offset..u64::from(shard.len),
         length => call.offset..call.offset.saturating_add(length),
     }
 }
 
-fn header_answer(shard: &Held, header: &SignedHeader) -> Answer {
+fn header_answer(shard: &ShardInfo, header: &SignedHeader) -> ServiceResponse {
     let reply = wire::GetShardReply { header: header.bytes().clone(), index: shard.index as u32, ..Default::default() };
-    Answer { reply: reply::Kind::GetShard(reply), payload: Vec::new() }
+    ServiceResponse { reply: reply::Kind::GetShard(reply), payload: Vec::new() }
 }
 
-fn range_answer(shard: &Held, ShardRead { header, tree, offset, data }: ShardRead) -> Answer {
+fn range_answer(shard: &ShardInfo, ShardRead { header, tree, offset, data }: ShardRead) -> ServiceResponse {
     let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
     let reply = wire::GetShardReply { header, index: shard.index as u32, offset, chaining_values };
-    Answer { reply: reply::Kind::GetShard(reply), payload: vec![data] }
+    ServiceResponse { reply: reply::Kind::GetShard(reply), payload: vec![data] }
 }
 
 /// Lists the local shards of some stripes. With a `hold`, it also protects them from the live sets up to that one.
@@ -369,7 +378,7 @@ async fn holdings(
     }
     let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
     if let (Some(vault), Some(live_set)) = (caller_vault, call.hold) {
-        check_named(&rpc.vaults, vault, live_set).await?;
+        check_claimed_live_set(&rpc.vaults, vault, live_set).await?;
     }
     work(rpc, move |rpc| {
         let view = rpc.membership.view();
@@ -385,21 +394,25 @@ async fn holdings(
             {
                 match rpc.vaults.live_sets.hold(stripe, live_set) {
                     // A damaged shard is reported as missing below.
-                    Err(error) if !error.lost() => return Err(store_error(error)),
+                    Err(error) if !error.is_shard_lost() => return Err(store_error(error)),
                     _ => held = rpc.repair.local_shards(stripe),
                 }
             }
             let of = |live: bool| held.iter().filter(move |held| (held.state == ShardState::Live) == live);
             let home = keeps_its_shards
                 && held.first().is_some_and(|held| {
-                    view.ring.walk_stripe(stripe, held.scheme).iter().take(held.scheme.n()).any(|node| node == view.me)
+                    view.ring
+                        .stripe_preference_list(stripe, held.scheme)
+                        .iter()
+                        .take(held.scheme.n())
+                        .any(|node| node == view.me)
                 });
             Ok(wire::Holding {
                 live: of(true).map(|held| held.index as u32).collect(),
                 trash: of(false).map(|held| held.index as u32).collect(),
                 damaged: visible_damaged(rpc, stripe, caller_vault).iter().map(|held| held.index as u32).collect(),
                 condemned: rpc.vaults.live_sets.has_condemned(stripe),
-                waiting: rpc.vaults.live_sets.is_waiting(stripe, &held),
+                waiting: rpc.vaults.live_sets.is_in_grace_period(stripe, &held),
                 complete: held.iter().any(|held| held.complete),
                 needed: held.first().map_or(0, |held| held.scheme.k() as u32),
                 width: held.first().map_or(0, |held| held.scheme.n() as u32),
@@ -438,14 +451,15 @@ pub(super) async fn prove(
     call: wire::ProveShard,
 ) -> Result<wire::ProveShardReply, wire::Error> {
     on_shard(rpc, caller, &call.stripe, call.index, move |rpc, key| {
-        let read = rpc.vaults.live_sets.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(
-            |error| {
-                if error.lost() {
-                    rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
-                }
-                store_error(error)
-            },
-        )?;
+        let read =
+            rpc.vaults.live_sets.read(key, call.offset..call.offset.saturating_add(1), VerifyBy::Store).map_err(
+                |error| {
+                    if error.is_shard_lost() {
+                        rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
+                    }
+                    store_error(error)
+                },
+            )?;
         let chunk = proof::chunk_around(call.offset, read.tree.shard_len());
         let within = (chunk.start - read.offset) as usize..(chunk.end - read.offset) as usize;
         match proof::prove(&read.tree, &read.data, call.offset) {
@@ -464,7 +478,7 @@ pub(super) async fn check(
 ) -> Result<wire::CheckShardReply, wire::Error> {
     on_shard(rpc, caller, &call.stripe, call.index, |rpc, key| match rpc.store.verify(key) {
         Ok(_) => Ok(wire::CheckShardReply { sound: true }),
-        Err(error) if error.lost() => {
+        Err(error) if error.is_shard_lost() => {
             rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
             Ok(wire::CheckShardReply { sound: false })
         }
@@ -485,8 +499,8 @@ pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) ->
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
         // Only nodes move shards, and only nodes that are up can be asked.
-        if caller_vault.is_none() && !rpc.store.held(&stripe).is_empty() {
-            rpc.repair.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
+        if caller_vault.is_none() && !rpc.store.shards_of(&stripe).is_empty() {
+            rpc.repair.alerts.add_move(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
     }
     if call.stripe.is_empty() && !call.moved.is_empty() {
@@ -495,9 +509,9 @@ pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) ->
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
     work(rpc, move |rpc| {
         // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
-        let held = rpc.store.held(&stripe);
+        let held = rpc.store.shards_of(&stripe);
         if live_indices(&held).next().is_some() && !is_hidden(rpc, &stripe, caller_vault)? {
-            rpc.repair.alerts.add(stripe);
+            rpc.repair.alerts.add_loss(stripe);
         }
         Ok(wire::AlertReply {})
     })

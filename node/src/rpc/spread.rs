@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use potluck_net::{Caller, frame_time};
+use potluck_net::{Caller, frame_timeout};
 use potluck_proto::cert::Rights;
 use potluck_proto::codec::Codec;
 use potluck_proto::id::{Digest, NodeId};
@@ -60,7 +60,7 @@ pub(super) async fn answer(
     let shards = work(rpc, move |_| code(&header, &data)).await?;
     let rpc = rpc.clone();
     let caller = caller.clone();
-    let time_limit = Duration::from_millis(call.patience_ms.into());
+    let time_limit = Duration::from_millis(call.timeout_ms.into());
     tokio::spawn(async move {
         let own = async {
             if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == rpc.ctx.identity.node()) {
@@ -140,7 +140,7 @@ async fn send_to_holders(rpc: &Rpc, put: &wire::PutShard, shards: &[Bytes], targ
     let sends = others.filter_map(|(index, node)| Some((*index, view.peer(node)?))).map(|(index, peer)| async move {
         let call = request::Kind::PutShard(wire::PutShard { index: index as u32, ..put.clone() });
         let shard = &shards[index];
-        match rpc.ctx.endpoint.call(&peer, call, vec![shard.clone()], frame_time(shard.len())).await {
+        match rpc.ctx.endpoint.call(&peer, call, vec![shard.clone()], frame_timeout(shard.len())).await {
             Ok(_) => rpc.ctx.metrics.helped_bytes.inc_by(shard.len() as u64),
             Err(error) => tracing::debug!(index, %error, "a shard was not passed on"),
         }

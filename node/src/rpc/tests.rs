@@ -78,7 +78,7 @@ fn device_of_vault(vault: &SecretKey) -> Caller {
 
 fn device_with(vault: &SecretKey, rights: Rights) -> Caller {
     let cert = DeviceCert::issue(vault, key(7).public().into(), rights, 0, 0);
-    Caller { key: key(7).public(), role: Role::Device(cert), address: ([127, 0, 0, 1], 1).into() }
+    Caller { key: key(7).public(), role: PeerRole::Device(cert), address: ([127, 0, 0, 1], 1).into() }
 }
 
 #[tokio::test]
@@ -106,26 +106,26 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
     assert_eq!(shards::prove(rpc, &stranger, prove(0)).await.unwrap_err().code(), Code::NotFound);
     let told = shards::have(rpc, &stranger, have.clone()).await.unwrap();
     assert_eq!(told.holdings, [wire::Holding::default()]);
-    rpc.repair.alerts.take();
+    rpc.repair.alerts.take_losses();
     shards::alert(rpc, &stranger, alert.clone()).await.unwrap();
-    assert!(rpc.repair.alerts.take().is_empty());
+    assert!(rpc.repair.alerts.take_losses().is_empty());
 
     let cert = rpc.ctx.identity.cert.clone();
-    let peer = Caller { key: key(2).public(), role: Role::Node(cert), address: ([127, 0, 0, 1], 1).into() };
+    let peer = Caller { key: key(2).public(), role: PeerRole::Node(cert), address: ([127, 0, 0, 1], 1).into() };
     for caller in [device_of_vault(&key(3)), peer] {
         assert_eq!(shards::get(rpc, &caller, get.clone()).await.unwrap().payload.concat().len(), data.len());
         assert!(shards::check(rpc, &caller, check.clone()).await.unwrap().sound);
         let last = data.len() as u64 - 1;
         let len = data.len() as u64;
         let proof = shards::prove(rpc, &caller, prove(last)).await.unwrap();
-        assert!(potluck_proto::proof::proves(&header.shards[2], len, last, &proof.chunk, &proof.siblings));
+        assert!(potluck_proto::proof::verify_proof(&header.shards[2], len, last, &proof.chunk, &proof.siblings));
         for behind in [len, u64::MAX] {
             assert_eq!(shards::prove(rpc, &caller, prove(behind)).await.unwrap_err().code(), Code::BadRequest);
         }
         let told = shards::have(rpc, &caller, have.clone()).await.unwrap();
         assert_eq!(told.holdings[0].live, [2]);
         shards::alert(rpc, &caller, alert.clone()).await.unwrap();
-        assert!(rpc.repair.alerts.take().contains(&header.id()));
+        assert!(rpc.repair.alerts.take_losses().contains(&header.id()));
     }
     node.stop().await;
 }
@@ -147,9 +147,9 @@ async fn a_device_that_may_only_read_stores_nothing_and_holds_nothing() {
     for call in [put(), hold()] {
         assert_eq!(answer(rpc, &reader, call, data.clone()).await.unwrap_err().code(), Code::Forbidden);
     }
-    assert!(rpc.store.held(&header.id()).is_empty());
+    assert!(rpc.store.shards_of(&header.id()).is_empty());
     // A device that may write is judged by its stripe, whose vault is not in this cluster.
-    let writer = device_with(&key(3), Rights::READ.and(Rights::WRITE));
+    let writer = device_with(&key(3), Rights::READ.union(Rights::WRITE));
     assert_eq!(answer(rpc, &writer, put(), data.clone()).await.unwrap_err().code(), Code::NotAdmitted);
     node.stop().await;
 }
@@ -162,11 +162,11 @@ async fn a_vault_stores_no_more_here_than_its_quota_lets_it_whoever_sends() {
     let vault = VaultId::from(key(3).public());
     let operator = Caller {
         key: rpc.ctx.identity.key.public(),
-        role: Role::Node(rpc.ctx.identity.cert.clone()),
+        role: PeerRole::Node(rpc.ctx.identity.cert.clone()),
         address: ([127, 0, 0, 1], 1).into(),
     };
     let cluster_key = rpc.ctx.identity.cluster_key.as_ref().unwrap();
-    rpc.membership.learn_vault(VaultCert::issue(cluster_key, vault, 0, 5));
+    rpc.membership.add_vault(VaultCert::issue(cluster_key, vault, 0, 5));
     let id = Bytes::copy_from_slice(vault.as_bytes());
     let set = async |bytes| {
         let quota = wire::admin::Quota { vault: id.clone(), bytes };
@@ -247,7 +247,7 @@ async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
     let rpc = node.rpc();
     let operator = Caller {
         key: rpc.ctx.identity.key.public(),
-        role: Role::Node(rpc.ctx.identity.cert.clone()),
+        role: PeerRole::Node(rpc.ctx.identity.cert.clone()),
         address: ([127, 0, 0, 1], 1).into(),
     };
     let leave = wire::Admin { kind: Some(wire::admin::Kind::Leave(wire::admin::Leave {})), ..Default::default() };
@@ -271,10 +271,10 @@ async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
     let node = node(folder.path()).await;
     let rpc = node.rpc();
     let cluster_key = rpc.ctx.identity.cluster_key.as_ref().unwrap();
-    rpc.membership.learn_vault(VaultCert::issue(cluster_key, VaultId::from(key(3).public()), 0, 5));
+    rpc.membership.add_vault(VaultCert::issue(cluster_key, VaultId::from(key(3).public()), 0, 5));
     let peer = Caller {
         key: key(2).public(),
-        role: Role::Node(rpc.ctx.identity.cert.clone()),
+        role: PeerRole::Node(rpc.ctx.identity.cert.clone()),
         address: ([127, 0, 0, 1], 1).into(),
     };
     let device = device_of_vault(&key(3));
@@ -298,7 +298,7 @@ async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
         answer(rpc, caller, call, Bytes::new()).await.map(drop).map_err(|error| error.code())
     };
     assert_eq!([hold(&device, 1).await, hold(&device, 99).await], [Ok(()), Err(Code::BadRequest)]);
-    assert_eq!(rpc.vaults.live_sets.touched(&stripe), 1);
+    assert_eq!(rpc.vaults.live_sets.newest_named(&stripe), 1);
     // Nodes are believed, which saves stripes that have few shards.
     assert_eq!(hold(&peer, 99).await, Ok(()));
     put(&peer, 5, 77).await.unwrap();
@@ -316,7 +316,7 @@ async fn the_trash_sets_the_running_time_only_where_that_is_lost() {
             store.put(&header, 0, &data, &blocks::hash_shard(&data).1, 0).unwrap();
             store.trash(ShardKey { stripe: header.id(), index: 0 }, 6 * DAY_MS).unwrap();
             if let Some(running_ms) = written {
-                std::fs::write(folder.path().join(identity::RUNNING), running_ms.to_le_bytes()).unwrap();
+                std::fs::write(folder.path().join(identity::RUNNING_TIME_FILE), running_ms.to_le_bytes()).unwrap();
             }
         };
         let node = node_with(folder.path(), fill).await;

@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::world::World;
-use super::{Churn, Model, ModelError};
+use super::{Churn, ClusterModel, ModelError};
 
 /// Number of independent estimates. Their spread shows how reliable they are.
 const ESTIMATES: u64 = 8;
@@ -37,12 +37,12 @@ const YEAR: f64 = 31_557_600.0;
 
 /// Several independent estimates of the probability that a stripe is lost within a year.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Rare {
+pub struct RareLossEstimate {
     /// The estimates, lowest first. An estimate that found no loss is 0.
     estimates: Vec<f64>,
 }
 
-impl Rare {
+impl RareLossEstimate {
     /// An estimate stops once the yearly probability is known to be below this.
     pub const NEGLIGIBLE: f64 = 1e-18;
 
@@ -62,20 +62,20 @@ struct Sample<'a> {
     weight: f64,
 }
 
-impl Model {
+impl ClusterModel {
     /// Estimates the probability of losing a stripe within a year, however small. Uses all cores for a few minutes.
     ///
     /// # Errors
     /// Fails like `run`. Also fails if nodes follow a trace, which cannot be resampled, never die, or lose shards
     /// silently.
-    pub fn rare(&self) -> Result<Rare, ModelError> {
-        self.rare_by(CONTINUATIONS)
+    pub fn estimate_rare_loss(&self) -> Result<RareLossEstimate, ModelError> {
+        self.estimate_rare_loss_with(CONTINUATIONS)
     }
 
     /// Like `estimate_rare_loss`, with this many continuations per step.
-    pub(super) fn rare_by(&self, continuations: usize) -> Result<Rare, ModelError> {
+    pub(super) fn estimate_rare_loss_with(&self, continuations: usize) -> Result<RareLossEstimate, ModelError> {
         self.check()?;
-        let (Churn::Random { lifetime: Some(lifetime), .. }, None) = (&self.churn, self.spoils_after) else {
+        let (Churn::Random { lifetime: Some(lifetime), .. }, None) = (&self.churn, self.silent_loss_after) else {
             return Err(ModelError::NoChance);
         };
         let next = AtomicU64::new(0);
@@ -85,8 +85,10 @@ impl Model {
             for _ in 0..cores.min(ESTIMATES) {
                 scope.spawn(|| {
                     while let number @ 0..ESTIMATES = next.fetch_add(1, Ordering::Relaxed) {
-                        let model =
-                            Model { seed: self.seed.wrapping_mul(ESTIMATES).wrapping_add(number), ..self.clone() };
+                        let model = ClusterModel {
+                            seed: self.seed.wrapping_mul(ESTIMATES).wrapping_add(number),
+                            ..self.clone()
+                        };
                         let lost = estimate(&model, *lifetime, continuations) * YEAR / model.time.as_secs_f64();
                         found.lock().unwrap_or_else(PoisonError::into_inner).push(lost);
                     }
@@ -95,17 +97,17 @@ impl Model {
         });
         let mut estimates = found.into_inner().unwrap_or_else(PoisonError::into_inner);
         estimates.sort_by(f64::total_cmp);
-        Ok(Rare { estimates })
+        Ok(RareLossEstimate { estimates })
     }
 }
 
 /// Returns how many times a stripe is lost in the model's time, on average.
-fn estimate(model: &Model, lifetime: Duration, continuations: usize) -> f64 {
+fn estimate(model: &ClusterModel, lifetime: Duration, continuations: usize) -> f64 {
     let mut rng = StdRng::seed_from_u64(model.seed);
     let max_samples = (MEMORY_LIMIT / (BYTES_PER_NODE * model.nodes)).clamp(MIN_SAMPLES, continuations);
     let (mut struck, mut lost, repaired_in) = first_step(model, max_samples, &mut rng);
     let rate = 1.0 / lifetime.as_secs_f64();
-    let negligible = Rare::NEGLIGIBLE * model.time.as_secs_f64() / YEAR;
+    let negligible = RareLossEstimate::NEGLIGIBLE * model.time.as_secs_f64() / YEAR;
 
     for gone in 1..=model.scheme.m() {
         // Further steps can only lower the probability.
@@ -139,7 +141,7 @@ fn estimate(model: &Model, lifetime: Duration, continuations: usize) -> f64 {
 
 /// Runs the model once. Returns a sample of the moments when a stripe lost its first shard, how often that happens per
 /// stripe in the model's time, and the median seconds until repair.
-fn first_step<'a>(model: &'a Model, max_samples: usize, rng: &mut StdRng) -> (Vec<Sample<'a>>, f64, f64) {
+fn first_step<'a>(model: &'a ClusterModel, max_samples: usize, rng: &mut StdRng) -> (Vec<Sample<'a>>, f64, f64) {
     let mut world = World::new(model);
     let mut kept = Vec::new();
     let mut count = 0;
@@ -151,12 +153,12 @@ fn first_step<'a>(model: &'a Model, max_samples: usize, rng: &mut StdRng) -> (Ve
             passed = world.now() as f64;
             break;
         }
-        for stripe in world.struck() {
+        for stripe in world.first_losses() {
             count += 1;
             // Reservoir sampling.
             let slot = if kept.len() < max_samples { kept.len() } else { rng.random_range(0..count) };
             if slot < max_samples {
-                let struck = Sample { world: world.alone(*stripe), weight: 1.0 };
+                let struck = Sample { world: world.isolate(*stripe), weight: 1.0 };
                 match kept.get_mut(slot) {
                     Some(other) => *other = struck,
                     None => kept.push(struck),
@@ -164,25 +166,25 @@ fn first_step<'a>(model: &'a Model, max_samples: usize, rng: &mut StdRng) -> (Ve
             }
         }
     }
-    let times = world.finish().times;
+    let times = world.finish().repair_times;
     let repaired_in = if times.is_empty() { time } else { model.repair_lazy_after.as_secs_f64() + times.quantile(0.5) };
     (kept, count as f64 / (model.files * model.stripes) as f64 * time / passed, repaired_in)
 }
 
 impl<'a> Sample<'a> {
-    /// Runs until the stripe has lost more than `gone` shards. Returns `None` if it is repaired first or the time is
-    /// up. Holders die at `speedup` times `rate`, which is per second.
+    /// Runs until the stripe has lost more than `lost_shards` shards. Returns `None` if it is repaired first or the
+    /// time is up. Holders die at `speedup` times `rate`, which is per second.
     fn resample(&self, gone: usize, seed: u64, speedup: f64, rate: f64) -> Option<Sample<'a>> {
         let began = self.world.now();
         let holders = self.world.holders();
-        let mut world = self.world.anew(seed, &holders, speedup);
+        let mut world = self.world.redraw(seed, &holders, speedup);
         // It may have lost two at once.
-        while world.gone() <= gone {
-            if !world.step() || world.gone() == 0 {
+        while world.lost_shards() <= gone {
+            if !world.step() || world.lost_shards() == 0 {
                 return None;
             }
         }
-        let ends = || holders.iter().map(|node| world.gone_since(*node));
+        let ends = || holders.iter().map(|node| world.died_at(*node));
         let lived: u64 = ends().map(|end| end.unwrap_or(world.now()) - began).sum();
         let died = ends().flatten().count();
         // The likelihood ratio of these deaths: at the true rate against the raised one.

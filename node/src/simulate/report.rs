@@ -8,15 +8,15 @@ const BUCKETS: usize = 128;
 
 /// A histogram of durations.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Times(Vec<u64>);
+pub struct DurationHistogram(Vec<u64>);
 
-impl Default for Times {
+impl Default for DurationHistogram {
     fn default() -> Self {
         Self(vec![0; BUCKETS])
     }
 }
 
-impl Times {
+impl DurationHistogram {
     pub(super) fn count(&mut self, seconds: u64) {
         let bucket = (4.0 * (seconds.max(1) as f64).log2()) as usize;
         self.0[bucket.min(BUCKETS - 1)] += 1;
@@ -47,7 +47,7 @@ impl Times {
     }
 
     /// Returns the non-empty buckets, each with its upper bound in seconds and its count.
-    pub fn classes(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
+    pub fn buckets(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
         self.0.iter().enumerate().filter(|(_, count)| **count > 0).map(|(bucket, count)| (upper_bound(bucket), *count))
     }
 }
@@ -58,7 +58,7 @@ fn upper_bound(bucket: usize) -> f64 {
 
 /// The statistics of one simulated day.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Day {
+pub struct DayStats {
     /// Bytes that a node moved on average.
     pub moved: f64,
     /// Fraction of the stripes that lacked shards at the end of the day.
@@ -67,7 +67,7 @@ pub struct Day {
 
 /// The results of a simulation.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Report {
+pub struct SimulationReport {
     /// Stripes in the sample.
     pub stripes: u64,
     /// Stripes that lost more than m shards for good.
@@ -93,14 +93,14 @@ pub struct Report {
     /// Copies per shard at the end. A shard that returns after it was rebuilt stays for a while.
     pub copies: f64,
     /// How long stripes lacked shards until repair had made them whole.
-    pub times: Times,
+    pub repair_times: DurationHistogram,
     /// How long silent losses went unnoticed.
-    pub exposures: Times,
+    pub detection_times: DurationHistogram,
     /// Day by day.
-    pub days: Vec<Day>,
+    pub days: Vec<DayStats>,
 }
 
-impl Report {
+impl SimulationReport {
     /// Returns the probability of losing a stripe within a year: lower bound, estimate and upper bound, at 95 %
     /// confidence. It assumes independent losses, so the interval is too narrow if many stripes share their nodes.
     #[must_use]
@@ -126,19 +126,20 @@ mod tests {
 
     #[test]
     fn quantiles_are_right_to_a_fifth() {
-        let mut times = Times::default();
+        let mut times = DurationHistogram::default();
         assert!(times.is_empty() && times.quantile(0.5) == 0.0);
         (1..=1000).for_each(|seconds| times.count(seconds));
         for fraction in [0.1, 0.5, 0.9, 1.0] {
             let found = times.quantile(fraction) / (1000.0 * fraction);
             assert!((1.0..1.2).contains(&found), "{fraction}: {found}");
         }
-        assert_eq!(times.classes().map(|(_, count)| count).sum::<u64>(), 1000);
+        assert_eq!(times.buckets().map(|(_, count)| count).sum::<u64>(), 1000);
     }
 
     #[test]
     fn confidence_bounds_match_the_exact_ones() {
-        let report = |lost_stripes| Report { lost_stripes, stripe_seconds: 1e6 * YEAR, ..Report::default() };
+        let report =
+            |lost_stripes| SimulationReport { lost_stripes, stripe_seconds: 1e6 * YEAR, ..SimulationReport::default() };
         let [least, likeliest, greatest] = report(0).yearly_loss();
         assert_eq!((least, likeliest), (0.0, 0.0));
         // The exact bound for no losses is 3.689.

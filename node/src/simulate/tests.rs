@@ -1,14 +1,14 @@
 //! Checks the simulation against closed forms, where they exist.
 
-use potluck_proto::scheme::readability;
+use potluck_proto::scheme::stripe_availability;
 
 use super::*;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// Small shards of few stripes, so that repair takes no time.
-fn model(scheme: &str, nodes: usize, churn: Churn) -> Model {
-    Model {
+fn model(scheme: &str, nodes: usize, churn: Churn) -> ClusterModel {
+    ClusterModel {
         nodes,
         zones: 0,
         scheme: scheme.parse().unwrap(),
@@ -16,7 +16,7 @@ fn model(scheme: &str, nodes: usize, churn: Churn) -> Model {
         stripes: 10,
         time: 365 * DAY,
         churn,
-        spoils_after: None,
+        silent_loss_after: None,
         stored: 1 << 30,
         budget: 20_000_000,
         repair_lazy_after: 3 * DAY,
@@ -41,10 +41,10 @@ fn without_repair_as_many_stripes_are_lost_as_the_binomial_says() {
     let mut deaths = 0.0;
     const RUNS: u64 = 8;
     for seed in 0..RUNS {
-        let report = Model { seed, budget: 0, files: 300, ..model("4+2", 1000, churn.clone()) }.run().unwrap();
+        let report = ClusterModel { seed, budget: 0, files: 300, ..model("4+2", 1000, churn.clone()) }.run().unwrap();
         lost += report.lost_stripes as f64 / report.stripes as f64 / RUNS as f64;
         deaths += report.deaths as f64 / RUNS as f64;
-        assert!(report.lost_files > 0 && report.times.is_empty());
+        assert!(report.lost_files > 0 && report.repair_times.is_empty());
     }
     assert!((95.0..115.0).contains(&deaths), "{deaths}");
     assert!((1.0 - lost - 0.984_15).abs() < 0.005, "{lost}");
@@ -55,8 +55,8 @@ fn without_repair_as_many_stripes_are_lost_as_the_binomial_says() {
 fn stripes_can_be_read_as_often_as_the_binomial_says() {
     for (scheme, away) in [("4+4", 0.2), ("2+2", 0.3)] {
         let churn = random(away, DAY / 4, None);
-        let report = Model { budget: 0, files: 50, ..model(scheme, 200, churn) }.run().unwrap();
-        let expected = 1.0 - readability(scheme.parse().unwrap(), 1.0 - away);
+        let report = ClusterModel { budget: 0, files: 50, ..model(scheme, 200, churn) }.run().unwrap();
+        let expected = 1.0 - stripe_availability(scheme.parse().unwrap(), 1.0 - away);
         let found = report.stripe_unreadable / expected;
         assert!((0.85..1.15).contains(&found), "{scheme}: {} of {expected}", report.stripe_unreadable);
         assert!(report.file_unreadable > report.stripe_unreadable);
@@ -70,12 +70,12 @@ fn stripes_can_be_read_as_often_as_the_binomial_says() {
 fn repair_prevents_losses() {
     // Half of the nodes die within a year, one after another.
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
-    let with = |budget, files| Model { budget, files, ..model("4+6", 100, churn.clone()) }.run().unwrap();
+    let with = |budget, files| ClusterModel { budget, files, ..model("4+6", 100, churn.clone()) }.run().unwrap();
     let repaired = with(20_000_000, 3);
     let left = with(0, 40);
     assert!(left.lost_stripes > 10, "{}", left.lost_stripes);
     assert_eq!(repaired.lost_stripes, 0);
-    assert!(repaired.times.quantile(0.5) > 0.0 && repaired.repaired > 0.0 && repaired.rebalanced > 0.0);
+    assert!(repaired.repair_times.quantile(0.5) > 0.0 && repaired.repaired > 0.0 && repaired.rebalanced > 0.0);
     assert!(repaired.copies >= 0.9, "{}", repaired.copies);
     assert_eq!(repaired.days.len(), 365);
     // The run is deterministic.
@@ -87,28 +87,29 @@ fn silent_losses_are_detected_before_stripes_are_lost() {
     let churn = random(0.2, DAY / 3, None);
     // Half of the nodes lose their shards within a year, as above, but silently.
     let with = |stored| {
-        let spoils_after = Some(520 * DAY);
-        Model { spoils_after, stored, files: 3, ..model("4+6", 100, churn.clone()) }.run().unwrap()
+        let silent_loss_after = Some(520 * DAY);
+        ClusterModel { silent_loss_after, stored, files: 3, ..model("4+6", 100, churn.clone()) }.run().unwrap()
     };
     let many = with(100 << 30);
-    assert!(many.deaths > 20 && many.exposures.len() == many.deaths, "{many:?}");
+    assert!(many.deaths > 20 && many.detection_times.len() == many.deaths, "{many:?}");
     assert_eq!(many.lost_stripes, 0);
-    assert!(many.exposures.quantile(0.9) < DAY.as_secs_f64(), "{}", many.exposures.quantile(0.9));
+    assert!(many.detection_times.quantile(0.9) < DAY.as_secs_f64(), "{}", many.detection_times.quantile(0.9));
     // A node that holds little is seldom challenged.
     let few = with(1 << 30);
-    assert!(few.exposures.quantile(0.5) > 10.0 * many.exposures.quantile(0.5));
+    assert!(few.detection_times.quantile(0.5) > 10.0 * many.detection_times.quantile(0.5));
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
-    let silent = Model { spoils_after: Some(520 * DAY), ..model("4+6", 100, churn) };
-    assert_eq!(silent.rare().unwrap_err(), ModelError::NoChance);
+    let silent = ClusterModel { silent_loss_after: Some(520 * DAY), ..model("4+6", 100, churn) };
+    assert_eq!(silent.estimate_rare_loss().unwrap_err(), ModelError::NoChance);
 }
 
 #[test]
 fn a_small_budget_makes_repair_slow() {
     let churn = random(0.0, DAY, Some(300 * DAY));
-    let with = |budget| Model { budget, stored: 1 << 40, files: 8, ..model("4+6", 50, churn.clone()) }.run().unwrap();
+    let with =
+        |budget| ClusterModel { budget, stored: 1 << 40, files: 8, ..model("4+6", 50, churn.clone()) }.run().unwrap();
     let slow = with(2_000_000);
     let fast = with(200_000_000);
-    assert!(slow.times.quantile(0.9) > 10.0 * fast.times.quantile(0.9));
+    assert!(slow.repair_times.quantile(0.9) > 10.0 * fast.repair_times.quantile(0.9));
 }
 
 #[test]
@@ -121,18 +122,18 @@ fn nodes_come_and_go_as_in_a_trace() {
     let trace =
         Trace::parse(&potluck_proto::text::Text::read(lines.join("\n").as_bytes(), TRACE_LIMIT).unwrap()).unwrap();
     let time = Duration::from_secs(trace.len());
-    let report = Model { time, files: 10, ..model("4+4", 0, Churn::Trace(trace)) }.run().unwrap();
+    let report = ClusterModel { time, files: 10, ..model("4+4", 0, Churn::Trace(trace)) }.run().unwrap();
     assert_eq!((report.deaths, report.lost_stripes), (1, 0));
-    assert!(!report.times.is_empty());
+    assert!(!report.repair_times.is_empty());
 }
 
 #[test]
 fn invalid_models_are_refused() {
     let churn = random(0.2, DAY, None);
-    let refused = |model: Model| model.run().unwrap_err();
+    let refused = |model: ClusterModel| model.run().unwrap_err();
     let scheme = "4+4".parse().unwrap();
     assert_eq!(refused(model("4+4", 7, churn.clone())), ModelError::TooFewNodes { scheme, nodes: 7 });
-    assert_eq!(refused(Model { files: 0, ..model("4+4", 9, churn.clone()) }), ModelError::Nothing);
+    assert_eq!(refused(ClusterModel { files: 0, ..model("4+4", 9, churn.clone()) }), ModelError::Nothing);
     assert_eq!(refused(model("4+4", 9, random(1.0, DAY, None))), ModelError::AlwaysAway);
 }
 
@@ -142,7 +143,7 @@ fn invalid_models_are_refused() {
 fn the_rare_loss_estimate_matches_the_binomial() {
     let lifetime = (365 * DAY).div_f64(-(0.9_f64.ln()));
     let churn = random(0.0, DAY, Some(lifetime));
-    let rare = Model { budget: 0, files: 2, ..model("8+8", 100, churn) }.rare_by(1000).unwrap();
+    let rare = ClusterModel { budget: 0, files: 2, ..model("8+8", 100, churn) }.estimate_rare_loss_with(1000).unwrap();
     let [least, middle, most] = rare.yearly_loss().map(|lost| lost * 365.0 / 365.25);
     assert!((3e-6..12e-6).contains(&middle) && least < 5.9e-6 && 5.9e-6 < most, "{least:e} {middle:e} {most:e}");
 }
@@ -151,12 +152,12 @@ fn the_rare_loss_estimate_matches_the_binomial() {
 #[ignore = "slow"]
 fn the_rare_loss_estimate_matches_a_large_sample() {
     let churn = random(0.2, DAY / 3, Some(8 * DAY));
-    let model = Model { time: 40 * DAY, files: 14, stored: 300 << 30, ..model("2+1", 60, churn) };
-    let runs = (0..2).map(|seed| Model { seed, ..model.clone() }.run().unwrap());
+    let model = ClusterModel { time: 40 * DAY, files: 14, stored: 300 << 30, ..model("2+1", 60, churn) };
+    let runs = (0..2).map(|seed| ClusterModel { seed, ..model.clone() }.run().unwrap());
     let (lost, seconds) =
         runs.fold((0, 0.0), |(lost, seconds), run| (lost + run.lost_stripes, seconds + run.stripe_seconds));
     let found = lost as f64 / (seconds / 31_557_600.0);
-    let [_, middle, _] = model.rare_by(200).unwrap().yearly_loss();
+    let [_, middle, _] = model.estimate_rare_loss_with(200).unwrap().yearly_loss();
     assert!(lost > 10 && (0.4..2.5).contains(&(middle / found)), "{lost} lost, {found:e} a year, {middle:e}");
 }
 
@@ -164,7 +165,8 @@ fn the_rare_loss_estimate_matches_a_large_sample() {
 #[ignore = "slow"]
 fn a_stripe_as_wide_as_the_cluster_is_rebuilt_on_newcomers() {
     let churn = random(0.2, DAY / 3, Some(700 * DAY));
-    let [_, middle, _] = Model { files: 1, ..model("2+3", 5, churn) }.rare_by(200).unwrap().yearly_loss();
+    let [_, middle, _] =
+        ClusterModel { files: 1, ..model("2+3", 5, churn) }.estimate_rare_loss_with(200).unwrap().yearly_loss();
     // Three of the other four die within 34 days of a death about once in 900 years.
     assert!(middle > 2e-4 && middle < 5e-3, "{middle:e}");
 }

@@ -121,7 +121,7 @@ impl Trace {
 
     /// Returns whether the trace has no sessions.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
@@ -147,7 +147,7 @@ impl Trace {
     }
 
     /// Returns when a node died, if it did.
-    pub(super) fn gone(&self, node: usize) -> Option<u64> {
+    pub(super) fn died_at(&self, node: usize) -> Option<u64> {
         let last = self.sessions(node).last()?.1;
         (last + DEAD_AFTER < self.end).then_some(last)
     }
@@ -160,7 +160,7 @@ impl Trace {
         let length = |from: u64, to: u64| to.min(end).saturating_sub(from) as f64;
         let up: f64 = self.sessions.iter().flatten().map(|(from, to)| length(*from, *to)).sum();
         let lifetime: f64 =
-            (0..self.nodes()).map(|node| length(self.joined(node), self.gone(node).unwrap_or(end))).sum();
+            (0..self.nodes()).map(|node| length(self.joined(node), self.died_at(node).unwrap_or(end))).sum();
         1.0 - up / lifetime.max(1.0)
     }
 }
@@ -233,7 +233,7 @@ mod tests {
         let trace = parse(&text).unwrap();
         assert_eq!((trace.nodes(), trace.len()), (2, 90 * day - 50));
         assert_eq!(trace.sessions(0), [(50, 250), (350, 90 * day - 50)]);
-        assert_eq!((trace.gone(0), trace.gone(1)), (None, Some(10)));
+        assert_eq!((trace.died_at(0), trace.died_at(1)), (None, Some(10)));
         assert!(parse("# nobody").unwrap().is_empty());
     }
 

@@ -12,16 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::planner::REPLACEMENT;
-use potluck_proto::ring::{BYTES_PER_POINT, POINTS_MIN, Present, Ring, RingEntry};
+use potluck_proto::planner::NODE_REPLACEMENT_TIME;
+use potluck_proto::ring::{BYTES_PER_POINT, POINTS_MIN, PresentNodes, Ring, RingEntry};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::report::{Day, Report};
-use super::{CLUB, Churn, Model};
-use crate::policy::grace::{self, Seen};
-use crate::policy::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
-use crate::policy::scores::REMEMBERED;
+use super::report::{DayStats, SimulationReport};
+use super::{Churn, ClusterModel, SMALL_CLUSTER};
+use crate::policy::grace::{self, GraceInputs};
+use crate::policy::plan::{
+    RepairPlan, RepairStep, StripeCondition, StripeFacts, Surplus, assignment, plan, surplus_by,
+};
+use crate::policy::scores::HISTORY_LEN;
 
 const DAY: u64 = 86_400;
 
@@ -41,17 +43,17 @@ const EXTRA_CANDIDATES: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// A node goes away, or comes back.
-    Turn(usize),
+    Toggle(usize),
     /// A node dies.
-    Gone(usize),
+    Death(usize),
     /// A new node replaces a dead one.
     Replace,
     /// A node silently loses its shards.
-    Spoil(usize),
+    SilentLoss(usize),
     /// Audits expose that loss.
-    Expose(usize),
+    LossDetected(usize),
     /// The survey assesses a stripe.
-    Look(usize),
+    Assess(usize),
     /// A node finishes its job.
     Done(usize),
     /// A day has passed.
@@ -60,29 +62,29 @@ enum Event {
 
 /// A repair in progress.
 #[derive(Clone)]
-struct Job {
+struct RunningRepair {
     stripe: usize,
-    steps: Vec<Step>,
+    steps: Vec<RepairStep>,
     until: u64,
 }
 
 #[derive(Clone)]
-struct Node {
+struct SimNode {
     id: NodeId,
     up: bool,
     /// When it last came up or went away.
     since: u64,
     /// Until when its peers remember a long absence, and keep copies of its shards.
-    unsteady: u64,
+    unsteady_until: u64,
     /// When it joins the ring.
     joined: u64,
     /// When it died.
-    gone: Option<u64>,
+    died_at: Option<u64>,
     /// When it silently lost its shards.
-    spoiled: Option<u64>,
+    silently_lost_at: Option<u64>,
     /// The stripes of which it holds a shard.
     held: Vec<usize>,
-    job: Option<Job>,
+    job: Option<RunningRepair>,
     /// Its pending repairs as reachable shards and stripe, so that the weakest comes first.
     queue: BTreeSet<(usize, usize)>,
     /// The number of its finished sessions in the trace.
@@ -102,13 +104,13 @@ struct Stripe {
     id: StripeId,
     shards: Vec<Shard>,
     /// Shards that no node has any more, not even one that is away.
-    gone: usize,
+    lost_shards: usize,
     /// Since when it has needed repair.
-    lacking: Option<u64>,
+    lacking_since: Option<u64>,
     /// Since when it has been unreadable.
-    unreadable: Option<u64>,
+    unreadable_since: Option<u64>,
     /// The time of its next assessment.
-    look: Option<u64>,
+    next_assessment: Option<u64>,
     /// Whether a node has queued or begun its repair.
     taken: bool,
     lost: bool,
@@ -125,17 +127,17 @@ struct File {
 
 #[derive(Clone)]
 pub(super) struct World<'a> {
-    model: &'a Model,
+    model: &'a ClusterModel,
     rng: Xoshiro256PlusPlus,
     now: u64,
     end: u64,
     /// The future events by time. The second number keeps simultaneous events in the order of their creation.
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     sequence: u64,
-    nodes: Vec<Node>,
+    nodes: Vec<SimNode>,
     ring: Arc<Ring>,
     /// The ring's nodes that are up.
-    present: Present,
+    present: PresentNodes,
     on_ring: Vec<usize>,
     ring_made: u64,
     stripes: Vec<Stripe>,
@@ -144,18 +146,18 @@ pub(super) struct World<'a> {
     scale: f64,
     /// The number of nodes with a job.
     busy_nodes: usize,
-    report: Report,
+    report: SimulationReport,
     /// Bytes moved since the day began.
     moved: f64,
     /// Summed over all days: nodes on the ring, and those that were up.
     node_days: (u64, u64),
     /// The stripes that permanently lost their first shard in the last event.
-    struck: Vec<usize>,
+    first_losses: Vec<usize>,
 }
 
 impl<'a> World<'a> {
     /// Creates the initial nodes, with nothing stored.
-    pub(super) fn new(model: &'a Model) -> Self {
+    pub(super) fn new(model: &'a ClusterModel) -> Self {
         let mut world = Self {
             model,
             rng: Xoshiro256PlusPlus::seed_from_u64(model.seed),
@@ -165,17 +167,17 @@ impl<'a> World<'a> {
             sequence: 0,
             nodes: Vec::new(),
             ring: Arc::default(),
-            present: Present::default(),
+            present: PresentNodes::default(),
             on_ring: Vec::new(),
             ring_made: 0,
             stripes: Vec::new(),
             files: Vec::new(),
             scale: 0.0,
             busy_nodes: 0,
-            report: Report::default(),
+            report: SimulationReport::default(),
             moved: 0.0,
             node_days: (0, 0),
-            struck: Vec::new(),
+            first_losses: Vec::new(),
         };
         let count = match &model.churn {
             Churn::Random { .. } => model.nodes,
@@ -193,7 +195,7 @@ impl<'a> World<'a> {
         self.on_ring.len()
     }
 
-    pub(super) fn run(mut self) -> Report {
+    pub(super) fn run(mut self) -> SimulationReport {
         self.begin();
         while self.step() {}
         self.now = self.end;
@@ -203,28 +205,28 @@ impl<'a> World<'a> {
     /// Stores the sample. Call it before the first step.
     pub(super) fn begin(&mut self) {
         self.store();
-        self.at(DAY, Event::Day);
+        self.schedule(DAY, Event::Day);
     }
 
     /// Processes the next event. Returns false when the time is up.
     pub(super) fn step(&mut self) -> bool {
         let Some(Reverse((time, _, event))) = self.events.pop() else { return false };
         self.now = time;
-        self.struck.clear();
+        self.first_losses.clear();
         match event {
-            Event::Turn(node) => self.turn(node),
-            Event::Gone(node) => self.lose(node, false),
+            Event::Toggle(node) => self.toggle(node),
+            Event::Death(node) => self.kill(node, false),
             Event::Replace => self.join(),
-            Event::Spoil(node) => self.spoil(node),
-            Event::Expose(node) => self.expose(node),
-            Event::Look(stripe) => self.look(stripe),
-            Event::Done(node) => self.done(node),
+            Event::SilentLoss(node) => self.lose_silently(node),
+            Event::LossDetected(node) => self.detect_loss(node),
+            Event::Assess(stripe) => self.assess(stripe),
+            Event::Done(node) => self.finish_job(node),
             Event::Day => self.day(),
         }
         true
     }
 
-    fn at(&mut self, time: u64, event: Event) {
+    fn schedule(&mut self, time: u64, event: Event) {
         if time <= self.end {
             self.sequence += 1;
             self.events.push(Reverse((time, self.sequence, event)));
@@ -232,7 +234,7 @@ impl<'a> World<'a> {
     }
 
     /// Draws an exponentially distributed time with this mean.
-    fn about(&mut self, average: f64) -> u64 {
+    fn draw_time(&mut self, average: f64) -> u64 {
         (average * -self.rng.random_range(f64::MIN_POSITIVE..1.0).ln()).max(1.0) as u64
     }
 
@@ -240,14 +242,14 @@ impl<'a> World<'a> {
         let number = self.nodes.len();
         let mut id = *blake3::hash(&[self.model.seed.to_le_bytes(), (number as u64).to_le_bytes()].concat()).as_bytes();
         id[24..].copy_from_slice(&(number as u64).to_le_bytes());
-        let mut node = Node {
+        let mut node = SimNode {
             id: NodeId(id),
             up: true,
             since: self.now,
-            unsteady: 0,
+            unsteady_until: 0,
             joined: self.now,
-            gone: None,
-            spoiled: None,
+            died_at: None,
+            silently_lost_at: None,
             held: Vec::new(),
             job: None,
             queue: BTreeSet::new(),
@@ -259,30 +261,30 @@ impl<'a> World<'a> {
                 let lifetime = *lifetime;
                 node.up = !self.rng.random_bool(away);
                 if let Some(lifetime) = lifetime {
-                    self.live(number, lifetime.as_secs_f64());
+                    self.schedule_death(number, lifetime.as_secs_f64());
                 }
             }
             Churn::Trace(trace) => {
                 let begin = trace.sessions(number).first().map_or(0, |session| session.0);
                 node.joined = trace.joined(number);
                 node.up = begin == 0;
-                if let Some(gone) = trace.gone(number) {
-                    self.at(gone, Event::Gone(number));
+                if let Some(gone) = trace.died_at(number) {
+                    self.schedule(gone, Event::Death(number));
                 }
             }
         }
         self.nodes.push(node);
-        self.next_turn(number);
-        self.spoil_some_day(number);
+        self.schedule_toggle(number);
+        self.schedule_silent_loss(number);
     }
 
     /// Schedules a node's death, with a mean of `average` seconds from now.
-    fn live(&mut self, number: usize, average: f64) {
-        let gone = self.now + self.about(average);
-        self.at(gone, Event::Gone(number));
+    fn schedule_death(&mut self, number: usize, average: f64) {
+        let gone = self.now + self.draw_time(average);
+        self.schedule(gone, Event::Death(number));
     }
 
-    fn next_turn(&mut self, number: usize) {
+    fn schedule_toggle(&mut self, number: usize) {
         let up = self.nodes[number].up;
         let sessions = self.nodes[number].sessions;
         let next = match &self.model.churn {
@@ -290,23 +292,23 @@ impl<'a> World<'a> {
             Churn::Random { away, absence, .. } => {
                 let absence = absence.as_secs_f64();
                 let average = if up { absence * (1.0 - away) / away } else { absence };
-                self.now + self.about(average)
+                self.now + self.draw_time(average)
             }
             Churn::Trace(trace) => match trace.sessions(number).get(sessions) {
                 Some((begin, end)) => *if up { end } else { begin },
                 None => return,
             },
         };
-        self.at(next, Event::Turn(number));
+        self.schedule(next, Event::Toggle(number));
     }
 
-    fn turn(&mut self, number: usize) {
+    fn toggle(&mut self, number: usize) {
         let node = &mut self.nodes[number];
-        if node.gone.is_some() {
+        if node.died_at.is_some() {
             return;
         }
         if !node.up && node.sessions > 0 && self.now - node.since >= self.model.repair_lazy_after.as_secs() {
-            node.unsteady = self.now + REMEMBERED.as_secs();
+            node.unsteady_until = self.now + HISTORY_LEN.as_secs();
         }
         node.since = self.now;
         if node.up {
@@ -314,37 +316,37 @@ impl<'a> World<'a> {
             self.go_down(number);
         } else {
             node.up = true;
-            self.ring.note(&mut self.present, &node.id, true);
+            self.ring.set_present(&mut self.present, &node.id, true);
         }
         for stripe in self.nodes[number].held.clone() {
-            self.judge(stripe);
+            self.update_stripe(stripe);
         }
-        self.next_turn(number);
+        self.schedule_toggle(number);
     }
 
     /// Stops a node's work. Other nodes take over its repairs.
     fn go_down(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         node.up = false;
-        self.ring.note(&mut self.present, &node.id, false);
+        self.ring.set_present(&mut self.present, &node.id, false);
         let mut left: Vec<usize> = std::mem::take(&mut node.queue).into_iter().map(|(_, stripe)| stripe).collect();
         let job = node.job.take();
         self.busy_nodes -= usize::from(job.is_some());
         left.extend(job.map(|job| job.stripe));
         for stripe in left {
             self.stripes[stripe].taken = false;
-            let wait = grace::takeover(1, Duration::from_secs(SURVEY_INTERVAL));
-            self.look_at(stripe, self.now + wait.as_secs());
+            let wait = grace::takeover_delay(1, Duration::from_secs(SURVEY_INTERVAL));
+            self.schedule_assessment(stripe, self.now + wait.as_secs());
         }
     }
 
     /// Kills a node with its shards. If that is `known`, repair does not wait for it.
-    fn lose(&mut self, number: usize, known: bool) {
+    fn kill(&mut self, number: usize, known: bool) {
         let node = &mut self.nodes[number];
-        if node.gone.is_some() {
+        if node.died_at.is_some() {
             return;
         }
-        node.gone = Some(self.now);
+        node.died_at = Some(self.now);
         if known {
             node.since = self.now.saturating_sub(self.model.repair_lazy_after.as_secs());
         } else if node.up {
@@ -353,11 +355,11 @@ impl<'a> World<'a> {
         self.report.deaths += 1;
         self.go_down(number);
         for stripe in self.nodes[number].held.clone() {
-            self.judge(stripe);
+            self.update_stripe(stripe);
         }
         match self.model.churn {
-            Churn::Random { .. } if self.model.nodes <= CLUB => {
-                self.at(self.now + REPLACEMENT.as_secs(), Event::Replace)
+            Churn::Random { .. } if self.model.nodes <= SMALL_CLUSTER => {
+                self.schedule(self.now + NODE_REPLACEMENT_TIME.as_secs(), Event::Replace)
             }
             Churn::Random { .. } => self.join(),
             Churn::Trace(_) => {}
@@ -374,7 +376,7 @@ impl<'a> World<'a> {
         self.scale = model.stored as f64 * self.members() as f64 / in_sample;
         for number in 0..count {
             let id = StripeId(self.rng.random());
-            let walk = self.ring.walk_stripe(&id, scheme);
+            let walk = self.ring.stripe_preference_list(&id, scheme);
             let away = walk.iter().filter(|node| !self.nodes[number_of(node)].up);
             let nodes = walk.among(&self.present).iter().chain(away).map(|node| number_of(&node)).take(scheme.n());
             let shards: Vec<Shard> = nodes.zip(0..).map(|(node, index)| Shard { node, index, trash: None }).collect();
@@ -384,22 +386,22 @@ impl<'a> World<'a> {
             self.stripes.push(Stripe {
                 id,
                 shards,
-                gone: 0,
-                lacking: None,
-                unreadable: None,
-                look: None,
+                lost_shards: 0,
+                lacking_since: None,
+                unreadable_since: None,
+                next_assessment: None,
                 taken: false,
                 lost: false,
             });
-            self.judge(number);
+            self.update_stripe(number);
         }
     }
 
     /// Updates a stripe's statistics after one of its nodes has changed, and schedules its next assessment.
-    fn judge(&mut self, number: usize) {
+    fn update_stripe(&mut self, number: usize) {
         let scheme = self.model.scheme;
         let now = self.now;
-        let grace_period = self.patience(number);
+        let grace_period = self.absence_grace(number);
         let stripe = &mut self.stripes[number];
         if stripe.lost {
             return;
@@ -415,8 +417,8 @@ impl<'a> World<'a> {
         for shard in &stripe.shards {
             let node = &self.nodes[shard.node];
             let live = node.up && shard.trash.is_none();
-            let sound = node.spoiled.is_none();
-            anywhere |= u128::from(node.gone.is_none() && sound) << shard.index;
+            let sound = node.silently_lost_at.is_none();
+            anywhere |= u128::from(node.died_at.is_none() && sound) << shard.index;
             claimed |= u128::from(live) << shard.index;
             there |= u128::from(live && sound) << shard.index;
             if !node.up && shard.trash.is_none() && now < node.since + grace_period {
@@ -428,19 +430,19 @@ impl<'a> World<'a> {
         let reachable = there.count_ones() as usize;
         let claimed_count = claimed.count_ones() as usize;
         let gone = scheme.n() - anywhere.count_ones() as usize;
-        if std::mem::replace(&mut stripe.gone, gone) == 0 && gone > 0 {
-            self.struck.push(number);
+        if std::mem::replace(&mut stripe.lost_shards, gone) == 0 && gone > 0 {
+            self.first_losses.push(number);
         }
-        stripe.lost = stripe.gone > scheme.m();
+        stripe.lost = stripe.lost_shards > scheme.m();
         let unreadable = reachable < scheme.k();
         let file = &mut self.files[number / self.model.stripes];
-        if unreadable && stripe.unreadable.is_none() {
-            stripe.unreadable = Some(now);
+        if unreadable && stripe.unreadable_since.is_none() {
+            stripe.unreadable_since = Some(now);
             if file.unreadable == 0 {
                 file.since = now;
             }
             file.unreadable += 1;
-        } else if !unreadable && let Some(since) = stripe.unreadable.take() {
+        } else if !unreadable && let Some(since) = stripe.unreadable_since.take() {
             self.report.stripe_unreadable += (now - since) as f64;
             file.unreadable -= 1;
             if file.unreadable == 0 {
@@ -449,7 +451,7 @@ impl<'a> World<'a> {
         }
         if stripe.lost {
             // Its file stays unreadable to the end.
-            let since = stripe.unreadable.take().unwrap_or(now);
+            let since = stripe.unreadable_since.take().unwrap_or(now);
             self.report.stripe_unreadable += (now - since) as f64;
             self.report.lost_stripes += 1;
             self.report.lost_files += u64::from(!std::mem::replace(&mut file.lost, true));
@@ -458,86 +460,87 @@ impl<'a> World<'a> {
         }
 
         let asleep = (asleep & !claimed).count_ones() as usize;
-        let condition = Condition::of(scheme, claimed_count, claimed_count, asleep, true);
+        let condition = StripeCondition::of(scheme, claimed_count, claimed_count, asleep, true);
         // With nothing to rebuild or revive, a plan would be empty.
         let only_absent =
             claimed_count + asleep == scheme.n() && stripe.shards.iter().all(|shard| shard.trash.is_none());
-        if condition.is_kept() || only_absent {
-            stripe.lacking = None;
-            let grace_end = if condition.is_kept() { grace_end } else { Some(now + grace::RECHECK_MOST.as_secs()) };
+        if condition.needs_no_repair() || only_absent {
+            stripe.lacking_since = None;
+            let grace_end =
+                if condition.needs_no_repair() { grace_end } else { Some(now + grace::MAX_RECHECK_INTERVAL.as_secs()) };
             // One early assessment is cheaper than rescheduling for each absence.
             if let Some(grace_end) = grace_end {
-                self.look_at(number, grace_end);
+                self.schedule_assessment(number, grace_end);
             }
         } else {
-            let since = *stripe.lacking.get_or_insert(now);
+            let since = *stripe.lacking_since.get_or_insert(now);
             if !unreadable {
-                let seen = Seen::new(scheme, condition, claimed_count, asleep);
+                let seen = GraceInputs::new(scheme, condition, claimed_count, asleep);
                 let wait = grace::wait(seen, self.model.repair_lazy_after).as_secs();
-                self.look_at(number, (since + wait).max(now + SURVEY_INTERVAL));
+                self.schedule_assessment(number, (since + wait).max(now + SURVEY_INTERVAL));
             }
         }
     }
 
     /// Returns the seconds for which repair waits for a stripe's absent holders.
-    fn patience(&self, number: usize) -> u64 {
+    fn absence_grace(&self, number: usize) -> u64 {
         let kept = |grace_period: Duration| {
-            let counts = |node: &Node| node.up || self.now < node.since + grace_period.as_secs();
+            let counts = |node: &SimNode| node.up || self.now < node.since + grace_period.as_secs();
             let shards = self.stripes[number]
                 .shards
                 .iter()
                 .filter(|shard| shard.trash.is_none() && counts(&self.nodes[shard.node]));
             shards.fold(0_u128, |all, shard| all | 1 << shard.index).count_ones() as usize
         };
-        grace::patience(self.model.scheme, self.model.repair_lazy_after, kept).as_secs()
+        grace::absence_grace(self.model.scheme, self.model.repair_lazy_after, kept).as_secs()
     }
 
     /// Schedules an assessment of a stripe, unless an earlier one is scheduled.
-    fn look_at(&mut self, number: usize, time: u64) {
+    fn schedule_assessment(&mut self, number: usize, time: u64) {
         let stripe = &mut self.stripes[number];
-        if self.model.budget > 0 && !stripe.taken && stripe.look.is_none_or(|look| look > time) {
-            stripe.look = Some(time);
-            self.at(time, Event::Look(number));
+        if self.model.budget > 0 && !stripe.taken && stripe.next_assessment.is_none_or(|look| look > time) {
+            stripe.next_assessment = Some(time);
+            self.schedule(time, Event::Assess(number));
         }
     }
 
-    fn look(&mut self, number: usize) {
+    fn assess(&mut self, number: usize) {
         let stripe = &mut self.stripes[number];
-        if stripe.look != Some(self.now) {
+        if stripe.next_assessment != Some(self.now) {
             return;
         }
-        stripe.look = None;
-        self.judge(number);
+        stripe.next_assessment = None;
+        self.update_stripe(number);
         let stripe = &self.stripes[number];
         // `update_stripe` has scheduled a later assessment if the grace period is still running.
-        let waits = stripe.look.is_some_and(|look| look > self.now + SURVEY_INTERVAL);
-        if stripe.lacking.is_none() || stripe.lost || stripe.taken || waits {
+        let waits = stripe.next_assessment.is_some_and(|look| look > self.now + SURVEY_INTERVAL);
+        if stripe.lacking_since.is_none() || stripe.lost || stripe.taken || waits {
             return;
         }
         let plan = self.plan(number);
         let Some(leader) = plan.leaders.first().map(number_of).filter(|_| !plan.steps.is_empty()) else {
             // Skip the next passes: nothing changes until a node comes or goes.
-            self.stripes[number].look = None;
-            self.look_at(number, self.now + grace::RECHECK_MOST.as_secs());
+            self.stripes[number].next_assessment = None;
+            self.schedule_assessment(number, self.now + grace::MAX_RECHECK_INTERVAL.as_secs());
             return;
         };
         self.stripes[number].taken = true;
         self.nodes[leader].queue.insert((plan.reachable, number));
-        self.work(leader, Some((number, plan.steps)));
+        self.start_next_job(leader, Some((number, plan.steps)));
     }
 
     /// Starts an idle node's next job. `planned` holds a stripe's steps if they were just computed.
-    fn work(&mut self, leader: usize, mut planned: Option<(usize, Vec<Step>)>) {
+    fn start_next_job(&mut self, leader: usize, mut planned: Option<(usize, Vec<RepairStep>)>) {
         while self.nodes[leader].job.is_none()
             && let Some((_, stripe)) = self.nodes[leader].queue.pop_first()
         {
             let known = planned.take().filter(|(known, _)| *known == stripe);
             let steps = known.map_or_else(|| self.plan(stripe).steps, |(_, steps)| steps);
-            let rebuilt = steps.iter().filter(|step| matches!(step, Step::Rebuild { .. })).count();
+            let rebuilt = steps.iter().filter(|step| matches!(step, RepairStep::Rebuild { .. })).count();
             // Nothing can be rebuilt from shards that are only claimed.
-            if steps.is_empty() || (rebuilt > 0 && self.stripes[stripe].unreadable.is_some()) {
+            if steps.is_empty() || (rebuilt > 0 && self.stripes[stripe].unreadable_since.is_some()) {
                 self.stripes[stripe].taken = false;
-                self.judge(stripe);
+                self.update_stripe(stripe);
                 continue;
             }
 
@@ -551,8 +554,8 @@ impl<'a> World<'a> {
             self.busy_nodes += 1;
             let helpers = (self.on_ring.len() as f64 / self.busy_nodes as f64).min(self.scale).max(1.0);
             let until = self.now + (bytes / helpers / self.model.budget as f64).ceil().max(1.0) as u64;
-            self.nodes[leader].job = Some(Job { stripe, steps, until });
-            self.at(until, Event::Done(leader));
+            self.nodes[leader].job = Some(RunningRepair { stripe, steps, until });
+            self.schedule(until, Event::Done(leader));
         }
     }
 
@@ -561,15 +564,15 @@ impl<'a> World<'a> {
         self.model.shard_len() as f64 * self.scale
     }
 
-    fn done(&mut self, leader: usize) {
+    fn finish_job(&mut self, leader: usize) {
         let now = self.now;
         let Some(job) = self.nodes[leader].job.take_if(|job| job.until == now) else { return };
         self.busy_nodes -= 1;
-        let since = self.stripes[job.stripe].lacking;
+        let since = self.stripes[job.stripe].lacking_since;
         for step in job.steps {
             match step {
-                Step::Revive { node, index } => self.add(job.stripe, number_of(&node), index),
-                Step::Rebuild { index, targets } => {
+                RepairStep::Revive { node, index } => self.add(job.stripe, number_of(&node), index),
+                RepairStep::Rebuild { index, targets } => {
                     let target = targets.iter().map(number_of).find(|node| self.nodes[*node].up);
                     if let Some(node) = target {
                         self.add(job.stripe, node, index);
@@ -578,11 +581,11 @@ impl<'a> World<'a> {
             }
         }
         self.stripes[job.stripe].taken = false;
-        self.judge(job.stripe);
-        if let (Some(since), None) = (since, self.stripes[job.stripe].lacking) {
-            self.report.times.count(now - since);
+        self.update_stripe(job.stripe);
+        if let (Some(since), None) = (since, self.stripes[job.stripe].lacking_since) {
+            self.report.repair_times.count(now - since);
         }
-        self.work(leader, None);
+        self.start_next_job(leader, None);
     }
 
     /// Gives a node a shard, or revives it from the node's trash.
@@ -604,7 +607,7 @@ impl<'a> World<'a> {
         let shards = &mut self.stripes[stripe].shards;
         let before: Vec<usize> = shards.iter().map(|shard| shard.node).collect();
         let grace_period = self.model.repair_lazy_after.as_secs();
-        let left = |node: usize| self.nodes[node].gone.is_some_and(|gone| gone + grace_period <= now);
+        let left = |node: usize| self.nodes[node].died_at.is_some_and(|gone| gone + grace_period <= now);
         shards.retain(|shard| shard.trash.is_none_or(|until| until > now) && !left(shard.node));
         for node in before {
             if !self.stripes[stripe].shards.iter().any(|shard| shard.node == node) {
@@ -613,14 +616,14 @@ impl<'a> World<'a> {
         }
     }
 
-    fn plan(&self, number: usize) -> Plan {
+    fn plan(&self, number: usize) -> RepairPlan {
         self.with_facts(number, plan)
     }
 
     /// Returns the start of a stripe's preference list: over all nodes, and over those that are up.
-    fn walk(&self, number: usize) -> [Vec<NodeId>; 2] {
+    fn preference_lists(&self, number: usize) -> [Vec<NodeId>; 2] {
         let scheme = self.model.scheme;
-        let walk = self.ring.walk_stripe(&self.stripes[number].id, scheme);
+        let walk = self.ring.stripe_preference_list(&self.stripes[number].id, scheme);
         [walk, walk.among(&self.present)].map(|walk| walk.take(3 * scheme.n() + EXTRA_CANDIDATES))
     }
 
@@ -628,7 +631,7 @@ impl<'a> World<'a> {
     fn with_facts<T>(&self, number: usize, use_facts: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
         let stripe = &self.stripes[number];
         let scheme = self.model.scheme;
-        let [walk, stand_ins] = self.walk(number);
+        let [walk, stand_ins] = self.preference_lists(number);
         let walked_up = walk.iter().filter(|node| self.nodes[number_of(node)].up);
         let mut up: BTreeSet<NodeId> = walked_up.chain(&stand_ins).copied().collect();
         let (mut live, mut trash): (BTreeMap<NodeId, BTreeSet<usize>>, BTreeMap<NodeId, BTreeSet<usize>>) =
@@ -643,8 +646,8 @@ impl<'a> World<'a> {
         }
         let evicted = BTreeMap::new();
         // A dead node looks temporarily absent until its grace period is over.
-        let grace_period = self.patience(number);
-        let is_within_grace = |node: &Node| !node.up && self.now < node.since + grace_period;
+        let grace_period = self.absence_grace(number);
+        let is_within_grace = |node: &SimNode| !node.up && self.now < node.since + grace_period;
         let mut asleep: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         for shard in
             stripe.shards.iter().filter(|shard| shard.trash.is_none() && is_within_grace(&self.nodes[shard.node]))
@@ -655,11 +658,11 @@ impl<'a> World<'a> {
         }
         use_facts(&StripeFacts {
             scheme,
-            walk: &walk,
-            stand_ins: &stand_ins,
+            preference_list: &walk,
+            fallbacks: &stand_ins,
             up: &up,
             live: &live,
-            asleep: &asleep,
+            absent: &asleep,
             trash: &trash,
             evicted: &evicted,
             complete: true,
@@ -679,19 +682,19 @@ impl<'a> World<'a> {
         let members = self.members().max(1);
         let up = self.on_ring.iter().filter(|node| self.nodes[**node].up).count();
         self.node_days = (self.node_days.0 + members as u64, self.node_days.1 + up as u64);
-        let lacking = self.stripes.iter().filter(|stripe| stripe.lacking.is_some()).count();
-        self.report.days.push(Day {
+        let lacking = self.stripes.iter().filter(|stripe| stripe.lacking_since.is_some()).count();
+        self.report.days.push(DayStats {
             moved: std::mem::take(&mut self.moved) / members as f64,
             lacking: lacking as f64 / self.stripes.len() as f64,
         });
-        self.at(self.now + DAY, Event::Day);
+        self.schedule(self.now + DAY, Event::Day);
     }
 
     /// Rebuilds the ring if enough of its nodes have changed. Returns whether it did.
     fn renew_ring(&mut self) -> bool {
         let lost_after = self.model.lost_after.as_secs();
         let belongs =
-            |node: &Node| node.joined <= self.now && node.gone.is_none_or(|gone| self.now < gone + lost_after);
+            |node: &SimNode| node.joined <= self.now && node.died_at.is_none_or(|gone| self.now < gone + lost_after);
         let on_ring: Vec<usize> = (0..self.nodes.len()).filter(|number| belongs(&self.nodes[*number])).collect();
         // Both lists are sorted by node number.
         let common = self.on_ring.iter().filter(|number| on_ring.binary_search(number).is_ok()).count();
@@ -709,7 +712,7 @@ impl<'a> World<'a> {
         // A node's points must not change with the number of nodes, or shards would move for nothing.
         let capacity =
             (RING_POINTS / self.model.nodes.max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN) * BYTES_PER_POINT;
-        let ring = Ring::follow(
+        let ring = Ring::rebuild_if_changed(
             &self.ring,
             on_ring.iter().map(|number| RingEntry {
                 node: self.nodes[*number].id,
@@ -728,7 +731,7 @@ impl<'a> World<'a> {
         let scheme = self.model.scheme;
         self.empty_trash(number);
         let shards = &self.stripes[number].shards;
-        let homes = self.ring.walk_stripe(&self.stripes[number].id, scheme).take(scheme.n());
+        let homes = self.ring.stripe_preference_list(&self.stripes[number].id, scheme).take(scheme.n());
         if shards.len() == scheme.n() && shards.iter().all(|shard| homes.contains(&self.nodes[shard.node].id)) {
             return;
         }
@@ -752,12 +755,12 @@ impl<'a> World<'a> {
                     self.add(number, number_of(&home), index);
                 }
                 // Each of two copies is spare only while the other exists.
-                Surplus::Hand { .. } if !handed.insert(index) => {}
-                Surplus::Hand { home } => {
+                Surplus::Release { .. } if !handed.insert(index) => {}
+                Surplus::Release { home } => {
                     let home = &self.nodes[number_of(&home)];
                     // The home has to prove its copy.
-                    if home.spoiled.is_none()
-                        && home.unsteady.max(home.since + self.model.steady_after.as_secs()) <= self.now
+                    if home.silently_lost_at.is_none()
+                        && home.unsteady_until.max(home.since + self.model.steady_after.as_secs()) <= self.now
                     {
                         let trash = Some(self.now + self.model.trash_time.as_secs());
                         let shards = self.stripes[number].shards.iter_mut();
@@ -768,7 +771,7 @@ impl<'a> World<'a> {
                 }
             }
         }
-        self.judge(number);
+        self.update_stripe(number);
     }
 
     /// Returns the time, in seconds since the beginning.
@@ -777,19 +780,19 @@ impl<'a> World<'a> {
     }
 
     /// Returns the stripes that permanently lost their first shard in the last event.
-    pub(super) fn struck(&self) -> &[usize] {
-        &self.struck
+    pub(super) fn first_losses(&self) -> &[usize] {
+        &self.first_losses
     }
 
     /// Returns when a node died.
-    pub(super) fn gone_since(&self, node: usize) -> Option<u64> {
-        self.nodes[node].gone
+    pub(super) fn died_at(&self, node: usize) -> Option<u64> {
+        self.nodes[node].died_at
     }
 
-    pub(super) fn finish(mut self) -> Report {
+    pub(super) fn finish(mut self) -> SimulationReport {
         for stripe in self.stripes.iter().filter(|stripe| !stripe.lost) {
             self.report.stripe_seconds += self.end as f64;
-            self.report.stripe_unreadable += stripe.unreadable.map_or(0.0, |since| (self.end - since) as f64);
+            self.report.stripe_unreadable += stripe.unreadable_since.map_or(0.0, |since| (self.end - since) as f64);
         }
         let unreadable = self.files.iter().filter(|file| file.unreadable > 0);
         self.report.file_unreadable += unreadable.map(|file| (self.end - file.since) as f64).sum::<f64>();
@@ -797,7 +800,7 @@ impl<'a> World<'a> {
         let per_node_day = 1.0 / members.max(1) as f64;
         let kept: Vec<usize> =
             self.stripes.iter().filter(|stripe| !stripe.lost).map(|stripe| stripe.shards.len()).collect();
-        Report {
+        SimulationReport {
             stripes: self.stripes.len() as u64,
             files: self.files.len() as u64,
             stripe_unreadable: self.report.stripe_unreadable / self.report.stripe_seconds.max(1.0),

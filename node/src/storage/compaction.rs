@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::Storage;
 use crate::context::sleep_unless_stopped;
 use crate::metrics::label::Loop;
-use crate::store::segments::compaction::Step;
-use crate::store::segments::space::Need;
+use crate::store::segments::compaction::CompactionStep;
+use crate::store::segments::space::SpacePressure;
 
 /// The time between two checks for a segment worth compacting.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,22 +29,22 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     let mut idle_until = Instant::now();
     while sleep_unless_stopped(&mut stop, CHECK_INTERVAL).await {
         let began = Instant::now();
-        if began < idle_until && storage.store.need() == Need::None {
+        if began < idle_until && storage.store.space_pressure() == SpacePressure::None {
             continue;
         }
         loop {
             let shared = storage.clone();
             match storage.ctx.executor.run(move || shared.store.compact_step()).await {
-                Ok(Ok(Step::Idle)) => break,
-                Ok(Ok(Step::Copied(bytes))) => {
+                Ok(Ok(CompactionStep::Idle)) => break,
+                Ok(Ok(CompactionStep::Copied(bytes))) => {
                     storage.ctx.metrics.compaction_copied_bytes.inc_by(bytes);
                     // Refusing puts for lack of space is worse than a busy disk.
-                    if storage.store.need() < Need::Urgent {
+                    if storage.store.space_pressure() < SpacePressure::Urgent {
                         // Read, written, and read back.
                         storage.throttle.pace(3 * bytes as usize).await;
                     }
                 }
-                Ok(Ok(Step::Emptied(done))) => {
+                Ok(Ok(CompactionStep::Emptied(done))) => {
                     storage.ctx.metrics.compaction_freed_bytes.inc_by(done.bytes - done.copied.min(done.bytes));
                     tracing::debug!(segment = done.segment, bytes = done.bytes, copied = done.copied, "emptied");
                 }

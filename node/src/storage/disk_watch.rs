@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use self::folders::OpenFolders;
 use super::Storage;
 use super::scrub::rewrite;
-use crate::context::{Ended, Subsystem, sleep_unless_stopped};
+use crate::context::{StopReason, Subsystem, sleep_unless_stopped};
 use crate::membership::own_record::Renewal;
-use crate::store::segments::vanished::Watch;
+use crate::store::segments::vanished::FolderWatch;
 
 /// The time between two checks of the store's folder and lineage. The system answers from its cache, so no disk spins
 /// up.
@@ -33,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     let mut announced = storage.store.lineage();
     let mut reported = BTreeSet::new();
-    let mut folder = Watch::default();
+    let mut folder = FolderWatch::default();
     let opened = Arc::new(OpenFolders::of(&storage.ctx.identity.folder));
     let mut failures = 0;
     while sleep_unless_stopped(&mut stop, if failures > 0 { RETRY_INTERVAL } else { CHECK_INTERVAL }).await {
@@ -44,14 +44,14 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
                 continue;
             }
             storage.ctx.missing_folder.get_or_init(|| missing);
-            return storage.ctx.end(Ended::Folder);
+            return storage.ctx.end(StopReason::FolderMissing);
         }
         failures = 0;
         if let Err(error) = salvage(&storage, &mut folder, &mut reported).await {
             tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
         }
         for stripe in storage.store.take_lost() {
-            storage.alerts.add(stripe);
+            storage.alerts.add_loss(stripe);
         }
         let lineage = storage.store.lineage();
         if lineage != announced {
@@ -64,7 +64,11 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
 }
 
 /// Copies what is still readable of deleted segments. Each is logged once, although a failing disk makes it recur.
-async fn salvage(storage: &Arc<Storage>, folder: &mut Watch, reported: &mut BTreeSet<u64>) -> std::io::Result<()> {
+async fn salvage(
+    storage: &Arc<Storage>,
+    folder: &mut FolderWatch,
+    reported: &mut BTreeSet<u64>,
+) -> std::io::Result<()> {
     let mut watch = std::mem::take(folder);
     let (vanished, watch) = storage.blocking(move |storage| (storage.store.vanished_since(&mut watch), watch)).await?;
     *folder = watch;

@@ -19,8 +19,8 @@ use super::Storage;
 use crate::context::{Subsystem, sleep_unless_stopped};
 use crate::metrics::label::{FoundBy, Loop};
 use crate::policy::shift;
-use crate::store::segments::format::Kind;
-use crate::store::segments::scrub::{Cursor, Scrubbed};
+use crate::store::segments::format::RecordKind;
+use crate::store::segments::scrub::{ScrubCursor, ScrubResult};
 
 /// For this long after a start, scrub runs at any hour. The disk is spinning anyway, and may have been handled.
 const STARTUP_SCRUB_TIME: Duration = Duration::from_secs(600);
@@ -33,20 +33,20 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     storage.ctx.metrics.loop_started(Loop::Scrub, storage.ctx.uptime());
     let mut cursor = read_cursor(&storage.ctx.identity.folder);
     let mut saved = Instant::now();
-    let mut pause = schedule::PAUSE;
+    let mut pause = schedule::MIN_PAUSE;
     while sleep_unless_stopped(&mut stop, pause).await {
         let stored = storage.store.with_table(|table| table.bytes());
-        let keeps_disk_hours = schedule::fits_in_shifts(&storage.ctx.config, stored);
+        let keeps_disk_hours = schedule::fits_in_disk_hours(&storage.ctx.config, stored);
         let scrub_time =
-            schedule::period(&storage.ctx.config, stored) / if keeps_disk_hours { shift::ONE_IN } else { 1 };
-        if keeps_disk_hours && storage.ctx.uptime() > STARTUP_SCRUB_TIME && !shift::is_on(storage.ctx.now_ms()) {
+            schedule::period(&storage.ctx.config, stored) / if keeps_disk_hours { shift::CYCLE_HOURS } else { 1 };
+        if keeps_disk_hours && storage.ctx.uptime() > STARTUP_SCRUB_TIME && !shift::is_disk_hour(storage.ctx.now_ms()) {
             storage.ctx.metrics.loop_ran(Loop::Scrub, Duration::ZERO, storage.ctx.uptime());
-            pause = schedule::REST;
+            pause = schedule::MAX_PAUSE;
             continue;
         }
         let began = Instant::now();
         let shared = storage.clone();
-        let step = storage.ctx.executor.run(move || shared.store.scrub(cursor, schedule::STEP)).await;
+        let step = storage.ctx.executor.run(move || shared.store.scrub(cursor, schedule::STEP_BYTES)).await;
         let (next, bytes) = match step {
             Ok(Ok(found)) => {
                 let done = (found.next, found.bytes);
@@ -64,8 +64,12 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         };
         // Pause in proportion to the part of the log that was read. If none was, the pass is over or the disk is
         // failing.
-        let share = scrub_time.mul_f64(f64::min(bytes as f64 / stored.max(1) as f64, 1.0)).min(schedule::REST);
-        pause = if bytes == 0 && next.is_none_or(|next| next == cursor) { schedule::REST } else { schedule::PAUSE };
+        let share = scrub_time.mul_f64(f64::min(bytes as f64 / stored.max(1) as f64, 1.0)).min(schedule::MAX_PAUSE);
+        pause = if bytes == 0 && next.is_none_or(|next| next == cursor) {
+            schedule::MAX_PAUSE
+        } else {
+            schedule::MIN_PAUSE
+        };
         cursor = next.unwrap_or_default();
         *storage.scrub_cursor.lock() = cursor;
         if saved.elapsed() >= shift::SAVE_INTERVAL {
@@ -80,9 +84,9 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
 }
 
 /// Reports the damaged shards that a step has found, and rewrites the other damaged records.
-async fn handle_findings(storage: &Arc<Storage>, found: Scrubbed) {
+async fn handle_findings(storage: &Arc<Storage>, found: ScrubResult) {
     storage.ctx.metrics.scrubbed_bytes.inc_by(found.bytes);
-    storage.ctx.metrics.store_mended.inc_by(found.mended);
+    storage.ctx.metrics.store_mended.inc_by(found.rewritten);
     for stripe in found.lost {
         storage.report_corrupt(stripe, FoundBy::Scrub);
     }
@@ -94,10 +98,10 @@ async fn handle_findings(storage: &Arc<Storage>, found: Scrubbed) {
 }
 
 /// Stores a head, member record or live set again, from memory.
-pub(crate) async fn rewrite(storage: &Arc<Storage>, kind: Kind, key: [u8; 32]) {
+pub(crate) async fn rewrite(storage: &Arc<Storage>, kind: RecordKind, key: [u8; 32]) {
     let written = match kind {
-        Kind::Head => storage.vaults.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),
-        Kind::LiveSet => {
+        RecordKind::Head => storage.vaults.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),
+        RecordKind::LiveSet => {
             let written = storage.blocking(move |storage| storage.vaults.live_sets.write(VaultId(key))).await;
             written.map_err(|error| error.to_string()).and_then(|done| done.map_err(|error| error.to_string()))
         }
@@ -111,17 +115,17 @@ pub(crate) async fn rewrite(storage: &Arc<Storage>, kind: Kind, key: [u8; 32]) {
 }
 
 /// Returns the saved cursor, or the beginning of the log.
-fn read_cursor(folder: &Path) -> Cursor {
+fn read_cursor(folder: &Path) -> ScrubCursor {
     let read = || {
         let bytes = durable::read(&folder.join(CURSOR_FILE)).ok()??;
         let mut decoder = Decoder::new(&bytes);
-        let cursor = Cursor { segment: decoder.u64("segment").ok()?, offset: decoder.u64("offset").ok()? };
+        let cursor = ScrubCursor { segment: decoder.u64("segment").ok()?, offset: decoder.u64("offset").ok()? };
         decoder.finish().ok().map(|()| cursor)
     };
     read().unwrap_or_default()
 }
 
-async fn save_cursor(storage: &Arc<Storage>, cursor: Cursor) {
+async fn save_cursor(storage: &Arc<Storage>, cursor: ScrubCursor) {
     let path = storage.ctx.identity.folder.join(CURSOR_FILE);
     let mut encoder = Encoder::new();
     encoder.u64(cursor.segment).u64(cursor.offset);

@@ -17,7 +17,7 @@ use super::Storage;
 use crate::context::Subsystem;
 use crate::metrics::label::Loop;
 use crate::repair::{Repair, challenge, poll};
-use crate::store::segments::space::Need;
+use crate::store::segments::space::SpacePressure;
 use crate::store::{ShardKey, StoreError};
 
 /// The time between two rounds.
@@ -70,7 +70,7 @@ impl Reclaimable {
         }
     }
 
-    /// Returns the shards to delete in order to free `lacking` bytes, oldest first.
+    /// Returns the shards to delete in order to free `trash_to_free` bytes, oldest first.
     fn first(&self, lacking: u64) -> impl Iterator<Item = (ShardKey, u64)> {
         let found = self.oldest.iter().scan(0, move |freed, ((_, key), bytes)| {
             let goes = (*freed < lacking).then_some((*key, *bytes));
@@ -103,7 +103,7 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
         next = began + ROUND_INTERVAL;
         if let Ok(readable_again) = storage.blocking(move |storage| storage.store.retry_unreadable()).await {
             for key in readable_again {
-                storage.alerts.add(key.stripe);
+                storage.alerts.add_loss(key.stripe);
             }
         }
         after = match empty(&storage, &repair, after, &stop).await {
@@ -118,7 +118,7 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
 }
 
 /// Waits, for a limited time, while a put of `bytes` needs space that is still to be reclaimed.
-pub(crate) async fn wait_for_room(storage: &Storage, bytes: u64) {
+pub(crate) async fn wait_for_space(storage: &Storage, bytes: u64) {
     let end = Instant::now() + PUT_WAIT_TIMEOUT;
     while storage.store.must_wait(bytes) && Instant::now() < end {
         storage.space_wanted.notify_one();
@@ -134,8 +134,8 @@ async fn empty(
     stop: &watch::Receiver<bool>,
 ) -> Result<Option<ShardKey>, StoreError> {
     // A node that reaches no more than half of the ring deletes nothing.
-    if !storage.membership.view().majority() {
-        storage.store.set_ready(0);
+    if !storage.membership.view().has_majority() {
+        storage.store.set_reclaimable_trash(0);
         return Ok(after);
     }
     let after = delete_expired(storage, repair, after).await?;
@@ -175,12 +175,12 @@ async fn delete_expired(
         let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
         let mut may_delete = storage.vaults.live_sets.has_condemned(&key.stripe);
         while !may_delete && let Some((node, _)) = others.next() {
-            may_delete = challenge::is_safe_with(repair, &view, key.stripe, *node, key.index).await;
+            may_delete = challenge::proves_reliably(repair, &view, key.stripe, *node, key.index).await;
         }
         if may_delete && delete(storage, *key, since_ms).await? {
             deleted += 1;
             // A deletion costs a write and a sync. It does not yield while space is short, because puts may be waiting.
-            if !storage.throttle.seek_pause(2).is_zero() && storage.store.need() == Need::None {
+            if !storage.throttle.seek_pause(2).is_zero() && storage.store.space_pressure() == SpacePressure::None {
                 storage.throttle.yield_disk(2).await;
             }
         }
@@ -199,17 +199,17 @@ async fn reclaim_space(storage: &Arc<Storage>) -> Result<bool, StoreError> {
         return Ok(false);
     };
     let (ready, lacking) =
-        storage.blocking(move |storage| (find_reclaimable(storage, since_ms), storage.store.lacking())).await?;
+        storage.blocking(move |storage| (find_reclaimable(storage, since_ms), storage.store.trash_to_free())).await?;
     let mut left = ready.bytes;
     let mut deleted = 0;
-    storage.store.set_ready(left);
+    storage.store.set_reclaimable_trash(left);
     for (key, bytes) in ready.first(lacking) {
         // A newer live set may list it by now.
         if storage.vaults.live_sets.has_condemned(&key.stripe) && delete(storage, key, since_ms).await? {
             deleted += 1;
         }
         left -= bytes;
-        storage.store.set_ready(left);
+        storage.store.set_reclaimable_trash(left);
     }
     if deleted > 0 {
         tracing::info!(shards = deleted, "deleted from the trash early to free space");
@@ -236,7 +236,7 @@ fn find_reclaimable(storage: &Storage, since_ms: u64) -> Reclaimable {
 /// Deletes a shard if it is still in the trash, and has been since `since_ms` or earlier.
 async fn delete(storage: &Arc<Storage>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
     let gone = storage.blocking(move |storage| storage.store.delete(key, since_ms)).await??;
-    if storage.store.held(&key.stripe).is_empty() {
+    if storage.store.shards_of(&key.stripe).is_empty() {
         storage.vaults.live_sets.forget(&key.stripe);
     }
     Ok(gone)

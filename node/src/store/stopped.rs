@@ -19,17 +19,17 @@ use prost::Message;
 
 use super::VaultTag;
 use super::segments::disk::{DiskFile, STORE_FOLDER, shelves};
-use super::segments::format::{BLOCK, Kind, RECORD_LEN, RecordHeader, SegmentHeader};
+use super::segments::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind, SegmentHeader};
 use super::segments::log::segment_number;
 use super::segments::recovery::read_segment;
 
 /// A callback for each shard: its stripe and index, its segment's path, the range of its stripe header, and the offset
 /// of its payload.
-pub type Found<'a> = &'a mut dyn FnMut((StripeId, u8), &Arc<Path>, Range<u64>, u64);
+pub type ShardCallback<'a> = &'a mut dyn FnMut((StripeId, u8), &Arc<Path>, Range<u64>, u64);
 
 /// What a node's store holds besides shards.
 #[derive(Debug, Default)]
-pub struct Knowledge {
+pub struct StoredMetadata {
     /// The vault's heads, with the guests' former ones.
     pub heads: Vec<SignedHead>,
     /// The node's member table.
@@ -88,7 +88,7 @@ fn segments_in(folder: &Path) -> impl Iterator<Item = (u64, Arc<Path>)> + use<> 
 /// Returns the folders that may hold segments, whether `path` is a node's data folder, its store, or an additional
 /// disk.
 fn folders(path: &Path) -> [PathBuf; 3] {
-    [path.into(), path.join(STORE_FOLDER), path.join(shelves::SHELF)]
+    [path.into(), path.join(STORE_FOLDER), path.join(shelves::DATA_DIR_NAME)]
 }
 
 /// Returns whether `read` would find any segment at this path.
@@ -110,8 +110,8 @@ fn newest<T>(mut records: Vec<(Arc<Path>, RecordHeader)>, decode: impl Fn(&[u8])
 }
 
 /// Reads the record lists of all segments, and calls `on_shard` for each shard that may belong to the vault.
-pub fn read(path: &Path, vault: VaultId, on_shard: Found<'_>) -> Knowledge {
-    let mut metadata = Knowledge::default();
+pub fn read(path: &Path, vault: VaultId, on_shard: ShardCallback<'_>) -> StoredMetadata {
+    let mut metadata = StoredMetadata::default();
     let mut all = Vec::from(folders(path));
     let data_dirs = all.iter().flat_map(|store| shelves::listed(store).unwrap_or_default());
     let (present, absent): (Vec<_>, _) = data_dirs.partition(|dir| dir.is_dir());
@@ -127,19 +127,19 @@ pub fn read(path: &Path, vault: VaultId, on_shard: Found<'_>) -> Knowledge {
         };
         for record in records {
             match record.kind {
-                Kind::Shard if [VaultTag::default(), VaultTag::from(&vault)].contains(&record.vault) => {
+                RecordKind::Shard if [VaultTag::default(), VaultTag::from(&vault)].contains(&record.vault) => {
                     let header = record.offset + RECORD_LEN as u64;
                     let header = header..header + u64::from(record.header_len);
                     on_shard((StripeId(record.key), record.index), &path, header, record.offset + record.payload_at());
                 }
-                Kind::Head if record.key == vault.0 => replicas.push((path.clone(), record)),
-                Kind::Member => tables.push((path.clone(), record)),
+                RecordKind::Head if record.key == vault.0 => replicas.push((path.clone(), record)),
+                RecordKind::Member => tables.push((path.clone(), record)),
                 _ => {}
             }
         }
     }
     if let Some(replica) = newest(replicas, |bytes| Replica::decode(bytes).ok()) {
-        metadata.heads = replica.heads().iter().chain(replica.former()).cloned().collect();
+        metadata.heads = replica.heads().iter().chain(replica.superseded()).cloned().collect();
     }
     metadata.table = newest(tables, |bytes| wire::Table::decode(bytes).ok()).unwrap_or_default();
     metadata

@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
-use potluck_proto::ending::READ_ONLY;
+use potluck_proto::ending::ENDED_VAULT_RETENTION;
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 
-use crate::store::{Held, VaultTag};
+use crate::store::{ShardInfo, VaultTag};
 
 /// The maximum number of vaults with a countdown.
 const MAX_VAULTS: usize = 65_536;
@@ -29,44 +29,44 @@ const FILE: &str = "endings";
 
 /// The countdown of one vault: when this node first saw the statement that ends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Count {
+pub struct Countdown {
     /// The statement's number.
-    pub number: u64,
+    pub(crate) number: u64,
     /// The node's running time then, in milliseconds.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
 }
 
-impl Count {
+impl Countdown {
     /// Returns how much longer this node keeps the vault's shards.
     #[must_use]
-    pub fn left(&self, running_ms: u64) -> Duration {
-        READ_ONLY.saturating_sub(Duration::from_millis(running_ms.saturating_sub(self.since_ms)))
+    pub fn remaining(&self, running_ms: u64) -> Duration {
+        ENDED_VAULT_RETENTION.saturating_sub(Duration::from_millis(running_ms.saturating_sub(self.since_ms)))
     }
 }
 
-/// Returns the updated countdowns of the `stated` vaults, and the vaults whose time is up.
+/// Returns the updated countdowns of the `ended_vaults` vaults, and the vaults whose time is up.
 ///
 /// A countdown starts when its statement is first seen, and lasts as long as the statement. A start in the future means
 /// that the running time was lost, so that countdown restarts now.
 #[must_use]
-pub fn judge(
+pub(crate) fn update_countdowns(
     stated: impl IntoIterator<Item = (VaultId, u64)>,
-    counts: &BTreeMap<VaultId, Count>,
+    counts: &BTreeMap<VaultId, Countdown>,
     running_ms: u64,
-) -> (BTreeMap<VaultId, Count>, BTreeSet<VaultId>) {
+) -> (BTreeMap<VaultId, Countdown>, BTreeSet<VaultId>) {
     let count = |(vault, number)| {
         let known = counts.get(&vault).filter(|count| count.number == number);
         let since_ms = known.map_or(running_ms, |count| count.since_ms.min(running_ms));
-        (vault, Count { number, since_ms })
+        (vault, Countdown { number, since_ms })
     };
-    let counts: BTreeMap<VaultId, Count> = stated.into_iter().take(MAX_VAULTS).map(count).collect();
-    let over = counts.iter().filter(|(_, count)| count.left(running_ms).is_zero());
+    let counts: BTreeMap<VaultId, Countdown> = stated.into_iter().take(MAX_VAULTS).map(count).collect();
+    let over = counts.iter().filter(|(_, count)| count.remaining(running_ms).is_zero());
     let over = over.map(|(vault, _)| *vault).collect();
     (counts, over)
 }
 
 /// Returns the vaults that a member table ends, each with the number of its statement.
-pub(crate) fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
+pub(crate) fn ended_vaults(table: &MemberTable) -> Vec<(VaultId, u64)> {
     table
         .vault_states()
         .endings()
@@ -79,7 +79,7 @@ pub(crate) fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
 #[derive(Debug)]
 pub struct Endings {
     file: PathBuf,
-    pub(crate) counts: Mutex<BTreeMap<VaultId, Count>>,
+    pub(crate) countdowns: Mutex<BTreeMap<VaultId, Countdown>>,
 }
 
 impl Endings {
@@ -94,25 +94,25 @@ impl Endings {
             }
             None => BTreeMap::new(),
         };
-        Ok(Self { file, counts: Mutex::new(counts) })
+        Ok(Self { file, countdowns: Mutex::new(counts) })
     }
 
     /// Returns a vault's countdown, if it has one.
     #[must_use]
-    pub fn of(&self, vault: &VaultId) -> Option<Count> {
-        self.counts.lock().get(vault).copied()
+    pub fn of(&self, vault: &VaultId) -> Option<Countdown> {
+        self.countdowns.lock().get(vault).copied()
     }
 
     /// Returns whether these shards belong to a vault with a countdown.
     #[must_use]
-    pub fn is_ending(&self, held: &[Held]) -> bool {
-        let counts = self.counts.lock();
+    pub(crate) fn is_ending(&self, held: &[ShardInfo]) -> bool {
+        let counts = self.countdowns.lock();
         held.first().is_some_and(|held| counts.keys().any(|vault| VaultTag::from(vault) == held.vault))
     }
 
     /// Saves the counts. Blocks on the disk if they changed.
-    pub(crate) fn set(&self, next: BTreeMap<VaultId, Count>) -> io::Result<()> {
-        let mut counts = self.counts.lock();
+    pub(crate) fn set(&self, next: BTreeMap<VaultId, Countdown>) -> io::Result<()> {
+        let mut counts = self.countdowns.lock();
         if *counts != next {
             durable::replace(&self.file, &encode(&next))?;
             *counts = next;
@@ -121,7 +121,7 @@ impl Endings {
     }
 }
 
-fn encode(counts: &BTreeMap<VaultId, Count>) -> Vec<u8> {
+fn encode(counts: &BTreeMap<VaultId, Countdown>) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder.u16(1).varint(counts.len() as u64);
     for (vault, count) in counts {
@@ -130,13 +130,13 @@ fn encode(counts: &BTreeMap<VaultId, Count>) -> Vec<u8> {
     encoder.into_bytes()
 }
 
-fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, Count>, DecodeError> {
+fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, Countdown>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     decoder.version("endings", 1)?;
     let mut counts = BTreeMap::new();
     for _ in 0..decoder.count("vaults", MAX_VAULTS)? {
         let vault = decoder.id("vault")?;
-        counts.insert(vault, Count { number: decoder.u64("number")?, since_ms: decoder.u64("since")? });
+        counts.insert(vault, Countdown { number: decoder.u64("number")?, since_ms: decoder.u64("since")? });
     }
     decoder.finish()?;
     Ok(counts)
@@ -154,38 +154,38 @@ mod tests {
 
     #[test]
     fn a_vault_is_over_after_90_days_of_this_nodes_running_time() {
-        let (counts, over) = judge([(vault(1), 1)], &BTreeMap::new(), 500 * DAY_MS);
+        let (counts, over) = update_countdowns([(vault(1), 1)], &BTreeMap::new(), 500 * DAY_MS);
         assert_eq!((counts[&vault(1)].since_ms, over.len()), (500 * DAY_MS, 0), "however long it ran before");
-        let at = |days: u64| judge([(vault(1), 1)], &counts, days * DAY_MS).1;
+        let at = |days: u64| update_countdowns([(vault(1), 1)], &counts, days * DAY_MS).1;
         assert!(at(589).is_empty());
         assert_eq!(at(590), BTreeSet::from([vault(1)]));
-        assert_eq!(counts[&vault(1)].left(580 * DAY_MS), Duration::from_secs(10 * 86_400));
+        assert_eq!(counts[&vault(1)].remaining(580 * DAY_MS), Duration::from_secs(10 * 86_400));
     }
 
     #[test]
     fn a_newer_statement_begins_anew_and_a_withdrawal_drops_the_count() {
         let counts = BTreeMap::from([
-            (vault(1), Count { number: 1, since_ms: 0 }),
-            (vault(2), Count { number: 1, since_ms: 0 }),
+            (vault(1), Countdown { number: 1, since_ms: 0 }),
+            (vault(2), Countdown { number: 1, since_ms: 0 }),
         ]);
-        let (next, over) = judge([(vault(1), 3), (vault(2), 1)], &counts, 100 * DAY_MS);
+        let (next, over) = update_countdowns([(vault(1), 3), (vault(2), 1)], &counts, 100 * DAY_MS);
         assert_eq!(over, BTreeSet::from([vault(2)]));
-        assert_eq!(next[&vault(1)], Count { number: 3, since_ms: 100 * DAY_MS });
-        let (none, over) = judge([], &next, 1000 * DAY_MS);
+        assert_eq!(next[&vault(1)], Countdown { number: 3, since_ms: 100 * DAY_MS });
+        let (none, over) = update_countdowns([], &next, 1000 * DAY_MS);
         assert!(none.is_empty() && over.is_empty());
     }
 
     #[test]
     fn where_the_running_time_was_lost_the_days_begin_anew() {
-        let counts = BTreeMap::from([(vault(1), Count { number: 1, since_ms: 400 * DAY_MS })]);
-        let (next, over) = judge([(vault(1), 1)], &counts, DAY_MS);
+        let counts = BTreeMap::from([(vault(1), Countdown { number: 1, since_ms: 400 * DAY_MS })]);
+        let (next, over) = update_countdowns([(vault(1), 1)], &counts, DAY_MS);
         assert_eq!((next[&vault(1)].since_ms, over.len()), (DAY_MS, 0));
     }
 
     #[test]
     fn counts_are_the_same_after_a_start() {
         let folder = tempfile::tempdir().unwrap();
-        let counts = BTreeMap::from([(vault(1), Count { number: 7, since_ms: 8 })]);
+        let counts = BTreeMap::from([(vault(1), Countdown { number: 7, since_ms: 8 })]);
         std::fs::write(folder.path().join(FILE), encode(&counts)).unwrap();
         assert_eq!(Endings::open(folder.path()).unwrap().of(&vault(1)), counts.get(&vault(1)).copied());
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use potluck_proto::id::VaultId;
-use potluck_proto::vault_policy::{Promise, VaultPolicy};
+use potluck_proto::vault_policy::{RankPromise, VaultPolicy};
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 
@@ -42,7 +42,7 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
         reply.promised = Bytes::new();
         vaults.membership.view()
     } else {
-        let (promised, view) = promise(vaults, vault, Promise::decode(&call.promise)?).await?;
+        let (promised, view) = promise(vaults, vault, RankPromise::decode(&call.promise)?).await?;
         reply.promised = promised;
         view
     };
@@ -54,13 +54,18 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
         reply.vault_policy = newer.as_bytes().clone();
     }
     // Peers take a missing value to mean that the grace period is over, so it must be sent whenever there is one.
-    reply.delay_elapsed =
-        vault_policy.filter(|it| !it.delay.is_zero()).map(|it| it.freed.max(vaults.live_sets.delay_elapsed(&vault)));
+    reply.delay_elapsed = vault_policy
+        .filter(|it| !it.delay.is_zero())
+        .map(|it| it.exempt_up_to.max(vaults.live_sets.delay_elapsed(&vault)));
     Ok(reply)
 }
 
 /// Records a promise. Returns the highest earlier promise, and a view whose vault policy is on disk.
-async fn promise(vaults: &Arc<Vaults>, vault: VaultId, promise: Promise) -> Result<(Bytes, Arc<View>), wire::Error> {
+async fn promise(
+    vaults: &Arc<Vaults>,
+    vault: VaultId,
+    promise: RankPromise,
+) -> Result<(Bytes, Arc<View>), wire::Error> {
     if promise.vault != vault {
         return Err(wire::Error::new(wire::Code::BadRequest, "the promise is for another vault"));
     }
@@ -76,7 +81,7 @@ async fn promise(vaults: &Arc<Vaults>, vault: VaultId, promise: Promise) -> Resu
 
 /// Reads the heads from all replicas of a vault, and returns the replies that arrive. Merges any newer vault policy.
 pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
-    let list = view.head_list(&vault);
+    let list = view.head_replicas(&vault);
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
         list: Bytes::copy_from_slice(list.id().as_bytes()),

@@ -19,28 +19,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use digests::{Agreed, LastComparison};
+use digests::{AgreedVaults, LastComparison};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_net::Endpoint;
 use potluck_proto::cert::Rights;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{HeadId, NodeId, VaultId};
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
-use potluck_proto::replica::{Heard, RefusedHead, Replica, ReplicaList, Settling, dated};
+use potluck_proto::replica::{RefusedHead, Replica, ReplicaAnswer, ReplicaList, SettleProgress, merge_histories};
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code, reply, request};
 use potluck_sys::executor::Executor;
 use stalls::Stalls;
-use steps::{Memory, Steps};
+use steps::{StepCounters, Steps};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use super::history::History;
+use super::history::HeadHistory;
 use crate::WallClock;
 use crate::membership::{Membership, View};
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
-use crate::store::segments::format::Kind;
+use crate::store::segments::format::RecordKind;
 
 /// The time between two attempts to settle unsettled replicas.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -70,7 +70,7 @@ const LIST_LIMIT: usize = 64;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HeadCounts {
     /// Replicas that count in quorums.
-    pub settled: u64,
+    pub(crate) settled: u64,
     /// Replicas that must still exchange heads with others before they count.
     pub unsettled: u64,
     /// Replicas that may lack acknowledged heads, where the loss has not been accepted.
@@ -81,7 +81,7 @@ pub struct HeadCounts {
 type Slot = Arc<tokio::sync::Mutex<Replica>>;
 
 /// All head replicas on this node.
-pub struct Heads {
+pub struct HeadReplicas {
     store: Arc<SegmentStore>,
     executor: Executor,
     membership: Arc<Membership>,
@@ -89,21 +89,21 @@ pub struct Heads {
     slots: Mutex<BTreeMap<VaultId, Slot>>,
     counts: Mutex<HeadCounts>,
     /// The step counters that detect a rollback.
-    memory: Mutex<Memory>,
+    steps: Mutex<StepCounters>,
     /// The nodes with which this node has tried to exchange heads since its start.
     met: Mutex<BTreeSet<NodeId>>,
     compared: Mutex<BTreeMap<NodeId, LastComparison>>,
     stalls: Mutex<Stalls>,
     /// Set when a rollback is detected, and cleared by `take_rollback`.
     is_rolled_back: AtomicBool,
-    pub(crate) history: History,
+    pub(crate) history: HeadHistory,
 }
 
-impl Heads {
+impl HeadReplicas {
     /// Loads the replicas from the store. Each is unsettled until it has exchanged heads again.
     ///
     /// `leap` is a random number, by which the step counter jumps at this start.
-    pub fn open(
+    pub(crate) fn open(
         store: Arc<SegmentStore>,
         executor: Executor,
         membership: Arc<Membership>,
@@ -113,10 +113,10 @@ impl Heads {
         let mut slots = BTreeMap::new();
         let view = membership.view();
         let me = view.me;
-        for vault in store.kept_keys(Kind::Head).into_iter().map(VaultId).filter(|key| key.0 != me.0) {
-            let read = match store.kept(Kind::Head, vault.0) {
+        for vault in store.fact_keys(RecordKind::Head).into_iter().map(VaultId).filter(|key| key.0 != me.0) {
+            let read = match store.read_fact(RecordKind::Head, vault.0) {
                 Ok(bytes) => Replica::decode(&bytes).map_err(|error| error.to_string()),
-                Err(error) if error.lost() => Err(error.to_string()),
+                Err(error) if error.is_shard_lost() => Err(error.to_string()),
                 Err(error) => return Err(io::Error::other(error)),
             };
             match read {
@@ -124,7 +124,7 @@ impl Heads {
                     replica.unsettle();
                     if may_lack_newer(&store, vault) {
                         tracing::warn!(%vault, "the disk may have lost newer heads: asking the other replicas");
-                        replica.has_forgotten(me);
+                        replica.mark_forgotten(me);
                     }
                     slots.insert(vault, replica);
                 }
@@ -134,15 +134,15 @@ impl Heads {
                 }
             }
         }
-        if !store.found().lacking.is_empty() {
+        if !store.recovery_report().lacking.is_empty() {
             // A vault's only record may be among the lost ones.
             for vault in view.table.vaults().map(|cert| cert.vault()) {
-                if view.head_list(&vault).contains(&me) {
+                if view.head_replicas(&vault).contains(&me) {
                     slots.entry(vault).or_insert_with(|| lost_replica(me));
                 }
             }
         }
-        let memory = Mutex::new(remember(&store, me, leap)?);
+        let steps = Mutex::new(remember(&store, me, leap)?);
         let slots = slots.into_iter().map(|(vault, replica)| (vault, Arc::new(tokio::sync::Mutex::new(replica))));
         let slots = Mutex::new(slots.collect());
         Ok(Self {
@@ -151,13 +151,13 @@ impl Heads {
             membership,
             clock,
             slots,
-            memory,
+            steps,
             counts: Mutex::default(),
             met: Mutex::default(),
             compared: Mutex::default(),
             stalls: Mutex::default(),
             is_rolled_back: AtomicBool::new(false),
-            history: History::default(),
+            history: HeadHistory::default(),
         })
     }
 
@@ -166,7 +166,7 @@ impl Heads {
         let slots = self.slots.lock();
         self.history.load(folder, slots.keys().copied());
         for replica in slots.values().filter_map(|slot| slot.try_lock().ok()) {
-            self.history.note(replica.heads(), (self.clock)());
+            self.history.record(replica.heads(), (self.clock)());
         }
     }
 
@@ -174,14 +174,14 @@ impl Heads {
     async fn persist_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
         let store = self.store.clone();
         let me = self.membership.view().me;
-        let written = self.executor.run(move || store.keep(Kind::Head, me.0, &bytes)).await;
+        let written = self.executor.run(move || store.put_fact(RecordKind::Head, me.0, &bytes)).await;
         let written =
             written.map_err(|error| error.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
         match written {
-            Ok(()) => self.memory.lock().kept(steps),
+            Ok(()) => self.steps.lock().mark_saved(steps),
             Err(error) => {
                 tracing::error!(error, "cannot write the step counter to disk");
-                self.memory.lock().not_kept();
+                self.steps.lock().mark_unsaved();
             }
         }
     }
@@ -209,10 +209,10 @@ impl Heads {
     async fn persist(&self, vault: VaultId, replica: &Replica) -> Result<(), wire::Error> {
         let store = self.store.clone();
         let bytes = replica.encode();
-        let written = self.executor.run(move || store.keep(Kind::Head, vault.0, &bytes)).await;
+        let written = self.executor.run(move || store.put_fact(RecordKind::Head, vault.0, &bytes)).await;
         match written {
             Ok(Ok(())) => {
-                self.history.note(replica.heads(), (self.clock)());
+                self.history.record(replica.heads(), (self.clock)());
                 Ok(())
             }
             Ok(Err(error)) => {
@@ -224,9 +224,9 @@ impl Heads {
     }
 
     /// Rewrites a replica whose record on disk is damaged.
-    pub async fn rewrite(&self, vault: VaultId) -> Result<(), wire::Error> {
+    pub(crate) async fn rewrite(&self, vault: VaultId) -> Result<(), wire::Error> {
         if vault.0 == self.membership.view().me.0 {
-            self.memory.lock().not_kept();
+            self.steps.lock().mark_unsaved();
             return Ok(());
         }
         let slot = self.slots.lock().get(&vault).cloned();
@@ -237,9 +237,9 @@ impl Heads {
 
     /// Updates a replica's list from the current ring.
     fn follow(view: &View, vault: &VaultId, replica: &mut Replica) {
-        let list = view.head_list(vault);
-        let before = replica.list().is_empty().then(|| view.head_list_before(vault));
-        replica.follow(&list, before.as_ref());
+        let list = view.head_replicas(vault);
+        let before = replica.list().is_empty().then(|| view.head_replicas_before_joining(vault));
+        replica.switch_list(&list, before.as_ref());
     }
 
     fn build_reply(replica: &Replica, accepted: bool) -> wire::HeadsReply {
@@ -273,7 +273,7 @@ impl Heads {
         let mut reply = Self::build_reply(&replica, false);
         if call.former {
             let mut bytes = 0;
-            let all = replica.former().map(|head| head.bytes().clone());
+            let all = replica.superseded().map(|head| head.bytes().clone());
             let fits = |head: &Bytes| {
                 bytes += head.len();
                 bytes <= MAX_FORMER_HEADS_BYTES
@@ -284,7 +284,7 @@ impl Heads {
     }
 
     /// Answers a `WriteHead` call. A head is accepted only once it is on disk.
-    pub async fn write(&self, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
+    pub(crate) async fn write(&self, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
         let vault = wire::id("vault", &call.vault)?;
         let view = self.membership.view();
         let head = self.check(&view, &vault, call.head.clone())?;
@@ -298,10 +298,10 @@ impl Heads {
         let mut changed = replica.clone();
         match changed.write(head) {
             Ok(true) => {
-                changed.remember(&replica, (self.clock)());
+                changed.keep_superseded(&replica, (self.clock)());
                 self.persist(vault, &changed).await?;
                 *replica = changed;
-                self.memory.lock().moves();
+                self.steps.lock().note_new_heads();
                 Ok(Self::build_reply(&replica, true))
             }
             Ok(false) => Ok(Self::build_reply(&replica, true)),
@@ -320,7 +320,7 @@ impl Heads {
         if head.cluster != view.table.cluster() {
             return Err(wire::Error::new(Code::ForeignCluster, "the head is for another cluster"));
         }
-        if view.table.vault_states().revoked(&head.device) {
+        if view.table.vault_states().is_revoked(&head.device) {
             return Err(wire::Error::new(Code::Revoked, "the device's certificate was revoked"));
         }
         if !head.device.rights().contains(Rights::WRITE) {
@@ -333,7 +333,11 @@ impl Heads {
     }
 
     /// Answers an `ExchangeHeads` call: merges the caller's heads, and returns all known ones.
-    pub async fn exchange(&self, caller: NodeId, call: &wire::ExchangeHeads) -> Result<wire::HeadsReply, wire::Error> {
+    pub(crate) async fn exchange(
+        &self,
+        caller: NodeId,
+        call: &wire::ExchangeHeads,
+    ) -> Result<wire::HeadsReply, wire::Error> {
         if !call.digest.is_empty() {
             return Ok(self.answer_digest(caller, call).await);
         }
@@ -349,20 +353,21 @@ impl Heads {
         let mut replica = slot.lock().await;
         // Any member may call, even one that holds a revoked device's key. So a revoked device's heads are learned only
         // by asking the other replicas.
-        heads.retain(|head| !view.table.vault_states().revoked(&head.device) || replica.heads().contains(&head.id()));
+        heads
+            .retain(|head| !view.table.vault_states().is_revoked(&head.device) || replica.heads().contains(&head.id()));
         let mut changed = replica.clone();
         Self::follow(&view, &vault, &mut changed);
         if let Err(error) = changed.learn(heads) {
             // The caller still gets this node's heads, and keeps its own.
             tracing::warn!(%vault, %error, "no room for another replica's heads");
         }
-        changed.remember(&replica, (self.clock)());
+        changed.keep_superseded(&replica, (self.clock)());
         if changed != *replica {
             // Persist a new list before reporting it. From then on no head is accepted under an earlier list.
             self.persist(vault, &changed).await?;
             *replica = changed;
         }
-        let step = call.steps.as_ref().map_or(0, |steps| self.memory.lock().hear(caller, steps));
+        let step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().record_peer(caller, steps));
         let memory = Some(wire::Memory { step, forgotten: replica.forgotten() });
         Ok(wire::HeadsReply { memory, ..Self::build_reply(&replica, false) })
     }
@@ -382,7 +387,7 @@ impl Heads {
     }
 
     /// Keeps replicas settled until `stop` is set.
-    pub async fn run(self: Arc<Self>, endpoint: Endpoint, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn run(self: Arc<Self>, endpoint: Endpoint, mut stop: watch::Receiver<bool>) {
         let mut refreshed = Instant::now();
         let mut changes = self.membership.watch();
         loop {
@@ -401,12 +406,12 @@ impl Heads {
     }
 
     /// Marks all replicas as possibly lacking acknowledged heads. They must settle again before they count.
-    pub async fn have_forgotten(&self) {
+    pub(crate) async fn mark_forgotten(&self) {
         self.is_rolled_back.store(true, Ordering::Relaxed);
         let view = self.membership.view();
         // An older copy of the folder may lack some vaults entirely, so their slots are created here.
         for vault in view.table.vaults().map(|cert| cert.vault()) {
-            if view.head_list(&vault).contains(&view.me) {
+            if view.head_replicas(&vault).contains(&view.me) {
                 _ = self.slot(&view, &vault);
             }
         }
@@ -415,7 +420,7 @@ impl Heads {
             let mut replica = slot.lock().await;
             let mut changed = replica.clone();
             Self::follow(&view, &vault, &mut changed);
-            changed.has_forgotten(view.me);
+            changed.mark_forgotten(view.me);
             if changed == *replica {
                 continue;
             }
@@ -433,24 +438,24 @@ impl Heads {
 
     /// Runs one round over all vaults. Settled replicas exchange heads only if `refresh` is set.
     async fn run_round(&self, endpoint: &Endpoint, refresh: bool) {
-        let next = self.memory.lock().next_after_forgotten();
+        let next = self.steps.lock().next_after_forgotten();
         if let Some(next) = next {
             tracing::warn!(
                 "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
             );
             // The shards that were stored after the copy was made are gone too.
             self.store.renew_lineage(next.0.to_wire().now);
-            self.have_forgotten().await;
+            self.mark_forgotten().await;
             self.persist_steps(next).await;
         }
-        let next = if refresh { self.memory.lock().next() } else { None };
+        let next = if refresh { self.steps.lock().next() } else { None };
         if let Some(next) = next {
             self.persist_steps(next).await;
         }
         let view = self.membership.view();
         let vaults: BTreeSet<VaultId> =
             view.table.vaults().map(|cert| cert.vault()).chain(self.slots.lock().keys().copied()).collect();
-        let agreed = if refresh { self.compare_digests(endpoint, &view).await } else { Agreed::new() };
+        let agreed = if refresh { self.compare_digests(endpoint, &view).await } else { AgreedVaults::new() };
         // Run several at once, because one silent member delays each vault by seconds.
         let updates =
             vaults.into_iter().map(|vault| self.update_replica(endpoint, vault, refresh, &agreed)).collect::<Vec<_>>();
@@ -471,12 +476,12 @@ impl Heads {
         endpoint: &Endpoint,
         vault: VaultId,
         refresh: bool,
-        agreed: &Agreed,
+        agreed: &AgreedVaults,
     ) -> Option<(bool, bool)> {
         // The ring may have changed during this round.
         let view = &self.membership.view();
         let known = self.slots.lock().contains_key(&vault);
-        if !known && !view.head_list(&vault).contains(&view.me) {
+        if !known && !view.head_replicas(&vault).contains(&view.me) {
             return None;
         }
         let slot = self.slot(view, &vault).ok()?;
@@ -503,7 +508,7 @@ impl Heads {
     }
 
     /// Exchanges heads with every node that the replica depends on, and settles it if enough of them answer.
-    async fn settle(&self, endpoint: &Endpoint, view: &Arc<View>, vault: VaultId, slot: &Slot, agreed: &Agreed) {
+    async fn settle(&self, endpoint: &Endpoint, view: &Arc<View>, vault: VaultId, slot: &Slot, agreed: &AgreedVaults) {
         let before = slot.lock().await.clone();
         let mut ask: BTreeSet<NodeId> = before.list().members().collect();
         ask.extend(before.past().iter().flat_map(|list| list.members()));
@@ -526,7 +531,7 @@ impl Heads {
                     ask.extend(heard.past.iter().flat_map(|list| list.members()));
                 }
                 for head in heads {
-                    if view.table.vault_states().revoked(&head.device) {
+                    if view.table.vault_states().is_revoked(&head.device) {
                         revoked.entry(head.id()).or_insert_with(|| (head, BTreeSet::new())).1.insert(node);
                     } else {
                         learned.push(head);
@@ -541,7 +546,7 @@ impl Heads {
             let mut replica = slot.lock().await;
             let mut changed = replica.clone();
             let told = changed.learn(learned);
-            changed.remember(&replica, (self.clock)());
+            changed.keep_superseded(&replica, (self.clock)());
             if changed != *replica {
                 if self.persist(vault, &changed).await.is_err() {
                     return;
@@ -557,8 +562,8 @@ impl Heads {
                 break;
             }
             // If settling needs an answer from every node, ask all that are up.
-            let judge = |unheard| before.settling(view.me, &answers, |node| view.gone(node), unheard);
-            let missing = |verdict| matches!(verdict, Settling::Missing { .. });
+            let judge = |unheard| before.settling(view.me, &answers, |node| view.is_gone(node), unheard);
+            let missing = |verdict| matches!(verdict, SettleProgress::Missing { .. });
             if missing(judge(usize::MAX)) && !missing(judge(0)) {
                 ask.extend(view.others_up());
             }
@@ -570,7 +575,10 @@ impl Heads {
         let unheard = view.others_up().filter(|node| !answers.contains_key(node)).count();
         // A leaving node waits until its successors are settled, so they have its history by then.
         if before.past().iter().any(|list| !list.contains(&view.me))
-            && !matches!(before.settling(view.me, &answers, |node| view.gone(node), unheard), Settling::Missing { .. })
+            && !matches!(
+                before.settling(view.me, &answers, |node| view.is_gone(node), unheard),
+                SettleProgress::Missing { .. }
+            )
         {
             let has_vetted_nodes = view.has_vetted_nodes();
             let sources = answers.keys().copied().filter(|node| !has_vetted_nodes || view.is_vetted(node));
@@ -578,17 +586,17 @@ impl Heads {
         }
         let mut replica = slot.lock().await;
         let requirements = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
-        if requirements(&replica) != requirements(&before) || self.memory.lock().has_forgotten() {
+        if requirements(&replica) != requirements(&before) || self.steps.lock().has_forgotten() {
             // The replica has changed meanwhile, and needs answers from more nodes.
             return;
         }
-        let behind = match replica.settling(view.me, &answers, |node| view.gone(node), unheard) {
-            Settling::Done => false,
-            Settling::Behind => {
+        let behind = match replica.settling(view.me, &answers, |node| view.is_gone(node), unheard) {
+            SettleProgress::Done => false,
+            SettleProgress::Behind => {
                 tracing::warn!(%vault, "too many of its replicas were lost at once: acknowledged heads may be missing");
                 true
             }
-            Settling::Missing { list, heard } => {
+            SettleProgress::Missing { list, heard } => {
                 tracing::debug!(%vault, heard, of = list.len(), "not settled yet");
                 return self.stalls.lock().note(view, vault, &list, heard);
             }
@@ -619,7 +627,7 @@ impl Heads {
         };
         let asked = Vec::from_iter(nodes.filter_map(|node| view.peer(&node)).take(HEAD_REPLICAS_LIMIT).map(ask));
         let told = Vec::from_iter(futures_util::future::join_all(asked).await.into_iter().flatten());
-        self.history.adopt(vault, dated(told, |head| self.valid_heads(view, &vault, &[head]).pop()));
+        self.history.adopt(vault, merge_histories(told, |head| self.valid_heads(view, &vault, &[head]).pop()));
     }
 
     /// Exchanges heads with those of `nodes` that are up, and returns their answers.
@@ -630,7 +638,7 @@ impl Heads {
         vault: VaultId,
         replica: &Replica,
         nodes: Vec<NodeId>,
-    ) -> Vec<(NodeId, Heard, Vec<SignedHead>)> {
+    ) -> Vec<(NodeId, ReplicaAnswer, Vec<SignedHead>)> {
         let permits = Semaphore::new(EXCHANGES);
         let mut calls: FuturesUnordered<_> = nodes
             .into_iter()
@@ -642,7 +650,7 @@ impl Heads {
                     vault: Bytes::copy_from_slice(vault.as_bytes()),
                     heads: replica.heads().iter().map(|head| head.bytes().clone()).collect(),
                     list: replica.list().members().map(id_bytes).collect(),
-                    steps: Some(self.memory.lock().own().to_wire()),
+                    steps: Some(self.steps.lock().own().to_wire()),
                     ..Default::default()
                 });
                 let permits = &permits;
@@ -657,8 +665,8 @@ impl Heads {
         let mut answers = Vec::new();
         while let Some(answer) = calls.next().await {
             let Some((node, reply)) = answer else { continue };
-            self.memory.lock().is_told(node, reply.memory.map_or(0, |memory| memory.step));
-            let Some(heard) = Heard::read(&reply) else { continue };
+            self.steps.lock().record_remembered(node, reply.memory.map_or(0, |memory| memory.step));
+            let Some(heard) = ReplicaAnswer::read(&reply) else { continue };
             answers.push((node, heard, self.valid_heads(view, &vault, &reply.heads)));
         }
         answers
@@ -667,9 +675,9 @@ impl Heads {
 
 /// Returns whether the log has lost records after the vault's head record, which may have included a newer one.
 fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
-    let found = store.found();
-    let fact = store.with_table(|table| table.fact(Kind::Head, vault.0));
-    let Some(place) = fact.map(|fact| fact.place) else { return true };
+    let found = store.recovery_report();
+    let fact = store.with_table(|table| table.fact(RecordKind::Head, vault.0));
+    let Some(place) = fact.map(|fact| fact.location) else { return true };
     let mut gaps = found.gaps.iter().filter(|gap| found.lacking.contains(&gap.segment));
     found.lacking.last().is_some_and(|segment| *segment > place.segment)
         || gaps.any(|gap| (gap.segment, gap.offset) > (place.segment, place.offset))
@@ -678,25 +686,25 @@ fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
 /// Returns an empty replica for a vault whose record this node has lost.
 fn lost_replica(me: NodeId) -> Replica {
     let mut replica = Replica::default();
-    replica.has_forgotten(me);
+    replica.mark_forgotten(me);
     replica
 }
 
 /// Loads the step counters from the store, and persists the first step of this run.
-fn remember(store: &SegmentStore, me: NodeId, leap: u32) -> io::Result<Memory> {
-    let found = match store.kept(Kind::Head, me.0) {
+fn remember(store: &SegmentStore, me: NodeId, leap: u32) -> io::Result<StepCounters> {
+    let found = match store.read_fact(RecordKind::Head, me.0) {
         Ok(bytes) => Some(bytes),
         Err(StoreError::NotFound) => None,
         // Peers remember this node's last step.
-        Err(error) if error.lost() => None,
+        Err(error) if error.is_shard_lost() => None,
         Err(error) => return Err(io::Error::other(error)),
     };
-    let memory = Memory::begin(found.as_deref(), leap).or_else(|error| {
+    let memory = StepCounters::begin(found.as_deref(), leap).or_else(|error| {
         tracing::error!(%error, "the step counter is damaged: asking the others");
-        Memory::begin(None, leap)
+        StepCounters::begin(None, leap)
     });
     let memory = memory.map_err(io::Error::other)?;
-    if let Err(error) = store.keep(Kind::Head, me.0, &memory.encode(memory.own())) {
+    if let Err(error) = store.put_fact(RecordKind::Head, me.0, &memory.encode(memory.own())) {
         tracing::error!(%error, "cannot write the step counter to disk");
     }
     Ok(memory)

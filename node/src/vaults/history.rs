@@ -22,13 +22,13 @@ pub(crate) const FOLDER: &str = "history";
 
 /// The head histories of all vaults.
 #[derive(Default)]
-pub(crate) struct History {
+pub(crate) struct HeadHistory {
     pub(crate) timelines: Mutex<BTreeMap<VaultId, Timeline>>,
     /// The vaults whose history has changed since it was saved.
     pub(crate) unsaved: Mutex<BTreeSet<VaultId>>,
 }
 
-impl History {
+impl HeadHistory {
     /// Reads the files of these vaults. A damaged file is skipped, since the other replicas still have theirs.
     pub(crate) fn load(&self, folder: &Path, vaults: impl Iterator<Item = VaultId>) {
         durable::remove_drafts(&folder.join(FOLDER));
@@ -43,9 +43,9 @@ impl History {
     }
 
     /// Adds those of `heads` that are new.
-    pub(crate) fn note(&self, heads: &HeadSet, now_ms: u64) {
+    pub(crate) fn record(&self, heads: &HeadSet, now_ms: u64) {
         let mut timelines = self.timelines.lock();
-        let new = heads.iter().filter(|head| timelines.entry(head.vault()).or_default().note(head, now_ms));
+        let new = heads.iter().filter(|head| timelines.entry(head.vault()).or_default().record(head, now_ms));
         self.unsaved.lock().extend(new.map(|head| head.vault()));
     }
 

@@ -35,14 +35,14 @@ struct KeyBundle {
 }
 
 /// All key bundles on this node, oldest first.
-pub struct KeyBundles {
+pub(crate) struct KeyBundles {
     path: PathBuf,
     key_bundles: Mutex<Vec<KeyBundle>>,
 }
 
 impl KeyBundles {
     /// Reads the key bundles of a data folder. Damaged ones are dropped: their owners can leave them again.
-    pub fn open(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join("parcels");
         let key_bundles =
             durable::read(&path)?.map_or(Ok(Vec::new()), |bytes| decode(&bytes)).unwrap_or_else(|error| {
@@ -53,7 +53,7 @@ impl KeyBundles {
     }
 
     /// Stores a key bundle; durable on return.
-    pub fn leave(&self, vault: VaultId, name: PublicKey, sealed: &[u8]) -> Result<(), wire::Error> {
+    pub(crate) fn store(&self, vault: VaultId, name: PublicKey, sealed: &[u8]) -> Result<(), wire::Error> {
         let mut key_bundles = self.key_bundles.lock();
         if sealed.len() > MAX_SEALED_BYTES || key_bundles.iter().any(|old| old.name == name && old.vault != vault) {
             return Err(wire::Error::new(Code::BadRequest, "the parcel is too long, or has the name of another"));
@@ -76,7 +76,7 @@ impl KeyBundles {
     }
 
     /// Returns the sealed bytes of the key bundle with this name.
-    pub fn get(&self, name: PublicKey) -> Option<Bytes> {
+    pub(crate) fn get(&self, name: PublicKey) -> Option<Bytes> {
         self.key_bundles
             .lock()
             .iter()
@@ -119,13 +119,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let key_bundles = KeyBundles::open(folder.path()).unwrap();
         let name = |number| PublicKey([number; 32]);
-        key_bundles.leave(VaultId([1; 32]), name(100), b"ann's").unwrap();
+        key_bundles.store(VaultId([1; 32]), name(100), b"ann's").unwrap();
         let documented = [&[1, 0, 1][..], &[1; 32], &[100; 32], b"\x05ann's"].concat();
         assert_eq!(std::fs::read(&key_bundles.path).unwrap(), documented);
-        assert!(key_bundles.leave(VaultId([2; 32]), name(100), b"bob's").is_err());
-        assert!(key_bundles.leave(VaultId([2; 32]), name(0), &[0; MAX_SEALED_BYTES + 1]).is_err());
+        assert!(key_bundles.store(VaultId([2; 32]), name(100), b"bob's").is_err());
+        assert!(key_bundles.store(VaultId([2; 32]), name(0), &[0; MAX_SEALED_BYTES + 1]).is_err());
         (0..=MAX_BUNDLES_PER_VAULT as u8)
-            .for_each(|number| key_bundles.leave(VaultId([2; 32]), name(number), b"bob's").unwrap());
+            .for_each(|number| key_bundles.store(VaultId([2; 32]), name(number), b"bob's").unwrap());
         let key_bundles = KeyBundles::open(folder.path()).unwrap();
         assert_eq!(
             [100, 0, 1].map(|number| key_bundles.get(name(number))),

@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use potluck_proto::clocks::Stamp;
+use potluck_proto::clocks::DualTimestamp;
 use potluck_proto::id::{Digest, ID_LEN, StripeId, VaultId};
 use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::SignedHeader;
@@ -28,19 +28,19 @@ use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self};
 use tokio::sync::Notify;
 
-use self::claims::Claims;
-use self::followed::{Fate, Followed};
+use self::claims::ClaimCache;
+use self::followed::{FollowedLiveSet, Liveness};
 use crate::store::segments::SegmentStore;
-use crate::store::segments::format::Kind;
-use crate::store::segments::table::Table;
-use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
+use crate::store::segments::format::RecordKind;
+use crate::store::segments::table::LogTable;
+use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError, VaultTag, VerifyBy};
 
 /// The live set number of an ended vault. No number named for a stripe exceeds it.
 const ENDED: u64 = u64::MAX;
 
 #[derive(Default)]
 struct GcState {
-    followed: BTreeMap<VaultId, Followed>,
+    followed: BTreeMap<VaultId, FollowedLiveSet>,
     /// The stripes that a live set has moved to the trash, with their vaults.
     condemned: BTreeMap<StripeId, VaultId>,
     /// Vaults that are reported to have a newer live set.
@@ -52,25 +52,26 @@ struct GcState {
 impl GcState {
     /// See [`LiveSets::condemns`].
     fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
-        self.fate(header, touched) == Fate::Condemned
+        self.fate(header, touched) == Liveness::Garbage
     }
 
     /// Returns the live set and the stripe's `last_needed` number, if only the grace period still keeps the stripe.
-    fn waiting(&self, stripe: &StripeId, held: &[Held]) -> Option<(&Followed, u64)> {
+    fn waiting(&self, stripe: &StripeId, held: &[ShardInfo]) -> Option<(&FollowedLiveSet, u64)> {
         let held = held.iter().max_by_key(|held| held.touched)?;
-        let (_, own) = self.followed.iter().find(|(vault, it)| it.waits() && VaultTag::from(*vault) == held.vault)?;
-        match own.fate(stripe, held.touched) {
-            Fate::Needed => None,
-            Fate::Waiting(last_needed) => Some((own, last_needed)),
-            Fate::Condemned => Some((own, held.touched)),
+        let (_, own) =
+            self.followed.iter().find(|(vault, it)| it.is_in_grace_period() && VaultTag::from(*vault) == held.vault)?;
+        match own.liveness(stripe, held.touched) {
+            Liveness::Needed => None,
+            Liveness::InGracePeriod(last_needed) => Some((own, last_needed)),
+            Liveness::Garbage => Some((own, held.touched)),
         }
     }
 
-    fn fate(&self, header: &SignedHeader, touched: u64) -> Fate {
+    fn fate(&self, header: &SignedHeader, touched: u64) -> Liveness {
         match self.followed.get(&header.vault) {
-            _ if self.ended.contains(&header.vault) => Fate::Condemned,
-            Some(followed) => followed.fate(&header.id(), header.born.max(touched)),
-            None => Fate::Needed,
+            _ if self.ended.contains(&header.vault) => Liveness::Garbage,
+            Some(followed) => followed.liveness(&header.id(), header.born.max(touched)),
+            None => Liveness::Needed,
         }
     }
 }
@@ -79,7 +80,7 @@ impl GcState {
 pub struct LiveSets {
     store: Arc<SegmentStore>,
     state: Mutex<GcState>,
-    pub(crate) claims: Claims,
+    pub(crate) claims: ClaimCache,
     /// Wakes the task when a newer live set is reported.
     pub(crate) wake: Notify,
 }
@@ -87,58 +88,59 @@ pub struct LiveSets {
 impl LiveSets {
     /// Reads the followed live sets from the store. A damaged list is fetched again.
     #[must_use]
-    pub fn open(store: Arc<SegmentStore>) -> Self {
+    pub(crate) fn open(store: Arc<SegmentStore>) -> Self {
         let mut state = GcState::default();
         // A crash may have brought trashed shards back to life. In that case all live sets are applied again.
-        let done = !store.with_table(Table::doubts);
-        for vault in store.kept_keys(Kind::LiveSet).into_iter().map(VaultId) {
-            let record = store.kept(Kind::LiveSet, vault.0).map_err(|error| error.to_string());
-            match record.and_then(|bytes| Followed::decode(&bytes).map_err(|error| error.to_string())) {
-                Ok(followed) => state.followed.entry(vault).or_insert(followed).done &= done,
+        let done = !store.with_table(LogTable::needs_any_rewrite);
+        for vault in store.fact_keys(RecordKind::LiveSet).into_iter().map(VaultId) {
+            let record = store.read_fact(RecordKind::LiveSet, vault.0).map_err(|error| error.to_string());
+            match record.and_then(|bytes| FollowedLiveSet::decode(&bytes).map_err(|error| error.to_string())) {
+                Ok(followed) => state.followed.entry(vault).or_insert(followed).is_applied &= done,
                 Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: fetching it again"),
             }
         }
-        Self { store, state: Mutex::new(state), claims: Claims::default(), wake: Notify::new() }
+        Self { store, state: Mutex::new(state), claims: ClaimCache::default(), wake: Notify::new() }
     }
 
     /// Returns whether a live set has moved a stripe's local shards to the trash.
     #[must_use]
-    pub fn has_condemned(&self, stripe: &StripeId) -> bool {
+    pub(crate) fn has_condemned(&self, stripe: &StripeId) -> bool {
         self.state.lock().condemned.contains_key(stripe)
     }
 
-    /// Returns whether the followed live set condemns a stripe. `touched` is the newest live set named for the stripe.
+    /// Returns whether the followed live set condemns a stripe. `newest_named` is the newest live set named for the
+    /// stripe.
     #[must_use]
-    pub fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
+    pub(crate) fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         self.state.lock().condemns(header, touched)
     }
 
-    /// Like `condemns`, with the live set that is recorded for the local shards.
+    /// Like `is_unreferenced`, with the live set that is recorded for the local shards.
     #[must_use]
-    pub fn condemns_held(&self, header: &SignedHeader) -> bool {
-        self.condemns(header, self.touched(&header.id()))
+    pub(crate) fn condemns_held(&self, header: &SignedHeader) -> bool {
+        self.condemns(header, self.newest_named(&header.id()))
     }
 
     /// Returns whether a vault no longer needs a stripe that it needed at `live_set`.
     pub(crate) fn has_dropped(&self, vault: &VaultId, stripe: &StripeId, live_set: u64) -> bool {
         let state = self.state.lock();
         state.ended.contains(vault)
-            || state.followed.get(vault).is_some_and(|it| it.live_set.condemns(stripe, live_set, live_set))
+            || state.followed.get(vault).is_some_and(|it| it.live_set.is_unreferenced(stripe, live_set, live_set))
     }
 
     /// Returns the liveness of a damaged shard's stripe, without reading its header, which may be damaged too.
-    pub(crate) fn fate_of_damaged(&self, stripe: &StripeId, held: &Held) -> Fate {
+    pub(crate) fn liveness_of_damaged(&self, stripe: &StripeId, held: &ShardInfo) -> Liveness {
         let state = self.state.lock();
         let is_owner = |vault: &VaultId| VaultTag::from(vault) == held.vault;
         if state.ended.iter().any(is_owner) {
-            return Fate::Condemned;
+            return Liveness::Garbage;
         }
         let followed = state.followed.iter().find(|(vault, _)| is_owner(vault));
-        followed.map_or(Fate::Needed, |(_, followed)| followed.fate(stripe, held.touched))
+        followed.map_or(Liveness::Needed, |(_, followed)| followed.liveness(stripe, held.touched))
     }
 
     /// Reads a local shard. That revives a trashed one, unless a live set condemns it: then only a hold revives it.
-    pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
+    pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: VerifyBy) -> Result<ShardRead, StoreError> {
         let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()
             && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_held(&header));
         if is_condemned { self.store.peek(key, range, check) } else { self.store.read(key, range, check) }
@@ -146,23 +148,23 @@ impl LiveSets {
 
     /// Returns the number of the followed live set, or 0 if there is none.
     #[must_use]
-    pub fn number(&self, vault: &VaultId) -> u64 {
+    pub(crate) fn number(&self, vault: &VaultId) -> u64 {
         self.state.lock().followed.get(vault).map_or(0, |followed| followed.live_set.number())
     }
 
     /// Returns the number of the newest live set whose grace period is over.
     pub(crate) fn delay_elapsed(&self, vault: &VaultId) -> u64 {
-        self.state.lock().followed.get(vault).map_or(0, Followed::delay_elapsed)
+        self.state.lock().followed.get(vault).map_or(0, FollowedLiveSet::delay_elapsed)
     }
 
     /// Returns whether only the grace period still keeps a stripe with these local shards.
-    pub(crate) fn is_waiting(&self, stripe: &StripeId, held: &[Held]) -> bool {
+    pub(crate) fn is_in_grace_period(&self, stripe: &StripeId, held: &[ShardInfo]) -> bool {
         self.state.lock().waiting(stripe, held).is_some()
     }
 
     /// Returns whether a stripe must be neither repaired nor moved: it is condemned here, or its grace period is
     /// already over on most other nodes.
-    pub(crate) fn is_given_up(&self, stripe: &StripeId, held: &[Held]) -> bool {
+    pub(crate) fn is_abandoned(&self, stripe: &StripeId, held: &[ShardInfo]) -> bool {
         let state = self.state.lock();
         state.condemned.contains_key(stripe)
             || state
@@ -172,9 +174,9 @@ impl LiveSets {
 
     /// Accepts a hint that the live set with this number exists, or that its grace period is over. The task verifies
     /// it.
-    pub fn tell(&self, vault: VaultId, number: u64) {
+    pub fn hint(&self, vault: VaultId, number: u64) {
         let mut state = self.state.lock();
-        if state.followed.get(&vault).map_or(0, Followed::delay_elapsed) < number {
+        if state.followed.get(&vault).map_or(0, FollowedLiveSet::delay_elapsed) < number {
             state.hinted.insert(vault);
             self.wake.notify_one();
         }
@@ -182,16 +184,18 @@ impl LiveSets {
 
     /// Returns how far this node has applied a vault's live set.
     #[must_use]
-    pub fn progress(&self, vault: &VaultId) -> wire::FollowLiveSetReply {
+    pub(crate) fn progress(&self, vault: &VaultId) -> wire::FollowLiveSetReply {
         let (followed, condemned) = {
             let state = self.state.lock();
             let condemned = state.condemned.iter().filter(|(_, owner)| *owner == vault).map(|(stripe, _)| *stripe);
             (state.followed.get(vault).cloned(), condemned.collect::<Vec<_>>())
         };
-        let held = condemned.iter().flat_map(|stripe| self.store.held(stripe));
+        let held = condemned.iter().flat_map(|stripe| self.store.shards_of(stripe));
         let (shards, bytes) = held.fold((0, 0), |(shards, bytes), held| (shards + 1, bytes + u64::from(held.len)));
-        let delay_elapsed = followed.as_ref().filter(|followed| followed.waits()).map(Followed::delay_elapsed);
-        let Some(Followed { live_set, done, list, waiting, .. }) = followed else {
+        let delay_elapsed =
+            followed.as_ref().filter(|followed| followed.is_in_grace_period()).map(FollowedLiveSet::delay_elapsed);
+        let Some(FollowedLiveSet { live_set, is_applied: done, list, bytes_in_grace_period: waiting, .. }) = followed
+        else {
             return wire::FollowLiveSetReply { shards, bytes, ..wire::FollowLiveSetReply::default() };
         };
         let list = Bytes::copy_from_slice(list.as_bytes());
@@ -208,32 +212,32 @@ impl LiveSets {
     }
 
     /// Replaces the set of ended vaults, whose stripes are all condemned.
-    pub fn set_ended(&self, vaults: BTreeSet<VaultId>) {
+    pub(crate) fn set_ended(&self, vaults: BTreeSet<VaultId>) {
         let mut state = self.state.lock();
         let before = std::mem::replace(&mut state.ended, vaults);
         for vault in before.difference(&state.ended.clone()) {
             state.condemned.retain(|_, owner| owner != vault);
             // Apply its own live set again.
             if let Some(followed) = state.followed.get_mut(vault) {
-                followed.done = false;
+                followed.is_applied = false;
             }
         }
     }
 
     /// Returns whether a vault has ended, so that none of its shards are needed.
     #[must_use]
-    pub fn has_ended(&self, vault: &VaultId) -> bool {
+    pub(crate) fn has_ended(&self, vault: &VaultId) -> bool {
         self.state.lock().ended.contains(vault)
     }
 
     /// Revives a stripe for a caller that names live set `number`, unless it is still condemned. Blocks on the disk.
-    pub fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
-        let touched = self.touched(stripe).max(number);
+    pub(crate) fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
+        let touched = self.newest_named(stripe).max(number);
         if self.condemns(&self.store.header(stripe)?, touched) {
             return Ok(());
         }
-        for held in self.store.held(stripe) {
-            self.store.hold(ShardKey { stripe: *stripe, index: held.index }, touched)?;
+        for held in self.store.shards_of(stripe) {
+            self.store.touch(ShardKey { stripe: *stripe, index: held.index }, touched)?;
         }
         self.state.lock().condemned.remove(stripe);
         Ok(())
@@ -241,36 +245,36 @@ impl LiveSets {
 
     /// Returns the newest live set that was named for any local shard of a stripe.
     #[must_use]
-    pub fn touched(&self, stripe: &StripeId) -> u64 {
-        self.store.held(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
+    pub(crate) fn newest_named(&self, stripe: &StripeId) -> u64 {
+        self.store.shards_of(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
     }
 
     /// Forgets that a stripe is condemned, as when its last local shard is deleted.
-    pub fn forget(&self, stripe: &StripeId) {
+    pub(crate) fn forget(&self, stripe: &StripeId) {
         self.state.lock().condemned.remove(stripe);
     }
 
     /// Trashes those of `stripes` that these vaults' live sets condemn. Blocks on the disk.
-    pub(crate) fn sort_out(
+    pub(crate) fn collect_garbage(
         &self,
         vaults: &BTreeSet<VaultId>,
         stripes: &[StripeId],
         running_ms: u64,
-    ) -> Result<SortedOut, StoreError> {
+    ) -> Result<GcBatchResult, StoreError> {
         let lists = self.lists(vaults);
-        let mut sorted = SortedOut::default();
+        let mut sorted = GcBatchResult::default();
         for stripe in stripes {
-            let held = self.store.held(stripe);
-            let header = match by_lists(&lists, stripe, held.iter().map(|held| held.vault)) {
-                ByLists::Foreign => continue,
-                ByLists::Needed => None,
-                ByLists::Unlisted => {
-                    sorted.read += 1;
+            let held = self.store.shards_of(stripe);
+            let header = match list_status(&lists, stripe, held.iter().map(|held| held.vault)) {
+                ListStatus::Foreign => continue,
+                ListStatus::Needed => None,
+                ListStatus::Unlisted => {
+                    sorted.headers_read += 1;
                     match self.store.header(stripe) {
                         Ok(header) if !vaults.contains(&header.vault) => continue,
                         Ok(header) => Some(header),
                         // A stripe with a damaged header is left to repair.
-                        Err(error) if error.lost() || matches!(error, StoreError::NotFound) => None,
+                        Err(error) if error.is_shard_lost() || matches!(error, StoreError::NotFound) => None,
                         Err(error) => return Err(error),
                     }
                 }
@@ -285,11 +289,11 @@ impl LiveSets {
             let number = if self.has_ended(&header.vault) { ENDED } else { self.number(&header.vault) };
             for held in held.iter().filter(|held| held.state == ShardState::Live) {
                 let key = ShardKey { stripe: *stripe, index: held.index };
-                sorted.gone += u64::from(self.store.condemn(key, number, running_ms)?);
+                sorted.trashed += u64::from(self.store.trash_if_untouched(key, number, running_ms)?);
             }
             // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
             let mut state = self.state.lock();
-            if state.condemns(&header, self.touched(stripe)) {
+            if state.condemns(&header, self.newest_named(stripe)) {
                 state.condemned.insert(*stripe, header.vault);
             }
         }
@@ -297,25 +301,25 @@ impl LiveSets {
     }
 
     /// Saves the `last_needed` number of a stripe in its grace period, and returns its live bytes. Blocks on the disk.
-    fn save_last_needed(&self, header: &SignedHeader, held: &[Held]) -> Result<u64, StoreError> {
-        let touched = self.touched(&header.id());
+    fn save_last_needed(&self, header: &SignedHeader, held: &[ShardInfo]) -> Result<u64, StoreError> {
+        let touched = self.newest_named(&header.id());
         let mut bytes = 0;
-        let Fate::Waiting(last_needed) = self.state.lock().fate(header, touched) else { return Ok(0) };
+        let Liveness::InGracePeriod(last_needed) = self.state.lock().fate(header, touched) else { return Ok(0) };
         for held in held.iter().filter(|held| held.state == ShardState::Live) {
-            self.store.hold(ShardKey { stripe: header.id(), index: held.index }, last_needed)?;
+            self.store.touch(ShardKey { stripe: header.id(), index: held.index }, last_needed)?;
             bytes += u64::from(held.len);
         }
         Ok(bytes)
     }
 
     /// Trashes those of `stripes` that belong to these ended vaults. Returns the number of shards. Blocks on the disk.
-    pub fn give_up(
+    pub(crate) fn trash_ended(
         &self,
         vaults: &BTreeSet<VaultId>,
         stripes: &[StripeId],
         running_ms: u64,
     ) -> Result<u64, StoreError> {
-        Ok(self.sort_out(vaults, stripes, running_ms)?.gone)
+        Ok(self.collect_garbage(vaults, stripes, running_ms)?.trashed)
     }
 
     /// Returns the followed live sets of these vaults.
@@ -333,41 +337,41 @@ impl LiveSets {
     }
 
     /// Returns the version of each vault's followed live set. With `only_pending`, it omits those that are applied.
-    pub(crate) fn following(&self, only_pending: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
+    pub(crate) fn versions(&self, only_pending: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
         let state = self.state.lock();
-        let some = state.followed.iter().filter(|(_, followed)| !only_pending || !followed.done);
+        let some = state.followed.iter().filter(|(_, followed)| !only_pending || !followed.is_applied);
         some.map(|(vault, followed)| (*vault, followed.version())).collect()
     }
 
     /// Takes the vaults that are reported to have a newer live set.
-    pub(crate) fn take_told(&self) -> BTreeSet<VaultId> {
+    pub(crate) fn take_hinted(&self) -> BTreeSet<VaultId> {
         std::mem::take(&mut self.state.lock().hinted)
     }
 
     /// Records that this `version` of a live set is applied to all local stripes, and that `waiting` bytes are in their
     /// grace period. Returns false if the live set has changed meanwhile.
-    pub(crate) fn applied(&self, vault: &VaultId, version: (StripeId, u64), waiting: u64) -> bool {
+    pub(crate) fn mark_applied(&self, vault: &VaultId, version: (StripeId, u64), waiting: u64) -> bool {
         let mut state = self.state.lock();
         let followed = state.followed.get_mut(vault).filter(|followed| followed.version() == version);
         let Some(followed) = followed else { return false };
-        followed.applied(waiting);
+        followed.mark_applied(waiting);
         true
     }
 
     /// Reads or changes a vault's followed live set.
-    pub(crate) fn with<T: Default>(&self, vault: &VaultId, act: impl FnOnce(&mut Followed) -> T) -> T {
+    pub(crate) fn with<T: Default>(&self, vault: &VaultId, act: impl FnOnce(&mut FollowedLiveSet) -> T) -> T {
         self.state.lock().followed.get_mut(vault).map(act).unwrap_or_default()
     }
 
     /// Saves a vault's followed live set. Blocks on the disk.
-    pub fn write(&self, vault: VaultId) -> Result<(), StoreError> {
+    pub(crate) fn write(&self, vault: VaultId) -> Result<(), StoreError> {
         let Some(followed) = self.state.lock().followed.get(&vault).cloned() else { return Ok(()) };
-        followed.encode().map_or(Ok(()), |record| self.store.keep(Kind::LiveSet, vault.0, &record))
+        followed.encode().map_or(Ok(()), |record| self.store.put_fact(RecordKind::LiveSet, vault.0, &record))
     }
 
     /// Returns whether a live set differs from the followed one and is not older. Two devices may make live sets with
     /// the same number at once. The replicas then agree on the one whose writer has merged the other.
-    pub(crate) fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
+    pub(crate) fn is_newer(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
             let known = followed.live_set.number();
@@ -376,14 +380,14 @@ impl LiveSets {
     }
 
     /// Starts to follow a live set, if it is new.
-    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, live_set: LiveSet, now: Stamp) {
-        let is_news = self.is_news(&vault, (live_set.number(), list));
+    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, live_set: LiveSet, now: DualTimestamp) {
+        let is_news = self.is_newer(&vault, (live_set.number(), list));
         let mut state = self.state.lock();
         if is_news {
             tracing::info!(vault = %vault.short(), live_set = live_set.number(), "following a newer sweep");
             // The stripes that it lists are needed again, so deleting them takes a proof from another node.
-            state.condemned.retain(|stripe, owner| *owner != vault || !live_set.lists(stripe));
-            let followed = Followed::after(state.followed.get(&vault), list, live_set, now);
+            state.condemned.retain(|stripe, owner| *owner != vault || !live_set.contains(stripe));
+            let followed = FollowedLiveSet::after(state.followed.get(&vault), list, live_set, now);
             state.followed.insert(vault, followed);
         }
     }
@@ -391,11 +395,11 @@ impl LiveSets {
 
 /// The result of applying live sets to a batch of stripes.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct SortedOut {
+pub(crate) struct GcBatchResult {
     /// The number of shards that went to the trash.
-    pub(crate) gone: u64,
+    pub(crate) trashed: u64,
     /// The number of headers that were read.
-    pub(crate) read: u64,
+    pub(crate) headers_read: u64,
     /// The bytes that only a grace period still keeps.
     pub(crate) waiting: BTreeMap<VaultId, u64>,
 }
@@ -405,7 +409,7 @@ type Lists = BTreeMap<VaultTag, Arc<LiveSet>>;
 
 /// What the live sets alone say about a stripe, without its header.
 #[derive(Debug, PartialEq, Eq)]
-enum ByLists {
+enum ListStatus {
     /// It belongs to none of their vaults.
     Foreign,
     Needed,
@@ -414,16 +418,16 @@ enum ByLists {
 }
 
 /// Classifies a stripe by the live sets and its shards' vault tags. Reading all headers would take a disk hours.
-fn by_lists(lists: &Lists, stripe: &StripeId, mut tags: impl Iterator<Item = VaultTag>) -> ByLists {
+fn list_status(lists: &Lists, stripe: &StripeId, mut tags: impl Iterator<Item = VaultTag>) -> ListStatus {
     let needed = match tags.find(|vault| *vault != VaultTag::default()) {
         Some(vault) => match lists.get(&vault) {
-            Some(live_set) => live_set.lists(stripe),
-            None => return ByLists::Foreign,
+            Some(live_set) => live_set.contains(stripe),
+            None => return ListStatus::Foreign,
         },
         // Records of earlier versions have no tag.
-        None => lists.values().any(|live_set| live_set.lists(stripe)),
+        None => lists.values().any(|live_set| live_set.contains(stripe)),
     };
-    if needed { ByLists::Needed } else { ByLists::Unlisted }
+    if needed { ListStatus::Needed } else { ListStatus::Unlisted }
 }
 
 /// Returns the number of the live set that a quorum agrees on, and the stripe that contains it. `replicas` has, for
@@ -432,7 +436,7 @@ fn by_lists(lists: &Lists, stripe: &StripeId, mut tags: impl Iterator<Item = Vau
 /// A replica whose heads name different live sets has no vote: one head may have been acknowledged earlier and need
 /// stripes that the list lacks. Once all its heads follow a live set, a replica never accepts a head with an older one.
 /// So when a quorum has got there, the list covers everything acknowledged, and every later writer knows it.
-pub fn agreed_on(
+pub(crate) fn agreed_on(
     replicas: impl IntoIterator<Item = BTreeSet<(u64, Digest)>>,
     quorum: usize,
 ) -> Option<(u64, StripeId)> {

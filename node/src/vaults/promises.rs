@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use potluck_proto::id::VaultId;
 use potluck_proto::sync::Mutex;
-use potluck_proto::vault_policy::Promise;
+use potluck_proto::vault_policy::RankPromise;
 use potluck_sys::durable;
 
 const FILE: &str = "promises";
@@ -18,21 +18,22 @@ const FILE: &str = "promises";
 /// The highest promise for each vault, mirrored in a file.
 pub(crate) struct Promises {
     path: PathBuf,
-    made: Mutex<BTreeMap<VaultId, Promise>>,
+    made: Mutex<BTreeMap<VaultId, RankPromise>>,
 }
 
 impl Promises {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join(FILE);
         let bytes = durable::read(&path)?.unwrap_or_default();
-        let made = bytes.chunks_exact(Promise::LEN).flat_map(|bytes| Promise::decode(&Bytes::copy_from_slice(bytes)));
+        let made =
+            bytes.chunks_exact(RankPromise::LEN).flat_map(|bytes| RankPromise::decode(&Bytes::copy_from_slice(bytes)));
         Ok(Self { made: Mutex::new(made.map(|promise| (promise.vault, promise)).collect()), path })
     }
 
     /// Records `promise` if its rank is the highest so far. Blocks on the disk.
     ///
     /// Returns the highest earlier promise, and the result of `read`, which runs before any later promise is recorded.
-    pub(crate) fn make<T>(&self, promise: Promise, read: impl FnOnce() -> T) -> io::Result<(Bytes, T)> {
+    pub(crate) fn make<T>(&self, promise: RankPromise, read: impl FnOnce() -> T) -> io::Result<(Bytes, T)> {
         let mut made = self.made.lock();
         let (rank, before) = made.get(&promise.vault).map(|old| (old.rank, old.bytes.clone())).unwrap_or_default();
         if rank < promise.rank {

@@ -51,33 +51,33 @@ const FILE: &str = "reserves";
 
 /// A vault's usage and allowance on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Account {
+pub(crate) struct QuotaAccount {
     /// The bytes of shards that the quota allows on this node.
-    pub(crate) part: u64,
+    pub(crate) allowed: u64,
     /// The bytes of shards that the vault has on this node.
-    pub(crate) owned: u64,
+    pub(crate) used: u64,
     /// The vault's usage when its devices began to use the reserve, or its lowest usage since.
-    pub(crate) ground: Option<u64>,
+    pub(crate) baseline: Option<u64>,
 }
 
-impl Account {
+impl QuotaAccount {
     /// The level from which the reserve counts. It falls when the vault frees space. It never rises when devices store
     /// data, or each prune would grant them another reserve.
-    pub(crate) fn ground(&self) -> u64 {
-        self.ground.map_or(self.owned, |ground| ground.min(self.owned)).max(self.part)
+    pub(crate) fn baseline(&self) -> u64 {
+        self.baseline.map_or(self.used, |ground| ground.min(self.used)).max(self.allowed)
     }
 
     /// Returns whether `bytes` more fit the quota.
     pub(crate) fn is_within(&self, bytes: u64) -> bool {
-        self.owned.saturating_add(bytes) <= self.part
+        self.used.saturating_add(bytes) <= self.allowed
     }
 
     /// Returns whether a device may store `bytes` more, counting the reserve. `prunes` is true for the stripes of a
     /// prune.
-    pub(crate) fn takes(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
+    pub(crate) fn fits_reserve(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
         let renewed = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(MAX_EPOCHS));
         let reserve = RESERVE + renewed + if prunes { PRUNE_RESERVE } else { 0 };
-        self.owned.saturating_add(bytes) <= self.ground().saturating_add(reserve)
+        self.used.saturating_add(bytes) <= self.baseline().saturating_add(reserve)
     }
 }
 
@@ -105,18 +105,18 @@ struct Baselines {
 
 /// This node's state for vaults that have reached their quota.
 #[derive(Debug)]
-pub struct Quotas {
+pub(crate) struct Quotas {
     file: PathBuf,
     baselines: Mutex<Baselines>,
     /// Whether peers hold enough of a stripe, and when that answer expires.
     stored: Mutex<BTreeMap<StripeId, (bool, Instant)>>,
     /// Limits how many stripes peers are asked about at once.
-    pub(crate) asking: Semaphore,
+    pub(crate) lookups: Semaphore,
 }
 
 impl Quotas {
     /// Reads the reserves saved in `folder`. If the file is damaged, they start out full.
-    pub fn open(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
         let saved = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
             Some(Ok(saved)) => saved,
@@ -127,12 +127,12 @@ impl Quotas {
             None => BTreeMap::new(),
         };
         let baselines = Mutex::new(Baselines { now: saved.clone(), saved });
-        Ok(Self { file, baselines, stored: Mutex::default(), asking: Semaphore::new(MAX_CONCURRENT_LOOKUPS) })
+        Ok(Self { file, baselines, stored: Mutex::default(), lookups: Semaphore::new(MAX_CONCURRENT_LOOKUPS) })
     }
 
     /// Sets a vault's baseline, or clears it with `None` if the vault is within its quota. Blocks on the disk after a
     /// large change.
-    pub(crate) fn set_ground(&self, vault: VaultId, ground: Option<u64>) {
+    pub(crate) fn set_baseline(&self, vault: VaultId, ground: Option<u64>) {
         let mut baselines = self.baselines.lock();
         match ground {
             Some(ground) if baselines.now.len() < MAX_VAULTS || baselines.now.contains_key(&vault) => {
@@ -157,18 +157,18 @@ impl Quotas {
     }
 
     /// Returns a vault's baseline, if it is using its reserve.
-    pub(crate) fn ground(&self, vault: &VaultId) -> Option<u64> {
+    pub(crate) fn baseline(&self, vault: &VaultId) -> Option<u64> {
         self.baselines.lock().now.get(vault).copied()
     }
 
     /// Returns the cached answer to whether peers hold enough of a stripe.
-    pub(crate) fn recall(&self, stripe: &StripeId) -> Option<bool> {
+    pub(crate) fn cached_lookup(&self, stripe: &StripeId) -> Option<bool> {
         let stored = self.stored.lock();
         stored.get(stripe).filter(|(_, until)| Instant::now() < *until).map(|(stored, _)| *stored)
     }
 
     /// Caches whether peers hold enough of a stripe.
-    pub(crate) fn remember(&self, stripe: StripeId, is_stored: bool) {
+    pub(crate) fn cache_lookup(&self, stripe: StripeId, is_stored: bool) {
         let mut stored = self.stored.lock();
         let now = Instant::now();
         if stored.len() >= MAX_CACHED_STRIPES {
@@ -229,31 +229,33 @@ mod tests {
     #[test]
     fn no_number_of_prunes_lets_a_vault_store_more_than_its_reserve() {
         const SHARD: u64 = 1 << 20;
-        let mut account = Account { part: 10 << 20, owned: 500 << 20, ground: None };
-        let began = account.owned;
+        let mut account = QuotaAccount { allowed: 10 << 20, used: 500 << 20, baseline: None };
+        let began = account.used;
         let mut stored = 0;
         for round in 0..100 {
-            assert!(account.takes(SHARD, true, 0), "what was given back can be used again");
-            while account.takes(SHARD, true, 0) {
-                account = Account { ground: Some(account.ground()), owned: account.owned + SHARD, ..account };
+            assert!(account.fits_reserve(SHARD, true, 0), "what was given back can be used again");
+            while account.fits_reserve(SHARD, true, 0) {
+                account = QuotaAccount { baseline: Some(account.baseline()), used: account.used + SHARD, ..account };
                 stored += 1;
             }
-            assert!(account.owned <= began + RESERVE + PRUNE_RESERVE, "round {round}");
+            assert!(account.used <= began + RESERVE + PRUNE_RESERVE, "round {round}");
             // The next live set removes the garbage.
-            account.owned -= 5 * SHARD;
+            account.used -= 5 * SHARD;
         }
         assert_eq!(stored, 48 + 99 * 5);
     }
 
     #[test]
     fn what_a_vault_gives_back_makes_its_reserve_whole() {
-        let full = Account { part: 10 << 20, owned: 132 << 20, ground: Some(100 << 20) };
-        assert!(!full.takes(1, false, 0) && full.takes(PRUNE_RESERVE, true, 0));
-        let pruned = Account { owned: 90 << 20, ..full };
-        assert!(pruned.takes(RESERVE, false, 0) && !pruned.takes(RESERVE + 1, false, 0));
-        let small = Account { owned: 4 << 20, ..full };
+        let full = QuotaAccount { allowed: 10 << 20, used: 132 << 20, baseline: Some(100 << 20) };
+        assert!(!full.fits_reserve(1, false, 0) && full.fits_reserve(PRUNE_RESERVE, true, 0));
+        let pruned = QuotaAccount { used: 90 << 20, ..full };
+        assert!(pruned.fits_reserve(RESERVE, false, 0) && !pruned.fits_reserve(RESERVE + 1, false, 0));
+        let small = QuotaAccount { used: 4 << 20, ..full };
         assert!(small.is_within(6 << 20) && !small.is_within((6 << 20) + 1));
-        assert!(small.takes((6 << 20) + RESERVE, false, 0) && !small.takes((6 << 20) + RESERVE + 1, false, 0));
+        assert!(
+            small.fits_reserve((6 << 20) + RESERVE, false, 0) && !small.fits_reserve((6 << 20) + RESERVE + 1, false, 0)
+        );
     }
 
     #[test]
@@ -261,10 +263,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let vault = |number: u8| VaultId([number; 32]);
         let quotas = Quotas::open(folder.path()).unwrap();
-        quotas.set_ground(vault(1), Some(100 << 20));
-        quotas.set_ground(vault(2), Some(50 << 20));
-        quotas.set_ground(vault(2), None);
-        quotas.set_ground(vault(1), Some((100 << 20) - 1));
+        quotas.set_baseline(vault(1), Some(100 << 20));
+        quotas.set_baseline(vault(2), Some(50 << 20));
+        quotas.set_baseline(vault(2), None);
+        quotas.set_baseline(vault(1), Some((100 << 20) - 1));
         let again = Quotas::open(folder.path()).unwrap();
         assert_eq!(again.baselines.lock().now, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::club::{Club, VOTERS_LIMIT};
+use potluck_proto::club::{CapacityModel, VOTERS_LIMIT};
 use potluck_proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Vaults;
-use super::shares::task::gather;
+use super::shares::task::collect_reports;
 use crate::membership::View;
 
 /// The shortest time between two checks.
@@ -44,7 +44,7 @@ async fn keep_voting(vaults: &Vaults) {
     vaults.membership.ages_are_known().await;
     loop {
         if vaults.membership.view().table.records().nth(1).is_some() {
-            vaults.membership.informed().await;
+            vaults.membership.caught_up().await;
         }
         let view = views.borrow_and_update().clone();
         // The planner takes long for a large cluster, whose table changes all the time.
@@ -55,21 +55,21 @@ async fn keep_voting(vaults: &Vaults) {
             sleep(RETRY_INTERVAL).await;
             continue;
         }
-        let mut club = view.club().clone();
+        let mut club = view.layout().clone();
         refused.take_if(|(then, at)| {
             at.elapsed() >= RETRY_INTERVAL || !Arc::ptr_eq(&then.ring, &view.ring) || then.aged != view.aged
         });
         let mut wait = MAX_CHECK_INTERVAL;
-        let may_move = refused.is_none() && view.majority() && club.has_heard_all(|node| view.is_up(node));
+        let may_move = refused.is_none() && view.has_majority() && club.has_seen_all_voters(|node| view.is_up(node));
         if may_move && club.has_better_scheme() {
             match with_books(vaults, &view).await {
                 // The new scheme has won meanwhile, and the reports already count by it. Compared with the old scheme,
                 // they could make this node withdraw its vote.
-                Some(_) if vaults.membership.view().club().scheme() != club.scheme() => continue,
+                Some(_) if vaults.membership.view().layout().scheme() != club.scheme() => continue,
                 Some(informed) => {
                     club = informed;
                     tracing::trace!(?club, "a better scheme is weighed");
-                    refused = (!club.move_if_harmless()).then(|| (view.clone(), Instant::now()));
+                    refused = (!club.improve_if_harmless()).then(|| (view.clone(), Instant::now()));
                 }
                 None => {
                     tracing::debug!("too few nodes have shown their books for a new scheme");
@@ -106,7 +106,7 @@ fn awaits_replacement(view: &View, now_ms: u64) -> bool {
         .reported_lost()
         .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < MAX_CHECK_INTERVAL.as_millis());
     let gone = Vec::from_iter(
-        table.admin_records().replaced().map(|(node, _)| node).chain(recent.map(|report| report.record.node())),
+        table.admin_records().replaced_nodes().map(|(node, _)| node).chain(recent.map(|report| report.record.node())),
     );
     let mut zones = gone.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
     !zones.all(|zone| table.records().any(|record| record.cert.zone() == zone && !gone.contains(&record.node())))
@@ -114,12 +114,14 @@ fn awaits_replacement(view: &View, now_ms: u64) -> bool {
 
 /// Returns the cluster's layout with the nodes' usage, or `None` unless most nodes report it. Without shares, none is
 /// needed.
-async fn with_books(vaults: &Vaults, view: &View) -> Option<Club> {
+async fn with_books(vaults: &Vaults, view: &View) -> Option<CapacityModel> {
     if !view.table.admin_records().has_shares() {
-        return Some(view.club().clone());
+        return Some(view.layout().clone());
     }
-    let mut books = gather(vaults, view).await;
+    let mut books = collect_reports(vaults, view).await;
     books.retain(|(node, _)| is_voter(view, node));
     let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| is_voter(view, node)).count();
-    are_enough.then(|| view.club().clone().with_books(&view.table, books.iter().map(|(node, books)| (*node, books))))
+    are_enough.then(|| {
+        view.layout().clone().with_usage_reports(&view.table, books.iter().map(|(node, books)| (*node, books)))
+    })
 }

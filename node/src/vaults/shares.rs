@@ -1,7 +1,7 @@
 //! *Shares*: each member may store as much in the cluster as its nodes contribute.
 //!
 //! Each node makes a usage report (`usage_report`), smoothed by daily samples (`history`). While devices store here,
-//! `task` collects the other nodes' reports and computes each vault's `Balance`. `rpc::quota` then enforces it.
+//! `task` collects the other nodes' reports and computes each vault's `ShareBalance`. `rpc::quota` then enforces it.
 
 pub(crate) mod history;
 pub(crate) mod task;
@@ -17,9 +17,9 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::history::History;
+use self::history::UsageHistory;
 use crate::membership::View;
-use crate::store::{Held, VaultTag};
+use crate::store::{ShardInfo, VaultTag};
 
 /// One part in this many of each disk belongs to no share.
 const UNCLAIMED_DIVISOR: u64 = 5;
@@ -29,7 +29,7 @@ pub(crate) const PAUSE: Duration = Duration::from_secs(10);
 
 /// A vault's usage and allowance at the last round, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Balance {
+pub(crate) struct ShareBalance {
     /// The vault's usage on this node.
     pub(crate) here: u64,
     /// Its member's usage on all nodes.
@@ -39,7 +39,7 @@ pub(crate) struct Balance {
     pub(crate) at: Instant,
 }
 
-impl Balance {
+impl ShareBalance {
     /// Returns whether these figures are recent enough to refuse a put permanently.
     pub(crate) fn is_current(&self) -> bool {
         self.at.elapsed() < 2 * PAUSE
@@ -47,23 +47,23 @@ impl Balance {
 }
 
 /// This node's state for enforcing shares.
-pub(crate) struct Bookkeeper {
-    pub(crate) history: Mutex<History>,
+pub(crate) struct ShareAccounts {
+    pub(crate) history: Mutex<UsageHistory>,
     /// As of repair's last pass, adjusted for the shards that have moved since.
-    pub(crate) uncharged: Mutex<Uncharged>,
-    pub(crate) balances: Mutex<BTreeMap<VaultId, Balance>>,
+    pub(crate) uncharged: Mutex<UnchargedBytes>,
+    pub(crate) balances: Mutex<BTreeMap<VaultId, ShareBalance>>,
     /// Notified to request a new round.
     pub(crate) wanted: Notify,
 }
 
-impl Bookkeeper {
+impl ShareAccounts {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
-        let history = Mutex::new(History::read(folder)?);
+        let history = Mutex::new(UsageHistory::read(folder)?);
         Ok(Self { history, uncharged: Mutex::default(), balances: Mutex::default(), wanted: Notify::new() })
     }
 
     /// Returns a vault's balance if it is known, and requests a new round.
-    pub(crate) fn balance(&self, vault: &VaultId) -> Option<Balance> {
+    pub(crate) fn balance(&self, vault: &VaultId) -> Option<ShareBalance> {
         self.wanted.notify_one();
         self.balances.lock().get(vault).copied()
     }
@@ -72,13 +72,13 @@ impl Bookkeeper {
 /// The local bytes that count towards no member's share: extra copies that nodes keep for their own reasons, such as
 /// vetting, and a founder's first backups without parity after they have been stored again with parity.
 #[derive(Debug, Default)]
-pub(crate) struct Uncharged {
+pub(crate) struct UnchargedBytes {
     by_vault: BTreeMap<VaultTag, u64>,
     /// Any member could write data without parity and prune it. So such data is free only up to the unclaimed space.
     left_for_parityless: u64,
 }
 
-impl Uncharged {
+impl UnchargedBytes {
     pub(crate) fn new(view: &View) -> Self {
         let own = view.table.record(&view.me).filter(|_| view.ring.len() > 1);
         Self {
@@ -91,12 +91,12 @@ impl Uncharged {
         *self.by_vault.entry(vault).or_default() += bytes;
     }
 
-    pub(crate) fn remove(&mut self, copy: &Held) {
+    pub(crate) fn remove(&mut self, copy: &ShardInfo) {
         self.by_vault.entry(copy.vault).and_modify(|bytes| *bytes = bytes.saturating_sub(copy.len.into()));
     }
 
     /// Adds a shard without parity that only its vault's grace period still keeps.
-    pub(crate) fn add_first_form(&mut self, shard: &Held) {
+    pub(crate) fn add_parityless(&mut self, shard: &ShardInfo) {
         let bytes = self.left_for_parityless.min(shard.len.into());
         self.left_for_parityless -= bytes;
         self.add(shard.vault, bytes);

@@ -7,19 +7,19 @@ use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::Directions;
+use potluck_proto::peer::RouteHints;
 use potluck_proto::sync::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::counters::Stats;
-use super::limits::{CLOSE_POLL_INTERVAL, GOODBYE_TIME, MAX_WAITING_DATAGRAMS, STRANGERS_ONE_IN};
-use super::{CallError, Gate, Limits, Service};
+use super::counters::EndpointStats;
+use super::limits::{CLOSE_POLL_INTERVAL, CLOSE_TIMEOUT, MAX_WAITING_DATAGRAMS, STRANGERS_ONE_IN};
+use super::{CallError, EndpointLimits, Gate, Service};
 use crate::link::budget::{Budget, Shares};
 use crate::link::pool::Pool;
-use crate::link::{ConnectionPermits, Direction, Greeted, Link, backoff};
+use crate::link::{AdmittedConnection, ConnectionPermits, Direction, Link, backoff};
 use crate::nat::demux::Demux;
 use crate::quic;
 use crate::udp::token_bucket::TokenBucket;
@@ -43,12 +43,12 @@ pub(crate) struct EndpointContext {
     pub(crate) quinn: quinn::Endpoint,
     pub(crate) key: PublicKey,
     pub(crate) gate: Arc<dyn Gate>,
-    pub(crate) limits: Limits,
+    pub(crate) limits: EndpointLimits,
     pub(crate) service: OnceLock<Arc<dyn Service>>,
-    pub(crate) stats: Mutex<Stats>,
+    pub(crate) stats: Mutex<EndpointStats>,
     pub(crate) demux: Arc<Demux>,
     /// Looks up a peer's host names and rendezvous nodes.
-    pub(crate) directions_source: OnceLock<Box<dyn Fn(PublicKey) -> Directions + Send + Sync>>,
+    pub(crate) directions_source: OnceLock<Box<dyn Fn(PublicKey) -> RouteHints + Send + Sync>>,
     pub(crate) knock_sender: OnceLock<KnockSender>,
     /// The rate limit of each node and vault on the calls for NAT traversal.
     pub(crate) rendezvous_limits: Mutex<BTreeMap<[u8; 32], TokenBucket>>,
@@ -83,7 +83,7 @@ impl EndpointContext {
         demux: Arc<Demux>,
         key: PublicKey,
         gate: Arc<dyn Gate>,
-        limits: Limits,
+        limits: EndpointLimits,
         seed: [u8; 32],
         on_link: fn(&Arc<EndpointContext>, &Arc<Link>),
     ) -> Self {
@@ -106,7 +106,7 @@ impl EndpointContext {
             request_slots: Budget::in_thirds(limits.requests),
             stranger_slots: Budget::in_thirds(limits.requests / STRANGERS_ONE_IN),
             request_budget: Budget::in_thirds(limits.request_budget),
-            answer_budget: Budget::in_quarters(limits.answer_budget),
+            answer_budget: Budget::in_quarters(limits.response_budget),
             outgoing: Arc::new(semaphore(limits.connections)),
             dials: semaphore(limits.dials),
             rendezvous_dials: semaphore(limits.dials),
@@ -153,7 +153,7 @@ impl EndpointContext {
     /// Turns a connection that passed its Hello into a link, adds it to the pool and passes it to `on_link`.
     pub(crate) fn admit(
         self: &Arc<Self>,
-        greeted: Greeted,
+        greeted: AdmittedConnection,
         direction: Direction,
         permits: ConnectionPermits,
     ) -> Arc<Link> {
@@ -172,7 +172,7 @@ impl EndpointContext {
         link
     }
 
-    pub(crate) fn directions(&self, key: PublicKey) -> Directions {
+    pub(crate) fn directions(&self, key: PublicKey) -> RouteHints {
         self.directions_source.get().map(|source| source(key)).unwrap_or_default()
     }
 
@@ -199,7 +199,7 @@ impl EndpointContext {
         self: &Arc<Self>,
         peer: PublicKey,
         dial_permits: &Semaphore,
-        dial: impl Future<Output = Result<Greeted, CallError>>,
+        dial: impl Future<Output = Result<AdmittedConnection, CallError>>,
     ) -> Result<Arc<Link>, CallError> {
         let busy = |what: &str| CallError::Unreachable { peer, reason: format!("too many {what}") };
         let time = self.limits.dial_timeout;
@@ -255,7 +255,7 @@ impl EndpointContext {
                 sleep(CLOSE_POLL_INTERVAL).await;
             }
         };
-        let _ = timeout(GOODBYE_TIME, all_sent).await;
+        let _ = timeout(CLOSE_TIMEOUT, all_sent).await;
         self.release_socket();
     }
 

@@ -2,7 +2,7 @@
 
 /// An endpoint's counters since it was created. `connections` is a gauge; all others only grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct EndpointStats {
     /// Connections open now.
     pub connections: u64,
     /// Connections made by this side.
@@ -12,15 +12,15 @@ pub struct Stats {
     /// Connections made by the other side.
     pub accepted: u64,
     /// Incoming connections turned away: over a limit, bad handshake or Hello, or refused by the gate.
-    pub turned_away: u64,
+    pub rejected: u64,
     /// Calls made.
     pub calls: u64,
     /// Calls made that ended with an error.
     pub call_errors: u64,
     /// Requests served.
-    pub requests: u64,
+    pub(crate) requests: u64,
     /// Requests answered with an error.
-    pub request_errors: u64,
+    pub(crate) request_errors: u64,
     /// Bytes of requests and replies received.
     pub bytes_in: u64,
     /// Bytes of requests and replies sent.

@@ -23,7 +23,7 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
-pub use self::announcer::{Announcer, token_in};
+pub use self::announcer::{Announcer, extract_token};
 use super::lookup::look_up;
 
 /// The environment variable that lists the DHT's bootstrap nodes, separated by commas. If it is empty, the DHT is never
@@ -60,7 +60,7 @@ impl Dht {
     }
 
     /// Joins the DHT through its bootstrap nodes.
-    pub async fn enter() -> Result<Self, DhtError> {
+    pub(crate) async fn join() -> Result<Self, DhtError> {
         let addresses = bootstrap_names().into_iter().map(|name| Address::read(&name, BOOTSTRAP_PORT));
         let addresses: Vec<_> =
             addresses.collect::<Result<_, _>>().map_err(|why| failed(format!("{BOOTSTRAP_VARIABLE}: {why}")))?;
@@ -73,7 +73,7 @@ impl Dht {
     }
 
     /// Announces the cluster or vault `id` at `port` of this machine's external address.
-    pub async fn announce(&self, id: &[u8; 32], port: u16, now_ms: u64) -> Result<(), DhtError> {
+    pub(crate) async fn announce(&self, id: &[u8; 32], port: u16, now_ms: u64) -> Result<(), DhtError> {
         announcer::announce_to_nearest(self, topic(id, now_ms / DAY_MS), port).await.map(drop)
     }
 
@@ -88,7 +88,7 @@ impl Dht {
     /// Returns a few public addresses that were announced for `id`, the likeliest first. Searches the topics of three
     /// days, since clocks may differ.
     pub async fn hints(id: [u8; 32], now_ms: u64) -> Result<Vec<SocketAddr>, DhtError> {
-        let Self(dht) = Self::enter().await?;
+        let Self(dht) = Self::join().await?;
         let today = now_ms / DAY_MS;
         let search = async move {
             let days = [today, today.saturating_sub(1), today + 1].map(|day| dht.get_peers(topic(&id, day)));

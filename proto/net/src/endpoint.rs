@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::key::{PublicKey, SecretKey};
-use potluck_proto::peer::{Directions, Peer};
+use potluck_proto::peer::{Peer, RouteHints};
 use potluck_proto::wire;
 use tokio::time::{Instant, sleep};
 
 use super::connection::{accept, dial};
 use super::context::{EndpointContext, Lifecycle};
 use super::limits::MAINTENANCE_INTERVAL;
-use super::{BindError, CallError, Gate, Limits, Service, Stats, Witness};
+use super::{BindError, CallError, EndpointLimits, EndpointStats, Gate, ReachabilityTest, Service};
 use crate::link::pool::PoolDecision;
 use crate::nat::demux::Demux;
 use crate::quic::{QuicConfig, close_code};
@@ -41,14 +41,14 @@ impl Endpoint {
         address: SocketAddr,
         identity: &SecretKey,
         gate: Arc<dyn Gate>,
-        limits: Limits,
+        limits: EndpointLimits,
     ) -> Result<Endpoint, BindError> {
         let failed = |source| BindError::Socket { address, source };
         require_runtime()?;
         let runtime: Arc<dyn quinn::Runtime> = Arc::new(quinn::TokioRuntime);
         let socket = socket::open(address, &*runtime).map_err(failed)?;
         let endpoint = Self::with_socket(socket, runtime, None, identity, gate, limits)?;
-        endpoint.knock_with(move |to, packet| socket::send_from_temporary_port(address, to, packet));
+        endpoint.set_knock_sender(move |to, packet| socket::send_from_temporary_port(address, to, packet));
         Ok(endpoint)
     }
 
@@ -60,7 +60,7 @@ impl Endpoint {
         rng_seed: Option<[u8; 32]>,
         identity: &SecretKey,
         gate: Arc<dyn Gate>,
-        limits: Limits,
+        limits: EndpointLimits,
     ) -> Result<Endpoint, BindError> {
         require_runtime()?;
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
@@ -85,27 +85,31 @@ impl Endpoint {
 
     /// Sets the function that sends knocks from a second port, for an endpoint on a custom socket. Only the first call
     /// has an effect.
-    pub fn knock_with(&self, send: impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static) {
+    pub fn set_knock_sender(&self, send: impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static) {
         let _ = self.context.knock_sender.set(Arc::new(send));
     }
 
     /// Sets the function that looks up a peer's host names and rendezvous nodes before each dial. It must be quick and
     /// must not hold this endpoint. Only the first call has an effect.
-    pub fn guide(&self, source: impl Fn(PublicKey) -> Directions + Send + Sync + 'static) {
+    pub fn set_directions_source(&self, source: impl Fn(PublicKey) -> RouteHints + Send + Sync + 'static) {
         let _ = self.context.directions_source.set(Box::new(source));
     }
 
     /// Asks a member to test whether this process is publicly reachable at one of these external ports.
-    pub fn witness<'a>(&'a self, peer: &'a Peer, ports: &'a [u16]) -> BoxFuture<'a, Result<Witness, CallError>> {
+    pub fn test_reachability<'a>(
+        &'a self,
+        peer: &'a Peer,
+        ports: &'a [u16],
+    ) -> BoxFuture<'a, Result<ReachabilityTest, CallError>> {
         Box::pin(rendezvous::test_reachability(&self.context, peer, ports))
     }
 
     /// Keeps an idle connection to `peer` from being closed as unused, or starts dialling if there is none.
-    pub fn hold(&self, peer: &Peer) {
+    pub fn keep_connected(&self, peer: &Peer) {
         let link = self.context.pool().active_link(peer.key);
         match link {
             Some(link) => link.touch(),
-            None => self.approach(peer),
+            None => self.preconnect(peer),
         }
     }
 
@@ -131,7 +135,7 @@ impl Endpoint {
 
     /// Returns whether `key` is known to be on this machine or its LAN, so that traffic to it does not use the uplink.
     #[must_use]
-    pub fn is_in_house(&self, key: PublicKey) -> bool {
+    pub fn is_on_lan(&self, key: PublicKey) -> bool {
         /// No round trip through an Internet provider is this short.
         const MAX_LAN_RTT: Duration = Duration::from_millis(3);
         let is_quick = || self.round_trip(key).is_some_and(|time| time < MAX_LAN_RTT);
@@ -177,7 +181,7 @@ impl Endpoint {
     }
 
     /// Starts dialling a peer that will be called soon, unless it is connected or in back-off.
-    pub fn approach(&self, peer: &Peer) {
+    pub fn preconnect(&self, peer: &Peer) {
         if self.context.stopped().is_some() {
             return;
         }
@@ -189,7 +193,7 @@ impl Endpoint {
 
     /// Connects to any peer at `address` and returns its key for later calls. Only the gate checks the peer, so use
     /// this only with gates that require a certificate.
-    pub fn meet(&self, address: SocketAddr) -> BoxFuture<'_, Result<PublicKey, CallError>> {
+    pub fn connect_to_address(&self, address: SocketAddr) -> BoxFuture<'_, Result<PublicKey, CallError>> {
         Box::pin(async move {
             match self.context.stopped() {
                 Some(error) => Err(error),
@@ -235,11 +239,11 @@ impl Endpoint {
 
     /// A snapshot of the counters.
     #[must_use]
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> EndpointStats {
         let own = *self.context.stats.lock();
         let connections = self.context.pool().open_links().count() as u64;
         let relay = self.context.demux.relay.lock();
-        Stats { connections, relayed_bytes: relay.bytes, relay_drops: relay.drops, ..own }
+        EndpointStats { connections, relayed_bytes: relay.bytes, relay_drops: relay.drops, ..own }
     }
 
     /// Packet bytes sent and received on the open connections. It shows whether transfers make progress.
@@ -284,7 +288,7 @@ impl Endpoint {
 
     /// Closes the connections to `key`, which interrupts their calls, and clears its back-off. The next call dials
     /// again and sends a new Hello.
-    pub fn forget(&self, key: PublicKey) {
+    pub fn disconnect(&self, key: PublicKey) {
         let links = self.context.pool().forget(key);
         for link in links {
             link.connection.close(close_code::UNUSED, b"new Hello");

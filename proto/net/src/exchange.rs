@@ -112,7 +112,7 @@ async fn send_and_receive(
         FrameError::Bad(reason) => CallError::BadReply(reason),
         FrameError::Gone(reason) => CallError::Closed(reason),
     };
-    let head = frame::read_head(&mut recv, limit).await.map_err(to_call_error)?;
+    let head = frame::read_header(&mut recv, limit).await.map_err(to_call_error)?;
     send.is_answered = true;
     let body = link.receive(head.frame_len(), frame::read_body::<wire::Reply>(&mut recv, head));
     let (message, payload) = body.await.map_err(to_call_error)?;

@@ -14,7 +14,7 @@
 //! - `udp`: the socket, the upload limit and congestion control.
 //!
 //! The transport only moves messages: the [`Gate`] admits peers, and the [`Service`] answers them. Every queue, buffer
-//! and wait has a limit, in [`Limits`] or as a constant in `limits`.
+//! and wait has a limit, in [`EndpointLimits`] or as a constant in `limits`.
 //!
 //! A request whose connection breaks is retried over another, so every request must be idempotent. The transport never
 //! retries a request that was answered, even with an error.
@@ -46,21 +46,22 @@ use potluck_proto::cert::{DeviceCert, MemberCert};
 use potluck_proto::key::PublicKey;
 use potluck_proto::wire;
 
-pub use self::counters::Stats;
+pub use self::counters::EndpointStats;
 pub use self::endpoint::Endpoint;
 pub use self::error::{BindError, CallError};
-pub use self::limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
-pub use self::lookup::{LOOKUP_TIME, look_up};
-pub use crate::quic::tls::provider;
-pub use crate::rpc::rendezvous::Witness;
-pub use crate::udp::rate::Rate;
+pub(crate) use self::limits::LARGEST_PACKET;
+pub use self::limits::{EndpointLimits, MIN_RATE_LIMIT, SMALLEST_PACKET, frame_timeout};
+pub use self::lookup::{LOOKUP_TIMEOUT, look_up};
+pub use crate::quic::tls::crypto_provider;
+pub use crate::rpc::rendezvous::ReachabilityTest;
+pub use crate::udp::rate::RateLimiter;
 
 /// Largest datagram that always fits into one packet, in bytes.
 pub const DATAGRAM_LIMIT: usize = 1162;
 
 /// A peer's role, as the gate determined it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum PeerRole {
     /// A member of the cluster.
     Node(MemberCert),
     /// A device of an admitted vault.
@@ -75,7 +76,7 @@ pub struct Caller {
     /// The key that it proved in the handshake.
     pub key: PublicKey,
     /// The role that the gate gave it.
-    pub role: Role,
+    pub role: PeerRole,
     /// Where its packets come from.
     pub address: SocketAddr,
 }
@@ -96,7 +97,7 @@ pub trait Gate: Send + Sync + 'static {
     fn hello(&self) -> wire::Hello;
 
     /// Checks a peer that proved `key` in the handshake. An error is sent to the peer and closes the connection.
-    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error>;
+    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error>;
 
     /// Checks before every request and datagram that the caller has not been revoked or evicted.
     fn still_admitted(&self, caller: &Caller) -> Result<(), wire::Error> {
@@ -107,17 +108,17 @@ pub trait Gate: Send + Sync + 'static {
 
 /// A service's response to a request.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct ServiceResponse {
     /// The reply.
     pub reply: wire::reply::Kind,
     /// The payload, as buffers that are sent in order without copying.
     pub payload: Vec<Bytes>,
 }
 
-impl Answer {
+impl ServiceResponse {
     /// A reply without payload.
     #[must_use]
-    pub fn of(reply: wire::reply::Kind) -> Self {
+    pub fn without_payload(reply: wire::reply::Kind) -> Self {
         Self { reply, payload: Vec::new() }
     }
 }
@@ -125,19 +126,19 @@ impl Answer {
 /// Handles the requests and datagrams of peers.
 pub trait Service: Send + Sync + 'static {
     /// Serves one request. The future is run to its end even if the caller has gone, and dropped only after
-    /// [`Limits::service_timeout`]. A panic is answered with INTERNAL.
+    /// [`EndpointLimits::service_timeout`]. A panic is answered with INTERNAL.
     fn call(
         self: Arc<Self>,
         caller: Caller,
         request: wire::request::Kind,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, wire::Error>>;
+    ) -> BoxFuture<'static, Result<ServiceResponse, wire::Error>>;
 
     /// Handles one datagram. Must be quick and must not block.
     fn datagram(&self, caller: &Caller, data: Bytes);
 
-    /// Estimates the payload bytes of the answer to `request`. They are reserved in [`Limits::answer_budget`] from
-    /// before the call until the answer is sent. An estimate above the budget reserves all of it.
+    /// Estimates the payload bytes of the answer to `request`. They are reserved in [`EndpointLimits::response_budget`]
+    /// from before the call until the answer is sent. An estimate above the budget reserves all of it.
     fn answer_bytes(&self, request: &wire::request::Kind) -> usize {
         let _ = request;
         0

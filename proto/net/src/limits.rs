@@ -1,4 +1,5 @@
-//! All limits and timeouts of the transport: the configurable ones in `Limits`, then the fixed ones as constants.
+//! All limits and timeouts of the transport: the configurable ones in `EndpointLimits`, then the fixed ones as
+//! constants.
 //!
 //! A *stranger* is a peer without a certificate. A peer's *silence* is the time for which it has acknowledged no
 //! packet.
@@ -10,17 +11,17 @@ use potluck_proto::wire;
 const MIB: usize = 1 << 20;
 
 /// Lowest usable rate, in bytes per second. Below it handshakes and keep-alives arrive too late.
-pub const SPEED_MIN: u64 = 16_000;
+pub const MIN_RATE_LIMIT: u64 = 16_000;
 
-/// An endpoint's limits. Start from [`Limits::node`] or [`Limits::client`].
+/// An endpoint's limits. Start from [`EndpointLimits::node`] or [`EndpointLimits::client`].
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct EndpointLimits {
     /// Most bytes of requests being received or served at once. Further requests wait, which stalls their senders. One
     /// caller gets at most a third, across all its connections.
     pub request_budget: usize,
     /// Most bytes of answers being built or sent at once, as estimated by [`super::Service::answer_bytes`]. One caller
     /// gets at most three quarters.
-    pub answer_budget: usize,
+    pub response_budget: usize,
     /// Most requests served at once. One caller gets at most a third. Strangers share an additional eighth.
     pub requests: usize,
     /// Most requests served at once for one connection.
@@ -59,17 +60,17 @@ pub const SMALLEST_PACKET: u16 = 1200;
 
 /// The largest UDP payload, in bytes. Segmentation offload sends ten packets at once, and fails silently if they exceed
 /// 65,535 bytes together. 6,500 is the fastest size below that.
-pub const LARGEST_PACKET: u16 = 6500;
+pub(crate) const LARGEST_PACKET: u16 = 6500;
 
 const _: () = assert!(LARGEST_PACKET as u32 * 10 <= 65_535);
 
-impl Limits {
+impl EndpointLimits {
     /// Returns the limits for a node.
     #[must_use]
     pub fn node() -> Self {
         Self {
             request_budget: 96 * MIB,
-            answer_budget: 64 * MIB,
+            response_budget: 64 * MIB,
             requests: 1024,
             requests_per_connection: 128,
             connections: 2048,
@@ -95,7 +96,7 @@ impl Limits {
     pub fn client() -> Self {
         Self {
             request_budget: MIB,
-            answer_budget: MIB,
+            response_budget: MIB,
             requests: 16,
             requests_per_connection: 4,
             // A user is waiting, so a dead node must be noticed quickly.
@@ -106,7 +107,7 @@ impl Limits {
     }
 }
 
-impl Default for Limits {
+impl Default for EndpointLimits {
     fn default() -> Self {
         Self::node()
     }
@@ -157,12 +158,12 @@ pub(crate) const BASE_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeout for transferring a frame of `length` bytes.
 #[must_use]
-pub fn frame_time(length: usize) -> Duration {
+pub fn frame_timeout(length: usize) -> Duration {
     BASE_FRAME_TIMEOUT + Duration::from_secs(length as u64 / MIN_PEER_RATE)
 }
 
 /// Timeout for delivering a refusal before closing, and for sending close frames at shutdown.
-pub(crate) const GOODBYE_TIME: Duration = Duration::from_secs(2);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often to check whether the close frames were sent.
 pub(crate) const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);

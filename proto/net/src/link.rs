@@ -26,13 +26,13 @@ use crate::limits::{
 use crate::nat::routes::{Hop, canonical};
 use crate::quic::close_code;
 use crate::udp::congestion;
-use crate::{Caller, Role};
+use crate::{Caller, PeerRole};
 
 /// A connection that has just passed its Hello, from which a `Link` is made.
-pub(crate) struct Greeted {
+pub(crate) struct AdmittedConnection {
     pub(crate) connection: quinn::Connection,
     pub(crate) caller: Caller,
-    pub(crate) reads_stamps: bool,
+    pub(crate) reads_timestamps: bool,
 }
 
 /// One connection that passed its Hello. Either side may call over it.
@@ -73,7 +73,7 @@ pub(crate) enum Direction {
 
 impl Link {
     pub(crate) fn new(
-        Greeted { connection, caller, reads_stamps }: Greeted,
+        AdmittedConnection { connection, caller, reads_timestamps }: AdmittedConnection,
         direction: Direction,
         now: Instant,
         [slot_shares, request_shares, answer_shares]: [Shares; 3],
@@ -85,7 +85,7 @@ impl Link {
             congestion::set_foreground(&connection);
         }
         Self {
-            sends_timestamps: reads_stamps && !is_local && caller.role != Role::Stranger,
+            sends_timestamps: reads_timestamps && !is_local && caller.role != PeerRole::Stranger,
             last_timestamp_sent: Mutex::new(None),
             connection,
             caller,
@@ -105,7 +105,7 @@ impl Link {
 
     /// Whether the other side has shown no certificate.
     pub(crate) fn is_stranger(&self) -> bool {
-        self.caller.role == Role::Stranger
+        self.caller.role == PeerRole::Stranger
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -156,7 +156,7 @@ impl Link {
     /// between attempts doubles.
     pub(crate) fn start_direct_attempt(&self, now: Instant) -> bool {
         // Both sides try, because one direction may get through where the other does not.
-        if !self.caller.is_relayed() || !matches!(self.caller.role, Role::Node(_)) {
+        if !self.caller.is_relayed() || !matches!(self.caller.role, PeerRole::Node(_)) {
             return false;
         }
 

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::limits::MAX_ADDRESSES;
 
 /// How long a look-up may take. glibc gives each of three name servers five seconds, twice.
-pub const LOOKUP_TIME: Duration = Duration::from_secs(30);
+pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits concurrent look-ups, which cannot be cancelled.
 static LOOKUPS: Semaphore = Semaphore::const_new(8);
@@ -22,11 +22,11 @@ pub async fn look_up(address: &Address) -> Result<Vec<SocketAddr>, String> {
         Address::Numeric(address) => return Ok(vec![*address]),
         Address::Named(host, port) => (host, *port),
     };
-    match timeout(LOOKUP_TIME, resolve(host.clone(), port)).await {
+    match timeout(LOOKUP_TIMEOUT, resolve(host.clone(), port)).await {
         Ok(Ok(found)) if !found.is_empty() => Ok(found),
         Ok(Ok(_)) => Err(format!("{} has no address", excerpt(host))),
         Ok(Err(error)) => Err(format!("{} cannot be looked up: {error}", excerpt(host))),
-        Err(_) => Err(format!("{} cannot be looked up within {LOOKUP_TIME:?}", excerpt(host))),
+        Err(_) => Err(format!("{} cannot be looked up within {LOOKUP_TIMEOUT:?}", excerpt(host))),
     }
 }
 

@@ -30,7 +30,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use self::tls::{ResetKey, Tls};
 use crate::limits::{CONNECTION_WINDOW, EARLY_WINDOW, MAX_STRANGER_REQUESTS, SEND_WINDOW, SMALLEST_PACKET};
 use crate::udp::congestion::CongestionFactory;
-use crate::{BindError, Limits};
+use crate::{BindError, EndpointLimits};
 
 /// Precision of path MTU discovery, in bytes: on Ethernet it stops at 1448 of 1472. Each probe costs both sides a full
 /// packet on every new connection.
@@ -58,7 +58,11 @@ pub(crate) struct QuicConfig {
 }
 
 impl QuicConfig {
-    pub(crate) fn new(identity: &SecretKey, limits: &Limits, rng_seed: Option<[u8; 32]>) -> Result<Self, BindError> {
+    pub(crate) fn new(
+        identity: &SecretKey,
+        limits: &EndpointLimits,
+        rng_seed: Option<[u8; 32]>,
+    ) -> Result<Self, BindError> {
         let unusable = |error: &dyn std::fmt::Display| BindError::Tls(error.to_string());
         let tls = Tls::new(identity).map_err(|error| unusable(&error))?;
         let reset_key = ResetKey::new(identity);
@@ -90,7 +94,7 @@ impl QuicConfig {
 }
 
 fn transport_config(
-    limits: &Limits,
+    limits: &EndpointLimits,
     idle: IdleTimeout,
     streams: u32,
     congestion: Arc<CongestionFactory>,

@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::process::Stdio;
 
-use potluck_proto::notice::Notice;
+use potluck_proto::notice::Notification;
 use tokio::process::Command;
 
 const SERVICE: &str = "org.freedesktop.Notifications";
@@ -22,11 +22,11 @@ const TOAST: &str = "$ErrorActionPreference = 'Stop'; \
 /// Returns whether the user must confirm that a test notification was shown. macOS reports success even if
 /// notifications are blocked.
 #[must_use]
-pub fn desktop_needs_witness() -> bool {
+pub fn desktop_needs_confirmation() -> bool {
     std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|it| it.join("osascript").is_file())
 }
 
-pub(crate) async fn show(Notice { title, text, is_good, .. }: &Notice) -> Result<(), String> {
+pub(crate) async fn show(Notification { title, text, is_good, .. }: &Notification) -> Result<(), String> {
     // The freedesktop specification treats the body as markup, but not the title.
     let body = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     // A notification about a problem stays until it is dismissed.

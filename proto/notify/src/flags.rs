@@ -2,7 +2,7 @@
 //! agent's and the node's commands share them.
 
 use clap::Args;
-use potluck_proto::notice::{Channel, Targets};
+use potluck_proto::notice::{NotificationChannel, NotificationTargets};
 use potluck_proto::text::trimmed;
 
 use crate::NotifyError;
@@ -45,9 +45,9 @@ pub struct TargetFlags {
 
 impl TargetFlags {
     /// Returns `targets` with these flags applied. Fails if an address is malformed.
-    pub fn over(&self, mut targets: Targets) -> Result<Targets, NotifyError> {
+    pub fn apply_to(&self, mut targets: NotificationTargets) -> Result<NotificationTargets, NotifyError> {
         let former = targets.smtp.parse().ok();
-        let Targets { mail, mail_from, smtp, ntfy, webhook, ping, .. } = &mut targets;
+        let NotificationTargets { mail, mail_from, smtp, ntfy, webhook, ping, .. } = &mut targets;
         let given = [&self.mail, &self.mail_from, &self.smtp, &self.ntfy, &self.webhook, &self.ping];
         for (field, given) in [mail, mail_from, smtp, ntfy, webhook, ping].into_iter().zip(given) {
             if let Some(given) = given.as_deref().map(trimmed) {
@@ -55,13 +55,14 @@ impl TargetFlags {
             }
         }
         if !targets.smtp.is_empty() && (self.smtp.is_some() || self.smtp_password.is_some()) {
-            targets.smtp = self.server(&targets, former).map_err(|why| NotifyError { channel: Channel::Mail, why })?;
+            targets.smtp =
+                self.server(&targets, former).map_err(|why| NotifyError { channel: NotificationChannel::Mail, why })?;
         }
         crate::check(&targets).map(|()| targets)
     }
 
     /// Returns the mail server's address, including the login. The `former` login is kept if the host is unchanged.
-    fn server(&self, targets: &Targets, former: Option<SmtpServer>) -> Result<String, String> {
+    fn server(&self, targets: &NotificationTargets, former: Option<SmtpServer>) -> Result<String, String> {
         let mut server: SmtpServer = targets.smtp.parse()?;
         server.login = server.login.or(former.filter(|it| it.host == server.host).and_then(|it| it.login));
         if let Some(password) = &self.smtp_password {

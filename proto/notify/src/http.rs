@@ -4,7 +4,7 @@
 use std::io::Read;
 use std::sync::Arc;
 
-use potluck_proto::notice::{Channel, Notice, Targets, Urgency};
+use potluck_proto::notice::{Notification, NotificationChannel, NotificationTargets, Urgency};
 use serde_json::{Value, json};
 use ureq::http::Uri;
 use ureq::tls::{RootCerts, TlsConfig};
@@ -31,11 +31,11 @@ impl TargetUrl {
 }
 
 /// Parses and validates the URL that `targets` has for an HTTP channel.
-pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<TargetUrl, String> {
+pub(crate) fn address(targets: &NotificationTargets, channel: NotificationChannel) -> Result<TargetUrl, String> {
     let text = match channel {
-        Channel::Ntfy => &targets.ntfy,
-        Channel::Webhook => &targets.webhook,
-        Channel::Ping => &targets.ping,
+        NotificationChannel::Ntfy => &targets.ntfy,
+        NotificationChannel::Webhook => &targets.webhook,
+        NotificationChannel::Ping => &targets.ping,
         _ => return Err("this version cannot send that way".into()),
     };
     let (scheme, rest) = text.split_once("://").unwrap_or_default();
@@ -49,12 +49,19 @@ pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<TargetUrl, 
         Some(uri) if uri.port().is_none() && uri.host() != Some(host) => {
             Err("its port is no number. In a password, write / ? # as %2F %3F %23".into())
         }
-        Some(uri) if channel == Channel::Ntfy && uri.path() == "/" => Err("the address must end in the topic".into()),
+        Some(uri) if channel == NotificationChannel::Ntfy && uri.path() == "/" => {
+            Err("the address must end in the topic".into())
+        }
         Some(_) => Ok(TargetUrl { plain, authorization }),
     }
 }
 
-pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice, urgency: Urgency) -> Result<(), String> {
+pub(crate) fn send(
+    targets: &NotificationTargets,
+    channel: NotificationChannel,
+    notice: &Notification,
+    urgency: Urgency,
+) -> Result<(), String> {
     // Gotify's app makes a sound from 4 on, and shows a banner from 8 on.
     let (ntfy_priority, gotify_priority) = match urgency {
         Urgency::Normal => ("default", 4),
@@ -64,8 +71,12 @@ pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice, urgency
     let address = address(targets, channel)?;
     let post = || address.authorize(client().post(&address.plain));
     let response = match channel {
-        Channel::Ntfy => post().query("title", &notice.title).query("priority", ntfy_priority).send(&notice.text),
-        Channel::Webhook => post().content_type("application/json").send(as_json(notice, gotify_priority).to_string()),
+        NotificationChannel::Ntfy => {
+            post().query("title", &notice.title).query("priority", ntfy_priority).send(&notice.text)
+        }
+        NotificationChannel::Webhook => {
+            post().content_type("application/json").send(as_json(notice, gotify_priority).to_string())
+        }
         _ if notice.is_good => address.authorize(client().get(&address.plain)).call(),
         _ => {
             let (path, query) = address.plain.split_at(address.plain.find('?').unwrap_or(address.plain.len()));
@@ -77,7 +88,7 @@ pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice, urgency
         return Err(format!("the server answers {}", head.status));
     }
     let mut response_text = Vec::new();
-    if channel == Channel::Ping {
+    if channel == NotificationChannel::Ping {
         body.into_reader().take(64).read_to_end(&mut response_text).map_err(|error| error.to_string())?;
     }
     // Healthchecks drops these pings, and still answers with 200.
@@ -90,7 +101,7 @@ pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice, urgency
 
 /// Builds a webhook's payload: Potluck's own fields, then those of Gotify, Discord and Slack. Each service ignores the
 /// others' fields.
-fn as_json(Notice { cause, title, text, is_good }: &Notice, priority: u8) -> Value {
+fn as_json(Notification { cause, title, text, is_good }: &Notification, priority: u8) -> Value {
     let whole = String::from_iter(format!("{title}\n{text}").chars().take(CHAT_LIMIT));
     let mut escaped = Vec::new();
     for character in whole.chars() {

@@ -12,9 +12,9 @@ mod server;
 
 use std::time::Duration;
 
-use potluck_proto::notice::{Channel, Notice, Targets, Urgency};
+use potluck_proto::notice::{Notification, NotificationChannel, NotificationTargets, Urgency};
 
-pub use self::desktop::desktop_needs_witness;
+pub use self::desktop::desktop_needs_confirmation;
 pub use self::flags::TargetFlags;
 
 /// The timeout for one notification on one channel.
@@ -24,16 +24,16 @@ const DEADLINE: Duration = Duration::from_secs(20);
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {why}", channel.name())]
 pub struct NotifyError {
-    channel: Channel,
+    channel: NotificationChannel,
     why: String,
 }
 
 /// Validates the syntax of all addresses, without contacting any.
-pub fn check(targets: &Targets) -> Result<(), NotifyError> {
+pub fn check(targets: &NotificationTargets) -> Result<(), NotifyError> {
     targets.channels().into_iter().try_for_each(|channel| {
         let checked = match channel {
-            Channel::Desktop => Ok(()),
-            Channel::Mail => mail::check(targets),
+            NotificationChannel::Desktop => Ok(()),
+            NotificationChannel::Mail => mail::check(targets),
             _ => http::address(targets, channel).map(drop),
         };
         checked.map_err(|why| NotifyError { channel, why })
@@ -41,42 +41,49 @@ pub fn check(targets: &Targets) -> Result<(), NotifyError> {
 }
 
 /// Sends a notification on one channel, within 20 seconds. One about a problem has a high urgency.
-pub async fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Result<(), NotifyError> {
+pub async fn send(
+    targets: &NotificationTargets,
+    channel: NotificationChannel,
+    notice: &Notification,
+) -> Result<(), NotifyError> {
     let urgency = if notice.is_good { Urgency::Normal } else { Urgency::High };
     send_with_urgency(targets, channel, notice, urgency).await
 }
 
 /// Like `send`, with a chosen urgency, which ntfy and Gotify turn into a sound or a banner.
 pub async fn send_with_urgency(
-    targets: &Targets,
-    channel: Channel,
-    notice: &Notice,
+    targets: &NotificationTargets,
+    channel: NotificationChannel,
+    notice: &Notification,
     urgency: Urgency,
 ) -> Result<(), NotifyError> {
-    let notice = Notice { title: notice.title.replace(char::is_control, " "), ..notice.clone() };
+    let notice = Notification { title: notice.title.replace(char::is_control, " "), ..notice.clone() };
     let sending = async {
-        if channel == Channel::Desktop {
+        if channel == NotificationChannel::Desktop {
             return desktop::show(&notice).await;
         }
         let targets = targets.clone();
         let call = move || match channel {
-            Channel::Mail => mail::send(&targets, &notice),
+            NotificationChannel::Mail => mail::send(&targets, &notice),
             _ => http::send(&targets, channel, &notice, urgency),
         };
         tokio::task::spawn_blocking(call).await.map_err(|error| error.to_string())?
     };
-    let advice =
-        if channel == Channel::Mail { "; if that port speaks TLS at once, write smtps://HOST:PORT" } else { "" };
+    let advice = if channel == NotificationChannel::Mail {
+        "; if that port speaks TLS at once, write smtps://HOST:PORT"
+    } else {
+        ""
+    };
     let sent =
         tokio::time::timeout(DEADLINE, sending).await.unwrap_or_else(|_| Err(format!("no answer in time{advice}")));
     sent.map_err(|why| NotifyError { channel, why: why.replace(char::is_control, " ").chars().take(300).collect() })
 }
 
 /// Sends a test notification on every configured channel, and returns the result of each.
-pub async fn test(targets: &Targets) -> Vec<Result<Channel, NotifyError>> {
+pub async fn test(targets: &NotificationTargets) -> Vec<Result<NotificationChannel, NotifyError>> {
     let title = "Potluck: a test".into();
     let text = "Notices about backups will reach you this way.".into();
-    let notice = Notice { cause: "test".into(), title, text, is_good: true };
+    let notice = Notification { cause: "test".into(), title, text, is_good: true };
     let mut results = Vec::new();
     for channel in targets.channels() {
         results.push(send(targets, channel, &notice).await.map(|()| channel));

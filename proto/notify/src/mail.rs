@@ -6,7 +6,7 @@ use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Tls, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{Message, SmtpTransport, Transport};
-use potluck_proto::notice::{Notice, Targets};
+use potluck_proto::notice::{Notification, NotificationTargets};
 
 use crate::server::{Security, SmtpServer};
 
@@ -27,11 +27,11 @@ const GMAIL: &str = "Gmail wants an app password, not your usual one: switch on 
 const OUTLOOK: &str = "Outlook refuses this login. Try an app password. Many of its accounts take no password at all \
                        from other programs: then send through another provider";
 
-pub(crate) fn check(targets: &Targets) -> Result<(), String> {
+pub(crate) fn check(targets: &NotificationTargets) -> Result<(), String> {
     envelope(targets).and(targets.smtp.parse::<SmtpServer>()).map(drop)
 }
 
-pub(crate) fn send(targets: &Targets, notice: &Notice) -> Result<(), String> {
+pub(crate) fn send(targets: &NotificationTargets, notice: &Notification) -> Result<(), String> {
     let (message, domain) = envelope(targets)?;
     // Spam filters distrust a message id or an EHLO name of "localhost".
     let id = format!("<{:032x}@{domain}>", rand::random::<u128>());
@@ -50,12 +50,12 @@ fn mailbox(text: &str) -> Result<Mailbox, String> {
     text.parse().map_err(|_| format!("{text:?} is no mail address"))
 }
 
-pub(crate) fn sender(Targets { mail, mail_from, .. }: &Targets) -> Result<Mailbox, String> {
+pub(crate) fn sender(NotificationTargets { mail, mail_from, .. }: &NotificationTargets) -> Result<Mailbox, String> {
     mailbox(if mail_from.is_empty() { mail } else { mail_from })
 }
 
 /// Returns a message builder with the sender and recipient set, and the sender's domain.
-fn envelope(targets: &Targets) -> Result<(MessageBuilder, String), String> {
+fn envelope(targets: &NotificationTargets) -> Result<(MessageBuilder, String), String> {
     let to = mailbox(&targets.mail)?;
     let from = sender(targets)?;
     let domain = Some(from.email.domain()).filter(|domain| domain.is_ascii()).unwrap_or("localhost").to_owned();

@@ -8,7 +8,7 @@ use crate::stripe::Scheme;
 
 /// The capacity that a small cluster keeps free for the copies that it will add once more nodes join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reserve {
+pub(crate) enum CapacityReserve {
     /// Nothing is kept free.
     None = 0,
     /// Three or more nodes store two copies, and keep space free for a third.
@@ -21,15 +21,15 @@ pub(crate) enum Reserve {
 
 /// The scheme for new data, and the reserve that goes with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Decision {
+pub(crate) struct SchemeDecision {
     pub(crate) scheme: Scheme,
-    pub(crate) reserve: Reserve,
+    pub(crate) reserve: CapacityReserve,
 }
 
 /// A decision, and the ring that it applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RingDecision {
-    pub(crate) decision: Decision,
+    pub(crate) decision: SchemeDecision,
     /// A hash of the nodes' zones and capacities. It is 0 in a stored vote of version 0.5.
     pub(crate) ring: u64,
 }
@@ -38,27 +38,28 @@ pub(crate) struct RingDecision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SchemeVote {
     /// The decision for the ring as the node last saw it.
-    pub(crate) present: RingDecision,
+    pub(crate) current: RingDecision,
     /// The decision that applied before the ring last changed.
     pub(crate) former: Option<RingDecision>,
     /// The number of the newest manual choice of a scheme that the node has seen, or 0.
     pub(crate) choice: u64,
 }
 
-impl From<Scheme> for Decision {
+impl From<Scheme> for SchemeDecision {
     fn from(scheme: Scheme) -> Self {
-        Self { scheme, reserve: Reserve::None }
+        Self { scheme, reserve: CapacityReserve::None }
     }
 }
 
-impl Decision {
+impl SchemeDecision {
     fn encode(self, encoder: &mut Encoder) {
         encoder.u8(self.scheme.k() as u8).u8(self.scheme.m() as u8).u8(self.reserve as u8);
     }
 
     fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
         let scheme = Scheme::new(decoder.u8("k").ok()?.into(), decoder.u8("m").ok()?.into()).ok()?;
-        let reserves = [Reserve::None, Reserve::Kept, Reserve::ForTwo, Reserve::ForThree];
+        let reserves =
+            [CapacityReserve::None, CapacityReserve::Kept, CapacityReserve::ForTwo, CapacityReserve::ForThree];
         let reserve = *reserves.get(usize::from(decoder.u8("reserve").ok()?))?;
         Some(Self { scheme, reserve })
     }
@@ -66,10 +67,10 @@ impl Decision {
 
 impl SchemeVote {
     pub(super) fn encode(self, encoder: &mut Encoder) {
-        self.present.decision.encode(encoder);
+        self.current.decision.encode(encoder);
         // Two filler words follow the choice. Version 0.5 gave them a meaning, and every reader still skips them.
         encoder.u64(self.choice).u64(u64::MAX).u64(0);
-        encoder.u64(self.present.ring);
+        encoder.u64(self.current.ring);
         if let Some(former) = self.former {
             former.decision.encode(encoder);
             encoder.u64(former.ring);
@@ -78,14 +79,14 @@ impl SchemeVote {
 
     /// Returns `None` if the advertisement ends before the vote, or if the vote is invalid.
     pub(super) fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
-        let decision = Decision::decode(decoder)?;
+        let decision = SchemeDecision::decode(decoder)?;
         let choice = decoder.u64("choice").ok()?;
         decoder.u64("promised").ok()?;
         decoder.u64("given").ok()?;
         let ring = decoder.u64("ring").unwrap_or(0);
-        let former = Decision::decode(decoder)
+        let former = SchemeDecision::decode(decoder)
             .and_then(|decision| Some(RingDecision { decision, ring: decoder.u64("former ring").ok()? }));
-        Some(Self { present: RingDecision { decision, ring }, former, choice })
+        Some(Self { current: RingDecision { decision, ring }, former, choice })
     }
 }
 
@@ -95,9 +96,9 @@ mod tests {
 
     #[test]
     fn the_layout_extends_that_of_version_0_5() {
-        let decision = Decision { scheme: Scheme::new(1, 1).unwrap(), reserve: Reserve::ForThree };
+        let decision = SchemeDecision { scheme: Scheme::new(1, 1).unwrap(), reserve: CapacityReserve::ForThree };
         let former = RingDecision { decision: Scheme::new(2, 2).unwrap().into(), ring: 8 };
-        let vote = SchemeVote { present: RingDecision { decision, ring: 9 }, former: Some(former), choice: 7 };
+        let vote = SchemeVote { current: RingDecision { decision, ring: 9 }, former: Some(former), choice: 7 };
         let mut encoder = Encoder::new();
         vote.encode(&mut encoder);
         assert_eq!(SchemeVote::decode(&mut Decoder::new(encoder.as_slice())), Some(vote));
@@ -105,6 +106,6 @@ mod tests {
         let released = [&[1, 1, 3][..], &7_u64.to_le_bytes(), &[0xff; 8], &[0; 8]].concat();
         assert!(encoder.as_slice().starts_with(&released));
         let read = SchemeVote::decode(&mut Decoder::new(&released));
-        assert_eq!(read, Some(SchemeVote { present: RingDecision { decision, ring: 0 }, former: None, choice: 7 }));
+        assert_eq!(read, Some(SchemeVote { current: RingDecision { decision, ring: 0 }, former: None, choice: 7 }));
     }
 }

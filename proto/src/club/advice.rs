@@ -3,22 +3,22 @@
 //! The cluster changes automatically only if no member loses much capacity. A trade-off needs a person's decision.
 
 use super::moves::GROWTH;
-use super::{Club, overhead};
+use super::{CapacityModel, overhead};
 use crate::id::VaultId;
 use crate::stripe::Scheme;
 
-impl Club {
+impl CapacityModel {
     /// Returns a safer scheme into which everybody's data fits, but which costs too much capacity to be adopted
     /// automatically. It either tolerates a second failure, or makes files more available on nodes that are often off.
     #[must_use]
-    pub fn safer(&self) -> Option<Scheme> {
+    pub fn safer_scheme(&self) -> Option<Scheme> {
         let old = self.scheme();
         let planner = self.vetted().planner();
         let is_automatic = self.is_recorded && !self.is_chosen();
 
         let mut candidates = if old.m() < 2 { self.better_schemes() } else { Vec::new() };
         let goal = planner.goal();
-        if is_automatic && planner.readable(goal) > planner.readable(old) {
+        if is_automatic && planner.capped_availability(goal) > planner.capped_availability(old) {
             candidates.push(goal);
         }
 
@@ -35,13 +35,13 @@ impl Club {
     /// Whether the cluster will keep its scheme unless a person chooses another.
     fn is_scheme_stable(&self) -> bool {
         let mut later = self.clone();
-        later.move_if_harmless();
+        later.improve_if_harmless();
         later.scheme() == self.scheme()
     }
 
     /// Returns the safest scheme that lets a vault's member grow. It never gives up tolerating two failures.
     #[must_use]
-    pub fn roomier(&self, vault: &VaultId) -> Option<Scheme> {
+    pub fn scheme_with_more_capacity(&self, vault: &VaultId) -> Option<Scheme> {
         let index = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;
         let taken = self.members[index].reported();
         let wanted = GROWTH * taken.max(self.limits(self.decision)[index]);
@@ -56,8 +56,8 @@ impl Club {
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
         let Some(zone) = member.and_then(|member| member.zone.as_deref()) else { return false };
         let mut larger = self.clone();
-        for disk in larger.disks.iter_mut().filter(|disk| disk.machine.zone == zone) {
-            disk.machine.capacity = disk.machine.capacity.saturating_mul(2);
+        for disk in larger.disks.iter_mut().filter(|disk| disk.profile.zone == zone) {
+            disk.profile.capacity = disk.profile.capacity.saturating_mul(2);
         }
         larger.whole_share(zone) > GROWTH * self.whole_share(zone)
     }
@@ -66,9 +66,9 @@ impl Club {
     #[must_use]
     pub fn choices(&self) -> Vec<Scheme> {
         let planner = self.planner();
-        let levels = 1..=self.scheme().m().max(planner.losses_wanted()) + 1;
+        let levels = 1..=self.scheme().m().max(planner.target_parity()) + 1;
         let best = levels.flat_map(|losses| planner.best_for(losses));
-        let mut all = Vec::from_iter(best.chain([self.scheme()]).chain(self.safer()));
+        let mut all = Vec::from_iter(best.chain([self.scheme()]).chain(self.safer_scheme()));
         all.sort_by_key(|scheme| (scheme.m(), scheme.k()));
         all.dedup();
         all

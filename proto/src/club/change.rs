@@ -4,17 +4,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Club, ModelNode, overhead};
+use super::{CapacityModel, ModelNode, overhead};
 use crate::id::{NodeId, VaultId};
 use crate::member::SchemeChoice;
-use crate::planner::{Machine, fits};
-use crate::shares::{Account, Disk, Draft};
+use crate::planner::{NodeProfile, shards_fit};
+use crate::shares::{AccountDraft, MemberAccount, MemberDisk};
 use crate::stripe::Scheme;
 
 /// A change that a member is about to make. Capacities are in bytes.
 #[derive(Debug, Clone)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
-pub enum Change {
+pub enum ClusterChange {
     /// A node joins for the member with this `zone`.
     Join { zone: String, capacity: u64 },
     /// A node offers another capacity.
@@ -31,7 +31,7 @@ pub enum Change {
 
 /// The predicted state of a cluster after a change, once its new nodes are vetted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Consequences {
+pub struct ChangePreview {
     /// The scheme for new data, as "k+m".
     pub scheme: String,
     /// The scheme that would follow automatically with somewhat less data, or more uptime. It is named because usage is
@@ -46,7 +46,7 @@ pub struct Consequences {
     /// How many it tolerated before the change.
     pub losses_before: usize,
     /// The capacities of the members who still back up.
-    pub members: Vec<MemberRoom>,
+    pub members: Vec<MemberCapacity>,
     /// An estimate of the bytes that the nodes send each other.
     pub moved_bytes: u64,
     /// Whether the stored data no longer fits on the remaining nodes.
@@ -60,14 +60,14 @@ pub struct Consequences {
 
 /// The bytes of files that a member can store without borrowing, before and after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberRoom {
+pub struct MemberCapacity {
     /// The member's name.
     pub name: String,
     /// The member's vaults.
     #[serde(skip)]
     pub vaults: Vec<VaultId>,
     /// The capacity before the change; `None` for a newcomer.
-    pub room_before: Option<u64>,
+    pub(crate) room_before: Option<u64>,
     /// The capacity after the change, in the long run.
     pub room: u64,
     /// The capacity right after the change. A share falls only slowly.
@@ -83,11 +83,11 @@ pub struct MemberRoom {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[expect(missing_docs, reason = "the struct describes them")]
 pub struct NeededDisks {
-    pub machines: usize,
-    pub bytes: u64,
+    pub(crate) machines: usize,
+    pub(crate) bytes: u64,
 }
 
-impl Consequences {
+impl ChangePreview {
     /// Whether somebody's backups may stop, or the cluster loses something that it cannot do without.
     #[must_use]
     pub fn is_harmful(&self) -> bool {
@@ -95,10 +95,10 @@ impl Consequences {
     }
 }
 
-impl Club {
+impl CapacityModel {
     /// Predicts what these changes would do together.
     #[must_use]
-    pub fn foresee(&self, changes: &[Change]) -> Consequences {
+    pub fn preview(&self, changes: &[ClusterChange]) -> ChangePreview {
         let mut after = self.clone();
         let moved = after.apply(changes);
         let limits_before = self.limits(self.decision);
@@ -111,8 +111,8 @@ impl Club {
             if !member.is_active || !has_any_capacity {
                 continue;
             }
-            let has_node = after.ring().any(|(disk, _)| Some(&disk.machine.zone) == member.zone.as_ref());
-            members.push(MemberRoom {
+            let has_node = after.ring().any(|(disk, _)| Some(&disk.profile.zone) == member.zone.as_ref());
+            members.push(MemberCapacity {
                 name: member.account.name.clone(),
                 vaults: member.account.vaults.clone(),
                 room_before: before.map(|limit| (limit / overhead(self.scheme())) as u64),
@@ -125,7 +125,7 @@ impl Club {
 
         let later_scheme = after.scheme_with_less_data().or_else(|| after.scheme_with_more_uptime());
         let fuller_scheme = self.scheme_with_more_data(changes);
-        Consequences {
+        ChangePreview {
             scheme: after.scheme().to_string(),
             later_scheme: later_scheme.map(|scheme| scheme.to_string()),
             fuller_scheme: (fuller_scheme != after.scheme()).then(|| fuller_scheme.to_string()),
@@ -134,7 +134,7 @@ impl Club {
             members,
             moved_bytes: moved as u64,
             overfills: self.fits_on(self) && !self.fits_on(&after),
-            loses_way_in: self.has_way_in() && !after.has_way_in(),
+            loses_way_in: self.has_reachable_node() && !after.has_reachable_node(),
             loses_inviter: self.inviters().next().is_some() && after.inviters().next().is_none(),
         }
     }
@@ -145,12 +145,12 @@ impl Club {
             return None;
         }
         let mut model = self.clone();
-        for machine in model.machines.values_mut() {
+        for machine in model.nodes.values_mut() {
             machine.is_full = false;
         }
         for _ in 0..5 {
             model.scale_data(|bytes| bytes - bytes / 8);
-            model.move_if_harmless();
+            model.improve_if_harmless();
             if model.scheme() != self.scheme() {
                 return Some(model.scheme());
             }
@@ -163,9 +163,9 @@ impl Club {
         let mut model = self.clone();
         for _ in 0..3 {
             for disk in &mut model.disks {
-                disk.machine.uptime += (1.0 - disk.machine.uptime) / 4.0;
+                disk.profile.uptime += (1.0 - disk.profile.uptime) / 4.0;
             }
-            model.move_if_harmless();
+            model.improve_if_harmless();
             if model.scheme() != self.scheme() {
                 return Some(model.scheme());
             }
@@ -174,7 +174,7 @@ impl Club {
     }
 
     /// Returns the scheme after the changes, if the data grows by an eighth first.
-    fn scheme_with_more_data(&self, changes: &[Change]) -> Scheme {
+    fn scheme_with_more_data(&self, changes: &[ClusterChange]) -> Scheme {
         let mut model = self.clone();
         model.scale_data(|bytes| bytes.saturating_add(bytes / 8));
         model.apply(changes);
@@ -184,18 +184,18 @@ impl Club {
     fn scale_data(&mut self, scale: fn(u64) -> u64) {
         for member in &mut self.members {
             member.account.taken_bytes = scale(member.account.taken_bytes);
-            for bytes in member.spread.values_mut() {
+            for bytes in member.bytes_by_node.values_mut() {
                 *bytes = scale(*bytes);
             }
         }
-        for machine in self.machines.values_mut() {
+        for machine in self.nodes.values_mut() {
             machine.held = scale(machine.held);
         }
     }
 
     /// Whether the stored data fits on the nodes of an `other` cluster.
     fn fits_on(&self, other: &Self) -> bool {
-        fits(other.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.held() as u64)
+        shards_fit(other.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.held() as u64)
     }
 
     /// Returns the median capacity of the nodes, in bytes.
@@ -207,13 +207,13 @@ impl Club {
 
     /// Returns the fewest and smallest additional nodes with which the cluster would come to tolerate one more failure.
     #[must_use]
-    pub fn disks_for_next_loss(&self) -> Option<NeededDisks> {
+    pub fn disks_for_more_parity(&self) -> Option<NeededDisks> {
         let mut sizes = self.capacities();
         sizes.dedup();
         let mut offers = (1..=3).flat_map(|machines| sizes.iter().map(move |&bytes| NeededDisks { machines, bytes }));
         offers.find(|offer| {
             // No real zone has a line break.
-            let join = |number| Change::Join { zone: format!("\n{number}"), capacity: offer.bytes };
+            let join = |number| ClusterChange::Join { zone: format!("\n{number}"), capacity: offer.bytes };
             let mut after = self.clone();
             after.apply(&Vec::from_iter((0..offer.machines).map(join)));
             self.is_recorded && after.scheme().m() > self.scheme().m()
@@ -221,54 +221,54 @@ impl Club {
     }
 
     fn capacities(&self) -> Vec<u64> {
-        let mut all = Vec::from_iter(self.ring().map(|(disk, _)| disk.machine.capacity));
+        let mut all = Vec::from_iter(self.ring().map(|(disk, _)| disk.profile.capacity));
         all.sort_unstable();
         all
     }
 
     /// Applies the changes, and updates the scheme as if all nodes were up and vetted. Returns the bytes that move.
-    pub(super) fn apply(&mut self, changes: &[Change]) -> f64 {
-        for machine in self.machines.values_mut() {
-            machine.is_new = false;
+    pub(super) fn apply(&mut self, changes: &[ClusterChange]) -> f64 {
+        for machine in self.nodes.values_mut() {
+            machine.is_unvetted = false;
         }
         let moved = changes.iter().map(|change| self.apply_one(change)).sum();
-        self.follow_machines();
-        self.move_if_harmless();
+        self.follow_ring();
+        self.improve_if_harmless();
         moved
     }
 
     /// Applies one change, and returns the bytes that move. The scheme stays, because a replacement is two changes.
-    fn apply_one(&mut self, change: &Change) -> f64 {
+    fn apply_one(&mut self, change: &ClusterChange) -> f64 {
         match change {
-            Change::Join { zone, capacity } => self.join(zone, *capacity),
-            Change::Resize { node, capacity } => {
+            ClusterChange::Join { zone, capacity } => self.join(zone, *capacity),
+            ClusterChange::Resize { node, capacity } => {
                 let before = self.fraction_on(node);
                 let disk = self.disks.iter_mut().find(|disk| disk.node == *node);
-                if let Some((disk, machine)) = disk.zip(self.machines.get_mut(node)) {
-                    machine.is_full &= *capacity <= disk.machine.capacity;
-                    disk.machine.capacity = *capacity;
+                if let Some((disk, machine)) = disk.zip(self.nodes.get_mut(node)) {
+                    machine.is_full &= *capacity <= disk.profile.capacity;
+                    disk.profile.capacity = *capacity;
                 }
                 (self.fraction_on(node) - before).abs() * self.held()
             }
-            Change::Leave(node) => {
+            ClusterChange::Leave(node) => {
                 self.disks.retain(|disk| disk.node != *node);
                 self.remove(node)
             }
-            Change::Retire(node) => {
+            ClusterChange::Retire(node) => {
                 for disk in &mut self.disks {
                     disk.is_on_ring &= disk.node != *node;
                 }
                 self.remove(node)
             }
-            Change::End(vault) => {
+            ClusterChange::End(vault) => {
                 for member in &mut self.members {
                     member.is_active &= member.account.vaults != [*vault];
                 }
                 0.0
             }
-            Change::Choose(scheme) => {
+            ClusterChange::Choose(scheme) => {
                 self.decision = (*scheme).into();
-                self.choice = Some(SchemeChoice { number: 0, scheme: *scheme, machines: self.machines.len() });
+                self.choice = Some(SchemeChoice { number: 0, scheme: *scheme, nodes: self.nodes.len() });
                 0.0
             }
         }
@@ -284,21 +284,21 @@ impl Club {
     fn join(&mut self, zone: &str, capacity: u64) -> f64 {
         let node = self.next_node();
         let gets_third_copy = self.signed_scheme() != self.scheme();
-        let machine = Machine { capacity, zone: zone.into(), uptime: self.planner().uptime() };
-        let is_first_of_member = self.ring().all(|(disk, _)| disk.machine.zone != zone);
-        self.disks.push(Disk { node, machine, is_on_ring: true });
-        self.machines.insert(node, ModelNode { is_hidden: true, ..ModelNode::default() });
+        let profile = NodeProfile { capacity, zone: zone.into(), uptime: self.planner().uptime() };
+        let is_first_of_member = self.ring().all(|(disk, _)| disk.profile.zone != zone);
+        self.disks.push(MemberDisk { node, profile, is_on_ring: true });
+        self.nodes.insert(node, ModelNode { is_behind_nat: true, ..ModelNode::default() });
         self.is_founding = false;
         if is_first_of_member {
-            self.merits.remove(zone);
+            self.earned_fractions.remove(zone);
         }
         if self.members.iter().all(|member| member.zone.as_deref() != Some(zone)) {
-            self.members.push(Draft {
-                account: Account { name: zone.into(), ..Account::default() },
+            self.members.push(AccountDraft {
+                account: MemberAccount { name: zone.into(), ..MemberAccount::default() },
                 zone: Some(zone.into()),
                 has_share: self.has_shares,
                 is_active: true,
-                ..Draft::default()
+                ..AccountDraft::default()
             });
         }
         let part = if gets_third_copy { 0.5 } else { self.fraction_on(&node) };
@@ -308,16 +308,16 @@ impl Club {
     /// Returns the fraction of all shards that belongs on a node.
     fn fraction_on(&self, node: &NodeId) -> f64 {
         let disks = self.disks();
-        disks.usable(node) as f64 / disks.room().max(1) as f64
+        disks.usable(node) as f64 / disks.total().max(1) as f64
     }
 
     /// Removes a node, and returns the bytes that move. None move if every other node has a shard of each stripe
     /// already.
     fn remove(&mut self, node: &NodeId) -> f64 {
-        let Some(gone) = self.machines.remove(node) else { return 0.0 };
-        let others = self.machines.len() as u64;
+        let Some(gone) = self.nodes.remove(node) else { return 0.0 };
+        let others = self.nodes.len() as u64;
         if others >= self.scheme().n() as u64 {
-            for machine in self.machines.values_mut() {
+            for machine in self.nodes.values_mut() {
                 machine.held = machine.held.saturating_add(gone.held / others);
             }
             return gone.held as f64;
@@ -325,8 +325,8 @@ impl Club {
         for member in &mut self.members {
             member.account.taken_bytes -= member.account.taken_bytes / (others + 1);
             // Data that no other node has is handed over.
-            let held = member.spread.remove(node).unwrap_or(0);
-            if let Some(most) = member.spread.values_mut().max() {
+            let held = member.bytes_by_node.remove(node).unwrap_or(0);
+            if let Some(most) = member.bytes_by_node.values_mut().max() {
                 *most = held.max(*most);
             }
         }

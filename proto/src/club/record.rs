@@ -4,11 +4,11 @@
 //! stolen inviter has one vote like any other node. A cluster whose votes decide is said to *record* its scheme.
 //! Layout: FORMAT.md, "Advertisements".
 
-use super::Club;
-use crate::advertisement::{Reserve, RingDecision, SchemeVote};
+use super::CapacityModel;
+use crate::advertisement::{CapacityReserve, RingDecision, SchemeVote};
 use crate::id::NodeId;
 use crate::member::{MemberTable, SignedRecord};
-use crate::planner::losses_survived;
+use crate::planner::failures_tolerated;
 use crate::stripe::Scheme;
 
 /// A cluster with more vetted nodes than this does not vote. There, one node hardly changes the planner's result.
@@ -20,7 +20,7 @@ const TOO_FULL_FOR_THREE: u8 = 3;
 /// Why a person may not choose a scheme for the cluster.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "their messages describe them")]
-pub enum ChoiceError {
+pub enum SchemeChoiceError {
     #[error("a cluster of more than {VOTERS_LIMIT} machines records no scheme: see 'potluck vault scheme'")]
     TooLarge,
     #[error("{scheme} needs {} machines, and the club has {machines}", scheme.n())]
@@ -45,22 +45,22 @@ impl SchemeVote {
     /// nodes: a thief could make up a node that looks like a lost one. A decision that only waits for vetting stays in
     /// `former`.
     pub(super) fn on_ring(self, ring: u64, vetted: usize) -> Self {
-        let losses = |decided: &RingDecision| losses_survived(decided.decision.scheme, vetted);
-        let before = if self.present.ring == ring { None } else { Some(self.present) };
-        let staying = RingDecision { ring, ..self.present };
-        let (present, former) = match self.former.filter(|former| former.ring == ring) {
-            Some(former) if losses(&former) >= losses(&self.present) => (former, before),
-            Some(former) if former.decision.scheme.m() >= self.present.decision.scheme.m() => (staying, Some(former)),
+        let losses = |decided: &RingDecision| failures_tolerated(decided.decision.scheme, vetted);
+        let before = if self.current.ring == ring { None } else { Some(self.current) };
+        let staying = RingDecision { ring, ..self.current };
+        let (current, former) = match self.former.filter(|former| former.ring == ring) {
+            Some(former) if losses(&former) >= losses(&self.current) => (former, before),
+            Some(former) if former.decision.scheme.m() >= self.current.decision.scheme.m() => (staying, Some(former)),
             _ => (staying, before.or(self.former)),
         };
-        Self { present, former, choice: self.choice }
+        Self { current, former, choice: self.choice }
     }
 }
 
-impl Club {
+impl CapacityModel {
     /// Returns the nodes whose votes count.
     pub(super) fn voters(&self) -> impl Iterator<Item = &NodeId> {
-        self.machines.iter().filter(|(_, machine)| !machine.is_new).map(|(node, _)| node)
+        self.nodes.iter().filter(|(_, machine)| !machine.is_unvetted).map(|(node, _)| node)
     }
 
     /// Whether the nodes' votes decide. If not, the planner does.
@@ -70,18 +70,18 @@ impl Club {
     }
 
     /// Fails unless a person may choose this scheme.
-    pub fn check_choice(&self, _table: &MemberTable, scheme: Scheme) -> Result<(), ChoiceError> {
-        match self.machines.len() {
-            _ if self.voters().count() > VOTERS_LIMIT => Err(ChoiceError::TooLarge),
-            machines if scheme.n() > machines => Err(ChoiceError::TooWide { scheme, machines }),
-            2.. if scheme.k() > scheme.m() => Err(ChoiceError::TooLittleParity(scheme)),
+    pub fn check_choice(&self, _table: &MemberTable, scheme: Scheme) -> Result<(), SchemeChoiceError> {
+        match self.nodes.len() {
+            _ if self.voters().count() > VOTERS_LIMIT => Err(SchemeChoiceError::TooLarge),
+            machines if scheme.n() > machines => Err(SchemeChoiceError::TooWide { scheme, machines }),
+            2.. if scheme.k() > scheme.m() => Err(SchemeChoiceError::TooLittleParity(scheme)),
             _ => Ok(()),
         }
     }
 
     /// Hashes the nodes' zones and capacities, but not their ids. So replacing a node by an equal one changes nothing.
     pub(super) fn hash_of_ring(&self) -> u64 {
-        let mut machines = Vec::from_iter(self.ring().map(|(disk, _)| (&disk.machine.zone, disk.machine.capacity)));
+        let mut machines = Vec::from_iter(self.ring().map(|(disk, _)| (&disk.profile.zone, disk.profile.capacity)));
         machines.sort_unstable();
         let mut hasher = blake3::Hasher::new();
         for (zone, capacity) in machines {
@@ -94,8 +94,8 @@ impl Club {
     ///
     /// A change of scheme must wait for that. Otherwise it could count both a dead node and its successor.
     #[must_use]
-    pub fn has_heard_all(&self, is_up: impl Fn(&NodeId) -> bool) -> bool {
-        let mut voters = self.machines.iter().filter(|(_, machine)| !machine.is_new);
+    pub fn has_seen_all_voters(&self, is_up: impl Fn(&NodeId) -> bool) -> bool {
+        let mut voters = self.nodes.iter().filter(|(_, machine)| !machine.is_unvetted);
         self.is_recorded && voters.all(|(node, machine)| machine.voted_on == Some(self.ring_hash) || is_up(node))
     }
 
@@ -104,7 +104,7 @@ impl Club {
         let vote = vote_of(table, node)?;
         Some(match self.choice {
             Some(choice) if choice.number != vote.choice => SchemeVote {
-                present: RingDecision { decision: choice.scheme.into(), ring: self.ring_hash },
+                current: RingDecision { decision: choice.scheme.into(), ring: self.ring_hash },
                 former: None,
                 choice: choice.number,
             },
@@ -120,12 +120,12 @@ impl Club {
         if self.voters().count() > VOTERS_LIMIT {
             return None;
         }
-        let scheme = |vote: &SchemeVote| vote.present.decision.scheme;
+        let scheme = |vote: &SchemeVote| vote.current.decision.scheme;
         let mut votes = Vec::from_iter(self.voters().filter_map(|node| self.counted_vote(table, node)));
         votes.retain(|vote| scheme(vote).k() <= scheme(vote).m().max(1));
-        votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.present.decision.reserve));
+        votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.current.decision.reserve));
 
-        let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.life > 1);
+        let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.start_count > 1);
         let silent = self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
         (!votes.is_empty() && votes.len() >= silent).then(|| votes[votes.len() / 2])
     }
@@ -141,13 +141,14 @@ impl Club {
         let mut decision = self.decision;
         if self.is_founding {
             // A founder who stored data before the first vote keeps the whole disk, without a reserve.
-            let expects_friends = earlier.map_or(record.fill == 0, |_| decision.reserve != Reserve::None);
-            let reserve = if record.fill < TOO_FULL_FOR_THREE { Reserve::ForThree } else { Reserve::ForTwo };
-            decision.reserve = if expects_friends { reserve } else { Reserve::None };
+            let expects_friends = earlier.map_or(record.fill == 0, |_| decision.reserve != CapacityReserve::None);
+            let reserve =
+                if record.fill < TOO_FULL_FOR_THREE { CapacityReserve::ForThree } else { CapacityReserve::ForTwo };
+            decision.reserve = if expects_friends { reserve } else { CapacityReserve::None };
         }
-        let has_moved = earlier.is_some_and(|vote| vote.present.decision.scheme != decision.scheme);
+        let has_moved = earlier.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
         Some(SchemeVote {
-            present: RingDecision { decision, ring: self.ring_hash },
+            current: RingDecision { decision, ring: self.ring_hash },
             // Each node uses its own former vote. If it copied the median's, one stolen node could invent a history.
             former: earlier.and_then(|vote| vote.former).filter(|former| former.ring != self.ring_hash || !has_moved),
             choice: self.choice.map_or(0, |choice| choice.number),

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::change::{Consequences, MemberRoom, NeededDisks};
-use crate::human::{many, rough};
+use super::change::{ChangePreview, MemberCapacity, NeededDisks};
+use crate::human::{format_size, pluralize};
 
 /// The most members that are listed.
 const MAX_LISTED_MEMBERS: usize = 16;
@@ -16,12 +16,12 @@ const NO_REACHABLE_NODE: &str = "No machine can be reached from outside any more
 const NO_INVITER: &str = "Nobody can invite any more. To hand the club over, give the paper with its key to a member \
                           who stays, and who runs 'potluck node restore-key'.";
 
-impl MemberRoom {
+impl MemberCapacity {
     /// Describes the new capacity against the old one, for example "300 GB instead of 450 GB".
     #[must_use]
-    pub fn price(&self) -> String {
-        let room = rough(self.room);
-        match self.room_before.map(rough) {
+    pub fn describe_change(&self) -> String {
+        let room = format_size(self.room);
+        match self.room_before.map(format_size) {
             None => room,
             Some(before) if before == room => format!("{room}, as now"),
             Some(before) => format!("{room} instead of {before}"),
@@ -29,12 +29,12 @@ impl MemberRoom {
     }
 }
 
-impl fmt::Display for Consequences {
+impl fmt::Display for ChangePreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.losses {
             0 => write!(f, "  New data has no spare copy.")?,
             losses => {
-                let machines = many(losses as u64, "machine", "machines");
+                let machines = pluralize(losses as u64, "machine", "machines");
                 let before = self.losses_before;
                 let change = if losses == before { ", as now".into() } else { format!(" instead of {before}") };
                 write!(f, "  New data survives the loss of {machines}{change} (scheme {}).", self.scheme)?;
@@ -53,9 +53,9 @@ impl fmt::Display for Consequences {
                 write!(f, "\n  {:?} gives no space, so its room runs out and new backups MAY STOP.", member.name)?;
                 continue;
             }
-            write!(f, "\n  {:?} has room for {}.", member.name, member.price())?;
+            write!(f, "\n  {:?} has room for {}.", member.name, member.describe_change())?;
             if member.room_at_first.abs_diff(member.room) > member.room / 10 {
-                write!(f, " At first it is {}, as shares change slowly.", rough(member.room_at_first))?;
+                write!(f, " At first it is {}, as shares change slowly.", format_size(member.room_at_first))?;
             }
             if member.is_crowded_out {
                 write!(f, " What is stored takes more, so new backups MAY STOP.")?;
@@ -65,7 +65,7 @@ impl fmt::Display for Consequences {
             write!(f, "\n  {} more members are not listed.", members.len() - MAX_LISTED_MEMBERS)?;
         }
         if self.moved_bytes > 0 {
-            write!(f, "\n  About {} move between the machines.", rough(self.moved_bytes))?;
+            write!(f, "\n  About {} move between the machines.", format_size(self.moved_bytes))?;
         }
         let warnings =
             [(self.overfills, OVERFULL), (self.loses_way_in, NO_REACHABLE_NODE), (self.loses_inviter, NO_INVITER)];
@@ -80,7 +80,7 @@ impl fmt::Display for Consequences {
 
 impl fmt::Display for NeededDisks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let machines = many(self.machines as u64, "more machine", "more machines");
-        write!(f, "With {machines} of {}, data would survive one more loss.", rough(self.bytes))
+        let machines = pluralize(self.machines as u64, "more machine", "more machines");
+        write!(f, "With {machines} of {}, data would survive one more loss.", format_size(self.bytes))
     }
 }

@@ -1,8 +1,8 @@
 //! The inner loop of the erasure code: multiplying a matrix with shards in GF(2^8), by the best available SIMD kernel.
 //!
-//! A [`Level`] is an instruction set that was detected at run time, so a value exists only if this processor has the
-//! instructions. All levels produce the same bytes. Encoding and rebuilding differ only in the matrix that they pass.
-//! All `unsafe` code is in one file per instruction set.
+//! A [`SimdLevel`] is an instruction set that was detected at run time, so a value exists only if this processor has
+//! the instructions. All levels produce the same bytes. Encoding and rebuilding differ only in the matrix that they
+//! pass. All `unsafe` code is in one file per instruction set.
 
 mod factors;
 mod fused;
@@ -26,7 +26,7 @@ use portable::Terms;
 
 /// An instruction set for the products. Codecs use this machine's best; tests and benchmarks may choose.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Level(Kernel);
+pub struct SimdLevel(Kernel);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kernel {
@@ -43,17 +43,17 @@ enum Kernel {
     Portable,
 }
 
-impl Level {
+impl SimdLevel {
     /// The best level on this machine.
     #[must_use]
-    pub fn best() -> Level {
-        static BEST: OnceLock<Level> = OnceLock::new();
-        *BEST.get_or_init(|| Level::all().first().copied().unwrap_or(Level(Kernel::Portable)))
+    pub(crate) fn best() -> SimdLevel {
+        static BEST: OnceLock<SimdLevel> = OnceLock::new();
+        *BEST.get_or_init(|| SimdLevel::all().first().copied().unwrap_or(SimdLevel(Kernel::Portable)))
     }
 
     /// All levels on this machine, the best first. The last needs no special instructions.
     #[must_use]
-    pub fn all() -> Vec<Level> {
+    pub fn all() -> Vec<SimdLevel> {
         #[cfg(target_arch = "x86_64")]
         let special = [
             avx512::GfniAvx512::detect().map(Kernel::GfniAvx512),
@@ -65,7 +65,7 @@ impl Level {
         let special = [neon::Neon::detect().map(Kernel::Neon)];
         #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
         let special: [Option<Kernel>; 0] = [];
-        special.into_iter().flatten().chain([Kernel::Portable]).map(Level).collect()
+        special.into_iter().flatten().chain([Kernel::Portable]).map(SimdLevel).collect()
     }
 
     /// Its name, e.g. `GFNI + AVX-512`.
@@ -104,21 +104,21 @@ impl Level {
     }
 }
 
-impl fmt::Display for Level {
+impl fmt::Display for SimdLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
 }
 
-impl fmt::Debug for Level {
+impl fmt::Debug for SimdLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
 }
 
 /// The coefficient matrix from inputs to outputs, arranged for a level's loop.
-pub(super) struct Rows {
-    level: Level,
+pub(super) struct CodingMatrix {
+    level: SimdLevel,
     /// The coefficients, row by row.
     rows: Vec<Vec<u8>>,
     /// For the vector loops: the rows in groups, each with its coefficients ordered by input.
@@ -133,13 +133,13 @@ struct Group {
     coefficients: Vec<u8>,
 }
 
-impl Rows {
+impl CodingMatrix {
     /// Each row has a coefficient for each input, and there is at least one input.
-    pub(super) fn new<'a>(level: Level, rows: impl Iterator<Item = &'a [u8]>) -> Rows {
+    pub(super) fn new<'a>(level: SimdLevel, rows: impl Iterator<Item = &'a [u8]>) -> CodingMatrix {
         let rows: Vec<Vec<u8>> = rows.map(<[u8]>::to_vec).collect();
         if level.0 == Kernel::Portable {
             let terms = rows.iter().map(|row| portable::terms(row)).collect();
-            return Rows { level, rows, groups: Vec::new(), terms };
+            return CodingMatrix { level, rows, groups: Vec::new(), terms };
         }
         // Groups have nearly equal sizes, because a pass over all inputs for a single output is wasteful.
         let count = rows.len().div_ceil(level.outputs()).max(1);
@@ -152,7 +152,7 @@ impl Rows {
             groups.push(Group { outputs: group.len(), coefficients });
             rest = behind;
         }
-        Rows { level, rows, groups, terms: Vec::new() }
+        CodingMatrix { level, rows, groups, terms: Vec::new() }
     }
 
     /// `outputs[r] = sum over c of rows[r][c] * inputs[c]`. All slices have the same length, and any alignment.

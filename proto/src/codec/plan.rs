@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 
-use super::kernel::{Level, Rows};
+use super::kernel::{CodingMatrix, SimdLevel};
 use crate::stripe::Scheme;
 use crate::sync::Mutex;
 
@@ -31,10 +31,10 @@ impl DecodingMatrix {
 /// Computes and caches the matrices of one scheme.
 pub(super) struct MatrixCache {
     scheme: Scheme,
-    level: Level,
+    level: SimdLevel,
     /// The crate's code; `None` for m = 0, which the crate does not support.
     code: Option<ReedSolomon>,
-    parity: Rows,
+    parity: CodingMatrix,
     /// Keyed by the bits of the chosen indices.
     matrices: Mutex<BTreeMap<u128, Arc<DecodingMatrix>>>,
 }
@@ -44,23 +44,23 @@ impl MatrixCache {
         clippy::expect_used,
         reason = "a Scheme has 1 <= k, k + m <= 128, which is all that the crate asks for m > 0"
     )]
-    pub(super) fn new(scheme: Scheme, level: Level) -> MatrixCache {
+    pub(super) fn new(scheme: Scheme, level: SimdLevel) -> MatrixCache {
         let code = (scheme.m() > 0).then(|| ReedSolomon::new(scheme.k(), scheme.m()).expect("k and m are in range"));
         let data: Vec<usize> = (0..scheme.k()).collect();
         let from_data = compute_matrix(scheme, code.as_ref(), &data);
-        let parity = Rows::new(level, (scheme.k()..scheme.n()).map(|index| from_data.row(index)));
+        let parity = CodingMatrix::new(level, (scheme.k()..scheme.n()).map(|index| from_data.row(index)));
         MatrixCache { scheme, level, code, parity, matrices: Mutex::new(BTreeMap::new()) }
     }
 
     /// The rows that compute the parity shards from the data shards.
-    pub(super) fn parity_rows(&self) -> &Rows {
+    pub(super) fn parity_rows(&self) -> &CodingMatrix {
         &self.parity
     }
 
     /// The rows that compute the `wanted` shards from the `chosen` ones: k distinct indices below n, ascending.
-    pub(super) fn rows(&self, chosen: &[usize], wanted: &[usize]) -> Rows {
+    pub(super) fn rows(&self, chosen: &[usize], wanted: &[usize]) -> CodingMatrix {
         let matrix = self.matrix(chosen);
-        Rows::new(self.level, wanted.iter().map(|&index| matrix.row(index)))
+        CodingMatrix::new(self.level, wanted.iter().map(|&index| matrix.row(index)))
     }
 
     fn matrix(&self, chosen: &[usize]) -> Arc<DecodingMatrix> {

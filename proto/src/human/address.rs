@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::{Fault, HumanError, parsed};
+use super::{ParseFault, ParseValueError, parsed};
 use crate::text::{bare, is_blank, trimmed};
 
 /// The default UDP port of a node.
@@ -23,22 +23,22 @@ pub enum Address {
 
 impl Address {
     /// Parses an address. `port` is the default port.
-    pub fn read(text: &str, port: u16) -> Result<Self, HumanError> {
+    pub fn read(text: &str, port: u16) -> Result<Self, ParseValueError> {
         parsed(text, |text| address(text, port))
     }
 
     /// Parses an address that needs no lookup: an IP address, or `localhost`.
-    pub fn numeric(text: &str, port: u16) -> Result<SocketAddr, HumanError> {
+    pub fn numeric(text: &str, port: u16) -> Result<SocketAddr, ParseValueError> {
         parsed(text, |text| match address(text, port)? {
             Self::Numeric(address) => Ok(address),
             Self::Named(name, port) if name.eq_ignore_ascii_case("localhost") => Ok((Ipv4Addr::LOCALHOST, port).into()),
-            Self::Named(_, port) => Err(Fault::Name(port)),
+            Self::Named(_, port) => Err(ParseFault::Name(port)),
         })
     }
 
     /// Whether the address works only within its own network, like a private IP address or a `.local` name.
     #[must_use]
-    pub fn is_inner(&self) -> bool {
+    pub fn is_lan_only(&self) -> bool {
         match self {
             Self::Numeric(address) => !crate::advertisement::is_global(address.ip()),
             Self::Named(host, _) => {
@@ -79,23 +79,23 @@ impl serde::Serialize for Address {
     }
 }
 
-fn address(text: &str, default_port: u16) -> Result<Address, Fault> {
+fn address(text: &str, default_port: u16) -> Result<Address, ParseFault> {
     if let Ok(address) = text.parse() {
         return Ok(Address::Numeric(address));
     }
     let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (trimmed(host), Some(trimmed(port))));
     // `2001:db8::7:4701` is a valid address, but probably not the intended one.
     if host.parse::<Ipv6Addr>().is_ok() && port.is_some_and(|port| port.len() >= 4 && port.parse::<u16>().is_ok()) {
-        return Err(Fault::Brackets(default_port));
+        return Err(ParseFault::Brackets(default_port));
     }
     let ip = |text: &str| text.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(text).parse::<IpAddr>();
     if let Ok(ip) = ip(text) {
         return Ok(Address::Numeric((ip, default_port).into()));
     }
     if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse() {
-        return Err(Fault::OnlyPort(port));
+        return Err(ParseFault::OnlyPort(port));
     }
-    let port = port.map_or(Ok(default_port), str::parse).map_err(|_| Fault::Port(default_port));
+    let port = port.map_or(Ok(default_port), str::parse).map_err(|_| ParseFault::Port(default_port));
     // A name needs a letter: a resolver would read `192.168.7` as 192.168.0.7, and `010` as 8.
     let is_name = host.len() <= NAME_LIMIT
         && host.contains(char::is_alphabetic)
@@ -103,6 +103,6 @@ fn address(text: &str, default_port: u16) -> Result<Address, Fault> {
     match ip(host) {
         Ok(ip) => Ok(Address::Numeric((ip, port?).into())),
         Err(_) if is_name && !text.contains('/') => Ok(Address::Named(host.into(), port?)),
-        Err(_) => Err(Fault::Address(default_port)),
+        Err(_) => Err(ParseFault::Address(default_port)),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use super::{Fault, HumanError, parsed};
+use super::{ParseFault, ParseValueError, parsed};
 use crate::text::trimmed;
 
 /// Most decimal places that count: enough to express each byte of a PB.
@@ -19,21 +19,22 @@ pub(super) struct Number {
 
 impl Number {
     /// Splits a text into its leading number and the trimmed rest.
-    pub(super) fn split(text: &str) -> Result<(Self, &str), Fault> {
+    pub(super) fn split(text: &str) -> Result<(Self, &str), ParseFault> {
         let text = text.strip_prefix('+').unwrap_or(text);
         let rest = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || ".,".contains(letter));
         let number = &text[..text.len() - rest.len()];
         let rest = trimmed(rest);
         let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((number, ""));
         if whole.is_empty() && fraction.is_empty() {
-            return Err(Fault::Number);
+            return Err(ParseFault::Number);
         }
         if fraction.contains(['.', ',']) || rest.starts_with(|next: char| next.is_ascii_digit() || "'’_".contains(next))
         {
-            return Err(Fault::Digits);
+            return Err(ParseFault::Digits);
         }
         let fraction = &fraction[..fraction.len().min(FRACTION_DIGITS)];
-        let value = |digits: &str| if digits.is_empty() { Ok(0) } else { digits.parse().map_err(|_| Fault::TooLarge) };
+        let value =
+            |digits: &str| if digits.is_empty() { Ok(0) } else { digits.parse().map_err(|_| ParseFault::TooLarge) };
         Ok((Self { whole: value(whole)?, fraction: value(fraction)?, scale: 10_u64.pow(fraction.len() as u32) }, rest))
     }
 
@@ -47,9 +48,9 @@ impl Number {
     }
 
     /// The product, rounded down.
-    pub(super) fn times(self, factor: u64) -> Result<u64, Fault> {
+    pub(super) fn times(self, factor: u64) -> Result<u64, ParseFault> {
         let [whole, fraction, scale, factor] = [self.whole, self.fraction, self.scale, factor].map(u128::from);
-        u64::try_from(whole * factor + fraction * factor / scale).map_err(|_| Fault::TooLarge)
+        u64::try_from(whole * factor + fraction * factor / scale).map_err(|_| ParseFault::TooLarge)
     }
 
     /// Whether the product needs no rounding.
@@ -63,11 +64,11 @@ impl Number {
 }
 
 /// A number without a unit: `2`, `0.5`, `0,5`. `1,500` is refused.
-pub fn decimal(text: &str) -> Result<f64, HumanError> {
+pub fn decimal(text: &str) -> Result<f64, ParseValueError> {
     parsed(text, |text| match Number::split(text)? {
-        (number, "") if number.may_be_thousands() => Err(Fault::Thousands),
+        (number, "") if number.may_be_thousands() => Err(ParseFault::Thousands),
         (number, "") => Ok(number.value()),
-        _ => Err(Fault::Digits),
+        _ => Err(ParseFault::Digits),
     })
 }
 
@@ -80,28 +81,28 @@ pub struct Percent(pub f64);
 impl Percent {
     /// The value as a fraction of 1.
     #[must_use]
-    pub fn part(self) -> f64 {
+    pub fn fraction(self) -> f64 {
         self.0 / 100.0
     }
 
     /// Reads a percentage that must be a whole number.
-    pub fn whole(text: &str) -> Result<u8, HumanError> {
+    pub fn whole(text: &str) -> Result<u8, ParseValueError> {
         let Self(value) = text.parse()?;
-        parsed(text, |_| if value.fract() == 0.0 { Ok(value as u8) } else { Err(Fault::WholePercent) })
+        parsed(text, |_| if value.fract() == 0.0 { Ok(value as u8) } else { Err(ParseFault::WholePercent) })
     }
 }
 
 impl FromStr for Percent {
-    type Err = HumanError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, HumanError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         parsed(text, |text| {
-            let (number, sign) = Number::split(text).map_err(|_| Fault::Percent)?;
+            let (number, sign) = Number::split(text).map_err(|_| ParseFault::Percent)?;
             let value = number.value();
             match sign.to_lowercase().as_str() {
-                "" if number.has_fraction() && value > 0.0 && value <= 1.0 => Err(Fault::PartOfOne),
+                "" if number.has_fraction() && value > 0.0 && value <= 1.0 => Err(ParseFault::PartOfOne),
                 "" | "%" | "％" | "percent" | "per cent" if value <= 100.0 => Ok(Self(value)),
-                _ => Err(Fault::Percent),
+                _ => Err(ParseFault::Percent),
             }
         })
     }

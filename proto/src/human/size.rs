@@ -1,11 +1,12 @@
 //! Sizes in bytes, and speeds in bytes per second. A unit is never guessed.
 
-use std::{fmt, str::FromStr};
+use std::fmt;
+use std::str::FromStr;
 
 use serde::Serialize;
 
 use super::number::Number;
-use super::{Fault, HumanError, parsed};
+use super::{ParseFault, ParseValueError, parsed};
 use crate::text::trimmed;
 
 /// A number of bytes.
@@ -43,12 +44,12 @@ const MIN_UNITLESS_SPACE: u64 = 1_000_000;
 
 impl ByteSize {
     /// Reads a capacity or a quota. A number below a million needs a unit here.
-    pub fn space(text: &str) -> Result<Self, HumanError> {
+    pub fn space(text: &str) -> Result<Self, ParseValueError> {
         parsed(text, |text| size(text, MIN_UNITLESS_SPACE))
     }
 
     /// Parses bytes per second: `2MB`, `2MB/s`, or in bits, `16Mbit/s` and `16Mbps`.
-    pub fn speed(text: &str) -> Result<Self, HumanError> {
+    pub fn speed(text: &str) -> Result<Self, ParseValueError> {
         parsed(text, |text| {
             let each_second = strip_any_suffix(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
             let amount = each_second.unwrap_or(text);
@@ -58,7 +59,7 @@ impl ByteSize {
                     Ok(Self(size(&format!("{number}B"), 0)?.0 / units_per_byte))
                 }
                 None if each_second.is_some() && amount.ends_with('b') && amount.contains(char::is_uppercase) => {
-                    Err(Fault::Bits)
+                    Err(ParseFault::Bits)
                 }
                 None => size(amount, MIN_UNITLESS),
             }
@@ -67,26 +68,26 @@ impl ByteSize {
 }
 
 impl FromStr for ByteSize {
-    type Err = HumanError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, HumanError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         parsed(text, |text| size(text, MIN_UNITLESS))
     }
 }
 
-fn size(text: &str, min_unitless: u64) -> Result<ByteSize, Fault> {
+fn size(text: &str, min_unitless: u64) -> Result<ByteSize, ParseFault> {
     let (number, unit) = Number::split(text)?;
     if unit.is_empty() && !number.has_fraction() {
         let bytes = number.times(1)?;
-        return if (1..min_unitless).contains(&bytes) { Err(Fault::FewBytes(bytes)) } else { Ok(ByteSize(bytes)) };
+        return if (1..min_unitless).contains(&bytes) { Err(ParseFault::FewBytes(bytes)) } else { Ok(ByteSize(bytes)) };
     }
-    let factor = factor(unit).ok_or(if unit.ends_with("/s") { Fault::Speed } else { Fault::SizeUnit })?;
+    let factor = factor(unit).ok_or(if unit.ends_with("/s") { ParseFault::Speed } else { ParseFault::SizeUnit })?;
     if number.may_be_thousands() && factor < TERA {
-        return Err(Fault::Thousands);
+        return Err(ParseFault::Thousands);
     }
     match number.times(factor)? {
         // Zero often means "no limit".
-        0 if number.value() > 0.0 => Err(Fault::BelowByte),
+        0 if number.value() > 0.0 => Err(ParseFault::BelowByte),
         bytes => Ok(ByteSize(bytes)),
     }
 }

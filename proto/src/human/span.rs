@@ -1,11 +1,13 @@
 //! Durations and calendar spans. Both always need a unit.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::number::Number;
-use super::{Fault, HumanError, parsed};
+use super::{ParseFault, ParseValueError, parsed};
 use crate::text::trimmed;
 
 /// A span of time.
@@ -42,7 +44,7 @@ const DAY: u64 = 24 * HOUR;
 const SPANS: [(&str, u64); 5] = [("d", DAY), ("h", HOUR), ("m", MINUTE), ("s", 1_000), ("ms", 1)];
 
 /// Looks up a unit by name. The parameter `m` is the meaning of a lone "m".
-fn unit(name: &str, m: Unit) -> Result<Unit, Fault> {
+fn unit(name: &str, m: Unit) -> Result<Unit, ParseFault> {
     Ok(match name.to_ascii_lowercase().as_str() {
         "y" | "yr" | "yrs" | "year" | "years" => Unit::Months(12),
         "mo" | "month" | "months" => Unit::Months(1),
@@ -53,11 +55,11 @@ fn unit(name: &str, m: Unit) -> Result<Unit, Fault> {
         "min" | "mins" | "minute" | "minutes" => Unit::Millis(MINUTE),
         "s" | "sec" | "secs" | "second" | "seconds" => Unit::Millis(1_000),
         "ms" | "msec" | "millisecond" | "milliseconds" => Unit::Millis(1),
-        _ => return Err(Fault::SpanUnit),
+        _ => return Err(ParseFault::SpanUnit),
     })
 }
 
-fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, Fault> {
+fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, ParseFault> {
     let mut terms: Vec<(Number, Unit)> = Vec::new();
     loop {
         let (number, rest) = Number::split(text)?;
@@ -65,13 +67,13 @@ fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, Fault> {
         let unit = unit(name, m)?;
         // To systemd `6M` is half a year.
         if name == "M" && unit == Unit::Millis(MINUTE) && terms.is_empty() {
-            return Err(Fault::CapitalM);
+            return Err(ParseFault::CapitalM);
         }
         if number.may_be_thousands() {
-            return Err(Fault::Thousands);
+            return Err(ParseFault::Thousands);
         }
         if terms.last().is_some_and(|(_, before)| *before <= unit) {
-            return Err(Fault::Order);
+            return Err(ParseFault::Order);
         }
         terms.push((number, unit));
         let rest = trimmed(rest.trim_start_matches([',', '.']));
@@ -83,14 +85,14 @@ fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, Fault> {
 }
 
 impl FromStr for Span {
-    type Err = HumanError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, HumanError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         parsed(text, |text| {
             let mut millis = 0_u64;
             for (number, unit) in terms(text, Unit::Millis(MINUTE))? {
-                let Unit::Millis(factor) = unit else { return Err(Fault::Months) };
-                millis = millis.checked_add(number.times(factor)?).ok_or(Fault::TooLarge)?;
+                let Unit::Millis(factor) = unit else { return Err(ParseFault::Months) };
+                millis = millis.checked_add(number.times(factor)?).ok_or(ParseFault::TooLarge)?;
             }
             Ok(Self(Duration::from_millis(millis)))
         })
@@ -98,21 +100,21 @@ impl FromStr for Span {
 }
 
 impl FromStr for CalendarSpan {
-    type Err = HumanError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, HumanError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         parsed(text, |text| {
-            let in_these_units = |fault| if fault == Fault::SpanUnit { Fault::Calendar } else { fault };
+            let in_these_units = |fault| if fault == ParseFault::SpanUnit { ParseFault::Calendar } else { fault };
             let mut span = Self::default();
             for (number, unit) in terms(text, Unit::Months(1)).map_err(in_these_units)? {
                 let (sum, factor) = match unit {
                     Unit::Months(months) if number.is_whole_times(months) => (&mut span.months, months),
                     Unit::Millis(ms @ DAY..) if number.is_whole_times(ms / DAY) => (&mut span.days, ms / DAY),
                     Unit::Millis(ms @ HOUR..) if number.is_whole_times(ms / HOUR) => (&mut span.hours, ms / HOUR),
-                    _ => return Err(Fault::Calendar),
+                    _ => return Err(ParseFault::Calendar),
                 };
-                *sum =
-                    u32::try_from(number.times(factor)?.saturating_add((*sum).into())).map_err(|_| Fault::TooLarge)?;
+                *sum = u32::try_from(number.times(factor)?.saturating_add((*sum).into()))
+                    .map_err(|_| ParseFault::TooLarge)?;
             }
             Ok(span)
         })
@@ -136,9 +138,9 @@ impl fmt::Display for Span {
 }
 
 impl TryFrom<String> for Span {
-    type Error = HumanError;
+    type Error = ParseValueError;
 
-    fn try_from(text: String) -> Result<Self, HumanError> {
+    fn try_from(text: String) -> Result<Self, ParseValueError> {
         text.parse()
     }
 }

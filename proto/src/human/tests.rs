@@ -6,7 +6,10 @@ use proptest::prelude::{any, prop_assert_eq, proptest};
 
 use super::*;
 
-fn hold<T: PartialEq + std::fmt::Debug>(read: fn(&str) -> Result<T, HumanError>, cases: &[(&str, Result<T, Fault>)]) {
+fn hold<T: PartialEq + std::fmt::Debug>(
+    read: fn(&str) -> Result<T, ParseValueError>,
+    cases: &[(&str, Result<T, ParseFault>)],
+) {
     for (text, expected) in cases {
         assert_eq!(&read(text).map_err(|error| error.fault), expected, "{text}");
     }
@@ -27,22 +30,22 @@ fn sizes() {
         ("1.125TB", Ok(1_125_000_000_000)),
         ("0.125kB", Ok(125)),
         ("18446744073709551615", Ok(u64::MAX)),
-        ("500", Err(Fault::FewBytes(500))),
-        ("500G", Err(Fault::SizeUnit)),
-        ("1.5", Err(Fault::SizeUnit)),
-        ("1.500 GB", Err(Fault::Thousands)),
-        ("1,500GB", Err(Fault::Thousands)),
-        ("1 500 GB", Err(Fault::Digits)),
-        ("1.2.3GB", Err(Fault::Digits)),
-        ("0.5B", Err(Fault::BelowByte)),
-        ("2MB/s", Err(Fault::Speed)),
-        ("", Err(Fault::Number)),
-        ("-1GB", Err(Fault::Number)),
-        ("20000PiB", Err(Fault::TooLarge)),
-        ("99999999999999999999B", Err(Fault::TooLarge)),
+        ("500", Err(ParseFault::FewBytes(500))),
+        ("500G", Err(ParseFault::SizeUnit)),
+        ("1.5", Err(ParseFault::SizeUnit)),
+        ("1.500 GB", Err(ParseFault::Thousands)),
+        ("1,500GB", Err(ParseFault::Thousands)),
+        ("1 500 GB", Err(ParseFault::Digits)),
+        ("1.2.3GB", Err(ParseFault::Digits)),
+        ("0.5B", Err(ParseFault::BelowByte)),
+        ("2MB/s", Err(ParseFault::Speed)),
+        ("", Err(ParseFault::Number)),
+        ("-1GB", Err(ParseFault::Number)),
+        ("20000PiB", Err(ParseFault::TooLarge)),
+        ("99999999999999999999B", Err(ParseFault::TooLarge)),
     ];
     hold(|text| text.parse().map(|ByteSize(bytes)| bytes), &cases);
-    hold(ByteSize::space, &[("500000", Err(Fault::FewBytes(500_000))), ("1000000", Ok(ByteSize(1_000_000)))]);
+    hold(ByteSize::space, &[("500000", Err(ParseFault::FewBytes(500_000))), ("1000000", Ok(ByteSize(1_000_000)))]);
 }
 
 #[test]
@@ -50,7 +53,7 @@ fn speeds() {
     for text in ["2MB", "2Mb", "2 MB/s", "2mb/sec", "2MBps", "16 Mbit/s", "16Mbps", "2000000"] {
         assert_eq!(ByteSize::speed(text), Ok(ByteSize(2_000_000)), "{text}");
     }
-    hold(ByteSize::speed, &[("16Mb/s", Err(Fault::Bits)), ("2MB/h", Err(Fault::SizeUnit))]);
+    hold(ByteSize::speed, &[("16Mb/s", Err(ParseFault::Bits)), ("2MB/h", Err(ParseFault::SizeUnit))]);
 }
 
 #[test]
@@ -64,7 +67,7 @@ fn rough_sizes() {
         (500_000_000_000, "500 GB"),
         (u64::MAX, "18.4 EB"),
     ] {
-        assert_eq!(rough(bytes), text);
+        assert_eq!(format_size(bytes), text);
     }
 }
 
@@ -78,16 +81,16 @@ fn spans() {
         ("7D", Ok(604_800)),
         ("2w", Ok(1_209_600)),
         ("1 day, 5 s", Ok(86_405)),
-        ("15", Err(Fault::SpanUnit)),
-        ("1h30", Err(Fault::SpanUnit)),
-        ("1:30", Err(Fault::SpanUnit)),
-        ("m", Err(Fault::Number)),
-        ("6M", Err(Fault::CapitalM)),
-        ("1 month", Err(Fault::Months)),
-        ("3,600s", Err(Fault::Thousands)),
-        ("1m1h", Err(Fault::Order)),
-        ("1m1m", Err(Fault::Order)),
-        ("99999999999999999d", Err(Fault::TooLarge)),
+        ("15", Err(ParseFault::SpanUnit)),
+        ("1h30", Err(ParseFault::SpanUnit)),
+        ("1:30", Err(ParseFault::SpanUnit)),
+        ("m", Err(ParseFault::Number)),
+        ("6M", Err(ParseFault::CapitalM)),
+        ("1 month", Err(ParseFault::Months)),
+        ("3,600s", Err(ParseFault::Thousands)),
+        ("1m1h", Err(ParseFault::Order)),
+        ("1m1m", Err(ParseFault::Order)),
+        ("99999999999999999d", Err(ParseFault::TooLarge)),
     ];
     hold(|text| text.parse().map(|Span(time)| time.as_secs()), &cases);
 }
@@ -100,11 +103,11 @@ fn spans_by_the_calendar() {
         ("6M2w3d12h", Ok((6, 17, 12))),
         ("30 days", Ok((0, 30, 0))),
         ("1.5d", Ok((0, 0, 36))),
-        ("1.5m", Err(Fault::Calendar)),
-        ("5min", Err(Fault::Calendar)),
-        ("30", Err(Fault::Calendar)),
-        ("1h30m", Err(Fault::Order)),
-        ("99999999999y", Err(Fault::TooLarge)),
+        ("1.5m", Err(ParseFault::Calendar)),
+        ("5min", Err(ParseFault::Calendar)),
+        ("30", Err(ParseFault::Calendar)),
+        ("1h30m", Err(ParseFault::Order)),
+        ("99999999999y", Err(ParseFault::TooLarge)),
     ];
     hold(|text| text.parse().map(|CalendarSpan { months, days, hours }| (months, days, hours)), &cases);
 }
@@ -117,14 +120,14 @@ fn percentages() {
         ("0.0", Ok(0.0)),
         ("0.5%", Ok(0.5)),
         ("1", Ok(1.0)),
-        ("0.999", Err(Fault::PartOfOne)),
-        ("1.0", Err(Fault::PartOfOne)),
-        ("101%", Err(Fault::Percent)),
-        ("NaN", Err(Fault::Percent)),
+        ("0.999", Err(ParseFault::PartOfOne)),
+        ("1.0", Err(ParseFault::PartOfOne)),
+        ("101%", Err(ParseFault::Percent)),
+        ("NaN", Err(ParseFault::Percent)),
     ];
     hold(|text| text.parse().map(|Percent(value)| value), &cases);
-    hold(Percent::whole, &[("30%", Ok(30)), ("2.5%", Err(Fault::WholePercent))]);
-    hold(decimal, &[("0,5", Ok(0.5)), ("1,000", Err(Fault::Thousands)), ("1x", Err(Fault::Digits))]);
+    hold(Percent::whole, &[("30%", Ok(30)), ("2.5%", Err(ParseFault::WholePercent))]);
+    hold(decimal, &[("0,5", Ok(0.5)), ("1,000", Err(ParseFault::Thousands)), ("1x", Err(ParseFault::Digits))]);
 }
 
 #[test]
@@ -137,12 +140,12 @@ fn addresses() {
         ("[::]", at("[::]:4701")),
         ("[fe80::1%2]:5", at("[fe80::1%2]:5")),
         ("localhost:5", at("127.0.0.1:5")),
-        ("nas.example.org:5", Err(Fault::Name(5))),
-        ("2001:db8::1:4701", Err(Fault::Brackets(4701))),
-        (":5", Err(Fault::OnlyPort(5))),
-        ("192.0.2.1:99999", Err(Fault::Port(4701))),
-        ("192.0.2", Err(Fault::Address(4701))),
-        ("http://nas", Err(Fault::Address(4701))),
+        ("nas.example.org:5", Err(ParseFault::Name(5))),
+        ("2001:db8::1:4701", Err(ParseFault::Brackets(4701))),
+        (":5", Err(ParseFault::OnlyPort(5))),
+        ("192.0.2.1:99999", Err(ParseFault::Port(4701))),
+        ("192.0.2", Err(ParseFault::Address(4701))),
+        ("http://nas", Err(ParseFault::Address(4701))),
     ];
     hold(|text| Address::numeric(text, NODE_PORT), &cases);
     assert_eq!(Address::list("\"a:1\", b;c d,").collect::<Vec<_>>(), ["a:1", "b", "c", "d"]);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::cert::ZONE_LIMIT;
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::ClusterId;
-use crate::key::{Context, PublicKey, SecretKey};
+use crate::key::{PublicKey, SecretKey, SignatureContext};
 use crate::signed::{check, seal, signed_part};
 use crate::text::clip;
 
@@ -16,7 +16,7 @@ const CLAIM_VERSION: u16 = 1;
 
 /// What a claim asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Claimed {
+pub enum ClaimKind {
     /// A member certificate.
     Node = 1,
     /// A vault certificate.
@@ -24,7 +24,7 @@ pub enum Claimed {
     /// A device's sealed keys.
     Device = 3,
     /// Nothing: the parts of the invite that have not been redeemed become void.
-    Nothing = 4,
+    VoidRest = 4,
     /// The return of a vault that the cluster already has. The token's node replaces the vault's absent node.
     Return = 5,
     /// A preview of the members and the invite's terms, which does not use the invite up.
@@ -33,25 +33,25 @@ pub enum Claimed {
 
 /// A decoded claim whose signature is valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Claim {
+pub struct TokenClaim {
     /// The token's cluster.
     pub cluster: ClusterId,
     /// The token's public key, which identifies the invite.
     pub token: PublicKey,
     /// What the claim asks for.
-    pub claimed: Claimed,
+    pub kind: ClaimKind,
     /// The newcomer's key.
     pub key: PublicKey,
     /// The zone that a node asks for. If the invite names a zone, that one is used instead.
     pub zone: String,
 }
 
-impl Claim {
+impl TokenClaim {
     pub(super) fn sign(&self, token: &SecretKey) -> Bytes {
         let mut encoder = Encoder::new();
-        encoder.u16(CLAIM_VERSION).raw(self.cluster.as_bytes()).raw(&self.token.0).u8(self.claimed as u8);
+        encoder.u16(CLAIM_VERSION).raw(self.cluster.as_bytes()).raw(&self.token.0).u8(self.kind as u8);
         encoder.raw(&self.key.0).bytes(clip(&self.zone, ZONE_LIMIT).as_bytes());
-        seal(encoder, Context::Claim, token)
+        seal(encoder, SignatureContext::Claim, token)
     }
 
     /// Reads a claim and checks its signature by the token's key that it names.
@@ -60,19 +60,19 @@ impl Claim {
         decoder.version("claim", CLAIM_VERSION)?;
         let cluster = decoder.id("cluster")?;
         let token = decoder.id("token")?;
-        let claimed = match decoder.u8("kind")? {
-            1 => Claimed::Node,
-            2 => Claimed::Vault,
-            3 => Claimed::Device,
-            4 => Claimed::Nothing,
-            5 => Claimed::Return,
-            6 => Claimed::Preview,
+        let kind = match decoder.u8("kind")? {
+            1 => ClaimKind::Node,
+            2 => ClaimKind::Vault,
+            3 => ClaimKind::Device,
+            4 => ClaimKind::VoidRest,
+            5 => ClaimKind::Return,
+            6 => ClaimKind::Preview,
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a claim" }),
         };
         let key = decoder.id("key")?;
         let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         decoder.finish()?;
-        check(bytes, Context::Claim, token, "claim")?;
-        Ok(Self { cluster, token, claimed, key, zone })
+        check(bytes, SignatureContext::Claim, token, "claim")?;
+        Ok(Self { cluster, token, kind, key, zone })
     }
 }

@@ -1,7 +1,7 @@
 //! Short tokens: at most 200 characters that hold a secret, the cluster's id and up to two bootstrap addresses.
 //!
-//! The secret never leaves its holder. Two keys derive from it: one signs a [`Claim`], and the other decrypts the key
-//! bundle that was left on a node for a new device. Layout: FORMAT.md, "Short tokens".
+//! The secret never leaves its holder. Two keys derive from it: one signs a [`TokenClaim`], and the other decrypts the
+//! key bundle that was left on a node for a new device. Layout: FORMAT.md, "Short tokens".
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use bech32::{Bech32m, Hrp};
 use bytes::Bytes;
 use zeroize::Zeroizing;
 
-use super::claim::{Claim, Claimed};
+use super::claim::{ClaimKind, TokenClaim};
 use super::{SECRET_LEN, TokenError};
 use crate::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
 use crate::human::Address;
@@ -23,7 +23,7 @@ use crate::wire;
 const PREFIX: &str = "potluck";
 
 /// The most bootstrap addresses in a token.
-pub const DOORS: usize = 2;
+pub(crate) const MAX_BOOTSTRAP_ADDRESSES: usize = 2;
 
 /// The longest host name in a token, in bytes. It leaves space for an IPv6 address.
 pub const HOST_LIMIT: usize = 35;
@@ -36,7 +36,7 @@ pub const INVITER_LEN: usize = 8;
 
 /// What a short token gives access to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Opens {
+pub enum TokenScope {
     /// The cluster, for one node and one vault.
     Cluster {
         /// The first bytes of the id of the node that keeps the invite.
@@ -50,13 +50,13 @@ pub enum Opens {
 #[derive(Clone, PartialEq, Eq)]
 pub struct ShortToken {
     /// What the token gives access to.
-    pub opens: Opens,
+    pub scope: TokenScope,
     /// The cluster.
     pub cluster: ClusterId,
     /// The secret from which the token's keys derive.
     pub secret: [u8; SECRET_LEN],
-    /// Addresses of members. Printing keeps at most [`DOORS`] of them, as far as they fit.
-    pub doors: Vec<Address>,
+    /// Addresses of members. Printing keeps at most [`MAX_BOOTSTRAP_ADDRESSES`] of them, as far as they fit.
+    pub addresses: Vec<Address>,
 }
 
 impl ShortToken {
@@ -66,7 +66,7 @@ impl ShortToken {
 
     /// Returns the public key by which nodes identify the token.
     #[must_use]
-    pub fn name(&self) -> PublicKey {
+    pub fn public_key(&self) -> PublicKey {
         self.key().public()
     }
 
@@ -78,29 +78,29 @@ impl ShortToken {
 
     /// Builds the signed request that redeems the token for `key`.
     #[must_use]
-    pub fn claim(&self, claimed: Claimed, key: PublicKey, zone: &str) -> wire::Claim {
-        let claim = Claim { cluster: self.cluster, token: self.name(), claimed, key, zone: zone.into() };
-        let inviter = match &self.opens {
-            Opens::Cluster { inviter } => Bytes::copy_from_slice(inviter),
-            Opens::Device => Bytes::new(),
+    pub fn claim(&self, kind: ClaimKind, key: PublicKey, zone: &str) -> wire::Claim {
+        let claim = TokenClaim { cluster: self.cluster, token: self.public_key(), kind, key, zone: zone.into() };
+        let inviter = match &self.scope {
+            TokenScope::Cluster { inviter } => Bytes::copy_from_slice(inviter),
+            TokenScope::Device => Bytes::new(),
         };
         wire::Claim { claim: claim.sign(&self.key()), inviter }
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
-        let opens = match decoder.u8("kind")? {
-            1 => Opens::Cluster { inviter: decoder.array("inviter")? },
-            2 => Opens::Device,
+        let scope = match decoder.u8("kind")? {
+            1 => TokenScope::Cluster { inviter: decoder.array("inviter")? },
+            2 => TokenScope::Device,
             found => return Err(DecodeError::Version { what: "token", found: found.into(), known: 2 }),
         };
         let cluster = decoder.id("cluster")?;
         let secret = decoder.array("secret")?;
-        let doors = (0..decoder.count("addresses", DOORS)?)
+        let addresses = (0..decoder.count("addresses", MAX_BOOTSTRAP_ADDRESSES)?)
             .map(|_| decode_bootstrap_address(&mut decoder))
             .collect::<Result<_, _>>()?;
         decoder.finish()?;
-        Ok(Self { opens, cluster, secret, doors })
+        Ok(Self { scope, cluster, secret, addresses })
     }
 }
 
@@ -119,14 +119,14 @@ fn decode_bootstrap_address(decoder: &mut Decoder<'_>) -> Result<Address, Decode
 impl fmt::Display for ShortToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut encoder = Encoder::new();
-        match &self.opens {
-            Opens::Cluster { inviter } => encoder.u8(1).raw(inviter),
-            Opens::Device => encoder.u8(2),
+        match &self.scope {
+            TokenScope::Cluster { inviter } => encoder.u8(1).raw(inviter),
+            TokenScope::Device => encoder.u8(2),
         };
 
         let mut count = 0;
         let mut addresses = Encoder::new();
-        for address in &self.doors {
+        for address in &self.addresses {
             let mut encoded = Encoder::new();
             match address {
                 Address::Numeric(address) => encode_address(encoded.bytes(b""), *address),
@@ -135,7 +135,9 @@ impl fmt::Display for ShortToken {
                     encoded.bytes(host.as_bytes()).u16(*port);
                 }
             }
-            if count < DOORS && addresses.as_slice().len() + encoded.as_slice().len() <= MAX_ADDRESS_BYTES {
+            if count < MAX_BOOTSTRAP_ADDRESSES
+                && addresses.as_slice().len() + encoded.as_slice().len() <= MAX_ADDRESS_BYTES
+            {
                 count += 1;
                 addresses.raw(encoded.as_slice());
             }
@@ -149,7 +151,7 @@ impl fmt::Display for ShortToken {
 
 impl fmt::Debug for ShortToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ShortToken({:?} of {:?})", self.opens, self.cluster)
+        write!(f, "ShortToken({:?} of {:?})", self.scope, self.cluster)
     }
 }
 
@@ -174,15 +176,20 @@ mod tests {
     use super::*;
     use crate::invite::Invitation;
 
-    fn token(doors: [&str; 2]) -> ShortToken {
-        let doors = doors.iter().map(|address| Address::read(address, 4701).unwrap()).collect();
-        ShortToken { opens: Opens::Cluster { inviter: [2; 8] }, cluster: ClusterId([1; 32]), secret: [3; 16], doors }
+    fn token(addresses: [&str; 2]) -> ShortToken {
+        let addresses = addresses.iter().map(|address| Address::read(address, 4701).unwrap()).collect();
+        ShortToken {
+            scope: TokenScope::Cluster { inviter: [2; 8] },
+            cluster: ClusterId([1; 32]),
+            secret: [3; 16],
+            addresses,
+        }
     }
 
     #[test]
     fn the_longest_token_has_200_letters_at_most_and_is_found_in_a_mail() {
         let name = "n".repeat(HOST_LIMIT);
-        assert_eq!(token([&name, &name]).to_string().parse::<ShortToken>().unwrap().doors.len(), 1);
+        assert_eq!(token([&name, &name]).to_string().parse::<ShortToken>().unwrap().addresses.len(), 1);
         for token in [[&name, "2001:db8::1"], ["nas.example.org", "192.0.2.1:9"]].map(token) {
             let text = token.to_string();
             assert!(text.len() <= 200, "{}", text.len());
@@ -190,7 +197,7 @@ mod tests {
             assert_eq!(mail.parse(), Ok(Invitation::Short(token)));
             assert_eq!(text[..text.len() - 1].parse::<Invitation>(), Err(TokenError::Checksum));
         }
-        let device = ShortToken { opens: Opens::Device, ..token(["a.example", "b.example"]) };
+        let device = ShortToken { scope: TokenScope::Device, ..token(["a.example", "b.example"]) };
         assert_eq!(device.to_string().parse::<Invitation>(), Err(TokenError::Device));
         assert_eq!(device.to_string().parse(), Ok(device));
     }
@@ -198,14 +205,14 @@ mod tests {
     #[test]
     fn a_claim_hides_the_secret_and_cannot_be_turned_to_another_key() {
         let token = token(["192.0.2.1", "192.0.2.2"]);
-        let sent = token.claim(Claimed::Node, PublicKey([7; 32]), "attic").claim;
+        let sent = token.claim(ClaimKind::Node, PublicKey([7; 32]), "attic").claim;
         assert!(!sent.windows(SECRET_LEN).any(|bytes| bytes == token.secret));
-        let claim = Claim::decode(&sent).unwrap();
-        assert_eq!((claim.token, claim.key, &claim.zone[..]), (token.name(), PublicKey([7; 32]), "attic"));
+        let claim = TokenClaim::decode(&sent).unwrap();
+        assert_eq!((claim.token, claim.key, &claim.zone[..]), (token.public_key(), PublicKey([7; 32]), "attic"));
         for at in 0..sent.len() {
             let mut changed = sent.to_vec();
             changed[at] ^= 3;
-            assert!(Claim::decode(&changed).is_err(), "byte {at}");
+            assert!(TokenClaim::decode(&changed).is_err(), "byte {at}");
         }
     }
 }

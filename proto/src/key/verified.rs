@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::LazyLock;
 
-use super::{Context, PublicKey};
+use super::{PublicKey, SignatureContext};
 use crate::sync::Mutex;
 
 /// The most signatures in one generation of the cache, at 32 bytes each.
@@ -23,7 +23,7 @@ struct SignatureCache {
 pub(super) struct CacheKey([u8; 32]);
 
 impl CacheKey {
-    pub(super) fn of(key: &PublicKey, context: Context, bytes: &[u8], signature: &[u8]) -> Self {
+    pub(super) fn of(key: &PublicKey, context: SignatureContext, bytes: &[u8], signature: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
         // The concatenation is unambiguous: a context ends at its only zero, and the signature has a length prefix.
         hasher.update(context.prefix()).update(&key.0);

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::MemberTable;
-use crate::admin_record::{AdminRecord, Owner, Ruling, Subject};
+use crate::admin_record::{AdminRecord, DecisionSubject, RecordedDecision, VaultOwner};
 use crate::cert::Issuer;
 use crate::delegation::Delegation;
 use crate::id::{NodeId, VaultId};
@@ -22,7 +22,7 @@ pub(crate) struct SchemeChoice {
     pub(crate) number: u64,
     pub(crate) scheme: Scheme,
     /// How many nodes the ring had then.
-    pub(crate) machines: usize,
+    pub(crate) nodes: usize,
 }
 
 /// A read-only view of the admin records: shares, the chosen scheme, vault owners and replaced nodes.
@@ -40,15 +40,15 @@ impl MemberTable {
 
     /// Keeps the record if its subject is known and it outranks the stored one. Returns whether it was kept.
     pub(super) fn insert_admin_record(&mut self, admin_record: AdminRecord) -> bool {
-        let subject = admin_record.ruling.subject();
+        let subject = admin_record.decision.subject();
         let is_known = match subject {
-            Subject::Shares | Subject::Scheme => true,
-            Subject::Vault(vault) => self.vaults.contains_key(&vault),
-            Subject::Node(node) => self.records.contains_key(&node),
+            DecisionSubject::Shares | DecisionSubject::Scheme => true,
+            DecisionSubject::Vault(vault) => self.vaults.contains_key(&vault),
+            DecisionSubject::Node(node) => self.records.contains_key(&node),
         };
         let rank = |admin_record: &AdminRecord| {
             (
-                self.delegations().upholds(admin_record.delegation.as_deref()),
+                self.delegations().is_valid(admin_record.delegation.as_deref()),
                 admin_record.number,
                 admin_record.bytes.clone(),
             )
@@ -65,25 +65,29 @@ impl MemberTable {
 
 impl<'a> AdminRecords<'a> {
     /// Returns the decision on a subject, unless a dismissed delegate has signed it.
-    fn ruling(self, subject: Subject) -> Option<&'a Ruling> {
+    fn decision(self, subject: DecisionSubject) -> Option<&'a RecordedDecision> {
         self.table
             .admin_records
             .get(&subject)
-            .filter(|admin_record| self.table.delegations().upholds(admin_record.delegation.as_deref()))
-            .map(|admin_record| &admin_record.ruling)
+            .filter(|admin_record| self.table.delegations().is_valid(admin_record.delegation.as_deref()))
+            .map(|admin_record| &admin_record.decision)
     }
 
     /// Signs the entries that put these decisions in force. Decisions that are in force already get no entry.
     #[must_use]
-    pub fn admin_record(self, issuer: Issuer<'_>, rulings: impl IntoIterator<Item = Ruling>) -> wire::Table {
-        let changes = rulings.into_iter().filter(|ruling| self.ruling(ruling.subject()) != Some(ruling));
+    pub fn sign_decisions(
+        self,
+        issuer: Issuer<'_>,
+        rulings: impl IntoIterator<Item = RecordedDecision>,
+    ) -> wire::Table {
+        let changes = rulings.into_iter().filter(|ruling| self.decision(ruling.subject()) != Some(ruling));
         wire::Table {
             admin_records: changes.map(|ruling| self.next_admin_record(issuer, &ruling)).collect(),
             ..Default::default()
         }
     }
 
-    fn next_admin_record(self, issuer: Issuer<'_>, ruling: &Ruling) -> Bytes {
+    fn next_admin_record(self, issuer: Issuer<'_>, ruling: &RecordedDecision) -> Bytes {
         AdminRecord::sign(
             issuer,
             self.table.admin_records.get(&ruling.subject()).map_or(1, |old| old.number.saturating_add(1)),
@@ -98,38 +102,42 @@ impl<'a> AdminRecords<'a> {
             .admin_records
             .values()
             .filter(|admin_record| admin_record.delegation.as_deref() == Some(delegation));
-        own.map(|admin_record| self.next_admin_record(cluster.into(), &admin_record.ruling)).collect()
+        own.map(|admin_record| self.next_admin_record(cluster.into(), &admin_record.decision)).collect()
     }
 
     /// Signs the entry that chooses a scheme. It overrides all earlier votes, even if it repeats an earlier choice.
     #[must_use]
     pub fn choose_scheme(self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
-        let ruling = Ruling::Scheme(scheme, self.table.on_ring().count().try_into().unwrap_or(u16::MAX));
+        let ruling = RecordedDecision::Scheme(scheme, self.table.on_ring().count().try_into().unwrap_or(u16::MAX));
         wire::Table { admin_records: vec![self.next_admin_record(cluster.into(), &ruling)], ..Default::default() }
     }
 
     pub(crate) fn scheme_choice(self) -> Option<SchemeChoice> {
-        let admin_record = self.table.admin_records.get(&Subject::Scheme)?;
-        let Ruling::Scheme(scheme, machines) = admin_record.ruling else { return None };
-        Some(SchemeChoice { number: admin_record.number, scheme, machines: machines.into() })
+        let admin_record = self.table.admin_records.get(&DecisionSubject::Scheme)?;
+        let RecordedDecision::Scheme(scheme, machines) = admin_record.decision else { return None };
+        Some(SchemeChoice { number: admin_record.number, scheme, nodes: machines.into() })
     }
 
     /// Whether shares limit the vaults that belong to a member.
     #[must_use]
     pub fn has_shares(self) -> bool {
-        self.ruling(Subject::Shares) == Some(&Ruling::Shares(true))
+        self.decision(DecisionSubject::Shares) == Some(&RecordedDecision::Shares(true))
     }
 
     /// Returns the member that a vault belongs to. A vault that was invited without a node has none.
     #[must_use]
-    pub fn owner(self, vault: &VaultId) -> Option<&'a Owner> {
-        if let Ruling::Belongs(_, owner) = self.ruling(Subject::Vault(*vault))? { Some(owner) } else { None }
+    pub fn owner(self, vault: &VaultId) -> Option<&'a VaultOwner> {
+        if let RecordedDecision::AssignVault(_, owner) = self.decision(DecisionSubject::Vault(*vault))? {
+            Some(owner)
+        } else {
+            None
+        }
     }
 
     /// Returns the name of a vault's member: the zone from the invite or, if that was generated, the node's name.
     #[must_use]
     pub fn owner_name(self, vault: &VaultId) -> Option<&'a str> {
-        let Owner { zone, node } = self.owner(vault)?;
+        let VaultOwner { zone, node } = self.owner(vault)?;
         let is_generated =
             zone.strip_prefix("node-").is_some_and(|id| id.len() == 8 && u32::from_str_radix(id, 16).is_ok());
         let node_name = if is_generated { node.and_then(|node| self.table.names().name(&node)) } else { None };
@@ -153,7 +161,7 @@ impl<'a> AdminRecords<'a> {
     #[must_use]
     pub fn has_departed(self, vault: &VaultId) -> bool {
         let has_node = |zone: &str| self.table.members().any(|record| record.cert.zone() == zone);
-        let had_node = |owner: &Owner| owner.node.is_some_and(|node| self.table.record(&node).is_some());
+        let had_node = |owner: &VaultOwner| owner.node.is_some_and(|node| self.table.record(&node).is_some());
         self.owner(vault).is_some_and(|owner| had_node(owner) && !has_node(&owner.zone))
     }
 
@@ -161,12 +169,15 @@ impl<'a> AdminRecords<'a> {
     /// lost only by votes counts, since it may come back at any time.
     #[must_use]
     pub fn serving_zone(self, vault: &VaultId) -> Option<&'a str> {
-        if self.table.vault_states().ends(vault) {
+        if self.table.vault_states().has_ended(vault) {
             return None;
         }
         let zone = self.owner(vault)?.zone.as_str();
-        let has_node =
-            self.table.electors().filter_map(|node| self.table.record(&node)).any(|record| record.cert.zone() == zone);
+        let has_node = self
+            .table
+            .members_ignoring_votes()
+            .filter_map(|node| self.table.record(&node))
+            .any(|record| record.cert.zone() == zone);
         has_node.then_some(zone)
     }
 
@@ -179,10 +190,10 @@ impl<'a> AdminRecords<'a> {
     }
 
     /// Returns the nodes that were replaced and have not run since, with the generations of their records.
-    pub fn replaced(self) -> impl Iterator<Item = (NodeId, u64)> + use<'a> {
-        self.table.admin_records.range(Subject::Node(NodeId([0; 32]))..).filter_map(move |(subject, _)| {
-            match *self.ruling(*subject)? {
-                Ruling::Replaced(node, generation_then) => {
+    pub fn replaced_nodes(self) -> impl Iterator<Item = (NodeId, u64)> + use<'a> {
+        self.table.admin_records.range(DecisionSubject::Node(NodeId([0; 32]))..).filter_map(move |(subject, _)| {
+            match *self.decision(*subject)? {
+                RecordedDecision::NodeReplaced(node, generation_then) => {
                     (self.table.record(&node)?.generation == generation_then).then_some((node, generation_then))
                 }
                 _ => None,

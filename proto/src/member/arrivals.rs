@@ -7,16 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{MemberTable, SignedRecord, Standing};
-use crate::clocks::Stamp;
+use super::{MemberStatus, MemberTable, SignedRecord};
+use crate::clocks::DualTimestamp;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::NodeId;
 
 /// How long a node must be known before it is vetted.
-pub const VETTING: Duration = Duration::from_secs(30 * 86_400);
+pub const VETTING_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 
 /// With fewer vetted nodes than this, a cluster has no choice but to rely on its new ones.
-pub const FEWEST_VETTED: usize = 3;
+pub const MIN_VETTED_NODES: usize = 3;
 
 const VERSION: u16 = 1;
 
@@ -26,25 +26,26 @@ pub struct Arrivals(BTreeMap<NodeId, Arrival>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Arrival {
-    seen: Stamp,
+    seen: DualTimestamp,
     /// Whether the node joined later, rather than being in the first table that this machine saw.
     has_joined: bool,
 }
 
 impl Arrivals {
     /// Records the nodes of a table. Returns whether anything has changed and should be saved.
-    pub fn follow(&mut self, table: &MemberTable, now: Stamp) -> bool {
+    pub fn observe(&mut self, table: &MemberTable, now: DualTimestamp) -> bool {
         let before = self.clone();
         let has_joined = !self.0.is_empty();
         for node in table.records().map(SignedRecord::node) {
             // A node that has left triggers no notification, so it must not age meanwhile. It starts over on its
             // return.
-            let is_vetted = self.0.get(&node).is_some_and(|arrival| arrival.seen.left(VETTING, now).is_zero());
-            match table.standing(&node) {
-                Some(Standing::Member) => {
-                    self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.mend(now);
+            let is_vetted =
+                self.0.get(&node).is_some_and(|arrival| arrival.seen.remaining(VETTING_PERIOD, now).is_zero());
+            match table.status(&node) {
+                Some(MemberStatus::Member) => {
+                    self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.backfill(now);
                 }
-                Some(Standing::Lost) if is_vetted => {}
+                Some(MemberStatus::Lost) if is_vetted => {}
                 _ => {
                     self.0.remove(&node);
                 }
@@ -59,20 +60,22 @@ impl Arrivals {
 
     /// Returns the nodes that have been known for the whole vetting period.
     #[must_use]
-    pub fn aged(&self, now: Stamp) -> Aged {
-        self.aged_by(|seen| seen.has_lasted(VETTING, now))
+    pub fn aged(&self, now: DualTimestamp) -> AgedNodes {
+        self.aged_by(|seen| seen.has_elapsed(VETTING_PERIOD, now))
     }
 
     /// Like `aged`, but judges only by the wall time, in milliseconds since 1970.
     #[must_use]
-    pub fn aged_at(&self, wall_ms: u64) -> Aged {
-        self.aged_by(|seen| seen.left(VETTING, Stamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero())
+    pub fn aged_at(&self, wall_ms: u64) -> AgedNodes {
+        self.aged_by(|seen| {
+            seen.remaining(VETTING_PERIOD, DualTimestamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero()
+        })
     }
 
     /// Like `aged`, with the caller's own test of each first sighting. Devices use this, as they have no running time.
     #[must_use]
-    pub fn aged_by(&self, is_old: impl Fn(Stamp) -> bool) -> Aged {
-        Aged(self.0.iter().filter(|(_, arrival)| is_old(arrival.seen)).map(|(node, _)| *node).collect())
+    pub(crate) fn aged_by(&self, is_old: impl Fn(DualTimestamp) -> bool) -> AgedNodes {
+        AgedNodes(self.0.iter().filter(|(_, arrival)| is_old(arrival.seen)).map(|(node, _)| *node).collect())
     }
 
     /// Returns when a node joined, in milliseconds since 1970; `None` if it was in the first table that was seen.
@@ -100,7 +103,7 @@ impl Arrivals {
         while decoder.left() > 0 {
             let node = decoder.id("node")?;
             let has_joined = decoder.u8("joined")? == 1;
-            all.insert(node, Arrival { seen: Stamp::decode(&mut decoder)?, has_joined });
+            all.insert(node, Arrival { seen: DualTimestamp::decode(&mut decoder)?, has_joined });
         }
         Ok(Self(all))
     }
@@ -108,13 +111,13 @@ impl Arrivals {
 
 /// The nodes that have been known for the whole vetting period.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Aged(BTreeSet<NodeId>);
+pub struct AgedNodes(BTreeSet<NodeId>);
 
-impl Aged {
+impl AgedNodes {
     /// Whether a node is vetted, by its age or by the cluster key's confirmation.
     #[must_use]
-    pub fn vets(&self, table: &MemberTable, node: &NodeId) -> bool {
-        self.0.contains(node) || table.delegations().confirms(node)
+    pub fn is_vetted(&self, table: &MemberTable, node: &NodeId) -> bool {
+        self.0.contains(node) || table.delegations().is_confirmed(node)
     }
 
     /// Returns the number of vetted nodes on the ring, if some nodes are unvetted and enough are vetted to do without
@@ -122,8 +125,8 @@ impl Aged {
     #[must_use]
     pub fn vetted_nodes(&self, table: &MemberTable) -> Option<usize> {
         let ring = || table.members().filter(|record| !record.leaving).map(SignedRecord::node);
-        let vetted = ring().filter(|node| self.vets(table, node)).count();
-        (FEWEST_VETTED..ring().count()).contains(&vetted).then_some(vetted)
+        let vetted = ring().filter(|node| self.is_vetted(table, node)).count();
+        (MIN_VETTED_NODES..ring().count()).contains(&vetted).then_some(vetted)
     }
 }
 
@@ -148,7 +151,7 @@ mod tests {
         let record = MemberRecord {
             cert,
             generation: 1,
-            life: 1,
+            start_count: 1,
             addresses,
             capacity: 1,
             left,
@@ -166,26 +169,26 @@ mod tests {
         let cluster = key(1);
         let mut arrivals = Arrivals::default();
         let mut table = MemberTable::new(cluster.public().into());
-        let day = |day: u64| Stamp { wall_ms: Some((1 + day) * 86_400_000), running_ms: day * 3 * 3_600_000 };
+        let day = |day: u64| DualTimestamp { wall_ms: Some((1 + day) * 86_400_000), running_ms: day * 3 * 3_600_000 };
         let [founder, ..] = [2, 3, 4].map(|seed| admit(&mut table, (&cluster).into(), seed));
-        table.merge(&table.delegations().delegation_entry(&cluster, founder));
-        assert!(arrivals.follow(&table, day(0)) && !arrivals.follow(&table, day(1)));
+        table.merge(&table.delegations().sign_delegation(&cluster, founder));
+        assert!(arrivals.observe(&table, day(0)) && !arrivals.observe(&table, day(1)));
 
         let delegation = table.delegations().delegation(&founder).cloned();
         let admitted =
             [5, 6].map(|seed| admit(&mut table, Issuer { key: &key(2), delegation: delegation.as_ref() }, seed));
-        arrivals.follow(&table, day(10));
-        table.merge(&table.delegations().dismissal(&cluster, founder));
+        arrivals.observe(&table, day(10));
+        table.merge(&table.delegations().sign_dismissal(&cluster, founder));
         assert_eq!([founder, admitted[0]].map(|node| arrivals.joined_ms(&node)), [None, day(10).wall_ms]);
         assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).vetted_nodes(&table)), [Some(3), None]);
-        table.merge(&MemberTable::confirmation(&cluster, admitted[1]));
-        assert_eq!(admitted.map(|node| arrivals.aged(day(11)).vets(&table, &node)), [false, true]);
+        table.merge(&MemberTable::sign_confirmation(&cluster, admitted[1]));
+        assert_eq!(admitted.map(|node| arrivals.aged(day(11)).is_vetted(&table, &node)), [false, true]);
         assert_eq!(Arrivals::decode(&arrivals.encode()).unwrap(), arrivals);
 
         for (generation, left, then) in [(2, true, 12), (3, false, 50)] {
             let old = MemberRecord::clone(table.record(&admitted[0]).unwrap());
             table.add_record(MemberRecord { generation, left, ..old }.sign(&key(5)));
-            arrivals.follow(&table, day(then));
+            arrivals.observe(&table, day(then));
         }
         assert_eq!(arrivals.joined_ms(&admitted[0]), day(50).wall_ms, "it has hidden as gone");
     }

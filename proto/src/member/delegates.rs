@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{MemberTable, SignedRecord, Standing};
-use crate::admin_record::Subject;
+use super::{MemberStatus, MemberTable, SignedRecord};
+use crate::admin_record::DecisionSubject;
 use crate::cert::{MemberCert, VaultCert};
-use crate::delegation::{Delegation, Says};
+use crate::delegation::{Delegation, DelegationKind};
 use crate::id::{NodeId, VaultId};
 use crate::key::SecretKey;
 use crate::wire;
@@ -40,7 +40,7 @@ impl MemberTable {
 
     /// Keeps the delegation if it outranks the stored one. Returns whether it was kept.
     pub(super) fn insert_delegation(&mut self, delegation: Delegation) -> bool {
-        let key = (delegation.node(), delegation.says() == Says::Endorsed);
+        let key = (delegation.node(), delegation.kind() == DelegationKind::Endorsed);
         let is_new = delegation.cluster() == self.cluster
             && self.delegations.get(&key).is_none_or(|old| old.rank() < delegation.rank());
         if is_new {
@@ -51,8 +51,8 @@ impl MemberTable {
 
     /// Signs the entry by which the cluster key vouches for a node.
     #[must_use]
-    pub fn confirmation(cluster: &SecretKey, node: NodeId) -> wire::Table {
-        let delegations = vec![Delegation::issue(cluster, node, 1, Says::Endorsed).as_bytes().clone()];
+    pub fn sign_confirmation(cluster: &SecretKey, node: NodeId) -> wire::Table {
+        let delegations = vec![Delegation::issue(cluster, node, 1, DelegationKind::Endorsed).as_bytes().clone()];
         wire::Table { delegations, ..Default::default() }
     }
 
@@ -64,7 +64,7 @@ impl MemberTable {
             self.records.retain(|node, _| !nodes.contains(node));
             self.advertisement.retain(|node, _| !nodes.contains(node));
             for node in &nodes {
-                self.admin_records.remove(&Subject::Node(*node));
+                self.admin_records.remove(&DecisionSubject::Node(*node));
             }
             self.votes.retain(|(about, by), _| !nodes.contains(about) && !nodes.contains(by));
         }
@@ -74,7 +74,7 @@ impl MemberTable {
         if !vaults.is_empty() {
             self.vaults.retain(|vault, _| !vaults.contains(vault));
             for vault in &vaults {
-                self.admin_records.remove(&Subject::Vault(*vault));
+                self.admin_records.remove(&DecisionSubject::Vault(*vault));
             }
             self.vault_policies.retain(|vault, _| !vaults.contains(vault));
             self.endings.retain(|vault, _| !vaults.contains(vault));
@@ -91,12 +91,12 @@ impl<'a> Delegations<'a> {
     /// Returns the delegation that currently lets a node invite.
     #[must_use]
     pub fn delegation(self, node: &NodeId) -> Option<&'a Delegation> {
-        self.newest_delegation(node).filter(|delegation| delegation.says() == Says::Invites)
+        self.newest_delegation(node).filter(|delegation| delegation.kind() == DelegationKind::MayInvite)
     }
 
     /// Whether a certificate with this delegation is valid. The cluster key's certificates have none, and always are.
     #[must_use]
-    pub fn upholds(self, delegation: Option<&Delegation>) -> bool {
+    pub fn is_valid(self, delegation: Option<&Delegation>) -> bool {
         delegation.is_none_or(|presented| {
             self.newest_delegation(&presented.node()).is_none_or(|newest| newest.rank() <= presented.rank())
         })
@@ -104,14 +104,14 @@ impl<'a> Delegations<'a> {
 
     /// Whether a dismissed delegate has admitted this node, and the cluster's key has not endorsed it.
     #[must_use]
-    pub fn voids(self, cert: &MemberCert) -> bool {
-        !self.upholds(cert.delegation()) && !self.table.delegations.contains_key(&(cert.node(), true))
+    pub fn is_void(self, cert: &MemberCert) -> bool {
+        !self.is_valid(cert.delegation()) && !self.table.delegations.contains_key(&(cert.node(), true))
     }
 
     /// Whether the cluster key has vouched for this particular node. The endorsements that accompany a dismissal have
     /// the number 0 and do not count, because they cover every node that the delegate has admitted.
     #[must_use]
-    pub fn confirms(self, node: &NodeId) -> bool {
+    pub fn is_confirmed(self, node: &NodeId) -> bool {
         self.table.record(node).is_some_and(|record| record.cert.delegation().is_none())
             || self.newest_delegation(node).is_some()
             || self.table.delegations.get(&(*node, true)).is_some_and(|endorsement| endorsement.number() > 0)
@@ -122,32 +122,35 @@ impl<'a> Delegations<'a> {
         let own =
             self.table.records().filter(move |record| record.cert.delegation().map(Delegation::node) == Some(delegate));
         own.map(SignedRecord::node)
-            .filter(move |node| matches!(self.table.standing(node), Some(Standing::Member | Standing::Lost)))
+            .filter(move |node| matches!(self.table.status(node), Some(MemberStatus::Member | MemberStatus::Lost)))
     }
 
     /// Returns a vault's certificate if it is void.
     #[must_use]
     pub fn void_vault(self, vault: &VaultId) -> Option<&'a VaultCert> {
-        self.table.vaults.get(vault).filter(|cert| !self.upholds(cert.delegation()))
+        self.table.vaults.get(vault).filter(|cert| !self.is_valid(cert.delegation()))
     }
 
     /// Returns all void vault certificates.
     pub fn void_vaults(self) -> impl Iterator<Item = &'a VaultCert> + use<'a> {
-        self.table.vaults.values().filter(move |cert| !self.upholds(cert.delegation()))
+        self.table.vaults.values().filter(move |cert| !self.is_valid(cert.delegation()))
     }
 
     /// Whether a node's certificate is void, and beyond the limit of those that are kept.
     pub(super) fn is_surplus_node(self, cert: &MemberCert) -> bool {
         let lower = self.table.records.range(..cert.node()).map(|(_, record)| &record.cert);
-        self.voids(cert)
-            && is_limit_reached(lower.filter(|other| self.voids(other)).map(MemberCert::delegation), cert.delegation())
+        self.is_void(cert)
+            && is_limit_reached(
+                lower.filter(|other| self.is_void(other)).map(MemberCert::delegation),
+                cert.delegation(),
+            )
     }
 
     /// Whether a vault's certificate is void, and beyond the limit of those that are kept.
     pub(super) fn is_surplus_vault(self, cert: &VaultCert) -> bool {
         let lower = self.table.vaults.range(..cert.vault()).map(|(_, other)| other.delegation());
-        !self.upholds(cert.delegation())
-            && is_limit_reached(lower.filter(|other| !self.upholds(*other)), cert.delegation())
+        !self.is_valid(cert.delegation())
+            && is_limit_reached(lower.filter(|other| !self.is_valid(*other)), cert.delegation())
     }
 
     /// Returns the delegates that have left, are evicted, or were declared lost by the cluster key. A delegate that is
@@ -157,34 +160,35 @@ impl<'a> Delegations<'a> {
             .table
             .delegations
             .values()
-            .filter(|delegation| delegation.says() == Says::Invites)
+            .filter(|delegation| delegation.kind() == DelegationKind::MayInvite)
             .map(Delegation::node);
         delegates.filter(move |node| {
-            self.table.record(node).is_some() && !self.table.electors().any(|elector| elector == *node)
+            self.table.record(node).is_some() && !self.table.members_ignoring_votes().any(|elector| elector == *node)
         })
     }
 
-    fn next_delegation(self, cluster: &SecretKey, node: NodeId, says: Says) -> Delegation {
+    fn next_delegation(self, cluster: &SecretKey, node: NodeId, says: DelegationKind) -> Delegation {
         let number = self.newest_delegation(&node).map_or(1, |old| old.number().saturating_add(1));
         Delegation::issue(cluster, node, number, says)
     }
 
     /// Signs the entry that lets a node invite. The result is empty if the node may invite already.
     #[must_use]
-    pub fn delegation_entry(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
-        let delegation = self.delegation(&node).is_none().then(|| self.next_delegation(cluster, node, Says::Invites));
+    pub fn sign_delegation(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
+        let delegation =
+            self.delegation(&node).is_none().then(|| self.next_delegation(cluster, node, DelegationKind::MayInvite));
         wire::Table { delegations: delegation.iter().map(|new| new.as_bytes().clone()).collect(), ..Default::default() }
     }
 
     /// Signs the entries that dismiss a delegate, and that keep the nodes and vaults which it has admitted so far. The
     /// result is empty if the node is not a delegate.
     #[must_use]
-    pub fn dismissal(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
+    pub fn sign_dismissal(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
         let Some(current) = self.delegation(&node) else { return wire::Table::default() };
         let admitted =
             self.table.records().filter(|record| record.cert.delegation() == Some(current)).map(SignedRecord::node);
-        let endorsed = admitted.map(|member| Delegation::issue(cluster, member, 0, Says::Endorsed));
-        let delegations = endorsed.chain([self.next_delegation(cluster, node, Says::Dismissed)]);
+        let endorsed = admitted.map(|member| Delegation::issue(cluster, member, 0, DelegationKind::Endorsed));
+        let delegations = endorsed.chain([self.next_delegation(cluster, node, DelegationKind::Dismissed)]);
         let renewed = |cert: &VaultCert| VaultCert::issue(cluster, cert.vault(), cert.quota(), cert.issued_ms());
         let vaults = self.table.vaults().filter(|cert| cert.delegation() == Some(current)).map(renewed);
         wire::Table {

@@ -4,11 +4,11 @@
 //! *Bootstrap addresses* are those that an invite token names for a newcomer's first contact.
 
 use super::{MemberTable, SignedRecord};
-use crate::advertisement::{RENDEZVOUS_NODES, SignedAdvertisement, Way, is_global, is_global_ipv4};
+use crate::advertisement::{RENDEZVOUS_NODES, Reachability, SignedAdvertisement, is_global, is_global_ipv4};
 use crate::human::Address;
 use crate::id::NodeId;
-use crate::invite::{DOORS, HOST_LIMIT};
-use crate::peer::{Directions, Peer};
+use crate::invite::{HOST_LIMIT, MAX_BOOTSTRAP_ADDRESSES};
+use crate::peer::{Peer, RouteHints};
 use crate::vote::witnesses;
 
 /// A read-only view of the ways to reach the members.
@@ -28,14 +28,14 @@ impl MemberTable {
 impl Routes<'_> {
     /// Returns the reachability that a node advertises.
     #[must_use]
-    pub fn way(self, node: &NodeId) -> Way {
-        self.table.advertisement(node).map_or(Way::Unknown, |signed| signed.said.way)
+    pub fn reachability(self, node: &NodeId) -> Reachability {
+        self.table.advertisement(node).map_or(Reachability::Unknown, |signed| signed.content.reachability)
     }
 
     /// Whether a node advertises that it relays packets.
     #[must_use]
     pub fn relays(self, node: &NodeId) -> bool {
-        self.table.advertisement(node).is_some_and(|signed| signed.said.relays)
+        self.table.advertisement(node).is_some_and(|signed| signed.content.relays)
     }
 
     /// Returns a node's key with the addresses of its record.
@@ -48,7 +48,7 @@ impl Routes<'_> {
     /// with IPv4, then those that relay. Each node has its own order, which spreads the load.
     #[must_use]
     pub fn rendezvous_nodes(self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let public = self.table.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());
+        let public = self.table.members().map(SignedRecord::node).filter(|other| self.reachability(other).is_public());
         let (up, down): (Vec<_>, Vec<_>) = public.partition(&is_up);
         let mut public = [witnesses(node, up), witnesses(node, down)].concat();
         let has_ipv4 = |other: &NodeId| {
@@ -63,21 +63,22 @@ impl Routes<'_> {
     /// The token's holder has no rendezvous node yet, so publicly reachable members come first, and the inviter's `own`
     /// node before others. If only one member is publicly reachable, the second address is for a newcomer on the LAN.
     #[must_use]
-    pub fn doors(self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
+    pub fn bootstrap_addresses(self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
         let is_usable = |node: &NodeId| Some(*node) == own || (is_up(node) && self.table.advertisement(node).is_some());
         let mut nodes: Vec<NodeId> = self.table.members().map(SignedRecord::node).filter(is_usable).collect();
-        nodes.sort_by_key(|node| (!self.way(node).is_open(), Some(*node) != own));
+        nodes.sort_by_key(|node| (!self.reachability(node).is_public(), Some(*node) != own));
         let Some(first) = nodes.first().copied() else { return Vec::new() };
 
         let is_local = |(_, at): &(NodeId, Address)| matches!(at, Address::Numeric(at) if !is_global(at.ip()));
         let best_address = |node: &NodeId| self.addresses_of(*node).into_iter().next();
-        let other_public = nodes.iter().skip(1).filter(|node| self.way(node).is_open()).filter_map(best_address);
+        let other_public =
+            nodes.iter().skip(1).filter(|node| self.reachability(node).is_public()).filter_map(best_address);
         let on_lan = self.addresses_of(own.unwrap_or(first)).into_iter().filter(is_local);
         let rest = self.addresses_of(first).into_iter().chain(nodes.iter().filter_map(best_address));
 
         let mut chosen = Vec::new();
         for candidate in best_address(&first).into_iter().chain(other_public).chain(on_lan).chain(rest) {
-            if chosen.len() < DOORS && !chosen.contains(&candidate) {
+            if chosen.len() < MAX_BOOTSTRAP_ADDRESSES && !chosen.contains(&candidate) {
                 chosen.push(candidate);
             }
         }
@@ -86,8 +87,8 @@ impl Routes<'_> {
 
     /// Returns the publicly reachable members, each with its best address.
     #[must_use]
-    pub fn open_doors(self) -> Vec<(NodeId, Address)> {
-        let public = self.table.members().map(SignedRecord::node).filter(|node| self.way(node).is_open());
+    pub fn public_addresses(self) -> Vec<(NodeId, Address)> {
+        let public = self.table.members().map(SignedRecord::node).filter(|node| self.reachability(node).is_public());
         public.filter_map(|node| self.addresses_of(node).into_iter().next()).collect()
     }
 
@@ -100,7 +101,7 @@ impl Routes<'_> {
     /// Whether any node may have published its address on the DHT.
     #[must_use]
     pub fn uses_dht(self) -> bool {
-        self.has_founder_chosen_dht() || self.table.electors().any(|node| self.has_chosen_dht(&node))
+        self.has_founder_chosen_dht() || self.table.members_ignoring_votes().any(|node| self.has_chosen_dht(&node))
     }
 
     fn has_chosen_dht(self, node: &NodeId) -> bool {
@@ -111,7 +112,7 @@ impl Routes<'_> {
     fn addresses_of(self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();
         addresses.sort_by_key(|at| (!is_global_ipv4(at.ip()), !is_global(at.ip())));
-        let names = self.table.advertisement(&node).into_iter().flat_map(|signed| &signed.said.names);
+        let names = self.table.advertisement(&node).into_iter().flat_map(|signed| &signed.content.names);
         let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
         let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
         names.chain(addresses.into_iter().map(Address::Numeric)).map(|address| (node, address)).collect()
@@ -119,14 +120,14 @@ impl Routes<'_> {
 
     /// Returns what the transport needs in order to reach a node. Without an advertisement, there are no hints.
     #[must_use]
-    pub fn directions(self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Directions {
-        let Some(SignedAdvertisement { said, .. }) = self.table.advertisement(node) else {
-            return Directions::default();
+    pub fn route_hints(self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> RouteHints {
+        let Some(SignedAdvertisement { content, .. }) = self.table.advertisement(node) else {
+            return RouteHints::default();
         };
-        Directions {
+        RouteHints {
             addresses: self.peer(node).map(|peer| peer.addresses).unwrap_or_default(),
-            names: said.names.clone(),
-            is_hidden: said.way.is_hidden(),
+            names: content.names.clone(),
+            is_behind_nat: content.reachability.is_behind_nat(),
             is_up: is_up(node),
             rendezvous_nodes: self
                 .rendezvous_nodes(node, is_up)

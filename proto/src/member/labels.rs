@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::MemberTable;
-use crate::human::harmless;
+use crate::human::escape_controls;
 use crate::id::NodeId;
 use crate::name::{NodeName, is_one_word};
 
@@ -45,10 +45,12 @@ impl<'a> NodeNames<'a> {
     fn labels_by(self, show: impl Fn(&NodeName) -> String) -> BTreeMap<NodeId, String> {
         let mut name_counts = BTreeMap::<String, usize>::new();
         for node in self.table.records.keys() {
-            *name_counts.entry(self.node_name(node).map_or_else(|| node.short(), NodeName::likeness)).or_default() += 1;
+            *name_counts
+                .entry(self.node_name(node).map_or_else(|| node.short(), NodeName::comparison_key))
+                .or_default() += 1;
         }
         let label = |node: &NodeId| match self.node_name(node) {
-            Some(name) if name_counts.get(&name.likeness()) == Some(&1) => show(name),
+            Some(name) if name_counts.get(&name.comparison_key()) == Some(&1) => show(name),
             Some(name) => format!("{} ({})", show(name), node.short()),
             None => node.short(),
         };
@@ -59,15 +61,20 @@ impl<'a> NodeNames<'a> {
     /// if the node has none. It never includes an id, so it may not be unique.
     #[must_use]
     pub fn plain_label(self, node: &NodeId) -> String {
-        let owner = self.table.record(node).map_or("unknown".into(), |record| harmless(record.cert.zone()));
+        let owner = self.table.record(node).map_or("unknown".into(), |record| escape_controls(record.cert.zone()));
         let Some(name) = self.node_name(node) else { return owner };
-        let is_alike = |other: &NodeId| self.node_name(other).is_some_and(|other| other.likeness() == name.likeness());
+        let is_alike =
+            |other: &NodeId| self.node_name(other).is_some_and(|other| other.comparison_key() == name.comparison_key());
         let is_ambiguous =
             self.table.members().map(|record| record.node()).any(|other| other != *node && is_alike(&other));
-        if is_ambiguous { format!("{} ({owner}'s)", harmless(name.as_str())) } else { harmless(name.as_str()) }
+        if is_ambiguous {
+            format!("{} ({owner}'s)", escape_controls(name.as_str()))
+        } else {
+            escape_controls(name.as_str())
+        }
     }
 
     fn node_name(self, node: &NodeId) -> Option<&'a NodeName> {
-        self.table.advertisement(node)?.said.name.as_ref()
+        self.table.advertisement(node)?.content.name.as_ref()
     }
 }

@@ -4,8 +4,8 @@
 //! encoded as the revocation of a device that does not exist, and travels in the member table. Recovery uses these
 //! queries to bring in a *successor* without asking the founder. Layout: FORMAT.md, "Revocation".
 
-use super::{MemberTable, SignedRecord, Standing};
-use crate::admin_record::{Owner, Ruling};
+use super::{MemberStatus, MemberTable, SignedRecord};
+use crate::admin_record::{RecordedDecision, VaultOwner};
 use crate::cert::{MemberCert, Revocation};
 use crate::id::{DeviceId, NodeId, VaultId};
 use crate::key::SecretKey;
@@ -25,7 +25,7 @@ const MIN_SUCCESSION_INTERVAL_MS: u64 = 365 * DAY_MS;
 
 /// What has happened to a reported node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum LossKind {
     /// The node is gone for good. The report is void if the node runs again.
     Lost = 0,
     /// The node was stolen. The report stays in force if the node runs again.
@@ -38,7 +38,7 @@ pub struct LossReport<'a> {
     vault: VaultId,
     /// The node's newest record.
     pub record: &'a SignedRecord,
-    fate: Fate,
+    kind: LossKind,
     /// Whether the node has not run since the report.
     is_absent: bool,
     /// When the report was made, by its signer's clock, in milliseconds since 1970.
@@ -57,7 +57,7 @@ pub enum NodeOfComputer {
 impl LossReport<'_> {
     /// Signs, with a `vault`'s key, the entry that reports the node with this `record`.
     #[must_use]
-    pub fn sign(vault: &SecretKey, record: &SignedRecord, fate: Fate, issued_ms: u64) -> Revocation {
+    pub fn sign(vault: &SecretKey, record: &SignedRecord, fate: LossKind, issued_ms: u64) -> Revocation {
         let mut id = [0; 32];
         let parts = [&TAG[..], &[fate as u8], &record.generation.to_le_bytes(), &record.node().0[..NODE_PREFIX]];
         id.copy_from_slice(&parts.concat());
@@ -85,12 +85,13 @@ impl MemberTable {
         let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
         let mut rulings = Vec::new();
         if self.losses().is_gone(former.node()) {
-            rulings.push(Ruling::Replaced(former.node(), former.generation));
+            rulings.push(RecordedDecision::NodeReplaced(former.node(), former.generation));
         }
         if self.admin_records().owner(&vault)?.node.is_none_or(|own| self.losses().is_gone(own)) {
-            rulings.push(Ruling::Belongs(vault, Owner { zone: cert.zone().into(), node: Some(node) }));
+            rulings
+                .push(RecordedDecision::AssignVault(vault, VaultOwner { zone: cert.zone().into(), node: Some(node) }));
         }
-        self.merge(&self.admin_records().admin_record(key.into(), rulings));
+        self.merge(&self.admin_records().sign_decisions(key.into(), rulings));
         Some(cert)
     }
 }
@@ -99,19 +100,19 @@ impl<'a> LossReports<'a> {
     /// Decodes a revocation as a loss report; `None` if it is an ordinary one, or names another member's node.
     fn loss_report(self, revocation: &Revocation) -> Option<LossReport<'a>> {
         let device = revocation.device();
-        let (fate, rest) = device.0.strip_prefix(TAG)?.split_first()?;
-        let fate = *[Fate::Lost, Fate::Stolen].get(usize::from(*fate))?;
+        let (kind, rest) = device.0.strip_prefix(TAG)?.split_first()?;
+        let kind = *[LossKind::Lost, LossKind::Stolen].get(usize::from(*kind))?;
         let (generation, prefix) = rest.split_first_chunk()?;
         let mut records = self.nodes_of_member(&revocation.vault());
         let record = records.find(|record| record.node().0.starts_with(prefix))?;
         let is_absent = record.generation == u64::from_le_bytes(*generation);
-        Some(LossReport { vault: revocation.vault(), record, fate, is_absent, issued_ms: revocation.issued_ms })
+        Some(LossReport { vault: revocation.vault(), record, kind, is_absent, issued_ms: revocation.issued_ms })
     }
 
     /// Returns the reports that are still in force.
     fn loss_reports(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
         let all = self.table.revocations.values().filter_map(move |revocation| self.loss_report(revocation));
-        all.filter(|report| report.is_absent || report.fate == Fate::Stolen)
+        all.filter(|report| report.is_absent || report.kind == LossKind::Stolen)
     }
 
     /// Returns all nodes that a vault's member has ever had.
@@ -128,35 +129,35 @@ impl<'a> LossReports<'a> {
     /// Whether a node's owner has reported it stolen.
     #[must_use]
     pub fn is_stolen(self, node: &NodeId) -> bool {
-        self.loss_reports().any(|report| report.fate == Fate::Stolen && report.record.node() == *node)
+        self.loss_reports().any(|report| report.kind == LossKind::Stolen && report.record.node() == *node)
     }
 
     /// Returns the reported node that a vault's member may replace without asking anybody. There is none if the cluster
     /// has ended the vault or evicted the node, or if the member has added a node within the last year.
     #[must_use]
-    pub fn to_succeed(self, vault: &VaultId, now_ms: u64) -> Option<&'a SignedRecord> {
+    pub fn replaceable_node(self, vault: &VaultId, now_ms: u64) -> Option<&'a SignedRecord> {
         let mut admitted_ms = Vec::from_iter(self.nodes_of_member(vault).map(|record| record.cert.issued_ms));
         admitted_ms.sort_unstable();
         let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= MIN_SUCCESSION_INTERVAL_MS);
-        if !has_waited || self.table.vault_states().ends(vault) {
+        if !has_waited || self.table.vault_states().has_ended(vault) {
             return None;
         }
 
         let is_removed_since = |lost: &SignedRecord| {
             let mut later = self.nodes_of_member(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
-            later.any(|record| self.table.standing(&record.node()) == Some(Standing::Evicted))
+            later.any(|record| self.table.status(&record.node()) == Some(MemberStatus::Evicted))
         };
         let is_vacant = |record: &&SignedRecord| {
             !record.left
                 && !is_removed_since(record)
-                && self.table.admin_records().replaced().all(|(node, _)| node != record.node())
+                && self.table.admin_records().replaced_nodes().all(|(node, _)| node != record.node())
         };
         self.reported_by(vault).filter(is_vacant).max_by_key(|record| record.cert.issued_ms)
     }
 
     /// Whether a node is no longer a member, or its owner has reported it.
     fn is_gone(self, node: NodeId) -> bool {
-        self.table.standing(&node) != Some(Standing::Member)
+        self.table.status(&node) != Some(MemberStatus::Member)
             || self.loss_reports().any(|report| report.record.node() == node)
     }
 
@@ -164,7 +165,7 @@ impl<'a> LossReports<'a> {
     #[must_use]
     pub fn former_node(self, vault: &VaultId) -> Option<&'a SignedRecord> {
         let is_replaced =
-            |record: &SignedRecord| self.table.admin_records().replaced().any(|(node, _)| node == record.node());
+            |record: &SignedRecord| self.table.admin_records().replaced_nodes().any(|(node, _)| node == record.node());
         let nodes = self.nodes_of_member(vault);
         nodes.max_by_key(|record| (!is_replaced(record), self.is_gone(record.node()), record.cert.issued_ms))
     }
@@ -192,7 +193,7 @@ impl<'a> LossReports<'a> {
     #[must_use]
     pub fn is_left_behind(self, vault: &VaultId) -> bool {
         let last = || self.nodes_of_member(vault).max_by_key(|record| record.cert.issued_ms);
-        self.table.vault_states().ends(vault)
+        self.table.vault_states().has_ended(vault)
             || (self.table.admin_records().has_departed(vault)
                 && self.reported_by(vault).all(|record| Some(record) != last()))
     }
@@ -208,7 +209,7 @@ impl<'a> LossReports<'a> {
             records.retain(|record| record.cert.issued_ms <= last_ms && !record.left);
         }
         let mut nodes = Vec::from_iter(records.into_iter().map(SignedRecord::node));
-        nodes.retain(|node| self.table.admin_records().replaced().all(|(replaced, _)| replaced != *node));
+        nodes.retain(|node| self.table.admin_records().replaced_nodes().all(|(replaced, _)| replaced != *node));
 
         let host = NodeName::of_host(host);
         let is_namesake = |node: &NodeId| {
@@ -226,7 +227,7 @@ impl<'a> LossReports<'a> {
             ([only], _) => NodeOfComputer::Known(*only),
             (_, [only]) if own == Some(*only) => NodeOfComputer::Known(*only),
             _ => {
-                nodes.retain(|node| self.table.standing(node) == Some(Standing::Member));
+                nodes.retain(|node| self.table.status(node) == Some(MemberStatus::Member));
                 NodeOfComputer::Among(nodes)
             }
         }
@@ -237,8 +238,8 @@ impl<'a> LossReports<'a> {
 mod tests {
     use super::*;
     use crate::cert::VaultCert;
-    use crate::ending::Ending;
-    use crate::member::{MemberRecord, Statement, Verdict};
+    use crate::ending::VaultEnding;
+    use crate::member::{MemberRecord, RemovalReason, RemovalStatement};
 
     const CLUSTER: u8 = 99;
     const ANN: u8 = 50;
@@ -264,26 +265,39 @@ mod tests {
             table.add_vault(VaultCert::issue(&key(CLUSTER), vault(member), 0, 0));
             admin_record(
                 &mut table,
-                Ruling::Belongs(vault(member), Owner { zone: zone.into(), node: Some(node(machine)) }),
+                RecordedDecision::AssignVault(
+                    vault(member),
+                    VaultOwner { zone: zone.into(), node: Some(node(machine)) },
+                ),
             );
         }
         table
     }
 
-    fn admin_record(table: &mut MemberTable, ruling: Ruling) {
-        table.merge(&table.admin_records().admin_record((&key(CLUSTER)).into(), [ruling]));
+    fn admin_record(table: &mut MemberTable, ruling: RecordedDecision) {
+        table.merge(&table.admin_records().sign_decisions((&key(CLUSTER)).into(), [ruling]));
     }
 
     fn run(table: &mut MemberTable, machine: u8, zone: &str, admitted_ms: u64) {
         let cert = MemberCert::issue(&key(CLUSTER), node(machine), zone, 0, admitted_ms);
         let generation = table.record(&node(machine)).map_or(1, |old| old.generation + 1);
         let (addresses, software, left, leaving, full, fill) = Default::default();
-        let record =
-            MemberRecord { cert, generation, life: 1, addresses, capacity: 1, left, leaving, full, fill, software };
+        let record = MemberRecord {
+            cert,
+            generation,
+            start_count: 1,
+            addresses,
+            capacity: 1,
+            left,
+            leaving,
+            full,
+            fill,
+            software,
+        };
         table.add_record(record.sign(&key(machine)));
     }
 
-    fn report(table: &mut MemberTable, member: u8, machine: u8, fate: Fate) {
+    fn report(table: &mut MemberTable, member: u8, machine: u8, fate: LossKind) {
         assert!(table.add_revocation(LossReport::sign(&key(member), table.record(&node(machine)).unwrap(), fate, 0)));
     }
 
@@ -292,15 +306,15 @@ mod tests {
     }
 
     fn vacant(table: &MemberTable, now_ms: u64) -> Option<NodeId> {
-        table.losses().to_succeed(&vault(BOB), now_ms).map(SignedRecord::node)
+        table.losses().replaceable_node(&vault(BOB), now_ms).map(SignedRecord::node)
     }
 
     #[test]
     fn only_the_owner_reports_and_only_a_theft_outlasts_a_start() {
         let mut table = two_members();
-        report(&mut table, ANN, 2, Fate::Stolen);
+        report(&mut table, ANN, 2, LossKind::Stolen);
         assert_eq!((lost(&table), table.losses().is_stolen(&node(2)), vacant(&table, 0)), (vec![], false, None));
-        for (fate, is_stolen) in [(Fate::Lost, false), (Fate::Stolen, true)] {
+        for (fate, is_stolen) in [(LossKind::Lost, false), (LossKind::Stolen, true)] {
             report(&mut table, BOB, 2, fate);
             assert_eq!((lost(&table), vacant(&table, 0)), (vec![node(2)], Some(node(2))));
             run(&mut table, 2, "bob", 0);
@@ -312,18 +326,18 @@ mod tests {
     #[test]
     fn the_recovery_phrase_admits_one_node_a_year_and_no_removed_member() {
         let mut table = two_members();
-        report(&mut table, BOB, 2, Fate::Lost);
+        report(&mut table, BOB, 2, LossKind::Lost);
         let mut evicted = table.clone();
         let mut ended = table.clone();
-        evicted.add_statement(Statement::issue(&key(CLUSTER), node(2), Verdict::Evicted, 0));
-        ended.add_ending(Ending::issue(&key(CLUSTER), vault(BOB), 1, true, 0));
+        evicted.add_statement(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Evicted, 0));
+        ended.add_ending(VaultEnding::issue(&key(CLUSTER), vault(BOB), 1, true, 0));
         assert_eq!([&evicted, &ended].map(|table| vacant(table, 0)), [None; 2]);
 
         run(&mut table, 3, "bob", 10);
         let mut evicted = table.clone();
-        evicted.add_statement(Statement::issue(&key(CLUSTER), node(3), Verdict::Evicted, 0));
+        evicted.add_statement(RemovalStatement::issue(&key(CLUSTER), node(3), RemovalReason::Evicted, 0));
         assert_eq!(vacant(&evicted, 2 * MIN_SUCCESSION_INTERVAL_MS), None, "an older machine is no way back");
-        report(&mut table, BOB, 3, Fate::Lost);
+        report(&mut table, BOB, 3, LossKind::Lost);
         assert_eq!([9, 10].map(|ms| vacant(&table, MIN_SUCCESSION_INTERVAL_MS + ms)), [None, Some(node(3))]);
     }
 
@@ -331,9 +345,9 @@ mod tests {
     fn a_member_who_reports_its_machine_has_not_left_its_data_behind() {
         let mut table = two_members();
         assert!(!table.losses().is_left_behind(&vault(BOB)));
-        table.add_statement(Statement::issue(&key(CLUSTER), node(2), Verdict::Lost { generation: 1 }, 0));
+        table.add_statement(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Lost { generation: 1 }, 0));
         assert!(table.losses().is_left_behind(&vault(BOB)));
-        report(&mut table, BOB, 2, Fate::Lost);
+        report(&mut table, BOB, 2, LossKind::Lost);
         assert!(!table.losses().is_left_behind(&vault(BOB)));
     }
 
@@ -349,8 +363,11 @@ mod tests {
         assert!(matches!(of(&table, 20, true), NodeOfComputer::Among(both) if both.len() == 2));
 
         // The same computer is recovered again, after the third machine has succeeded it.
-        admin_record(&mut table, Ruling::Replaced(node(2), 1));
-        admin_record(&mut table, Ruling::Belongs(vault(BOB), Owner { zone: "bob".into(), node: Some(node(3)) }));
+        admin_record(&mut table, RecordedDecision::NodeReplaced(node(2), 1));
+        admin_record(
+            &mut table,
+            RecordedDecision::AssignVault(vault(BOB), VaultOwner { zone: "bob".into(), node: Some(node(3)) }),
+        );
         assert_eq!(of(&table, 5, true), NodeOfComputer::Among(vec![]));
         assert_eq!(of(&table, 20, true), NodeOfComputer::Known(node(3)));
     }
@@ -359,13 +376,13 @@ mod tests {
     fn the_clusters_key_admits_a_node_that_replaces_only_one_that_is_gone() {
         let mut table = two_members();
         let further = table.readmit(&key(CLUSTER), vault(ANN), node(3), 5).unwrap();
-        assert_eq!((further.zone(), table.admin_records().replaced().count()), ("ann", 0));
+        assert_eq!((further.zone(), table.admin_records().replaced_nodes().count()), ("ann", 0));
         assert_eq!(table.admin_records().owner(&vault(ANN)).unwrap().node, Some(node(1)));
 
-        report(&mut table, ANN, 1, Fate::Lost);
+        report(&mut table, ANN, 1, LossKind::Lost);
         let successor = table.readmit(&key(CLUSTER), vault(ANN), node(4), 5).unwrap();
         assert_eq!((successor.zone(), successor.node()), ("ann", node(4)));
-        assert_eq!(Vec::from_iter(table.admin_records().replaced()), [(node(1), 1)]);
+        assert_eq!(Vec::from_iter(table.admin_records().replaced_nodes()), [(node(1), 1)]);
         assert_eq!(table.admin_records().owner(&vault(ANN)).unwrap().node, Some(node(4)));
         assert!(table.readmit(&key(CLUSTER), vault(77), node(5), 5).is_none());
     }

@@ -90,7 +90,7 @@ impl MemberTable {
 impl TableExchange<'_> {
     /// Returns the entries that a table with this digest and these entry hashes lacks. Without hashes, returns all.
     #[must_use]
-    pub fn news_to(self, digest: &[u8], marks: &[u64]) -> wire::Table {
+    pub fn entries_missing_from(self, digest: &[u8], marks: &[u64]) -> wire::Table {
         let marks: HashSet<u64> = marks.iter().copied().collect();
         self.table.to_wire_filtered(|entry| marks.is_empty() || !marks.contains(&entry_hash(digest, entry)))
     }
@@ -98,7 +98,7 @@ impl TableExchange<'_> {
     /// Returns a short hash of each entry, from which a peer can determine what this table lacks. The table's own
     /// `digest` is the salt, so a collision lasts only until the next change.
     #[must_use]
-    pub fn marks(self, digest: &Digest) -> Vec<u64> {
+    pub fn entry_hashes(self, digest: &Digest) -> Vec<u64> {
         entries_by_kind(&self.table.to_wire())
             .into_iter()
             .flatten()
@@ -107,7 +107,7 @@ impl TableExchange<'_> {
     }
 
     /// Fails if the table is too large to admit another node or vault.
-    pub fn check_room(self) -> Result<(), wire::Error> {
+    pub fn check_can_admit(self) -> Result<(), wire::Error> {
         if self.table.records.len() < MEMBER_LIMIT && self.table.to_wire().encoded_len() < TABLE_LIMIT {
             return Ok(());
         }
@@ -144,12 +144,13 @@ impl TableExchange<'_> {
         mut reply: wire::MembersReply,
         contacts: impl Iterator<Item = NodeId>,
     ) -> Result<wire::MembersReply, wire::Error> {
-        let mut outgoing = self.news_to(&call.digest, &call.marks);
+        let mut outgoing = self.entries_missing_from(&call.digest, &call.entry_hashes);
         reply.more = call.paged && cut_to_page(&mut outgoing);
         if reply.more {
             reply.up.clear();
         }
-        reply.table = Some(if reply.more && call.marks.is_empty() { self.contact_entries(contacts) } else { outgoing });
+        reply.table =
+            Some(if reply.more && call.entry_hashes.is_empty() { self.contact_entries(contacts) } else { outgoing });
         if reply.encoded_len() + RESERVED_BYTES > MESSAGE_LIMIT {
             let message = "this cluster has too many members for your version of Potluck: upgrade it";
             return Err(wire::Error::new(Code::UnsupportedVersion, message));
@@ -182,12 +183,12 @@ impl TableSync {
     }
 
     /// Builds the next call from the local table's current digest and entry hashes.
-    pub fn call(&mut self, digest: Digest, marks: Vec<u64>) -> wire::Members {
+    pub fn call(&mut self, digest: Digest, entry_hashes: Vec<u64>) -> wire::Members {
         self.calls += 1;
         self.digest = digest;
         let digest = Bytes::copy_from_slice(digest.as_bytes());
-        let pulls = marks.len() > LARGE_TABLE_ENTRIES && !self.wants_hashes;
-        wire::Members { digest, table: self.outgoing.take(), marks, probe: false, paged: true, pulls }
+        let pulls = entry_hashes.len() > LARGE_TABLE_ENTRIES && !self.wants_hashes;
+        wire::Members { digest, table: self.outgoing.take(), entry_hashes, probe: false, paged: true, pulls }
     }
 
     /// Whether the exchange is complete. Call this after merging the `reply` into `table`, which now has this `digest`.
@@ -205,10 +206,11 @@ impl TableSync {
         }
         // A page that changed nothing here has only outdated entries, so the peer needs the newer ones.
         if !reply.more || digest == self.digest {
-            let has_hashes = self.wants_hashes || !reply.marks.is_empty();
+            let has_hashes = self.wants_hashes || !reply.entry_hashes.is_empty();
             self.wants_hashes = true;
             if has_hashes {
-                let missing = self.outgoing.insert(table.exchange().news_to(&reply.digest, &reply.marks));
+                let missing =
+                    self.outgoing.insert(table.exchange().entries_missing_from(&reply.digest, &reply.entry_hashes));
                 self.has_sent_all = !cut_to_page(missing);
             }
         }

@@ -1,7 +1,8 @@
 //! Merging gives the same table in any order, and accepts only genuine entries.
 
-use super::*;
 use proptest::prelude::{any, prop_assert_eq, proptest};
+
+use super::*;
 
 fn cluster() -> SecretKey {
     SecretKey::from_seed(&[1; 32])
@@ -20,7 +21,7 @@ fn record(number: u8, generation: u64) -> SignedRecord {
     let leaving = false;
     let full = true;
     let fill = 15;
-    MemberRecord { cert, generation, life: 3, addresses, capacity: 7 << 30, left, leaving, full, fill, software }
+    MemberRecord { cert, generation, start_count: 3, addresses, capacity: 7 << 30, left, leaving, full, fill, software }
         .sign(&key)
 }
 
@@ -86,36 +87,36 @@ fn a_returning_node_ends_its_loss_but_not_its_eviction() {
     let id = NodeId::from(node(2).public());
     let mut table = empty();
     table.add_record(record(2, 5));
-    table.add_statement(Statement::issue(&cluster(), id, Verdict::Lost { generation: 5 }, 0));
-    assert_eq!(table.standing(&id), Some(Standing::Lost));
+    table.add_statement(RemovalStatement::issue(&cluster(), id, RemovalReason::Lost { generation: 5 }, 0));
+    assert_eq!(table.status(&id), Some(MemberStatus::Lost));
     assert_eq!(table.ring().len(), 0);
     table.add_record(record(2, 6));
-    assert_eq!(table.standing(&id), Some(Standing::Member));
+    assert_eq!(table.status(&id), Some(MemberStatus::Member));
     assert_eq!(table.ring().len(), 1);
-    table.add_statement(Statement::issue(&cluster(), id, Verdict::Evicted, 0));
+    table.add_statement(RemovalStatement::issue(&cluster(), id, RemovalReason::Evicted, 0));
     table.add_record(record(2, 7));
-    assert_eq!(table.standing(&id), Some(Standing::Evicted));
+    assert_eq!(table.status(&id), Some(MemberStatus::Evicted));
 }
 
 #[test]
 fn most_witnesses_together_call_a_node_lost_until_it_is_back() {
     let id = |number| NodeId::from(node(number).public());
-    let vote = |by: u8| Vote::cast(cluster().public().into(), id(2), 5, &node(by), 0);
+    let vote = |by: u8| LossVote::cast(cluster().public().into(), id(2), 5, &node(by), 0);
     let mut table = empty();
     (2..8).for_each(|number| _ = table.add_record(record(number, 5)));
     // Two of its five witnesses are too few, and a stranger is not a witness.
     assert!(
         table.add_vote(vote(3)) && table.add_vote(vote(4)) && !table.add_vote(vote(4)) && !table.add_vote(vote(50))
     );
-    assert_eq!(table.standing(&id(2)), Some(Standing::Member));
+    assert_eq!(table.status(&id(2)), Some(MemberStatus::Member));
     assert!(table.add_vote(vote(5)));
-    assert_eq!((table.standing(&id(2)), table.ring().len()), (Some(Standing::Lost), 5));
+    assert_eq!((table.status(&id(2)), table.ring().len()), (Some(MemberStatus::Lost), 5));
     // A statement about another node leaves the votes in force.
-    table.add_statement(Statement::issue(&cluster(), id(8), Verdict::Evicted, 0));
-    assert_eq!(table.standing(&id(2)), Some(Standing::Lost));
+    table.add_statement(RemovalStatement::issue(&cluster(), id(8), RemovalReason::Evicted, 0));
+    assert_eq!(table.status(&id(2)), Some(MemberStatus::Lost));
     assert!(table.has_vote(id(2), id(3)));
     table.add_record(record(2, 6));
-    assert_eq!((table.standing(&id(2)), table.ring().len()), (Some(Standing::Member), 6));
+    assert_eq!((table.status(&id(2)), table.ring().len()), (Some(MemberStatus::Member), 6));
     assert!(!table.has_vote(id(2), id(3)) && !table.add_vote(vote(3)), "it is void now");
 }
 
@@ -127,9 +128,9 @@ fn a_lost_node_stops_being_a_witness() {
     // The nodes die one by one, and all survivors vote.
     for dead in 2..9 {
         for by in dead + 1..12 {
-            table.add_vote(Vote::cast(cluster().public().into(), id(dead), 5, &node(by), 0));
+            table.add_vote(LossVote::cast(cluster().public().into(), id(dead), 5, &node(by), 0));
         }
-        assert_eq!((dead, table.standing(&id(dead))), (dead, Some(Standing::Lost)));
+        assert_eq!((dead, table.status(&id(dead))), (dead, Some(MemberStatus::Lost)));
     }
     assert_eq!(table.ring().len(), 3);
 }
@@ -142,11 +143,11 @@ fn records_and_statements_of_another_cluster_are_refused() {
     let foreign = MemberRecord { cert, ..(*record(2, 1)).clone() }.sign(&node(2));
     assert!(!table.add_record(foreign));
     let id = NodeId::from(node(2).public());
-    assert!(!table.add_statement(Statement::issue(&other, id, Verdict::Evicted, 0)));
+    assert!(!table.add_statement(RemovalStatement::issue(&other, id, RemovalReason::Evicted, 0)));
     // The signer is not the node that the certificate names.
     let forged = (*record(2, 1)).clone().sign(&node(3));
     let table_on_wire = wire::Table { records: vec![forged.as_bytes().to_vec().into()], ..Default::default() };
-    assert_eq!(table.merge(&table_on_wire), Merged { news: 0, refused: 1 });
+    assert_eq!(table.merge(&table_on_wire), MergeStats { added: 0, refused: 1 });
 }
 
 /// One table for each (node, generation, kind), with that entry and those that it depends on.
@@ -157,13 +158,15 @@ fn entries(steps: &[(u8, u64, u8)]) -> Vec<wire::Table> {
         match kind {
             0 => table.records.push(record(number, generation).as_bytes().to_vec().into()),
             1 => {
-                let verdict = Verdict::Lost { generation };
-                table.statements.push(Statement::issue(&cluster(), id, verdict, 0).bytes);
+                let verdict = RemovalReason::Lost { generation };
+                table.statements.push(RemovalStatement::issue(&cluster(), id, verdict, 0).bytes);
             }
-            2 => table.statements.push(Statement::issue(&cluster(), id, Verdict::Evicted, generation).bytes),
+            2 => {
+                table.statements.push(RemovalStatement::issue(&cluster(), id, RemovalReason::Evicted, generation).bytes)
+            }
             3 => {
                 let about = NodeId::from(node(2 + number % 3).public());
-                let vote = Vote::cast(cluster().public().into(), about, generation, &node(number), 0);
+                let vote = LossVote::cast(cluster().public().into(), about, generation, &node(number), 0);
                 // It needs the records before it.
                 table.records.extend([2, 3, 4, 5].map(|number| record(number, 0).as_bytes().to_vec().into()));
                 table.votes.push(vote.as_bytes().to_vec().into());
@@ -176,7 +179,7 @@ fn entries(steps: &[(u8, u64, u8)]) -> Vec<wire::Table> {
                 let vault = VaultId([number; 32]);
                 // It needs the vault.
                 table.vaults.push(VaultCert::issue(&cluster(), vault, 0, 0).as_bytes().clone());
-                let ending = Ending::issue(&cluster(), vault, generation / 2, generation % 2 == 0, 0);
+                let ending = VaultEnding::issue(&cluster(), vault, generation / 2, generation % 2 == 0, 0);
                 table.endings.push(ending.as_bytes().clone());
             }
         }
@@ -189,7 +192,7 @@ fn entries(steps: &[(u8, u64, u8)]) -> Vec<wire::Table> {
 fn the_newest_ending_wins_and_a_table_without_endings_keeps_its_digest() {
     let mut table = empty();
     let vault = VaultId([7; 32]);
-    let say = |number, ends| Ending::issue(&cluster(), vault, number, ends, 0);
+    let say = |number, ends| VaultEnding::issue(&cluster(), vault, number, ends, 0);
     assert!(!table.add_ending(say(1, true)), "a vault that is not known");
     assert!(table.add_vault(VaultCert::issue(&cluster(), vault, 0, 0)));
     let mut hasher = blake3::Hasher::new();
@@ -200,11 +203,13 @@ fn the_newest_ending_wins_and_a_table_without_endings_keeps_its_digest() {
         }
     }
     assert_eq!(table.digest(), Digest(*hasher.finalize().as_bytes()), "as of a node that knows of no endings");
-    assert!(table.add_ending(say(1, true)) && table.vault_states().ends(&vault) && !table.add_ending(say(1, true)));
-    assert!(table.add_ending(say(1, false)) && !table.vault_states().ends(&vault), "in doubt it stays");
-    assert!(table.add_ending(say(2, true)) && table.vault_states().ends(&vault));
-    assert!(!table.add_ending(say(1, false)) && table.vault_states().ends(&vault));
-    assert!(!table.add_ending(Ending::issue(&node(9), vault, 3, false, 0)), "another cluster's key");
+    assert!(
+        table.add_ending(say(1, true)) && table.vault_states().has_ended(&vault) && !table.add_ending(say(1, true))
+    );
+    assert!(table.add_ending(say(1, false)) && !table.vault_states().has_ended(&vault), "in doubt it stays");
+    assert!(table.add_ending(say(2, true)) && table.vault_states().has_ended(&vault));
+    assert!(!table.add_ending(say(1, false)) && table.vault_states().has_ended(&vault));
+    assert!(!table.add_ending(VaultEnding::issue(&node(9), vault, 3, false, 0)), "another cluster's key");
 }
 
 proptest! {
@@ -214,7 +219,7 @@ proptest! {
         entries(&steps).iter().for_each(|entry| { forward.merge(entry); });
         entries(&steps).iter().rev().for_each(|entry| { backward.merge(entry); });
         prop_assert_eq!(forward.digest(), backward.digest());
-        prop_assert_eq!(forward.merge(&backward.to_wire()), Merged::default());
+        prop_assert_eq!(forward.merge(&backward.to_wire()), MergeStats::default());
     }
 
     #[test]
@@ -228,21 +233,21 @@ proptest! {
         left.iter().for_each(|entry| { one.merge(entry); });
         right.iter().for_each(|entry| { other.merge(entry); });
         let digest = one.digest();
-        one.merge(&other.exchange().news_to(digest.as_bytes(), &one.exchange().marks(&digest)));
+        one.merge(&other.exchange().entries_missing_from(digest.as_bytes(), &one.exchange().entry_hashes(&digest)));
         let digest = other.digest();
-        other.merge(&one.exchange().news_to(digest.as_bytes(), &other.exchange().marks(&digest)));
+        other.merge(&one.exchange().entries_missing_from(digest.as_bytes(), &other.exchange().entry_hashes(&digest)));
         prop_assert_eq!(one.digest(), other.digest());
         if one.digest() != empty().digest() {
             let digest = other.digest();
-            prop_assert_eq!(one.exchange().news_to(digest.as_bytes(), &other.exchange().marks(&digest)), wire::Table::default());
+            prop_assert_eq!(one.exchange().entries_missing_from(digest.as_bytes(), &other.exchange().entry_hashes(&digest)), wire::Table::default());
         }
     }
 
     #[test]
     fn any_bytes_are_read_without_panic(bytes in any::<Vec<u8>>()) {
         let _ = SignedRecord::decode(&bytes);
-        let _ = Statement::decode(&bytes);
-        let _ = Vote::decode(&bytes);
+        let _ = RemovalStatement::decode(&bytes);
+        let _ = LossVote::decode(&bytes);
     }
 }
 
@@ -253,14 +258,14 @@ fn a_merge_stops_after_many_forged_entries() {
     let mut records: Vec<_> = (10..40).map(|number| bytes(forged(number))).collect();
     records.push(bytes(record(2, 1)));
     let sent = wire::Table { records, ..Default::default() };
-    assert_eq!(empty().merge_within(&sent, 3 * FORGED), Merged { news: 0, refused: 3 });
-    assert_eq!(empty().merge(&sent), Merged { news: 1, refused: 30 });
+    assert_eq!(empty().merge_within(&sent, 3 * FORGED_ENTRY_COST), MergeStats { added: 0, refused: 3 });
+    assert_eq!(empty().merge(&sent), MergeStats { added: 1, refused: 30 });
     // Outdated entries count for little, because a member that was away for long has many.
     let mut table = empty();
     (10..40).for_each(|number| _ = table.add_record(record(number, 5)));
     let mut records: Vec<_> = (10..40).map(|number| bytes(record(number, 1))).collect();
     records.push(bytes(record(2, 1)));
-    assert_eq!(table.merge_within(&wire::Table { records, ..Default::default() }, FORGED).news, 1);
+    assert_eq!(table.merge_within(&wire::Table { records, ..Default::default() }, FORGED_ENTRY_COST).added, 1);
 }
 
 #[test]
@@ -290,7 +295,7 @@ fn admitted_by(delegation: &Delegation, number: u8, quota: u64) -> wire::Table {
 #[test]
 fn a_delegate_lowers_no_quota() {
     let mut table = empty();
-    table.merge(&table.delegations().delegation_entry(&cluster(), node(2).public().into()));
+    table.merge(&table.delegations().sign_delegation(&cluster(), node(2).public().into()));
     let delegation = table.delegations().delegation(&node(2).public().into()).cloned().unwrap();
     let vault = node(3).public().into();
     let quotas = [500, 1, 0, 900].map(|quota| {
@@ -306,12 +311,12 @@ fn a_delegate_lowers_no_quota() {
 fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    let entry = founder.delegations().delegation_entry(&cluster(), delegate);
+    let entry = founder.delegations().sign_delegation(&cluster(), delegate);
     founder.merge(&entry);
     let delegation = founder.delegations().delegation(&delegate).unwrap().clone();
     let before = admitted_by(&delegation, 3, 10);
     founder.merge(&before);
-    let dismissal = founder.delegations().dismissal(&cluster(), delegate);
+    let dismissal = founder.delegations().sign_dismissal(&cluster(), delegate);
     let after = admitted_by(&delegation, 4, 10);
     let meddling = admitted_by(&delegation, 3, 99);
     let meddling = wire::Table { records: Vec::new(), ..meddling };
@@ -330,9 +335,9 @@ fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
         for _ in 0..2 {
             let seen = [3, 4]
                 .map(|number| node(number).public())
-                .map(|key| (table.standing(&key.into()).unwrap(), table.vault(&key.into()).map(VaultCert::quota)));
-            assert_eq!(seen, [(Standing::Member, Some(10)), (Standing::Evicted, None)], "order {turn}");
-            table.merge(&table.delegations().delegation_entry(&cluster(), delegate));
+                .map(|key| (table.status(&key.into()).unwrap(), table.vault(&key.into()).map(VaultCert::quota)));
+            assert_eq!(seen, [(MemberStatus::Member, Some(10)), (MemberStatus::Evicted, None)], "order {turn}");
+            table.merge(&table.delegations().sign_delegation(&cluster(), delegate));
         }
     }
     assert_eq!(digests.len(), 1);
@@ -342,20 +347,20 @@ fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
 fn void_certificates_do_not_grow_the_table() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    founder.merge(&founder.delegations().delegation_entry(&cluster(), delegate));
+    founder.merge(&founder.delegations().sign_delegation(&cluster(), delegate));
     let delegation = founder.delegations().delegation(&delegate).unwrap().clone();
     let with_extras = |number| {
         let key = node(number);
         let mut table = admitted_by(&delegation, number, 0);
         let said = crate::advertisement::Advertisement::default().sign(cluster().public().into(), 1, &key);
         table.advertisement.push(said.bytes);
-        table.votes.push(Vote::cast(cluster().public().into(), key.public().into(), 1, &key, 0).as_bytes().clone());
+        table.votes.push(LossVote::cast(cluster().public().into(), key.public().into(), 1, &key, 0).as_bytes().clone());
         table.revocations.push(Revocation::issue(&key, DeviceId([3; 32]), 0).as_bytes().clone());
         table
     };
     // More honest guests than the limit: all of them stay.
     (10..30).for_each(|number| _ = founder.merge(&with_extras(number)));
-    let dismissal = founder.delegations().dismissal(&cluster(), delegate);
+    let dismissal = founder.delegations().sign_dismissal(&cluster(), delegate);
     let mut deceived = founder.clone();
     founder.merge(&dismissal);
     let flood: Vec<wire::Table> = (30..100).map(with_extras).collect();
@@ -370,7 +375,7 @@ fn void_certificates_do_not_grow_the_table() {
         assert_eq!(sizes, [20 + 16; 5]);
     }
     assert_eq!(founder.digest(), deceived.digest());
-    assert_eq!(founder.merge(&flooded).news, 0, "what was dropped is no news, or nodes would pass it on for ever");
+    assert_eq!(founder.merge(&flooded).added, 0, "what was dropped is no news, or nodes would pass it on for ever");
 }
 
 #[test]
@@ -395,21 +400,27 @@ fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
 
 #[test]
 fn a_token_names_addresses_that_a_stranger_can_reach() {
-    use crate::advertisement::{Advertisement, Way};
-    let doors = |members: &[(Way, &[&str])]| {
+    use crate::advertisement::{Advertisement, Reachability};
+    let doors = |members: &[(Reachability, &[&str])]| {
         let mut table = empty();
         for (number, (way, addresses)) in (2..).zip(members) {
             let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
             table.add_record(MemberRecord { addresses, ..(*record(number, 1)).clone() }.sign(&node(number)));
-            let said = Advertisement { way: *way, ..Default::default() };
+            let said = Advertisement { reachability: *way, ..Default::default() };
             table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
         }
-        let doors = table.routes().doors(Some(node(2).public().into()), |_| true);
+        let doors = table.routes().bootstrap_addresses(Some(node(2).public().into()), |_| true);
         doors.iter().map(|(_, address)| address.to_string()).collect::<Vec<_>>()
     };
     let home: &[&str] = &["192.168.0.2:1", "[2001:db8::2]:1", "203.0.113.2:1"];
     let other: &[&str] = &["203.0.113.3:1"];
-    assert_eq!(doors(&[(Way::Direct, home)]), ["203.0.113.2:1", "192.168.0.2:1"]);
-    assert_eq!(doors(&[(Way::Direct, home), (Way::Direct, other)]), ["203.0.113.2:1", "203.0.113.3:1"]);
-    assert_eq!(doors(&[(Way::Punched, home), (Way::Direct, other)]), ["203.0.113.3:1", "192.168.0.2:1"]);
+    assert_eq!(doors(&[(Reachability::Direct, home)]), ["203.0.113.2:1", "192.168.0.2:1"]);
+    assert_eq!(
+        doors(&[(Reachability::Direct, home), (Reachability::Direct, other)]),
+        ["203.0.113.2:1", "203.0.113.3:1"]
+    );
+    assert_eq!(
+        doors(&[(Reachability::Punched, home), (Reachability::Direct, other)]),
+        ["203.0.113.3:1", "192.168.0.2:1"]
+    );
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::MemberTable;
 use crate::cert::DeviceCert;
-use crate::ending::Ending;
+use crate::ending::VaultEnding;
 use crate::head::SignedHead;
 use crate::id::{DeviceId, VaultId};
 use crate::vault_policy::VaultPolicy;
@@ -51,24 +51,24 @@ impl<'a> VaultStates<'a> {
 
     /// Returns the newest statement that ends or reinstates a vault.
     #[must_use]
-    pub fn ending(self, vault: &VaultId) -> Option<&'a Ending> {
+    pub fn ending(self, vault: &VaultId) -> Option<&'a VaultEnding> {
         self.table.endings.get(vault)
     }
 
     /// Returns the newest such statement of each vault.
-    pub fn endings(self) -> impl Iterator<Item = &'a Ending> + use<'a> {
+    pub fn endings(self) -> impl Iterator<Item = &'a VaultEnding> + use<'a> {
         self.table.endings.values()
     }
 
     /// Whether a vault has been ended and is read-only.
     #[must_use]
-    pub fn ends(self, vault: &VaultId) -> bool {
-        self.ending(vault).is_some_and(Ending::ends)
+    pub fn has_ended(self, vault: &VaultId) -> bool {
+        self.ending(vault).is_some_and(VaultEnding::ends)
     }
 
     /// Whether the vault has revoked the device's certificate.
     #[must_use]
-    pub fn revoked(self, device: &DeviceCert) -> bool {
+    pub fn is_revoked(self, device: &DeviceCert) -> bool {
         self.has_revoked(device.vault(), device.device())
     }
 

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 
-use super::{K_LIMIT, Planner, copies};
+use super::{K_LIMIT, SchemePlanner, replication_scheme};
 use crate::stripe::Scheme;
 
 /// From this many nodes on, data should tolerate three failures. Its annual probability of loss is then below 1/2,000.
@@ -22,7 +22,7 @@ const NEARLY_BEST_CAPACITY: f64 = 0.95;
 /// In the ranking, each further tolerated failure is worth this factor of capacity.
 const VALUE_PER_PARITY_SHARD: f64 = 1.05;
 
-impl Planner {
+impl SchemePlanner {
     /// Returns all schemes that fit these nodes, the best first.
     pub(crate) fn ranked(&self) -> Vec<Scheme> {
         let mut all = Vec::from_iter(self.fitting(1));
@@ -32,24 +32,27 @@ impl Planner {
 
     /// Returns a scheme's rank; greater is better. Tolerating two failures takes priority over capacity.
     pub(crate) fn rank(&self, scheme: Scheme) -> (usize, u128) {
-        (scheme.m().min(2), (self.room_by_zones(scheme) * VALUE_PER_PARITY_SHARD.powi(scheme.m() as i32)) as u128)
+        (
+            scheme.m().min(2),
+            (self.zone_weighted_capacity(scheme) * VALUE_PER_PARITY_SHARD.powi(scheme.m() as i32)) as u128,
+        )
     }
 
     /// Returns the schemes that fit these nodes, and tolerate at least `losses` failures.
     fn fitting(&self, losses: usize) -> impl Iterator<Item = Scheme> {
         // With less parity than data, a put would need nearly all nodes.
         let with_k = move |k: usize| (k.max(losses)..=(OVERHEAD_LIMIT - 1) * k).flat_map(move |m| Scheme::new(k, m));
-        (1..=K_LIMIT).flat_map(with_k).filter(|scheme| scheme.n() <= self.machines.len())
+        (1..=K_LIMIT).flat_map(with_k).filter(|scheme| scheme.n() <= self.nodes.len())
     }
 
     /// Returns the scheme with the most capacity among those that are durable and available enough.
     #[must_use]
     pub fn goal(&self) -> Scheme {
-        self.best_for(self.losses_wanted()).first().copied().unwrap_or(copies(1))
+        self.best_for(self.target_parity()).first().copied().unwrap_or(replication_scheme(1))
     }
 
     /// Returns the fewest failures that data should tolerate on these nodes.
-    pub(crate) fn losses_wanted(&self) -> usize {
+    pub(crate) fn target_parity(&self) -> usize {
         match self.not_tiny() {
             THREE_LOSSES_FROM.. => 3,
             _ if self.candidates().is_empty() => 1,
@@ -62,7 +65,7 @@ impl Planner {
     pub(crate) fn best_for(&self, losses: usize) -> Vec<Scheme> {
         let mut best = Vec::new();
         // With more nodes than the widest stripe has shards, a file depends on more of them, and needs more parity.
-        if self.machines.len() > 2 * K_LIMIT {
+        if self.nodes.len() > 2 * K_LIMIT {
             let for_large_cluster = self.scheme();
             if for_large_cluster.m() >= losses {
                 best.push(for_large_cluster);
@@ -70,7 +73,7 @@ impl Planner {
         }
 
         let all = Vec::from_iter(self.fitting(losses));
-        let rated = Vec::from_iter(all.iter().map(|scheme| (*scheme, self.readable(*scheme))));
+        let rated = Vec::from_iter(all.iter().map(|scheme| (*scheme, self.capped_availability(*scheme))));
         let highest = rated.iter().map(|(_, availability)| *availability).fold(0.0, f64::max);
         let most_available = rated.into_iter().filter(|(_, availability)| *availability >= highest);
         let most_available = most_available.map(|(scheme, _)| scheme).collect();
@@ -83,15 +86,15 @@ impl Planner {
     }
 
     /// Returns the availability of a file, capped at the target, above which it makes no difference.
-    pub(crate) fn readable(&self, scheme: Scheme) -> f64 {
-        self.odds(scheme).readable.min(TARGET_AVAILABILITY)
+    pub(crate) fn capped_availability(&self, scheme: Scheme) -> f64 {
+        self.estimate(scheme).readable.min(TARGET_AVAILABILITY)
     }
 
     /// Keeps the schemes with nearly the most capacity, and puts the safest first.
     fn with_most_capacity(&self, mut schemes: Vec<Scheme>) -> Vec<Scheme> {
-        let most = schemes.iter().map(|scheme| self.room_by_zones(*scheme)).fold(0.0, f64::max);
-        schemes.retain(|scheme| self.room_by_zones(*scheme) >= most * NEARLY_BEST_CAPACITY);
-        schemes.sort_by_cached_key(|scheme| Reverse((scheme.m(), self.room(*scheme))));
+        let most = schemes.iter().map(|scheme| self.zone_weighted_capacity(*scheme)).fold(0.0, f64::max);
+        schemes.retain(|scheme| self.zone_weighted_capacity(*scheme) >= most * NEARLY_BEST_CAPACITY);
+        schemes.sort_by_cached_key(|scheme| Reverse((scheme.m(), self.capacity(*scheme))));
         schemes
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Planner, fits, for_shards, losses_survived};
+use super::{SchemePlanner, failures_tolerated, shard_space, shards_fit};
 use crate::member::MemberTable;
 use crate::scheme::stripes_of_file;
 use crate::stripe::Scheme;
@@ -15,10 +15,10 @@ use crate::time_units::DAY_MS;
 use crate::wire::StatusReply;
 
 /// The bytes per second that a residential uplink is assumed to send, until a rate is measured: 20 Mbit/s.
-pub const HOME_UPLINK: u64 = 2_500_000;
+pub const ASSUMED_REPAIR_RATE: u64 = 2_500_000;
 
 /// The most nodes that are modelled. In a larger cluster, stripes share hardly any nodes.
-pub(super) const TOLD_APART: usize = 200;
+pub(super) const MAX_MODELLED_NODES: usize = 200;
 
 /// The assumed annual failure rate of a node, which is 2 % a month.
 const ANNUAL_FAILURE_RATE: f64 = 0.2424;
@@ -29,7 +29,7 @@ const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 const WAIT_MS: u64 = 3 * DAY_MS;
 
 /// How long people are assumed to need to add a node. A stripe that is as wide as the cluster has to wait for one.
-pub const REPLACEMENT: Duration = Duration::from_millis(30 * DAY_MS);
+pub const NODE_REPLACEMENT_TIME: Duration = Duration::from_millis(30 * DAY_MS);
 
 /// The sizes in bytes of the file whose availability is estimated, and of the vault whose durability is.
 const SAMPLE_FILE_BYTES: u64 = 1 << 30;
@@ -37,7 +37,7 @@ const SAMPLE_VAULT_BYTES: u64 = 1 << 40;
 
 /// The estimated availability and durability of data with one scheme.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Odds {
+pub struct DurabilityEstimate {
     /// The fraction of the time for which all of a file of 1 GiB can be read.
     pub readable: f64,
     /// The probability that a vault loses any data within a year, if 2 % of the nodes fail and are replaced each month.
@@ -62,16 +62,20 @@ struct Layout {
     uptime: f64,
 }
 
-impl Planner {
+impl SchemePlanner {
     /// Estimates a scheme on these nodes, assuming that they hold so little that a rebuild takes one day.
     #[must_use]
-    pub fn odds(&self, scheme: Scheme) -> Odds {
-        self.odds_after(scheme, DAY_MS, 0)
+    pub fn estimate(&self, scheme: Scheme) -> DurabilityEstimate {
+        self.estimate_with_rebuild(scheme, DAY_MS, 0)
     }
 
     /// Estimates a scheme in a real cluster, from what its fullest node holds and how fast its nodes repair.
     #[must_use]
-    pub fn odds_in<'a>(table: &MemberTable, replies: impl Iterator<Item = &'a StatusReply>, scheme: Scheme) -> Odds {
+    pub fn estimate_for_cluster<'a>(
+        table: &MemberTable,
+        replies: impl Iterator<Item = &'a StatusReply>,
+        scheme: Scheme,
+    ) -> DurabilityEstimate {
         let planner = Self::of(table);
         let replies = Vec::from_iter(replies);
         let stored = table.members().map(|record| record.used()).chain(replies.iter().map(|status| status.used)).max();
@@ -79,7 +83,7 @@ impl Planner {
         let scrub_ms = replies.iter().map(|status| status.scrub_ms).max().filter(|ms| *ms > 0);
         let by_records = table.members().map(|record| record.used()).fold(0, u64::saturating_add);
         let by_reports = replies.iter().map(|status| status.used).fold(0, u64::saturating_add);
-        Odds { scrub_ms, ..planner.odds_after(scheme, work_ms, by_records.max(by_reports)) }
+        DurabilityEstimate { scrub_ms, ..planner.estimate_with_rebuild(scheme, work_ms, by_records.max(by_reports)) }
     }
 
     /// Returns the milliseconds that the other nodes need to rebuild `stored` bytes. For each shard, one of them reads
@@ -87,18 +91,18 @@ impl Planner {
     pub(super) fn work_ms(&self, scheme: Scheme, stored: u64, rates: impl Iterator<Item = u64>) -> u64 {
         let mut rates = Vec::from_iter(rates.filter(|rate| *rate > 0));
         rates.sort_unstable();
-        let rate = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(HOME_UPLINK);
-        let others = self.machines.len().saturating_sub(1).max(1);
+        let rate = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(ASSUMED_REPAIR_RATE);
+        let others = self.nodes.len().saturating_sub(1).max(1);
         ((stored as f64 * (scheme.k() + 1) as f64 * 1e3 / (others as f64 * rate as f64)) as u64).max(DAY_MS)
     }
 
     /// Estimates a scheme whose rebuild takes `work_ms`. `stored` is the bytes of shards on all nodes.
-    pub(super) fn odds_after(&self, scheme: Scheme, work_ms: u64, stored: u64) -> Odds {
-        let without_largest = self.machines.iter().skip(1).map(|machine| for_shards(machine.capacity));
-        let has_free_machine = scheme.n() < self.not_tiny() && fits(without_largest, scheme.n(), stored);
-        let replacement_ms = if has_free_machine { 0 } else { REPLACEMENT.as_millis() as u64 };
+    pub(super) fn estimate_with_rebuild(&self, scheme: Scheme, work_ms: u64, stored: u64) -> DurabilityEstimate {
+        let without_largest = self.nodes.iter().skip(1).map(|machine| shard_space(machine.capacity));
+        let has_free_machine = scheme.n() < self.not_tiny() && shards_fit(without_largest, scheme.n(), stored);
+        let replacement_ms = if has_free_machine { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
         let rebuild_ms = (WAIT_MS + replacement_ms).saturating_add(work_ms);
-        let lost = Odds { readable: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
+        let lost = DurabilityEstimate { readable: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
         let Some(scheme) = self.fitted(scheme) else { return lost };
 
         let fails_during_rebuild = f64::min(ANNUAL_FAILURE_RATE * rebuild_ms as f64 / YEAR_MS, 1.0);
@@ -107,9 +111,9 @@ impl Planner {
             let follow = binomial(holders - 1, scheme.m()) * fails_during_rebuild.powi(scheme.m() as i32);
             holders as f64 * ANNUAL_FAILURE_RATE * follow
         };
-        let rate = rate(self.machines.len()).min(rate(scheme.n()) * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
-        Odds {
-            readable: self.readability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
+        let rate = rate(self.nodes.len()).min(rate(scheme.n()) * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
+        DurabilityEstimate {
+            readable: self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
             yearly_loss: -(-rate).exp_m1(),
             ..lost
         }
@@ -117,13 +121,13 @@ impl Planner {
 
     /// Returns a scheme without the shards that have no node; `None` if there are fewer than k nodes.
     fn fitted(&self, scheme: Scheme) -> Option<Scheme> {
-        let nodes = self.machines.len();
-        Scheme::new(scheme.k(), losses_survived(scheme, nodes)).ok().filter(|fitted| fitted.n() <= nodes)
+        let nodes = self.nodes.len();
+        Scheme::new(scheme.k(), failures_tolerated(scheme, nodes)).ok().filter(|fitted| fitted.n() <= nodes)
     }
 
     /// Returns the fraction of the time for which all of `stripes` stripes can be read.
     #[must_use]
-    pub fn readability(&self, scheme: Scheme, stripes: u64) -> f64 {
+    pub fn availability(&self, scheme: Scheme, stripes: u64) -> f64 {
         let Some(scheme) = self.fitted(scheme) else { return 0.0 };
         let Layout { large, others, uptime } = self.layout(scheme);
         let shards = scheme.n() - large.len();
@@ -143,9 +147,9 @@ impl Planner {
     }
 
     fn layout(&self, scheme: Scheme) -> Layout {
-        let each = self.room(scheme) / scheme.k() as u64;
-        let large = self.machines.iter().take(scheme.n()).take_while(|machine| machine.capacity >= each).count();
-        let (large, others) = self.machines.split_at(large);
+        let each = self.capacity(scheme) / scheme.k() as u64;
+        let large = self.nodes.iter().take(scheme.n()).take_while(|machine| machine.capacity >= each).count();
+        let (large, others) = self.nodes.split_at(large);
         // The sums start just above zero, so that the divisions below are defined.
         let mut sum = f64::MIN_POSITIVE;
         let mut squares = f64::MIN_POSITIVE;
@@ -158,7 +162,7 @@ impl Planner {
         }
         Layout {
             // The effective number of nodes (Kish's formula), which a tiny disk hardly changes.
-            others: ((sum * sum / squares).round() as usize).clamp(scheme.n() - large.len(), TOLD_APART),
+            others: ((sum * sum / squares).round() as usize).clamp(scheme.n() - large.len(), MAX_MODELLED_NODES),
             large: large.iter().map(|machine| machine.uptime).collect(),
             uptime: up / sum,
         }

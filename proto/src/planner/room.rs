@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 
-use crate::human::rough;
+use crate::human::format_size;
 use crate::id::NodeId;
 use crate::member::{MemberRecord, MemberTable};
 use crate::ring::points_of;
@@ -25,22 +25,23 @@ const MAX_SIMULATED_NODES: usize = 64;
 
 /// The capacity that is left in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Room {
+pub struct FreeCapacity {
     /// Bytes of files that fit with all their parity.
     pub bytes: u64,
     /// A sentence about the small nodes that keep the other disks from being used, if there are any.
     pub limit: Option<String>,
 }
 
-impl Room {
+impl FreeCapacity {
     /// Computes the free capacity for a scheme. For a member without a `report`, its last record is used.
     pub fn of<'a>(table: &MemberTable, scheme: Scheme, report: impl Fn(&NodeId) -> Option<&'a StatusReply>) -> Self {
         let staying = table.members().filter(|record| !record.leaving);
-        let mut nodes: Vec<_> = staying.map(|record| (free_on(record, report(&record.node())), record)).collect();
+        let mut nodes: Vec<_> =
+            staying.map(|record| (free_shard_space(record, report(&record.node())), record)).collect();
         nodes.sort_by_key(|(free, _)| Reverse(*free));
 
         // Both figures are the bytes of one shard of each stripe.
-        let with_ideal_placement = room_for_shards(nodes.iter().map(|(free, _)| *free).collect(), 1, scheme.n());
+        let with_ideal_placement = capacity_for_stripes(nodes.iter().map(|(free, _)| *free).collect(), 1, scheme.n());
         let with_ring = if nodes.len() > MAX_SIMULATED_NODES {
             with_ideal_placement
         } else {
@@ -64,7 +65,7 @@ impl Room {
         for (_, record) in nodes.iter().rev().take(MAX_NAMED_NODES) {
             let on_disk = report(&record.node()).and_then(|status| status.disk_holds).unwrap_or(u64::MAX);
             let label = labels.get(&record.node()).map_or("", String::as_str);
-            parts.push(format!("the {} of {label}", rough(record.weight().min(on_disk))));
+            parts.push(format!("the {} of {label}", format_size(record.weight().min(on_disk))));
         }
         if nodes.len() > MAX_NAMED_NODES {
             parts.push(format!("{} more", nodes.len() - MAX_NAMED_NODES));
@@ -127,35 +128,35 @@ fn stripe_fractions(disks: &[RingDisk], n: usize) -> Vec<f64> {
 ///
 /// The durability estimate, leaving and shrinking a node all use this for the nodes that would remain.
 #[must_use]
-pub fn fits(capacities: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
+pub fn shards_fit(capacities: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
     let capacities = Vec::from_iter(capacities);
     let width = n.min(capacities.len());
-    room_for_shards(capacities, n, width) / 10 * 9 >= stored
+    capacity_for_stripes(capacities, n, width) / 10 * 9 >= stored
 }
 
 /// Returns the bytes of an offer that a node fills with shards.
-pub(crate) fn for_shards(offered: u64) -> u64 {
+pub(crate) fn shard_space(offered: u64) -> u64 {
     offered - LOG_RESERVE.min(offered / 10)
 }
 
 /// Returns the bytes of shards that a node can still take, by its record and by its report if there is one.
 #[must_use]
-pub fn free_on(record: &MemberRecord, report: Option<&StatusReply>) -> u64 {
-    let by_record = for_shards(record.weight()).saturating_sub(record.used());
+pub fn free_shard_space(record: &MemberRecord, report: Option<&StatusReply>) -> u64 {
+    let by_record = shard_space(record.weight()).saturating_sub(record.used());
     match report {
         None => by_record,
         Some(status) if status.full || status.leaving => 0,
         Some(status) => {
             let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
-            let on_disk = status.disk_holds.map_or(u64::MAX, for_shards);
-            for_shards(record.capacity).min(on_disk).saturating_sub(taken).min(by_record)
+            let on_disk = status.disk_holds.map_or(u64::MAX, shard_space);
+            shard_space(record.capacity).min(on_disk).saturating_sub(taken).min(by_record)
         }
     }
 }
 
 /// Returns the bytes of files that fit into the nodes' `free` space, if each stripe of `k` data shards needs `n` nodes.
 #[must_use]
-pub fn room_for_shards(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
+pub fn capacity_for_stripes(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
     free.sort_unstable_by(|left, right| right.cmp(left));
     // However large the largest nodes are, the others must take the remaining shards.
     let bounds = (0..n).map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (n - large) as u64);
@@ -177,7 +178,7 @@ mod tests {
         let ring = Ring::new((0..).zip(sizes).map(entry));
         let mut free = sizes.to_vec();
         for placed in 0_u64.. {
-            let walk = ring.walk_stripe(&StripeId(Digest::of(&placed.to_le_bytes()).0), scheme);
+            let walk = ring.stripe_preference_list(&StripeId(Digest::of(&placed.to_le_bytes()).0), scheme);
             let disks = walk.iter().map(|node| usize::from(node.0[0]));
             let homes = Vec::from_iter(disks.filter(|disk| free[*disk] >= SHARD).take(scheme.n()));
             if homes.len() < scheme.n() {

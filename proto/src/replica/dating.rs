@@ -33,7 +33,7 @@ impl DatedHead {
 /// A head's time is the median of the nodes' times, or the later of two middle ones, because a head that is dated too
 /// early would count as from before a theft. No head is dated before one that it includes. Where two times contradict
 /// that, the one that more nodes have reported stays.
-pub fn dated(
+pub fn merge_histories(
     histories: Vec<Vec<wire::PastHead>>,
     verify: impl Fn(Bytes) -> Option<SignedHead>,
 ) -> Vec<(u64, SignedHead)> {
@@ -98,7 +98,7 @@ mod tests {
             wire::PastHead { head: head.sign(&key).bytes().clone(), time_ms: *time_ms }
         };
         let reported = reported.iter().map(|node| node.iter().map(past).collect()).collect();
-        dated(reported, |head| SignedHead::decode(head).ok())
+        merge_histories(reported, |head| SignedHead::decode(head).ok())
             .iter()
             .map(|(ms, head)| (head.vector.get(1), *ms))
             .collect()

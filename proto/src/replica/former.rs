@@ -10,11 +10,11 @@ use crate::head::{Causality, HEAD_LIMIT, HeadSet, SignedHead};
 use crate::id::DeviceId;
 
 /// The most superseded heads that are kept for one guest.
-pub const FORMER_LIMIT: usize = 16;
+pub const MAX_SUPERSEDED_HEADS: usize = 16;
 
 /// The superseded heads of all guests, in the order in which they were replaced.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Former(Vec<SupersededHead>);
+pub(super) struct SupersededHeads(Vec<SupersededHead>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SupersededHead {
@@ -23,18 +23,18 @@ struct SupersededHead {
     head: SignedHead,
 }
 
-impl Former {
+impl SupersededHeads {
     pub(super) fn iter(&self) -> impl Iterator<Item = &SignedHead> {
         self.0.iter().map(|entry| &entry.head)
     }
 
     /// Updates the list after the replica's maximal heads have changed from `before` to `current`.
     pub(super) fn follow(&mut self, before: &HeadSet, current: &HeadSet, now_ms: u64) {
-        let replaced = before.iter().filter(|head| head.is_guests() && !current.contains(&head.id()));
+        let replaced = before.iter().filter(|head| head.is_from_guest() && !current.contains(&head.id()));
         self.0.extend(replaced.map(|head| SupersededHead { replaced_ms: now_ms, head: head.clone() }));
 
         let is_merged = |head: &SignedHead| {
-            current.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After)
+            current.iter().any(|other| !other.is_from_guest() && other.compare(head) == Causality::After)
         };
         self.0.retain(|entry| !is_merged(&entry.head));
 
@@ -53,7 +53,7 @@ impl Former {
         loop {
             let indices =
                 Vec::from_iter((0..self.0.len()).filter(|index| self.0[*index].head.device.device() == guest));
-            if indices.len() <= FORMER_LIMIT {
+            if indices.len() <= MAX_SUPERSEDED_HEADS {
                 return;
             }
             let all_but_last = &indices[..indices.len() - 1];

@@ -1,11 +1,12 @@
 //! A replica that enters a list settles only after it has heard the required quorums.
 
+use proptest::prelude::{any, prop_assert_eq, proptest};
+
 use super::*;
 use crate::cert::{DeviceCert, Rights};
 use crate::head::{Head, VersionVector};
 use crate::id::ClusterId;
 use crate::key::SecretKey;
-use proptest::prelude::{any, prop_assert_eq, proptest};
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 32])
@@ -26,13 +27,13 @@ fn head(counter: u64) -> SignedHead {
     Head { cluster, device: cert, vector, live_set: 0, live_set_hash, created_ms: 0, root: vec![] }.sign(&device)
 }
 
-fn answer(list: &ReplicaList, settled: bool, past: &[ReplicaList]) -> Heard {
-    Heard { list: list.id(), settled, past: past.to_vec(), loss: 0, forgotten: false }
+fn answer(list: &ReplicaList, settled: bool, past: &[ReplicaList]) -> ReplicaAnswer {
+    ReplicaAnswer { list: list.id(), settled, past: past.to_vec(), loss: 0, forgotten: false }
 }
 
 fn entrant(list: &ReplicaList, before: &ReplicaList) -> Replica {
     let mut replica = Replica::default();
-    replica.follow(list, Some(before));
+    replica.switch_list(list, Some(before));
     replica
 }
 
@@ -45,12 +46,15 @@ fn an_entrant_needs_a_quorum_of_the_new_and_of_the_old_list() {
     let mut answers = BTreeMap::new();
     // Itself and one more: two of the three that either list needs.
     answers.insert(node(1), answer(&new, true, &[]));
-    assert!(matches!(replica.settling(node(6), &answers, |_| false, 9), Settling::Missing { .. }));
+    assert!(matches!(replica.settling(node(6), &answers, |_| false, 9), SettleProgress::Missing { .. }));
     // Three of the new one, itself included, but only two of the old one.
     answers.insert(node(2), answer(&new, true, &[]));
-    assert_eq!(replica.settling(node(6), &answers, |_| false, 9), Settling::Missing { list: old.clone(), heard: 2 });
+    assert_eq!(
+        replica.settling(node(6), &answers, |_| false, 9),
+        SettleProgress::Missing { list: old.clone(), heard: 2 }
+    );
     answers.insert(node(3), answer(&new, true, &[]));
-    assert_eq!(replica.settling(node(6), &answers, |_| false, 9), Settling::Done);
+    assert_eq!(replica.settling(node(6), &answers, |_| false, 9), SettleProgress::Done);
 }
 
 #[test]
@@ -59,7 +63,7 @@ fn answers_under_another_list_do_not_count() {
     let new = list([1, 2, 3, 4, 6]);
     let replica = entrant(&new, &old);
     let answers = (1..=4).map(|number| (node(number), answer(&old, true, &[]))).collect();
-    assert!(matches!(replica.settling(node(6), &answers, |_| false, 9), Settling::Missing { heard: 0 | 1, .. }));
+    assert!(matches!(replica.settling(node(6), &answers, |_| false, 9), SettleProgress::Missing { heard: 0 | 1, .. }));
 }
 
 #[test]
@@ -67,18 +71,18 @@ fn a_replica_from_an_older_copy_hears_all_with_whom_it_may_have_agreed_alone() {
     let all = list(1..=3);
     let mut replica = entrant(&all, &list([]));
     let one = BTreeMap::from([(node(2), answer(&all, true, &[]))]);
-    assert_eq!(replica.settling(node(1), &one, |_| false, 1), Settling::Done);
+    assert_eq!(replica.settling(node(1), &one, |_| false, 1), SettleProgress::Done);
     assert!(replica.settle(&all, false));
-    replica.has_forgotten(node(1));
+    replica.mark_forgotten(node(1));
     assert!(!replica.settled() && replica.forgotten());
     assert_eq!(replica.past(), [list([2, 3])], "so also those see it that do not know what it is to forget");
     assert_eq!(Replica::decode(&replica.encode()), Ok(replica.clone()));
-    assert!(matches!(replica.settling(node(1), &one, |_| false, 1), Settling::Missing { .. }));
-    let mut both: BTreeMap<NodeId, Heard> = [2, 3].map(|number| (node(number), answer(&all, true, &[]))).into();
-    assert_eq!(replica.settling(node(1), &both, |_| false, 0), Settling::Done);
+    assert!(matches!(replica.settling(node(1), &one, |_| false, 1), SettleProgress::Missing { .. }));
+    let mut both: BTreeMap<NodeId, ReplicaAnswer> = [2, 3].map(|number| (node(number), answer(&all, true, &[]))).into();
+    assert_eq!(replica.settling(node(1), &both, |_| false, 0), SettleProgress::Done);
     // If two of three have forgotten, a head that they acknowledged may be lost.
-    both.insert(node(2), Heard { forgotten: true, ..answer(&all, false, &[list([1, 3])]) });
-    assert_eq!(replica.settling(node(1), &both, |_| false, 0), Settling::Behind);
+    both.insert(node(2), ReplicaAnswer { forgotten: true, ..answer(&all, false, &[list([1, 3])]) });
+    assert_eq!(replica.settling(node(1), &both, |_| false, 0), SettleProgress::Behind);
     assert!(replica.settle(&all, false) && !replica.forgotten());
 }
 
@@ -89,18 +93,18 @@ fn what_a_forgetful_replica_says_counts_for_nobody() {
     let new = list(1..=4);
     let replica = entrant(&new, &old);
     let answers = |forgotten| {
-        let first = Heard { forgotten, ..answer(&new, false, &[]) };
+        let first = ReplicaAnswer { forgotten, ..answer(&new, false, &[]) };
         BTreeMap::from([(node(1), first), (node(3), answer(&new, true, &[]))])
     };
     let settling =
         |forgotten, gone: bool| replica.settling(node(4), &answers(forgotten), |id| gone && *id == node(2), 0);
-    assert_eq!(settling(false, false), Settling::Done);
-    assert_eq!(settling(true, false), Settling::Missing { list: old.clone(), heard: 2 });
+    assert_eq!(settling(false, false), SettleProgress::Done);
+    assert_eq!(settling(true, false), SettleProgress::Missing { list: old.clone(), heard: 2 });
     // Once the other is gone for good, the last one knows: it has settled since.
-    assert_eq!(settling(true, true), Settling::Done);
+    assert_eq!(settling(true, true), SettleProgress::Done);
     let mut alone = answers(true);
     alone.insert(node(3), answer(&new, false, std::slice::from_ref(&old)));
-    assert_eq!(replica.settling(node(4), &alone, |id| *id == node(2), 0), Settling::Behind);
+    assert_eq!(replica.settling(node(4), &alone, |id| *id == node(2), 0), SettleProgress::Behind);
 }
 
 #[test]
@@ -109,14 +113,14 @@ fn the_past_of_unsettled_replicas_must_be_heard_too() {
     let old = list(1..=5);
     let new = list(1..=15);
     let replica = entrant(&new, &list(1..=14));
-    let newcomers = |range: std::ops::RangeInclusive<u8>| -> BTreeMap<NodeId, Heard> {
+    let newcomers = |range: std::ops::RangeInclusive<u8>| -> BTreeMap<NodeId, ReplicaAnswer> {
         range.map(|number| (node(number), answer(&new, false, std::slice::from_ref(&old)))).collect()
     };
     assert_eq!(
         replica.settling(node(15), &newcomers(6..=14), |_| false, 9),
-        Settling::Missing { list: old.clone(), heard: 0 }
+        SettleProgress::Missing { list: old.clone(), heard: 0 }
     );
-    assert_eq!(replica.settling(node(15), &newcomers(3..=14), |_| false, 9), Settling::Done);
+    assert_eq!(replica.settling(node(15), &newcomers(3..=14), |_| false, 9), SettleProgress::Done);
 }
 
 #[test]
@@ -128,20 +132,22 @@ fn a_list_that_one_replica_names_holds_back_only_until_all_were_heard() {
     let made_up = list(200..=204);
     let evicted = list(100..=104);
     let gone = |id: &NodeId| (100..=104).contains(&id.0[0]);
-    for (foreign, then) in [(made_up.clone(), Settling::Missing { list: made_up, heard: 0 }), (evicted, Settling::Done)]
+    for (foreign, then) in
+        [(made_up.clone(), SettleProgress::Missing { list: made_up, heard: 0 }), (evicted, SettleProgress::Done)]
     {
-        let mut answers: BTreeMap<NodeId, Heard> =
+        let mut answers: BTreeMap<NodeId, ReplicaAnswer> =
             (3..=14).map(|number| (node(number), answer(&now, true, &[]))).collect();
         for liar in 1..=2 {
             answers.insert(node(liar), answer(&now, false, std::slice::from_ref(&foreign)));
         }
-        let settling = |answers: &BTreeMap<NodeId, Heard>, unheard| replica.settling(node(15), answers, gone, unheard);
-        assert!(matches!(settling(&answers, 3), Settling::Missing { heard: 0, .. }));
-        assert_eq!(settling(&answers, 2), Settling::Done);
-        assert_eq!(settling(&answers, 0), Settling::Done);
+        let settling =
+            |answers: &BTreeMap<NodeId, ReplicaAnswer>, unheard| replica.settling(node(15), answers, gone, unheard);
+        assert!(matches!(settling(&answers, 3), SettleProgress::Missing { heard: 0, .. }));
+        assert_eq!(settling(&answers, 2), SettleProgress::Done);
+        assert_eq!(settling(&answers, 0), SettleProgress::Done);
         // A node outside the list has no say about past lists.
         answers.insert(node(99), answer(&now, false, std::slice::from_ref(&foreign)));
-        assert_eq!(settling(&answers, 0), Settling::Done);
+        assert_eq!(settling(&answers, 0), SettleProgress::Done);
         answers.insert(node(3), answer(&now, false, std::slice::from_ref(&foreign)));
         // Evicted nodes never answer. The others have settled, so they heard those nodes in time.
         assert_eq!(settling(&answers, 0), then);
@@ -160,7 +166,7 @@ proptest! {
     ) {
         let (now, before) = (list(1..=15), list(1..=14));
         let replica = entrant(&now, &before);
-        let mut answers: BTreeMap<NodeId, Heard> =
+        let mut answers: BTreeMap<NodeId, ReplicaAnswer> =
             (3..=14).map(|number| (node(number), answer(&now, true, &[]))).collect();
         let mut silent = 2;
         for (number, (answers_at_all, settled, loss, past)) in (1..).zip(&lies) {
@@ -171,10 +177,10 @@ proptest! {
             // Alone, or in league with the other.
             let past = if shared { &lies[0].3 } else { past };
             let past: Vec<ReplicaList> = past.iter().map(|members| list(members.iter().copied())).collect();
-            answers.insert(node(number), Heard { loss: *loss, ..answer(&now, *settled, &past) });
+            answers.insert(node(number), ReplicaAnswer { loss: *loss, ..answer(&now, *settled, &past) });
         }
         let is_gone = |id: &NodeId| gone.contains(&id.0[0]);
-        prop_assert_eq!(replica.settling(node(15), &answers, is_gone, silent), Settling::Done);
+        prop_assert_eq!(replica.settling(node(15), &answers, is_gone, silent), SettleProgress::Done);
     }
 }
 
@@ -236,9 +242,9 @@ fn a_quorum_gone_for_good_is_said_and_only_after_all_were_heard() {
     let unsettled = |past| answer(&new, false, &[past]);
     let answers = BTreeMap::from([(node(3), unsettled(old.clone())), (node(4), unsettled(list([3, 5])))]);
     let gone = |id: &NodeId| *id == node(1) || *id == node(2);
-    assert!(matches!(replica.settling(node(5), &answers, gone, 9), Settling::Missing { heard: 1, .. }));
-    assert!(matches!(replica.settling(node(5), &answers, |_| false, 0), Settling::Missing { heard: 1, .. }));
-    assert_eq!(replica.settling(node(5), &answers, gone, 0), Settling::Behind);
+    assert!(matches!(replica.settling(node(5), &answers, gone, 9), SettleProgress::Missing { heard: 1, .. }));
+    assert!(matches!(replica.settling(node(5), &answers, |_| false, 0), SettleProgress::Missing { heard: 1, .. }));
+    assert_eq!(replica.settling(node(5), &answers, gone, 0), SettleProgress::Behind);
 }
 
 /// Four nodes: one is away for a month, while two leave in good order and are replaced.
@@ -249,12 +255,12 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
     let mut slept = entrant(&old, &list([]));
     slept.settle(&old, false);
     slept.unsettle();
-    slept.follow(&new, None);
+    slept.switch_list(&new, None);
     let gone = |id: &NodeId| *id == node(2) || *id == node(3);
     let answers = |settled| [1, 5, 6].map(|number| (node(number), answer(&new, settled, &[]))).into();
-    assert_eq!(slept.settling(node(4), &answers(true), gone, 0), Settling::Done);
+    assert_eq!(slept.settling(node(4), &answers(true), gone, 0), SettleProgress::Done);
     // The same holds if a power failure unsettles all replicas: those that had settled have no past lists.
-    assert_eq!(slept.settling(node(4), &answers(false), gone, 0), Settling::Done);
+    assert_eq!(slept.settling(node(4), &answers(false), gone, 0), SettleProgress::Done);
     let mut restarted = entrant(&new, &old);
     restarted.settle(&new, false);
     restarted.unsettle();
@@ -262,35 +268,35 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
         (node(4), answer(&new, false, std::slice::from_ref(&old))),
         (node(5), answer(&new, false, std::slice::from_ref(&old))),
     ]);
-    assert_eq!(restarted.settling(node(1), &named, gone, 0), Settling::Done);
+    assert_eq!(restarted.settling(node(1), &named, gone, 0), SettleProgress::Done);
 }
 
 #[test]
 fn a_replica_is_behind_if_more_than_f_others_are() {
-    let behind = |list: &ReplicaList| Heard { loss: 1, ..answer(list, true, &[]) };
+    let behind = |list: &ReplicaList| ReplicaAnswer { loss: 1, ..answer(list, true, &[]) };
     for (replicas, liars) in [(3, 0), (7, 1), (15, 2)] {
         let new = list(1..=replicas);
         let old = list(2..=replicas);
         let mut replica = entrant(&new, &old);
-        let mut answers: BTreeMap<NodeId, Heard> =
+        let mut answers: BTreeMap<NodeId, ReplicaAnswer> =
             (2..=replicas).map(|number| (node(number), answer(&new, true, &[]))).collect();
         answers.insert(node(99), behind(&new));
         for number in 0..liars {
             answers.insert(node(2 + number), behind(&new));
         }
-        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), Settling::Done, "{replicas}");
+        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
         answers.insert(node(2 + liars), behind(&new));
-        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), Settling::Behind, "{replicas}");
+        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), SettleProgress::Behind, "{replicas}");
         // Unless this replica knows that the loss was accepted.
         replica.write(accepting(1, 1)).unwrap();
-        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), Settling::Done, "{replicas}");
+        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
     }
 }
 
 /// A head that accepts `losses` losses.
 fn accepting(counter: u64, losses: u64) -> SignedHead {
     let mut vector = head(counter).vector.clone();
-    vector.set(crate::head::LOSSES, losses);
+    vector.set(crate::head::ACCEPTED_LOSSES_SLOT, losses);
     Head { vector, ..(*head(counter)).clone() }.sign(&SecretKey::from_seed(&[2; 32]))
 }
 
@@ -333,12 +339,12 @@ fn a_head_ends_the_loss_that_it_accepts_and_no_later_one() {
 fn a_change_of_list_unsettles_and_settling_clears_the_past() {
     let mut replica = entrant(&list([1]), &list([]));
     assert!(replica.settle(&list([1]), false));
-    assert!(replica.follow(&list([1, 2]), None));
+    assert!(replica.switch_list(&list([1, 2]), None));
     assert!(!replica.settled());
     assert_eq!(replica.past(), [list([1])]);
-    assert!(!replica.follow(&list([1, 2]), None));
+    assert!(!replica.switch_list(&list([1, 2]), None));
     // An unsettled replica that sees another change keeps all that it still has to hear.
-    replica.follow(&list([1, 2, 3]), None);
+    replica.switch_list(&list([1, 2, 3]), None);
     assert_eq!(replica.past(), [list([1]), list([1, 2])]);
     assert!(!replica.settle(&list([1, 2]), false));
     assert!(replica.settle(&list([1, 2, 3]), false));
@@ -351,16 +357,16 @@ fn merged_lists_are_heard_whole_or_through_a_replica_that_has_settled() {
     let now = list(1..=7);
     let mut replica = entrant(&now, &list(1..=3));
     for passing in 0..PAST_LIMIT as u8 {
-        replica.follow(&list((3..=7).chain([100 + passing])), None);
+        replica.switch_list(&list((3..=7).chain([100 + passing])), None);
     }
-    replica.follow(&now, None);
+    replica.switch_list(&now, None);
     assert_eq!(replica.past().len(), PAST_LIMIT);
     let answers = |past: &[ReplicaList]| (4..=7).map(|number| (node(number), answer(&now, false, past))).collect();
     let settling = |answers| replica.settling(node(3), &answers, |_| false, 0);
-    assert!(matches!(settling(answers(replica.past())), Settling::Missing { heard: 5, .. }));
-    assert_eq!(settling(answers(&[])), Settling::Done);
+    assert!(matches!(settling(answers(replica.past())), SettleProgress::Missing { heard: 5, .. }));
+    assert_eq!(settling(answers(&[])), SettleProgress::Done);
     let is_gone = |id: &NodeId| !(3..=7).contains(&id.0[0]);
-    assert_eq!(replica.settling(node(3), &answers(replica.past()), is_gone, 0), Settling::Behind);
+    assert_eq!(replica.settling(node(3), &answers(replica.past()), is_gone, 0), SettleProgress::Behind);
 }
 
 #[test]
@@ -416,7 +422,7 @@ fn what_a_guest_said_is_kept_until_an_owners_head_includes_it() {
     const HOUR: u64 = 3_600_000;
     let vault = SecretKey::from_seed(&[1; 32]);
     let device = SecretKey::from_seed(&[3; 32]);
-    let cert = DeviceCert::issue(&vault, device.public().into(), Rights::READ.and(Rights::WRITE), 0, 0);
+    let cert = DeviceCert::issue(&vault, device.public().into(), Rights::READ.union(Rights::WRITE), 0, 0);
     let number = cert.guest_number().unwrap();
     let guests = |counter: u64| {
         let mut vector = VersionVector::default();
@@ -427,9 +433,9 @@ fn what_a_guest_said_is_kept_until_an_owners_head_includes_it() {
     let mut write = |head: SignedHead, now_ms| {
         let before = replica.clone();
         replica.write(head).unwrap();
-        replica.remember(&before, now_ms);
+        replica.keep_superseded(&before, now_ms);
         assert_eq!(Replica::decode(&replica.encode()), Ok(replica.clone()));
-        replica.former().map(|head| head.vector.get(number)).collect::<Vec<_>>()
+        replica.superseded().map(|head| head.vector.get(number)).collect::<Vec<_>>()
     };
     for night in 1..10 {
         write(guests(night), 24 * HOUR * night);
@@ -438,7 +444,7 @@ fn what_a_guest_said_is_kept_until_an_owners_head_includes_it() {
     for forged in 0..200 {
         kept = write(guests(100 + forged), 24 * HOUR * 10 + 1000 * forged);
     }
-    assert_eq!((kept.len(), &kept[..9]), (FORMER_LIMIT, &[1, 2, 3, 4, 5, 6, 7, 8, 9][..]));
+    assert_eq!((kept.len(), &kept[..9]), (MAX_SUPERSEDED_HEADS, &[1, 2, 3, 4, 5, 6, 7, 8, 9][..]));
     let mut vector = VersionVector::default();
     vector.set(1, 2);
     vector.set(number, 1000);

@@ -81,7 +81,7 @@ proptest! {
         entries in entries(), key in any::<[u8; 32]>(), zone_cap in 1usize..4, more in 0usize..4,
     ) {
         let ring = Ring::new(entries.clone());
-        let walk = ring.walk(&key, zone_cap, zone_cap + more);
+        let walk = ring.preference_list(&key, zone_cap, zone_cap + more);
         let order: Vec<NodeId> = walk.iter().collect();
         prop_assert_eq!(&order, &reference_walk(&entries, &key, zone_cap, zone_cap + more));
         let different: BTreeSet<NodeId> = order.iter().copied().collect();
@@ -97,12 +97,12 @@ proptest! {
         let is_there = |number: usize| away >> number & 1 == 0;
         let some = entries.iter().enumerate().filter(|(number, _)| is_there(*number)).map(|(_, entry)| entry.clone());
         let (ring, some) = (Ring::new(entries.clone()), Ring::new(some));
-        let expected: Vec<NodeId> = some.walk(&key, zone_cap, zone_cap + more).iter().collect();
+        let expected: Vec<NodeId> = some.preference_list(&key, zone_cap, zone_cap + more).iter().collect();
         // Noting the nodes one by one gives the same result.
         let (at_once, mut noted) = (ring.present(|node| some.contains(node)), ring.present(|_| true));
-        ring.nodes().iter().for_each(|node| ring.note(&mut noted, node, some.contains(node)));
+        ring.nodes().iter().for_each(|node| ring.set_present(&mut noted, node, some.contains(node)));
         for present in [at_once, noted] {
-            let found = ring.walk(&key, zone_cap, zone_cap + more).among(&present).iter();
+            let found = ring.preference_list(&key, zone_cap, zone_cap + more).among(&present).iter();
             prop_assert_eq!(found.collect::<Vec<_>>(), expected.clone());
         }
     }
@@ -113,18 +113,18 @@ proptest! {
     ) {
         let removed = removed % count;
         let mut entries = equal(count);
-        let mut before = Ring::new(entries.clone()).walk(&key, 1, 2).take(100);
+        let mut before = Ring::new(entries.clone()).preference_list(&key, 1, 2).take(100);
         entries.remove(removed as usize);
         before.retain(|other| *other != node(removed));
-        prop_assert_eq!(Ring::new(entries).walk(&key, 1, 2).take(100), before);
+        prop_assert_eq!(Ring::new(entries).preference_list(&key, 1, 2).take(100), before);
     }
 
     #[test]
     fn a_join_changes_at_most_one_home_also_with_zones(entries in entries(), key in any::<[u8; 32]>(), n in 1usize..12) {
         let mut fewer = entries.clone();
         let Some(newcomer) = fewer.pop() else { return Ok(()) };
-        let before: BTreeSet<NodeId> = Ring::new(fewer).walk(&key, 2, 3).take(n).into_iter().collect();
-        let after: BTreeSet<NodeId> = Ring::new(entries).walk(&key, 2, 3).take(n).into_iter().collect();
+        let before: BTreeSet<NodeId> = Ring::new(fewer).preference_list(&key, 2, 3).take(n).into_iter().collect();
+        let after: BTreeSet<NodeId> = Ring::new(entries).preference_list(&key, 2, 3).take(n).into_iter().collect();
         let came: Vec<NodeId> = after.difference(&before).copied().collect();
         prop_assert!(came.is_empty() || came == [newcomer.node], "{:?}", came);
     }
@@ -136,7 +136,7 @@ proptest! {
         let Some(grown) = more.last_mut() else { return Ok(()) };
         grown.capacity = grown.capacity.max(16 * GIB) * times;
         let grown = grown.node;
-        let homes = |entries| Ring::new(entries).walk(&key, 2, 3).take(n).into_iter().collect::<BTreeSet<NodeId>>();
+        let homes = |entries| Ring::new(entries).preference_list(&key, 2, 3).take(n).into_iter().collect::<BTreeSet<NodeId>>();
         let (before, after) = (homes(entries), homes(more));
         let came: Vec<NodeId> = after.difference(&before).copied().collect();
         prop_assert!(came.is_empty() || came == [grown], "{:?}", came);
@@ -145,7 +145,7 @@ proptest! {
     #[test]
     fn crowding_is_told_exactly(entries in entries(), key in any::<[u8; 32]>(), n in 0usize..35) {
         let ring = Ring::new(entries.clone());
-        let walk = ring.walk(&key, 2, 4);
+        let walk = ring.preference_list(&key, 2, 4);
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for home in walk.take(n) {
             let zone = entries.iter().find(|entry| entry.node == home).map_or("", |entry| &entry.zone);
@@ -162,7 +162,7 @@ fn few_zones_are_filled_to_the_cap_then_to_m_then_further() -> Result<(), Scheme
     let zone_of: BTreeMap<NodeId, u64> = (0..60).map(|number| (node(number), number % 3)).collect();
     let ring = Ring::new((0..60).map(|number| entry(number, ["a", "b", "c"][(number % 3) as usize], 50 * GIB)));
     for stripe in 0..200 {
-        let walk = ring.walk_stripe(&StripeId(key(stripe)), scheme);
+        let walk = ring.stripe_preference_list(&StripeId(key(stripe)), scheme);
         let most = |count: usize| {
             let mut counts = [0usize; 3];
             walk.iter().take(count).for_each(|home| counts[zone_of[&home] as usize] += 1);
@@ -186,14 +186,14 @@ fn equal_nodes_are_equally_full_and_a_join_moves_little() -> Result<(), SchemeEr
     let mut least = 0u64;
     let mut moved = 0u64;
     for stripe in (0..STRIPES).map(|number| StripeId(key(number))) {
-        let homes = before.walk_stripe(&stripe, scheme).take(scheme.n());
+        let homes = before.stripe_preference_list(&stripe, scheme).take(scheme.n());
         homes.iter().for_each(|home| *load.entry(*home).or_default() += 1);
         let held = assign(&homes, scheme.n(), |_| None);
         let holdings: BTreeMap<NodeId, _> =
             held.by_home().iter().map(|(home, index)| (*home, BTreeSet::from([*index]))).collect();
-        let homes = after.walk_stripe(&stripe, scheme).take(scheme.n());
+        let homes = after.stripe_preference_list(&stripe, scheme).take(scheme.n());
         least += u64::from(homes.contains(&newcomer));
-        moved += assign(&homes, scheme.n(), |home| holdings.get(home)).wanting(&holdings).count() as u64;
+        moved += assign(&homes, scheme.n(), |home| holdings.get(home)).missing_shards(&holdings).count() as u64;
     }
     let mean = (STRIPES * scheme.n() as u64) as f64 / 100.0;
     let fullest = load.values().max().map_or(0.0, |&fullest| fullest as f64 / mean);
@@ -211,8 +211,8 @@ fn load_follows_weight() {
     // 20 nodes of 800 GiB and 60 of 100 GiB. With one shard per stripe, load is proportional to weight.
     let ring = Ring::new((0..80).map(|number| entry(number, "", if number < 20 { 800 } else { 100 } * GIB)));
     let heavy: BTreeSet<NodeId> = (0..20).map(node).collect();
-    let on_heavy =
-        (0..STRIPES).filter(|&number| ring.walk(&key(number), 1, 0).iter().take(1).all(|home| heavy.contains(&home)));
+    let on_heavy = (0..STRIPES)
+        .filter(|&number| ring.preference_list(&key(number), 1, 0).iter().take(1).all(|home| heavy.contains(&home)));
     let part = on_heavy.count() as f64 / STRIPES as f64;
     let expected: f64 = heavy.iter().map(|node| ring.share(node)).sum();
     assert!((expected - 160.0 / 220.0).abs() < 1e-12);
@@ -245,14 +245,14 @@ fn where_one_zone_would_take_too_much_with_it_there_are_too_few() {
 fn empty_and_repeated_entries() {
     let empty = Ring::new([]);
     assert!(empty.is_empty());
-    assert_eq!(empty.walk(&key(1), 1, 1).take(5), []);
-    assert!(!empty.walk(&key(1), 1, 1).zones_crowded(5));
+    assert_eq!(empty.preference_list(&key(1), 1, 1).take(5), []);
+    assert!(!empty.preference_list(&key(1), 1, 1).zones_crowded(5));
     assert_eq!(empty.head_replicas(&VaultId([1; 32])), []);
     assert_eq!(empty.share(&node(1)), 0.0);
 
     let ring = Ring::new([entry(1, "a", 0), entry(2, "a", 0), entry(1, "b", GIB)]);
     assert_eq!((ring.len(), ring.contains(&node(2)), ring.contains(&node(3))), (2, true, false));
-    assert!(!ring.walk(&key(1), 1, 1).zones_crowded(2), "the later entry of node 1 puts it elsewhere");
+    assert!(!ring.preference_list(&key(1), 1, 1).zones_crowded(2), "the later entry of node 1 puts it elsewhere");
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn head_replicas_leave_a_quorum_when_a_zone_goes() {
     for vault in (0..50).map(|number| VaultId(key(number))) {
         let replicas = ring.head_replicas(&vault);
         assert_eq!(replicas.len(), 15);
-        assert!(!ring.walk_heads(&vault, 15).zones_crowded(15));
+        assert!(!ring.head_preference_list(&vault, 15).zones_crowded(15));
     }
 }
 
@@ -275,7 +275,7 @@ proptest! {
             of.iter().map(|(number, size, zone)| entry(*number, ["", "a", "b"][*zone], size * 300 * GIB)).collect()
         };
         let old = Arc::new(Ring::new(entries(&before)));
-        let (new, fresh) = (Ring::follow(&old, entries(&after)), Ring::new(entries(&after)));
+        let (new, fresh) = (Ring::rebuild_if_changed(&old, entries(&after)), Ring::new(entries(&after)));
         prop_assert_eq!(&new.points, &fresh.points);
         prop_assert_eq!((&new.nodes, &new.zones, &new.weights), (&fresh.nodes, &fresh.zones, &fresh.weights));
         prop_assert_eq!(Arc::ptr_eq(&new, &old), old.entries_digest == fresh.entries_digest);

@@ -10,19 +10,19 @@ use crate::id::NodeId;
 
 /// All nodes in the order of one key. It is cheap to create, and each use walks from the start.
 #[derive(Debug, Clone, Copy)]
-pub struct Walk<'a> {
+pub struct PreferenceList<'a> {
     ring: &'a Ring,
     /// The first point at or after the key's position.
     start: usize,
     zone_cap: usize,
     zone_limit: usize,
     /// Restricts the walk to these nodes.
-    among: Option<&'a Present>,
+    among: Option<&'a PresentNodes>,
 }
 
 /// The subset of a ring's nodes that are present.
 #[derive(Debug, Clone, Default)]
-pub struct Present {
+pub struct PresentNodes {
     /// Indexed by node number.
     flags: Vec<bool>,
     /// Present nodes per zone.
@@ -33,7 +33,7 @@ pub struct Present {
 impl Ring {
     /// Returns the subset of the nodes for which `is_present` is true.
     #[must_use]
-    pub fn present(&self, is_present: impl Fn(&NodeId) -> bool) -> Present {
+    pub fn present(&self, is_present: impl Fn(&NodeId) -> bool) -> PresentNodes {
         let flags: Vec<bool> = self.nodes.iter().map(is_present).collect();
         let mut zone_sizes = vec![0; self.zone_sizes.len()];
         let mut count = 0;
@@ -43,11 +43,11 @@ impl Ring {
                 count += 1;
             }
         }
-        Present { flags, zone_sizes, count }
+        PresentNodes { flags, zone_sizes, count }
     }
 
     /// Records that a node has come or gone. `present` must belong to this ring.
-    pub fn note(&self, present: &mut Present, node: &NodeId, is_present: bool) {
+    pub fn set_present(&self, present: &mut PresentNodes, node: &NodeId, is_present: bool) {
         let Ok(number) = self.nodes.binary_search(node) else { return };
         if std::mem::replace(&mut present.flags[number], is_present) != is_present {
             let size = &mut present.zone_sizes[self.zones[number] as usize];
@@ -62,7 +62,7 @@ impl Ring {
     }
 }
 
-impl<'a> Walk<'a> {
+impl<'a> PreferenceList<'a> {
     pub(super) fn new(ring: &'a Ring, start: usize, zone_cap: usize, zone_limit: usize) -> Self {
         Self { ring, start, zone_cap, zone_limit, among: None }
     }
@@ -70,7 +70,7 @@ impl<'a> Walk<'a> {
     /// Restricts the list as if only the `present` nodes were on the ring. A fallback node moves up for each absent
     /// home, and the zone rule still holds. `present` must belong to the same ring.
     #[must_use]
-    pub fn among(self, present: &'a Present) -> Walk<'a> {
+    pub fn among(self, present: &'a PresentNodes) -> PreferenceList<'a> {
         Self { among: Some(present), ..self }
     }
 
@@ -85,8 +85,8 @@ impl<'a> Walk<'a> {
 
     /// Iterates over all nodes in preference order.
     #[must_use]
-    pub fn iter(&self) -> Steps<'a> {
-        Steps::new(*self)
+    pub fn iter(&self) -> PreferenceIter<'a> {
+        PreferenceIter::new(*self)
     }
 
     /// The first `count` nodes; fewer if the ring has fewer.
@@ -98,7 +98,7 @@ impl<'a> Walk<'a> {
     /// Whether the first `count` nodes (or all, if there are fewer) exceed the cap in some zone. The cluster then has
     /// too few zones, and the operator should be warned.
     #[must_use]
-    pub fn zones_crowded(&self, count: usize) -> bool {
+    pub(crate) fn zones_crowded(&self, count: usize) -> bool {
         let mut steps = self.iter();
         // Stop at the last node: asking for one more would start the next pass.
         steps.by_ref().take(count.min(self.len())).for_each(drop);
@@ -106,11 +106,11 @@ impl<'a> Walk<'a> {
     }
 }
 
-impl<'a> IntoIterator for Walk<'a> {
+impl<'a> IntoIterator for PreferenceList<'a> {
     type Item = NodeId;
-    type IntoIter = Steps<'a>;
+    type IntoIter = PreferenceIter<'a>;
 
-    fn into_iter(self) -> Steps<'a> {
+    fn into_iter(self) -> PreferenceIter<'a> {
         self.iter()
     }
 }
@@ -131,8 +131,8 @@ enum Pass {
 /// A pass ends as soon as no eligible node is left, and the next pass continues the scan from there. So finding the
 /// first nodes does not take a full circle, even if they are all in one zone.
 #[derive(Debug, Clone)]
-pub struct Steps<'a> {
-    walk: Walk<'a>,
+pub struct PreferenceIter<'a> {
+    walk: PreferenceList<'a>,
     next_point: usize,
     points_left: usize,
     /// A bit for each node: whether the scan of the points has met it.
@@ -148,10 +148,10 @@ pub struct Steps<'a> {
     skipped: Vec<u32>,
 }
 
-impl<'a> Steps<'a> {
-    fn new(walk: Walk<'a>) -> Self {
+impl<'a> PreferenceIter<'a> {
+    fn new(walk: PreferenceList<'a>) -> Self {
         let ring = walk.ring;
-        let mut steps = Steps {
+        let mut steps = PreferenceIter {
             walk,
             next_point: walk.start,
             points_left: ring.points.len(),
@@ -213,7 +213,7 @@ impl<'a> Steps<'a> {
     }
 }
 
-impl Iterator for Steps<'_> {
+impl Iterator for PreferenceIter<'_> {
     type Item = NodeId;
 
     fn next(&mut self) -> Option<NodeId> {

@@ -5,52 +5,52 @@
 
 use std::collections::BTreeMap;
 
-use super::SHARED;
+use super::SHARE_FRACTION;
 use crate::id::NodeId;
-use crate::member::{MemberTable, SignedRecord, Standing};
-use crate::planner::{Machine, for_shards, room_for_shards};
+use crate::member::{MemberStatus, MemberTable, SignedRecord};
+use crate::planner::{NodeProfile, capacity_for_stripes, shard_space};
 use crate::stripe::Scheme;
 
 /// The bytes of shards that each node of the ring holds once the cluster is full.
 #[derive(Debug, Clone)]
-pub struct Disks {
+pub struct UsableSpace {
     usable: BTreeMap<NodeId, u64>,
     /// The sum of `usable`.
-    room: u64,
-    all: Vec<Disk>,
+    total: u64,
+    all: Vec<MemberDisk>,
     /// The shards per stripe.
     shards: usize,
     /// The most that any one disk can use.
     max_per_disk: u64,
     /// The fraction of the usable space that is shared out. The rest is reserved for the copies that later nodes add.
-    pub(crate) part: f64,
+    pub(crate) shared_fraction: f64,
 }
 
 /// A node's disk, as it counts for its member's share.
 #[derive(Debug, Clone)]
-pub(crate) struct Disk {
+pub(crate) struct MemberDisk {
     pub(crate) node: NodeId,
-    pub(crate) machine: Machine,
+    pub(crate) profile: NodeProfile,
     /// False for a lost node. What such a node has earned falls slowly.
     pub(crate) is_on_ring: bool,
 }
 
-impl Disk {
+impl MemberDisk {
     /// Returns the disks of all nodes, except those that have left, are leaving, or have a successor.
     pub(crate) fn all(table: &MemberTable) -> Vec<Self> {
-        let replaced = Vec::from_iter(table.admin_records().replaced().map(|(node, _)| node));
+        let replaced = Vec::from_iter(table.admin_records().replaced_nodes().map(|(node, _)| node));
         let has_successor = |record: &SignedRecord| {
             let is_later = |other: &SignedRecord| {
                 other.cert.zone() == record.cert.zone() && other.cert.issued_ms > record.cert.issued_ms
             };
-            let is_evicted = table.standing(&record.node()) == Some(Standing::Evicted);
+            let is_evicted = table.status(&record.node()) == Some(MemberStatus::Evicted);
             replaced.contains(&record.node()) || (is_evicted && table.records().any(is_later))
         };
         let disk = |record: &SignedRecord| {
-            let is_on_ring = table.standing(&record.node()) == Some(Standing::Member);
+            let is_on_ring = table.status(&record.node()) == Some(MemberStatus::Member);
             (is_on_ring || !has_successor(record)).then(|| Self {
                 node: record.node(),
-                machine: Machine::of(table, record),
+                profile: NodeProfile::of(table, record),
                 is_on_ring,
             })
         };
@@ -59,7 +59,7 @@ impl Disk {
 
     /// Returns the bytes of shards that the disk could hold if the others matched it.
     pub(crate) fn offered(&self) -> u64 {
-        for_shards(self.machine.capacity)
+        shard_space(self.profile.capacity)
     }
 }
 
@@ -72,29 +72,29 @@ pub(crate) struct Contribution {
     pub(crate) earnable: f64,
 }
 
-impl Disks {
+impl UsableSpace {
     /// Computes the usable space of a table's nodes under a scheme, without any reserve.
     #[must_use]
     pub fn of(table: &MemberTable, scheme: Scheme) -> Self {
-        Self::new(Disk::all(table), scheme, 1.0)
+        Self::new(MemberDisk::all(table), scheme, 1.0)
     }
 
-    pub(crate) fn new(all: Vec<Disk>, scheme: Scheme, part: f64) -> Self {
+    pub(crate) fn new(all: Vec<MemberDisk>, scheme: Scheme, shared_fraction: f64) -> Self {
         let ring = || all.iter().filter(|disk| disk.is_on_ring);
-        let max_per_disk = room_for_shards(ring().map(Disk::offered).collect(), 1, scheme.n());
+        let max_per_disk = capacity_for_stripes(ring().map(MemberDisk::offered).collect(), 1, scheme.n());
         let usable = BTreeMap::from_iter(ring().map(|disk| (disk.node, max_per_disk.min(disk.offered()))));
-        let room = usable.values().copied().fold(0, u64::saturating_add);
-        Self { usable, room, all, shards: scheme.n(), max_per_disk, part }
+        let total = usable.values().copied().fold(0, u64::saturating_add);
+        Self { usable, total, all, shards: scheme.n(), max_per_disk, shared_fraction }
     }
 
     /// Returns each member's contribution, keyed by zone.
     pub(crate) fn contributions(&self) -> BTreeMap<&str, Contribution> {
         let mut all = BTreeMap::<_, Contribution>::new();
         for disk in &self.all {
-            let sum = all.entry(disk.machine.zone.as_str()).or_default();
+            let sum = all.entry(disk.profile.zone.as_str()).or_default();
             sum.earnable += self.max_per_disk.min(disk.offered()) as f64;
             if disk.is_on_ring {
-                sum.given = sum.given.saturating_add(disk.machine.capacity);
+                sum.given = sum.given.saturating_add(disk.profile.capacity);
                 sum.usable += self.usable(&disk.node) as f64;
             }
         }
@@ -103,18 +103,18 @@ impl Disks {
 
     /// Returns the share of a member with this contribution, whose nodes have `earned` this many bytes.
     pub(crate) fn share(&self, own: Contribution, earned: f64) -> f64 {
-        self.part * earned.min(SHARED * own.earnable)
+        self.shared_fraction * earned.min(SHARE_FRACTION * own.earnable)
     }
 
     /// Whether a founder is alone, and keeps space free for friends.
     pub(super) fn awaits_friends(&self) -> bool {
-        self.usable.len() == 1 && self.part < 1.0
+        self.usable.len() == 1 && self.shared_fraction < 1.0
     }
 
     /// Whether the usage reports are only a sample, because there are too many nodes. A missing one then implies no
     /// absence.
     pub(super) fn are_sampled(&self) -> bool {
-        self.usable.len() > super::BOOKS_READ
+        self.usable.len() > super::MAX_USAGE_REPORTS
     }
 
     /// Returns the usable bytes of one node; 0 if it is not on the ring.
@@ -125,23 +125,23 @@ impl Disks {
 
     /// Returns the usable bytes of all nodes together.
     #[must_use]
-    pub fn room(&self) -> u64 {
-        self.room
+    pub fn total(&self) -> u64 {
+        self.total
     }
 
     /// Returns how many of the `taken` bytes lie outside the usable space, such as a founder's first backups on a disk
     /// that the others cannot match. `held` has the total bytes on each node that has reported.
-    pub(super) fn beside_room(&self, taken: f64, held: &BTreeMap<NodeId, u64>) -> f64 {
-        let usual = |node| (taken * self.usable(node) as f64 / self.room.max(1) as f64) as u64;
+    pub(super) fn bytes_outside(&self, taken: f64, held: &BTreeMap<NodeId, u64>) -> f64 {
+        let usual = |node| (taken * self.usable(node) as f64 / self.total.max(1) as f64) as u64;
         let ring = self.all.iter().filter(|disk| disk.is_on_ring);
         let free = ring.map(|disk| disk.offered().saturating_sub(*held.get(&disk.node).unwrap_or(&usual(&disk.node))));
-        let left = room_for_shards(free.collect(), 1, self.shards) as f64 * self.shards as f64;
-        (taken + left - self.room as f64).max(0.0)
+        let left = capacity_for_stripes(free.collect(), 1, self.shards) as f64 * self.shards as f64;
+        (taken + left - self.total as f64).max(0.0)
     }
 
     /// Returns the bytes on these nodes that cannot be part of complete stripes.
     pub(super) fn uneven(&self, spread: &BTreeMap<NodeId, u64>) -> f64 {
-        let even = room_for_shards(spread.values().copied().collect(), 1, self.shards) as f64 * self.shards as f64;
+        let even = capacity_for_stripes(spread.values().copied().collect(), 1, self.shards) as f64 * self.shards as f64;
         (spread.values().map(|bytes| *bytes as f64).sum::<f64>() - even).max(0.0)
     }
 
@@ -164,7 +164,7 @@ impl Disks {
     /// Up to a third of the answers may exaggerate in order to use up somebody's share. So each is capped at twice the
     /// largest answer outside the top third, per node or per usable byte, whichever allows more.
     #[must_use]
-    pub fn sum(&self, answers: &[(NodeId, u64)]) -> u64 {
+    pub fn estimate_total(&self, answers: &[(NodeId, u64)]) -> u64 {
         struct Sample {
             usable: f64,
             bytes: f64,
@@ -195,7 +195,7 @@ impl Disks {
 
         // Extrapolate to the silent nodes, but assume that none holds more than the largest answer.
         let sampled_space: f64 = samples.iter().map(|sample| sample.usable).sum();
-        let on_silent = held * (self.room as f64 - sampled_space) / sampled_space.max(1.0);
+        let on_silent = held * (self.total as f64 - sampled_space) / sampled_space.max(1.0);
         (held + on_silent.clamp(0.0, largest * silent as f64)) as u64
     }
 }

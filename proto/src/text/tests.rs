@@ -47,7 +47,7 @@ fn names_are_the_same_in_other_spellings() {
 
 #[test]
 fn only_a_whole_first_part_is_home() {
-    let read = |path| in_home(Path::new(path), Some(Path::new("/h"))).display().to_string();
+    let read = |path| expand_home(Path::new(path), Some(Path::new("/h"))).display().to_string();
     assert_eq!(["~", "~/a", "${HOME}/a", "~a", "./~"].map(read), ["/h", "/h/a", "/h/a", "~a", "./~"]);
 }
 
@@ -56,7 +56,7 @@ fn messages_stay_short_and_move_no_cursor() {
     let long = "ü".repeat(5000);
     assert_eq!(excerpt("a\r\u{200b}ü"), "a\\r\\u{200b}ü");
     assert_eq!(excerpt(&long).chars().count(), 83);
-    let said = complaint(&format!("a\n{long}"), Some(2), &format!("unknown {long}, expected b"));
+    let said = format_parse_error(&format!("a\n{long}"), Some(2), &format!("unknown {long}, expected b"));
     assert!(said.starts_with("line 2, `ü") && said.ends_with("expected b") && said.chars().count() < 600, "{said}");
-    assert!(complaint("a = “b”", Some(4), "no value").contains("curly quotes"));
+    assert!(format_parse_error("a = “b”", Some(4), "no value").contains("curly quotes"));
 }

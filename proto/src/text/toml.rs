@@ -46,7 +46,7 @@ pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<
 }
 
 /// Returns `text` without this key above its sections.
-pub fn remove(text: &str, key: &str) -> Result<String, SetError> {
+pub(crate) fn remove(text: &str, key: &str) -> Result<String, SetError> {
     let mut file = text.parse::<DocumentMut>().map_err(|error| SetError::Syntax(error.message().into()))?;
     file.retain(|spelled, _| spelled.replace('-', "_") != key.replace('-', "_"));
     Ok(file.to_string())

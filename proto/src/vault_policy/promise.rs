@@ -7,16 +7,16 @@
 
 use bytes::Bytes;
 
-use super::{Terms, VAULT_POLICY_VERSION};
+use super::{PolicyTerms, VAULT_POLICY_VERSION};
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ID_LEN, VaultId};
-use crate::key::{Context, SIGNATURE_LEN, SecretKey};
+use crate::key::{SIGNATURE_LEN, SecretKey, SignatureContext};
 use crate::signed::{check, seal, signed_part};
 
 /// The Paxos prepare request for a rank. The vault's key signs it, because otherwise any device could block every
 /// change by asking for a high rank.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Promise {
+pub struct RankPromise {
     /// The vault whose key has signed.
     pub vault: VaultId,
     /// The requested rank, as in [`super::VaultPolicy::rank`].
@@ -25,7 +25,7 @@ pub struct Promise {
     pub bytes: Bytes,
 }
 
-impl Promise {
+impl RankPromise {
     /// The encoded length, in bytes.
     pub const LEN: usize = 2 + ID_LEN + 8 + SIGNATURE_LEN;
 
@@ -36,30 +36,30 @@ impl Promise {
         let vault: VaultId = decoder.id("vault")?;
         let rank = decoder.u64("rank")?;
         decoder.finish()?;
-        check(bytes, Context::Promise, vault.into(), "promise")?;
+        check(bytes, SignatureContext::Promise, vault.into(), "promise")?;
         Ok(Self { vault, rank, bytes: Bytes::copy_from_slice(bytes) })
     }
 }
 
-impl Terms {
+impl PolicyTerms {
     pub(super) fn rank(&self) -> u64 {
         u64::from(self.epoch) << 32 | u64::from(self.number)
     }
 
     /// Raises the rank of these terms above their own and the `promised` one. New keys also skip a promised epoch,
     /// because a failed attempt may have given that epoch's seed to the very device that is now being revoked.
-    pub fn succeed(&mut self, promised: u64, has_new_keys: bool) {
+    pub fn advance_past(&mut self, promised: u64, has_new_keys: bool) {
         self.number = self.number.max(promised as u32).saturating_add(1);
         self.epoch = self.epoch.max((promised >> 32) as u16).saturating_add(has_new_keys.into());
     }
 
     /// Signs the request that replicas promise the rank of these terms.
     #[must_use]
-    pub fn promise(&self, key: &SecretKey) -> Promise {
+    pub fn promise(&self, key: &SecretKey) -> RankPromise {
         let vault = VaultId::from(key.public());
         let mut encoder = Encoder::new();
         encoder.u16(VAULT_POLICY_VERSION).raw(vault.as_bytes()).u64(self.rank());
-        Promise { vault, rank: self.rank(), bytes: seal(encoder, Context::Promise, key) }
+        RankPromise { vault, rank: self.rank(), bytes: seal(encoder, SignatureContext::Promise, key) }
     }
 }
 
@@ -95,8 +95,9 @@ mod tests {
             let (promised, vault_policy) = &mut self.0[at];
             if issuer.phase == 0 && issuer.attempts < 2 {
                 let (rank, changes) = issuer.known;
-                let mut terms = Terms { epoch: (rank >> 32) as u16, number: rank as u32, ..Terms::default() };
-                terms.succeed(issuer.promised, who == 1);
+                let mut terms =
+                    PolicyTerms { epoch: (rank >> 32) as u16, number: rank as u32, ..PolicyTerms::default() };
+                terms.advance_past(issuer.promised, who == 1);
                 issuer.proposal = (issuer.known, (terms.rank(), changes | 1 << who));
                 (issuer.phase, issuer.agreed, issuer.attempts) = (1, 0, issuer.attempts + 1);
             }
@@ -159,12 +160,16 @@ mod tests {
 
     #[test]
     fn only_the_vaults_key_makes_a_promise() {
-        let promise = Terms { epoch: 2, number: 3, ..Terms::default() }.promise(&SecretKey::from_seed(&[1; 32]));
-        assert_eq!((Promise::decode(&promise.bytes).unwrap(), Promise::LEN), (promise.clone(), promise.bytes.len()));
+        let promise =
+            PolicyTerms { epoch: 2, number: 3, ..PolicyTerms::default() }.promise(&SecretKey::from_seed(&[1; 32]));
+        assert_eq!(
+            (RankPromise::decode(&promise.bytes).unwrap(), RankPromise::LEN),
+            (promise.clone(), promise.bytes.len())
+        );
         for at in 0..promise.bytes.len() {
             let mut changed = promise.bytes.to_vec();
             changed[at] ^= 2;
-            assert!(Promise::decode(&changed.into()).is_err(), "byte {at}");
+            assert!(RankPromise::decode(&changed.into()).is_err(), "byte {at}");
         }
     }
 }

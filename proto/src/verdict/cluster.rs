@@ -6,13 +6,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::entrances::Entrances;
+use super::entrances::EntryPoints;
 use super::findings::Findings;
 use super::quorums::Quorums;
 use super::spare::{self, Nodes};
-use super::{Member, Replies, State, Stripes, first_eight, members};
+use super::{MemberState, MemberSummary, Replies, StripeTotals, id_prefix, members};
 use crate::id::{NodeId, VaultId};
-use crate::member::{MemberTable, Standing};
+use crate::member::{MemberStatus, MemberTable};
 use crate::quorum::head_replicas;
 use crate::ring::Ring;
 use crate::scheme::{ASSUMED_UPTIME, default_scheme};
@@ -21,24 +21,24 @@ use crate::stripe::SHARDS_LIMIT;
 use crate::wire::{Count, StatusReply, VaultCount};
 
 /// The facts that apply to all vaults of a cluster.
-pub(super) struct Cluster<'a> {
-    pub table: &'a MemberTable,
-    pub replies: Replies<'a>,
-    pub labels: BTreeMap<NodeId, String>,
-    pub members: Vec<Member>,
-    pub stripes: Stripes,
+pub(super) struct ClusterFacts<'a> {
+    pub(crate) table: &'a MemberTable,
+    pub(crate) replies: Replies<'a>,
+    pub(crate) labels: BTreeMap<NodeId, String>,
+    pub(crate) members: Vec<MemberSummary>,
+    pub(crate) stripes: StripeTotals,
     /// Whether more than half of the ring has answered.
-    pub majority: bool,
+    pub(crate) majority: bool,
     /// The members that have not answered.
-    pub away: Vec<NodeId>,
+    pub(crate) away: Vec<NodeId>,
     /// The nodes whose shards repair is rebuilding.
-    pub replaced: BTreeSet<NodeId>,
+    pub(crate) replaced: BTreeSet<NodeId>,
     /// Why repair cannot continue without a person's help.
-    pub stuck: Option<Reason>,
+    pub(crate) stuck: Option<Reason>,
     /// Which nodes are publicly reachable.
-    pub entrances: Entrances,
+    pub(crate) entry_points: EntryPoints,
     /// The milliseconds since any node last had a complete count.
-    pub complete_age_ms: Option<u64>,
+    pub(crate) complete_age_ms: Option<u64>,
     /// The fewest shards of any stripe. If no node reports that, it is taken from the default scheme.
     narrowest: usize,
 }
@@ -50,7 +50,7 @@ struct ReplicaCount<'a> {
     of_vault: &'a VaultCount,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> ClusterFacts<'a> {
     pub(super) fn of(table: &'a MemberTable, replies: Replies<'a>, narrowest: Option<usize>) -> Self {
         let labels = table.names().labels();
         let ring = || table.members().filter(|record| !record.leaving);
@@ -60,14 +60,14 @@ impl<'a> Cluster<'a> {
         let narrowest = margins().filter_map(|margin| margin.narrowest).map(|n| n as usize).chain(narrowest).min();
         let narrowest = narrowest.unwrap_or_else(|| default_scheme(table.members().count().max(1), ASSUMED_UPTIME).n());
         let narrowest = narrowest.clamp(1, SHARDS_LIMIT);
-        let stripes = Stripes::sum(table, &replies, narrowest);
+        let stripes = StripeTotals::sum(table, &replies, narrowest);
 
         let away: Vec<NodeId> =
-            members.iter().filter(|member| member.state == State::Away).map(|member| member.id).collect();
+            members.iter().filter(|member| member.state == MemberState::Away).map(|member| member.id).collect();
         let replaced_prefixes: BTreeSet<u32> = margins().flat_map(|margin| margin.replaced.iter().copied()).collect();
         let nodes = table.records().map(|record| record.node());
         let replaced: BTreeSet<NodeId> =
-            nodes.filter(|node| replaced_prefixes.contains(&super::mark(&node.0))).collect();
+            nodes.filter(|node| replaced_prefixes.contains(&super::short_id_prefix(&node.0))).collect();
 
         let needs_a_person = |reason: &Reason| match reason {
             Reason::Away | Reason::Repairing => false,
@@ -75,11 +75,11 @@ impl<'a> Cluster<'a> {
             Reason::TooFewNodes => away.is_empty() || !replaced.is_empty(),
             _ => true,
         };
-        let stuck = stripes.short.iter().map(|short| short.reason()).filter(needs_a_person);
+        let stuck = stripes.shortfalls.iter().map(|short| short.reason()).filter(needs_a_person);
         Self {
             stuck: stuck.min_by_key(|reason| *reason == Reason::TooFewNodes && away.is_empty()),
             majority: 2 * ring().filter(|record| replies.contains_key(&record.node())).count() > ring().count(),
-            entrances: Entrances::of(table, &replies),
+            entry_points: EntryPoints::of(table, &replies),
             complete_age_ms: replies.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
             table,
             replies,
@@ -93,14 +93,17 @@ impl<'a> Cluster<'a> {
     }
 
     /// Whether the weakest data tolerates no failure, or only one while repair is stuck.
-    pub(super) fn is_thin(&self, findings: &Findings) -> bool {
+    pub(super) fn is_at_risk(&self, findings: &Findings) -> bool {
         findings.spare.is_some_and(|spare| spare <= i64::from(self.stuck.is_some()))
     }
 
     /// Returns the findings on each vault that has not been ended. Passing the `ring` saves building it.
     pub(super) fn by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
         // Include the nodes that are lost only by votes, because nobody has checked what they held.
-        let nodes = self.table.electors().map(|node| (first_eight(&node.0), (node, self.replies.get(&node).copied())));
+        let nodes = self
+            .table
+            .members_ignoring_votes()
+            .map(|node| (id_prefix(&node.0), (node, self.replies.get(&node).copied())));
         let nodes = nodes.collect();
 
         // Keyed by vault, then by replica, so that a replica that repeats a vault counts once.
@@ -114,9 +117,10 @@ impl<'a> Cluster<'a> {
 
         let quorums = Quorums::of(self.table, &self.replies, ring);
         let mut by_vault = BTreeMap::new();
-        for vault in self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.vault_states().ends(vault))
+        for vault in
+            self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.vault_states().has_ended(vault))
         {
-            let counts = counts.remove(&first_eight(&vault.0)).unwrap_or_default().into_values().collect();
+            let counts = counts.remove(&id_prefix(&vault.0)).unwrap_or_default().into_values().collect();
             let mut findings = self.combine_counts(vault, counts, &nodes);
             if let Some(missing) = quorums.missing(&vault) {
                 findings.without_quorum.insert(vault, missing);
@@ -167,12 +171,12 @@ impl<'a> Cluster<'a> {
             nodes.values().filter(|(_, status)| status.is_none()).map(|(node, _)| *node).collect();
         if is_empty {
             let was_dropped =
-                |node: &NodeId| matches!(self.table.standing(node), Some(Standing::Lost | Standing::Evicted));
+                |node: &NodeId| matches!(self.table.status(node), Some(MemberStatus::Lost | MemberStatus::Evicted));
             silent.extend(self.table.records().map(|record| record.node()).filter(was_dropped));
         }
 
         if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !has_caught_up) {
-            findings.hiding = silent;
+            findings.possible_sole_holders = silent;
             findings.is_understated = true;
         } else {
             let uncounted = if is_any_exact { 0 } else { self.replies.len() };

@@ -8,26 +8,32 @@ use crate::member::MemberTable;
 
 /// The publicly reachable members among those that have answered. A node of unknown reachability counts as one.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) enum Entrances {
+pub(super) enum EntryPoints {
     /// There are several, or no member is behind a NAT.
     #[default]
     Enough,
     /// All other members depend on this one.
     One(NodeId),
     /// There is none. The listed members were publicly reachable, but are absent.
-    Shut(Vec<NodeId>),
+    Missing(Vec<NodeId>),
 }
 
-impl Entrances {
+impl EntryPoints {
     pub(super) fn of(table: &MemberTable, replies: &Replies<'_>) -> Self {
-        let is_hidden = |node: &NodeId| replies[node].reach.as_ref().is_some_and(|reach| reach.way().is_hidden());
+        let is_hidden = |node: &NodeId| replies[node].reach.as_ref().is_some_and(|reach| reach.way().is_behind_nat());
         let (hidden, public): (Vec<NodeId>, Vec<NodeId>) = replies.keys().partition(|node| is_hidden(node));
         match public[..] {
             _ if hidden.is_empty() => Self::Enough,
             [] => {
-                let was_public =
-                    |node: &NodeId| table.advertisement(node).is_some_and(|signed| signed.said.way.is_open());
-                Self::Shut(table.electors().filter(|node| !replies.contains_key(node) && was_public(node)).collect())
+                let was_public = |node: &NodeId| {
+                    table.advertisement(node).is_some_and(|signed| signed.content.reachability.is_public())
+                };
+                Self::Missing(
+                    table
+                        .members_ignoring_votes()
+                        .filter(|node| !replies.contains_key(node) && was_public(node))
+                        .collect(),
+                )
             }
             [one] => Self::One(one),
             _ => Self::Enough,

@@ -9,12 +9,12 @@ use crate::id::{NodeId, VaultId};
 
 /// An amount of data, and the vaults that it belongs to.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Amount {
-    pub bytes: u64,
-    pub vaults: BTreeSet<VaultId>,
+pub(super) struct DataAmount {
+    pub(crate) bytes: u64,
+    pub(crate) vaults: BTreeSet<VaultId>,
 }
 
-impl Amount {
+impl DataAmount {
     fn add(&mut self, other: &Self) {
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.vaults.extend(&other.vaults);
@@ -25,32 +25,32 @@ impl Amount {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
     /// A lower bound of the spare shards of all stripes that are not known to be unreadable.
-    pub spare: Option<i64>,
+    pub(crate) spare: Option<i64>,
     /// The data that has only that many spare shards.
-    pub weakest: Amount,
+    pub(crate) weakest: DataAmount,
     /// The data that cannot be read now.
-    pub unreadable: Option<Amount>,
+    pub(crate) unreadable: Option<DataAmount>,
     /// At least `needed` of the `awaited` nodes must return before everything can be read.
-    pub needed: u32,
-    pub awaited: BTreeSet<NodeId>,
+    pub(crate) needed: u32,
+    pub(crate) awaited: BTreeSet<NodeId>,
     /// Absent nodes that may be the only holders of stripes that no count lists.
-    pub hiding: BTreeSet<NodeId>,
+    pub(crate) possible_sole_holders: BTreeSet<NodeId>,
     /// Whether some stripes have not been counted yet, but will be in a moment.
-    pub is_counting: bool,
+    pub(crate) is_counting: bool,
     /// Whether the real amounts may be larger.
-    pub is_understated: bool,
+    pub(crate) is_understated: bool,
     /// The zones that have several holders of some stripe, and without which it is unreadable.
-    pub vital: BTreeSet<String>,
+    pub(crate) critical_zones: BTreeSet<String>,
     /// The vaults that cannot save a backup now.
-    pub without_quorum: BTreeMap<VaultId, MissingQuorum>,
+    pub(crate) without_quorum: BTreeMap<VaultId, MissingQuorum>,
 }
 
 impl Findings {
     /// Adds readable data with this many `spare` shards. Only the weakest data is kept.
-    pub(super) fn lower(&mut self, spare: i64, amount: &Amount) {
+    pub(super) fn add_readable(&mut self, spare: i64, amount: &DataAmount) {
         if self.spare.is_none_or(|fewest| spare < fewest) {
             self.spare = Some(spare);
-            self.weakest = Amount::default();
+            self.weakest = DataAmount::default();
         }
         if self.spare == Some(spare) {
             self.weakest.add(amount);
@@ -58,7 +58,12 @@ impl Findings {
     }
 
     /// Adds data that cannot be read until `needed` of the `awaited` nodes are back.
-    pub(super) fn lose(&mut self, amount: &Amount, needed: u32, awaited: impl IntoIterator<Item = NodeId>) {
+    pub(super) fn add_unreadable(
+        &mut self,
+        amount: &DataAmount,
+        needed: u32,
+        awaited: impl IntoIterator<Item = NodeId>,
+    ) {
         self.unreadable.get_or_insert_default().add(amount);
         self.needed = self.needed.max(needed);
         self.awaited.extend(awaited);
@@ -69,13 +74,13 @@ impl Findings {
         let mut worst = Self::default();
         for findings in all {
             if let Some(spare) = findings.spare {
-                worst.lower(spare, &findings.weakest);
+                worst.add_readable(spare, &findings.weakest);
             }
             if let Some(amount) = &findings.unreadable {
-                worst.lose(amount, findings.needed, findings.awaited);
+                worst.add_unreadable(amount, findings.needed, findings.awaited);
             }
-            worst.hiding.extend(findings.hiding);
-            worst.vital.extend(findings.vital);
+            worst.possible_sole_holders.extend(findings.possible_sole_holders);
+            worst.critical_zones.extend(findings.critical_zones);
             worst.without_quorum.extend(findings.without_quorum);
             worst.is_counting |= findings.is_counting;
             worst.is_understated |= findings.is_understated;

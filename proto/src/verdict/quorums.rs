@@ -6,7 +6,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use super::{Replies, long_mark, mark};
+use super::{Replies, short_id_prefix, vault_prefix};
 use crate::id::{NodeId, VaultId};
 use crate::member::MemberTable;
 use crate::quorum::{head_quorum, head_replicas};
@@ -65,7 +65,7 @@ impl<'a> Quorums<'a> {
     /// Returns what a vault lacks for a quorum; `None` if it has one.
     pub(super) fn missing(&self, vault: &VaultId) -> Option<MissingQuorum> {
         let replicas = head_replicas(self.on_ring.len());
-        let stalls = self.stalls.get(&long_mark(vault));
+        let stalls = self.stalls.get(&vault_prefix(vault));
         let list = if replicas == self.on_ring.len() {
             self.on_ring.clone()
         } else if self.silent + stalls.map_or(0, BTreeMap::len) + head_quorum(replicas) <= replicas {
@@ -84,7 +84,7 @@ impl<'a> Quorums<'a> {
         let needed = MissingQuorum::among(list, is_usable)?.needed;
         let stall = list.iter().filter_map(|node| stalls.get(node)).min_by_key(|stall| stall.awaited.len())?;
         let silent = self.table.members().map(|record| record.node()).filter(|node| !self.replies.contains_key(node));
-        let away = Vec::from_iter(silent.filter(|node| stall.awaited.contains(&mark(&node.0))));
+        let away = Vec::from_iter(silent.filter(|node| stall.awaited.contains(&short_id_prefix(&node.0))));
         // Some of them may have come back since the replica last asked.
         let back = stall.awaited.len().saturating_sub(away.len());
         let lacking = (stall.lacking as usize).saturating_sub(back).min(away.len()).min(needed);

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::findings::{Amount, Findings};
-use super::first_eight;
+use super::findings::{DataAmount, Findings};
+use super::id_prefix;
 use crate::id::{NodeId, VaultId};
 use crate::member::MemberTable;
 use crate::stripe::SHARDS_LIMIT;
@@ -21,9 +21,9 @@ pub(super) type Nodes<'a> = BTreeMap<u64, (NodeId, Option<&'a StatusReply>)>;
 
 /// What one count proves about one vault.
 pub(super) struct Reading {
-    pub findings: Findings,
+    pub(crate) findings: Findings,
     /// Whether the count includes all shards on the nodes that answer. Otherwise it gives only a lower bound.
-    pub is_exact: bool,
+    pub(crate) is_exact: bool,
 }
 
 /// Whether a node that answers still has the shards of `vault` that it last reported to the counting replica.
@@ -117,23 +117,27 @@ pub(super) fn read(
     vault: VaultId,
     counted: &VaultCount,
 ) -> Reading {
-    let sources = Sources::of(count, nodes, first_eight(&vault.0));
+    let sources = Sources::of(count, nodes, id_prefix(&vault.0));
     let is_counting = sources.are_being_asked(count, counter);
     let mut findings = Findings { is_understated: !sources.uncertain.is_empty(), ..Findings::default() };
     for set in &counted.sets {
         let SpareBounds { least, most } = sources.spare(set);
-        let amount = Amount { bytes: set.bytes, vaults: [vault].into() };
+        let amount = DataAmount { bytes: set.bytes, vaults: [vault].into() };
         if most < 0 && !set.is_doubtful {
-            findings.lose(&amount, most.unsigned_abs().min(SHARDS_LIMIT as u64) as u32, sources.awaited(set, -most));
+            findings.add_unreadable(
+                &amount,
+                most.unsigned_abs().min(SHARDS_LIMIT as u64) as u32,
+                sources.awaited(set, -most),
+            );
         } else if least <= 0 && most > 0 && is_counting {
             findings.is_counting = true;
         } else {
-            findings.lower(least, &amount);
+            findings.add_readable(least, &amount);
         }
         findings.is_understated |= set.is_rest && least < most;
     }
 
     let vital = counted.vital.iter().filter_map(|index| nodes.get(&count.sources.get(*index as usize)?.node));
-    findings.vital.extend(vital.filter_map(|(node, _)| Some(table.record(node)?.cert.zone().to_string())));
+    findings.critical_zones.extend(vital.filter_map(|(node, _)| Some(table.record(node)?.cert.zone().to_string())));
     Reading { findings, is_exact: sources.uncertain.is_empty() }
 }

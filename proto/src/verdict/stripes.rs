@@ -8,17 +8,17 @@ use super::{Replies, total};
 use crate::id::NodeId;
 use crate::member::MemberTable;
 use crate::short;
-use crate::wire::{Short, StatusReply};
+use crate::wire::{Shortfall, StatusReply};
 
 /// The number of buckets in the histogram of spare shards.
-pub const SPARES: usize = 16;
+pub const SPARE_BUCKETS: usize = 16;
 
 /// A survey that is older than this is stale. Nodes survey once a minute by default.
 const MAX_SURVEY_AGE_MS: u64 = 10 * 60_000;
 
 /// Stripes by condition, summed over the nodes that answered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stripes {
+pub struct StripeTotals {
     /// Stripes whose shards are all on nodes that are up.
     pub whole: u64,
     /// Stripes with some shards on nodes that are temporarily away.
@@ -40,7 +40,7 @@ pub struct Stripes {
     /// Members that did not answer.
     pub silent: u64,
     /// Whether so many members are silent that some stripes may be counted by no node.
-    pub blind: bool,
+    pub may_miss_stripes: bool,
     /// Nodes whose survey is missing, stale, or from before nodes came or went.
     pub unsurveyed: u64,
     /// Shards that the nodes hold.
@@ -58,10 +58,10 @@ pub struct Stripes {
     /// Shards moving to new homes because nodes joined or left.
     pub moving_shards: u64,
     /// Why stripes still lack shards. Reasons that need an operator come first.
-    pub short: Vec<Short>,
+    pub shortfalls: Vec<Shortfall>,
 }
 
-impl Stripes {
+impl StripeTotals {
     pub(super) fn sum(table: &MemberTable, replies: &Replies<'_>, narrowest: usize) -> Self {
         let members: BTreeSet<NodeId> = table.members().map(|record| record.node()).collect();
         let sum = |figure: &dyn Fn(&StatusReply) -> u64| total(replies.values().map(|status| figure(status)));
@@ -76,7 +76,8 @@ impl Stripes {
             };
             sees_the_same && !status.survey_outdated && status.survey_age_ms <= oldest_ms
         };
-        let buckets = replies.values().map(|status| status.stripes_by_spare.len().min(SPARES)).max().unwrap_or(0);
+        let buckets =
+            replies.values().map(|status| status.stripes_by_spare.len().min(SPARE_BUCKETS)).max().unwrap_or(0);
         let bucket = |spare: usize| sum(&|status| status.stripes_by_spare.get(spare).copied().unwrap_or(0));
         let silent = members.len() - replies.len();
         Self {
@@ -90,7 +91,7 @@ impl Stripes {
             unknown: sum(&|status| status.stripes_unknown),
             members: members.len() as u64,
             silent: silent as u64,
-            blind: silent >= narrowest,
+            may_miss_stripes: silent >= narrowest,
             unsurveyed: replies.iter().filter(|(node, status)| !is_current(**node, status)).count() as u64,
             shards: sum(&|status| status.shards),
             repair_left_ms: replies.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
@@ -104,7 +105,7 @@ impl Stripes {
             by_spare: (0..buckets).map(bucket).collect(),
             leaving_shards: sum(&|status| if status.leaving { status.shards } else { 0 }),
             moving_shards: sum(&|status| status.moving_shards),
-            short: short::sum(replies.values().flat_map(|status| &status.short)),
+            shortfalls: short::sum(replies.values().flat_map(|status| &status.shortfalls)),
         }
     }
 
@@ -131,8 +132,8 @@ impl Stripes {
 
     /// Returns the worst condition, which is the field `verdict` of `cluster status --json`.
     #[must_use]
-    pub fn released_verdict(&self) -> &'static str {
-        let in_doubt = self.blind || (self.unconfirmed > 0 && self.silent > 0);
+    pub fn worst_condition(&self) -> &'static str {
+        let in_doubt = self.may_miss_stripes || (self.unconfirmed > 0 && self.silent > 0);
         if self.unreadable > 0 {
             "unreadable"
         } else if self.at_risk > 0 {

@@ -8,9 +8,9 @@ use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 use super::*;
 use crate::cert::{MemberCert, VaultCert};
 use crate::key::SecretKey;
-use crate::member::{MemberRecord, Statement};
+use crate::member::{MemberRecord, RemovalStatement};
 use crate::short::Reason;
-use crate::wire::{Count, HolderSet, Loss, Margin, Short, Source, VaultBytes, VaultCount};
+use crate::wire::{Count, HolderSet, Loss, Margin, Shortfall, Source, VaultBytes, VaultCount};
 
 const VAULT: VaultId = VaultId([7; 32]);
 const OFFER: u64 = 1 << 40;
@@ -41,22 +41,32 @@ impl World {
             let key = SecretKey::from_seed(blake3::hash(&number.to_le_bytes()).as_bytes());
             let cert = MemberCert::issue(&cluster, key.public().into(), "", OFFER, 0);
             let capacity = u64::MAX;
-            let (generation, life, addresses, software, left, leaving, full, fill) = Default::default();
-            let record =
-                MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software };
+            let (generation, start_count, addresses, software, left, leaving, full, fill) = Default::default();
+            let record = MemberRecord {
+                cert,
+                generation,
+                start_count,
+                addresses,
+                capacity,
+                left,
+                leaving,
+                full,
+                fill,
+                software,
+            };
             table.add_record(record.sign(&key));
         }
         Self { ids: table.records().map(|record| record.node()).collect(), table, replies: BTreeMap::new() }
     }
 
     fn marks(&self, nodes: &[usize]) -> Vec<u32> {
-        nodes.iter().map(|node| mark(&self.ids[*node].0)).collect()
+        nodes.iter().map(|node| short_id_prefix(&self.ids[*node].0)).collect()
     }
 
     /// What node `me` reports of `stripes` of 12 MB, of which half the shards are spare, while some nodes are `off`.
     fn count(&self, me: usize, stripes: &[Vec<usize>], off: &[usize]) -> StatusReply {
         let source = |(number, node): (usize, &NodeId)| Source {
-            node: first_eight(&node.0),
+            node: id_prefix(&node.0),
             run: 1,
             next: 10,
             age_ms: Some(5000),
@@ -70,7 +80,7 @@ impl World {
             ..HolderSet::default()
         };
         let vault =
-            VaultCount { vault: long_mark(&VAULT), sets: stripes.iter().map(set).collect(), ..Default::default() };
+            VaultCount { vault: vault_prefix(&VAULT), sets: stripes.iter().map(set).collect(), ..Default::default() };
         let vaults = vec![vault];
         let sources = self.ids.iter().enumerate().map(source).collect();
         let count = Count { vaults, sources, is_whole: true, complete_age_ms: Some(0), run: 1, ..Count::default() };
@@ -100,7 +110,12 @@ impl World {
     }
 
     fn evicting(mut self, node: usize) -> Self {
-        self.table.add_statement(Statement::issue(&cluster_key(), self.ids[node], crate::member::Verdict::Evicted, 0));
+        self.table.add_statement(RemovalStatement::issue(
+            &cluster_key(),
+            self.ids[node],
+            crate::member::RemovalReason::Evicted,
+            0,
+        ));
         self
     }
 
@@ -108,8 +123,8 @@ impl World {
         self.replies.iter().map(|(node, reply)| (self.ids[*node], reply))
     }
 
-    fn overview(&self) -> Overview {
-        Overview::of(&self.table, self.reports(), None)
+    fn overview(&self) -> ClusterOverview {
+        ClusterOverview::of(&self.table, self.reports(), None)
     }
 
     /// The text and the advice, with the nodes called A, B and so on.
@@ -160,7 +175,7 @@ fn expect(cases: impl IntoIterator<Item = (World, &'static str)>) {
 fn each_situation_has_its_sentence() {
     let short = |reason: Reason| {
         move |status: &mut StatusReply| {
-            status.short = vec![Short { reason: reason.into(), stripes: 1, ..Short::default() }]
+            status.shortfalls = vec![Shortfall { reason: reason.into(), stripes: 1, ..Shortfall::default() }]
         }
     };
     let lost = || one(&[], &[]).change_all(|it| set(it).holders.truncate(3)).change([0], short(Reason::Repairing));
@@ -211,11 +226,11 @@ fn a_holder_counts_only_while_it_still_has_what_it_reported() {
     expect([
         (one(&[], &[]).change([3], restarts), one_only),
         (one(&[], &[]).change([3], |status| status.store.get_or_insert_default().deleted = 1), one_only),
-        (one(&[], &[]).change([3], loses(long_mark(&VAULT), 10)), one_only),
-        (one(&[], &[]).change([3], loses(long_mark(&VAULT), 9)), two),
+        (one(&[], &[]).change([3], loses(vault_prefix(&VAULT), 10)), one_only),
+        (one(&[], &[]).change([3], loses(vault_prefix(&VAULT), 9)), two),
         (one(&[], &[]).change([3], loses(5, 10)), two),
         (one(&[], &[]).change(1..4, restarts), COUNTING),
-        (one(&[], &[]).change(1..4, loses(long_mark(&VAULT), 10)), "Not known: so many machines have just gone"),
+        (one(&[], &[]).change(1..4, loses(vault_prefix(&VAULT), 10)), "Not known: so many machines have just gone"),
         (one(&[], &[2, 3]).change([1], restarts), "Not known: so many machines have just gone"),
         (one(&[], &[1, 2, 3]).change([0], restarts), "No: about 12 MB or more of one vault cannot be read"),
     ]);
@@ -291,12 +306,12 @@ fn each_vault_has_its_own_verdict_and_the_weak_one_is_named() {
     let other = VaultId([8; 32]);
     world.table.add_vault(VaultCert::issue(&cluster_key(), other, 0, 0));
     let sets = vec![HolderSet { holders: vec![4], needed: 2, bytes: 1_000_000, ..HolderSet::default() }];
-    let lost = VaultCount { vault: long_mark(&other), sets, ..VaultCount::default() };
+    let lost = VaultCount { vault: vault_prefix(&other), sets, ..VaultCount::default() };
     let world = world.change_all(|status| count(status).vaults.push(lost.clone()));
     let no = "No: 1 MB of one vault cannot be read, as too many of its pieces are lost.";
     assert_eq!(world.overview().verdict.text, format!("{no} It belongs to the vault {}.", other.short()));
-    let each = ClusterJudgement::with_wording(&world.table, &world.table.ring(), world.reports(), None).0.by_vault;
-    assert_eq!((each[&VAULT].may_fail, each[&other].answer), (Some(2), Answer::No));
+    let each = ClusterAssessment::new(&world.table, &world.table.ring(), world.reports(), None).0.by_vault;
+    assert_eq!((each[&VAULT].may_fail, each[&other].answer), (Some(2), SafetyAnswer::No));
 }
 
 #[test]
@@ -327,11 +342,13 @@ fn in_a_large_cluster_only_a_vaults_own_replicas_make_its_quorum() {
     let ring = world.table.ring();
     let list = ring.head_replicas(&VAULT);
     let (replicas, others): (Vec<usize>, Vec<usize>) = (0..30).partition(|node| list.contains(&world.ids[*node]));
-    for (silent, answer, vaults) in
-        [(&others[..7], Answer::Yes, 0), (&replicas[..6], Answer::Yes, 0), (&replicas[..7], Answer::Careful, 1)]
-    {
+    for (silent, answer, vaults) in [
+        (&others[..7], SafetyAnswer::Yes, 0),
+        (&replicas[..6], SafetyAnswer::Yes, 0),
+        (&replicas[..7], SafetyAnswer::Careful, 1),
+    ] {
         let world = world.with(&[others[11..].to_vec()], silent, silent);
-        let (judged, _) = ClusterJudgement::with_wording(&world.table, &ring, world.reports(), None);
+        let (judged, _) = ClusterAssessment::new(&world.table, &ring, world.reports(), None);
         assert_eq!((judged.by_vault[&VAULT].answer, judged.vaults_without_quorum), (answer, vaults));
         assert_eq!(judged.overview, world.overview());
     }
@@ -339,7 +356,7 @@ fn in_a_large_cluster_only_a_vaults_own_replicas_make_its_quorum() {
 
 #[test]
 fn the_used_space_does_not_fall_while_a_machine_sleeps() {
-    let vaults = vec![VaultBytes { vault: long_mark(&VAULT), bytes: 1000 }];
+    let vaults = vec![VaultBytes { vault: vault_prefix(&VAULT), bytes: 1000 }];
     let overview = one(&[], &[7]).change(0..7, |it| (it.used, it.vaults) = (1000, vaults.clone())).overview();
     assert_eq!([overview.used_bytes, overview.vaults[0].used_bytes], [8000; 2]);
 }
@@ -349,19 +366,19 @@ fn claims_are_bounded_and_improve_nothing() {
     let lies = one(&[3], &[3]).change([0, 1], |status| {
         [status.used, status.shards, status.stripes_whole, status.repair_left_ms] = [u64::MAX; 4];
         status.stripes_by_spare = vec![u64::MAX; 999];
-        status.vaults = vec![VaultBytes { vault: long_mark(&VAULT), bytes: u64::MAX }; 3];
+        status.vaults = vec![VaultBytes { vault: vault_prefix(&VAULT), bytes: u64::MAX }; 3];
         status.excluded = vec![EIGHT.ids[2].0.to_vec().into(); 9];
         *set(status) =
             HolderSet { holders: (0..99).chain([u32::MAX]).collect(), bytes: u64::MAX, ..Default::default() };
         margin(status).narrowest = Some(u32::MAX);
     });
     let overview = lies.overview();
-    assert_eq!((overview.verdict.may_fail, overview.stripes.by_spare.len()), (Some(1), SPARES));
+    assert_eq!((overview.verdict.may_fail, overview.stripes.by_spare.len()), (Some(1), SPARE_BUCKETS));
     assert_eq!([overview.used_bytes, overview.vaults[0].used_bytes], [2 * OFFER + OFFER / 16; 2]);
-    assert_eq!(overview.members[2].state, State::Up);
+    assert_eq!(overview.members[2].state, MemberState::Up);
     // Accusers cannot silence the holder that contradicts them.
     let overview = lies.change([4], |status| status.excluded = vec![EIGHT.ids[2].0.to_vec().into()]).overview();
-    assert_eq!((overview.members[2].state, overview.verdict.may_fail), (State::Excluded, Some(1)));
+    assert_eq!((overview.members[2].state, overview.verdict.may_fail), (MemberState::Excluded, Some(1)));
 }
 
 #[test]
@@ -385,7 +402,7 @@ fn the_json_verdict_names_the_worst_condition_of_the_stripes() {
         (surveyed(&[7]), "not yet known"),
     ];
     for (world, expected) in cases {
-        assert_eq!(world.overview().stripes.released_verdict(), expected);
+        assert_eq!(world.overview().stripes.worst_condition(), expected);
     }
 }
 
@@ -403,13 +420,13 @@ proptest! {
         let left = stripes.iter().map(|holders| holders.iter().filter(|node| !now.contains(node)).count() as u64);
         let spare = left.min().unwrap().checked_sub(2);
         match verdict.answer {
-            Answer::Yes => prop_assert!(verdict.may_fail >= Some(1) && verdict.may_fail <= spare),
-            Answer::No => prop_assert_eq!(spare, None),
-            Answer::Careful | Answer::Unknown => {}
+            SafetyAnswer::Yes => prop_assert!(verdict.may_fail >= Some(1) && verdict.may_fail <= spare),
+            SafetyAnswer::No => prop_assert_eq!(spare, None),
+            SafetyAnswer::Careful | SafetyAnswer::Unknown => {}
         }
         // A node that has stopped since the count counts at once.
         if (is_current && now.len() < 4) || then.iter().all(|node| now.contains(node)) {
-            prop_assert_eq!((verdict.may_fail, verdict.answer == Answer::No), (spare.or(Some(0)), spare.is_none()));
+            prop_assert_eq!((verdict.may_fail, verdict.answer == SafetyAnswer::No), (spare.or(Some(0)), spare.is_none()));
         }
     }
 }

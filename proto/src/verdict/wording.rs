@@ -1,10 +1,10 @@
 //! A verdict's text in separate parts, so that the terminal and the web UI can lay it out without parsing sentences.
 
-use super::{Answer, Verdict};
+use super::{SafetyAnswer, Verdict};
 
 /// An action that fixes a problem, and for which the web UI may show a button.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cure {
+pub enum VerdictRemedy {
     /// Add a node.
     Invite,
     /// Make a node publicly reachable.
@@ -15,44 +15,44 @@ pub enum Cure {
 
 /// What the reader should do about a verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Advice {
+pub struct VerdictAdvice {
     /// The advice, in whole sentences.
     pub text: String,
     /// The advice as a value, if the web UI can act on it.
-    pub cure: Option<Cure>,
+    pub remedy: Option<VerdictRemedy>,
 }
 
-impl Advice {
-    pub(super) fn with_remedy(self, cure: Cure) -> Self {
-        Self { cure: Some(cure), ..self }
+impl VerdictAdvice {
+    pub(super) fn with_remedy(self, cure: VerdictRemedy) -> Self {
+        Self { remedy: Some(cure), ..self }
     }
 }
 
 /// The parts of a [`Verdict`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wording {
+pub struct VerdictText {
     /// The answer.
-    pub answer: Answer,
+    pub answer: SafetyAnswer,
     /// The text after the [lead](Self::lead). It continues the lead's sentence, unless that ends with a full stop.
     pub reason: String,
     /// What to do, if anything.
-    pub advice: Option<Advice>,
+    pub advice: Option<VerdictAdvice>,
     /// Whether the reason begins by qualifying a Yes, as in "Yes, but repair cannot go on."
     pub is_qualified: bool,
     /// Whether the answer is unknown only because the nodes are still counting.
-    pub is_counting: bool,
+    pub(crate) is_counting: bool,
     may_fail: Option<u64>,
 }
 
-impl Wording {
-    pub(super) fn new(answer: Answer, reason: String, advice: Option<Advice>, spare: Option<i64>) -> Self {
+impl VerdictText {
+    pub(super) fn new(answer: SafetyAnswer, reason: String, advice: Option<VerdictAdvice>, spare: Option<i64>) -> Self {
         let may_fail = spare.and_then(|spare| spare.try_into().ok());
         Self { answer, reason, advice, is_qualified: false, is_counting: false, may_fail }
     }
 
     /// Returns the text "not known yet", for a `reason` that is temporary.
-    pub(super) fn pending(reason: &str, advice: Advice) -> Self {
-        Self { is_counting: true, ..Self::new(Answer::Unknown, format!("{reason}."), Some(advice), None) }
+    pub(super) fn pending(reason: &str, advice: VerdictAdvice) -> Self {
+        Self { is_counting: true, ..Self::new(SafetyAnswer::Unknown, format!("{reason}."), Some(advice), None) }
     }
 
     /// Puts a clause between the Yes and its reason.
@@ -64,18 +64,18 @@ impl Wording {
     #[must_use]
     pub fn lead(&self) -> &'static str {
         match self.answer {
-            Answer::Yes if self.is_qualified => "Yes,",
-            Answer::Yes => "Yes.",
-            Answer::Careful => "Careful:",
-            Answer::No => "No:",
-            Answer::Unknown if self.is_counting => "Not known yet:",
-            Answer::Unknown => "Not known:",
+            SafetyAnswer::Yes if self.is_qualified => "Yes,",
+            SafetyAnswer::Yes => "Yes.",
+            SafetyAnswer::Careful => "Careful:",
+            SafetyAnswer::No => "No:",
+            SafetyAnswer::Unknown if self.is_counting => "Not known yet:",
+            SafetyAnswer::Unknown => "Not known:",
         }
     }
 }
 
-impl From<Wording> for Verdict {
-    fn from(wording: Wording) -> Self {
+impl From<VerdictText> for Verdict {
+    fn from(wording: VerdictText) -> Self {
         Self {
             answer: wording.answer,
             text: format!("{} {}", wording.lead(), wording.reason),

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::Cluster;
-use super::entrances::Entrances;
-use super::findings::{Amount, Findings};
-use super::wording::{Advice, Cure, Wording};
-use super::{Answer, Stripes, Verdict};
-use crate::human::{many, rough};
+use super::cluster::ClusterFacts;
+use super::entrances::EntryPoints;
+use super::findings::{DataAmount, Findings};
+use super::wording::{VerdictAdvice, VerdictRemedy, VerdictText};
+use super::{SafetyAnswer, StripeTotals, Verdict};
+use crate::human::{format_size, pluralize};
 use crate::id::{NodeId, VaultId};
 use crate::name::is_one_word;
 use crate::quorum::HEAD_REPLICAS_LIMIT;
@@ -29,8 +29,8 @@ const NO_ENTRY_POINT: &str =
 #[derive(Clone, Copy)]
 pub(super) struct Reader {
     /// Whether the findings are about the reader's own vault.
-    pub owns: bool,
-    pub place: ReadingPlace,
+    pub(crate) owns: bool,
+    pub(crate) place: ReadingPlace,
 }
 
 /// Where a verdict is shown.
@@ -51,32 +51,36 @@ impl Reader {
 
 /// Builds the sentences about one set of findings, for one reader.
 struct SentenceBuilder<'a> {
-    cluster: &'a Cluster<'a>,
+    cluster: &'a ClusterFacts<'a>,
     findings: &'a Findings,
-    stripes: &'a Stripes,
+    stripes: &'a StripeTotals,
     reader: Reader,
 }
 
 /// Returns the verdict for the cluster's operator.
-pub(super) fn verdict(cluster: &Cluster<'_>, findings: &Findings) -> Verdict {
+pub(super) fn verdict(cluster: &ClusterFacts<'_>, findings: &Findings) -> Verdict {
     wording(cluster, findings, Reader { owns: false, place: ReadingPlace::Terminal }).into()
 }
 
 /// Applies the first rule that matches the findings.
-pub(super) fn wording(cluster: &Cluster<'_>, findings: &Findings, reader: Reader) -> Wording {
+pub(super) fn wording(cluster: &ClusterFacts<'_>, findings: &Findings, reader: Reader) -> VerdictText {
     let stripes = &cluster.stripes;
     let builder = SentenceBuilder { cluster, findings, stripes, reader };
     let unknown = |why: &str, advice| {
-        Wording::new(Answer::Unknown, format!("{why}.{}", builder.last_count()), Some(advice), None)
+        VerdictText::new(SafetyAnswer::Unknown, format!("{why}.{}", builder.last_count()), Some(advice), None)
     };
-    let careful = |why: &str, advice, spare| Wording::new(Answer::Careful, format!("{why}."), Some(advice), spare);
+    let careful =
+        |why: &str, advice, spare| VerdictText::new(SafetyAnswer::Careful, format!("{why}."), Some(advice), spare);
     if let Some(amount) = &findings.unreadable {
         return builder.unreadable(amount);
     }
     match findings.spare {
         _ if stripes.silent == stripes.members => unknown("no machine answers", builder.bring_back()),
-        _ if !findings.hiding.is_empty() => unknown(
-            &format!("some data may lie only on machines that do not answer: {}", builder.names(&findings.hiding)),
+        _ if !findings.possible_sole_holders.is_empty() => unknown(
+            &format!(
+                "some data may lie only on machines that do not answer: {}",
+                builder.names(&findings.possible_sole_holders)
+            ),
             builder.advise(
                 "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each \
                  vault.",
@@ -95,9 +99,9 @@ pub(super) fn wording(cluster: &Cluster<'_>, findings: &Findings, reader: Reader
         Some(0) => builder.at_risk(0),
         _ if findings.is_counting => {
             let advice = builder.advise("Ask again in a moment.", "This page asks again in a moment.");
-            Wording::pending("the machines are still counting what they hold", advice)
+            VerdictText::pending("the machines are still counting what they hold", advice)
         }
-        Some(1) if cluster.is_thin(findings) => builder.at_risk(1),
+        Some(1) if cluster.is_at_risk(findings) => builder.at_risk(1),
         spare if builder.has_no_entry_point() => {
             careful(&builder.describe_no_entry_point(), builder.advise_opening_port(), spare)
         }
@@ -109,22 +113,22 @@ pub(super) fn wording(cluster: &Cluster<'_>, findings: &Findings, reader: Reader
             careful(&format!("{}. What is stored can still be read", builder.no_backups()), builder.bring_back(), spare)
         }
         Some(spare) => builder.safe(spare),
-        None => Wording::new(Answer::Yes, "Nothing is stored yet.".into(), None, None),
+        None => VerdictText::new(SafetyAnswer::Yes, "Nothing is stored yet.".into(), None, None),
     }
 }
 
 impl SentenceBuilder<'_> {
     /// Picks the version of some advice that suits the reader.
-    fn advise(&self, at_terminal: &str, on_page: &str) -> Advice {
-        Advice { text: if self.reader.is_on_page() { on_page } else { at_terminal }.into(), cure: None }
+    fn advise(&self, at_terminal: &str, on_page: &str) -> VerdictAdvice {
+        VerdictAdvice { text: if self.reader.is_on_page() { on_page } else { at_terminal }.into(), remedy: None }
     }
 
-    fn bring_back(&self) -> Advice {
+    fn bring_back(&self) -> VerdictAdvice {
         self.advise(BRING_BACK, SWITCH_ON)
     }
 
     /// Returns the No for data that cannot be read.
-    fn unreadable(&self, amount: &Amount) -> Wording {
+    fn unreadable(&self, amount: &DataAmount) -> VerdictText {
         let findings = self.findings;
         let needed = self.findings.needed as usize;
         let awaited = &findings.awaited;
@@ -143,11 +147,11 @@ impl SentenceBuilder<'_> {
             (format!(" until at least {} of these machines {verb} back: {names}", spell_number(needed)), bring)
         };
         let reason = format!("{} cannot be read{until}.{}{}", self.amount(amount), self.owners(amount), self.caveat());
-        Wording::new(Answer::No, reason, Some(advice), Some(0))
+        VerdictText::new(SafetyAnswer::No, reason, Some(advice), Some(0))
     }
 
     /// Returns the Careful for data that tolerates only `spare` more failures.
-    fn at_risk(&self, spare: i64) -> Wording {
+    fn at_risk(&self, spare: i64) -> VerdictText {
         let amount = self.amount(&self.findings.weakest);
         // A node that is away may still have the other shards.
         let outcome = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
@@ -168,20 +172,22 @@ impl SentenceBuilder<'_> {
             String::new()
         };
         let reason = format!("{risk}.{}{away}{also}{}", self.owners(&self.findings.weakest), self.caveat());
-        Wording::new(Answer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
+        VerdictText::new(SafetyAnswer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
     }
 
     /// Returns the advice on how to get more redundancy.
-    fn advise_more_redundancy(&self) -> Advice {
+    fn advise_more_redundancy(&self) -> VerdictAdvice {
         const SPREADS: &str =
             "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
         match (self.cluster.stuck, self.repair()) {
             _ if self.has_no_entry_point() => self.advise_opening_port(),
             (Some(reason), _) => self.remedy(reason),
-            (None, Some(repair)) => Advice { text: format!("Keep the machines on while {repair}."), cure: None },
+            (None, Some(repair)) => {
+                VerdictAdvice { text: format!("Keep the machines on while {repair}."), remedy: None }
+            }
             (None, None) if !self.cluster.away.is_empty() => self.bring_back(),
             (None, None) if self.stripes.queued > 0 || !self.cluster.replaced.is_empty() => {
-                Advice { text: "Keep the machines on, so that repair can begin.".into(), cure: None }
+                VerdictAdvice { text: "Keep the machines on, so that repair can begin.".into(), remedy: None }
             }
             (None, None) if self.stripes.members == 1 => self
                 .advise(
@@ -189,7 +195,7 @@ impl SentenceBuilder<'_> {
                      recode --prune' spreads the older data.",
                     "One machine cannot keep a spare copy. Invite a friend.",
                 )
-                .with_remedy(Cure::Invite),
+                .with_remedy(VerdictRemedy::Invite),
             (None, None) if self.reader.owns => {
                 self.advise("Run 'potluck vault recode --prune'. If that changes nothing, add machines first.", SPREADS)
             }
@@ -201,7 +207,7 @@ impl SentenceBuilder<'_> {
     }
 
     /// Returns the Yes for data that tolerates `spare` more failures.
-    fn safe(&self, spare: i64) -> Wording {
+    fn safe(&self, spare: i64) -> VerdictText {
         let repair = match (self.cluster.stuck, self.repair()) {
             // Every node has a shard already: a node has left, and the stripe was as wide as the cluster.
             (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
@@ -217,7 +223,7 @@ impl SentenceBuilder<'_> {
             None => format!("Any {} may fail.", spell_count(spare as usize, "machine")),
         };
         let advice = self.cluster.stuck.map(|reason| self.remedy(reason)).or_else(|| self.warn_of_single_entry_point());
-        let wording = Wording::new(Answer::Yes, margin + &self.zones(), advice, Some(spare));
+        let wording = VerdictText::new(SafetyAnswer::Yes, margin + &self.zones(), advice, Some(spare));
         match repair {
             Some(repair) => wording.qualified(&repair),
             None => wording,
@@ -225,7 +231,7 @@ impl SentenceBuilder<'_> {
     }
 
     /// Returns the advice for a reason that blocks repair. If all nodes are up, it never says to bring one back.
-    fn remedy(&self, reason: Reason) -> Advice {
+    fn remedy(&self, reason: Reason) -> VerdictAdvice {
         let are_all_up = self.cluster.away.is_empty();
         match reason {
             Reason::TooFewShards if are_all_up => self.advise(
@@ -237,14 +243,14 @@ impl SentenceBuilder<'_> {
                     "To replace the spare copies of a machine that has gone, add one.",
                     "The club needs one more machine, to replace the spare copies of one that has gone.",
                 )
-                .with_remedy(Cure::Invite),
+                .with_remedy(VerdictRemedy::Invite),
             Reason::CutOff if are_all_up => self.advise(
                 "Some machines miss each other: check the network.",
                 "Some machines cannot reach each other. Under Club, each member can test the own machine.",
             ),
             Reason::Full => self
                 .advise("Repair needs room: ask for more space.", "Repair needs room, so members must give more space.")
-                .with_remedy(Cure::GiveSpace),
+                .with_remedy(VerdictRemedy::GiveSpace),
             Reason::Quota => self.advise(
                 "A quota stops repair on older machines: update them, or raise it ('potluck node quota').",
                 "Some machines run an old Potluck, which stops the repair. Ask their owners to upgrade.",
@@ -254,7 +260,7 @@ impl SentenceBuilder<'_> {
                     "Repair needs more machines: bring some back, or add some.",
                     "Repair needs more machines. Have some switched on, or have a friend invited.",
                 )
-                .with_remedy(Cure::Invite),
+                .with_remedy(VerdictRemedy::Invite),
             Reason::Malformed => self.advise(
                 "A faulty program stored some data: back up the files again that 'potluck check' names.",
                 "A faulty program has stored that data. Upgrade Potluck on your computers, and back up again.",
@@ -269,11 +275,11 @@ impl SentenceBuilder<'_> {
 
     /// Returns a sentence about the zones whose failure would make data unreadable, if there are any.
     fn zones(&self) -> String {
-        let zones = self.findings.vital.iter().map(|zone| match self.reader.place {
+        let zones = self.findings.critical_zones.iter().map(|zone| match self.reader.place {
             ReadingPlace::Dashboard if is_one_word(zone) => zone.to_string(),
             _ => format!("'{}'", zone.escape_debug()),
         });
-        let which = match self.findings.vital.len() {
+        let which = match self.findings.critical_zones.len() {
             0 => return String::new(),
             1 if self.reader.is_on_page() => "the home",
             _ if self.reader.is_on_page() => "one of the homes",
@@ -306,7 +312,7 @@ impl SentenceBuilder<'_> {
     }
 
     fn has_no_entry_point(&self) -> bool {
-        matches!(self.cluster.entrances, Entrances::Shut(_))
+        matches!(self.cluster.entry_points, EntryPoints::Missing(_))
     }
 
     fn describe_no_entry_point(&self) -> String {
@@ -314,9 +320,9 @@ impl SentenceBuilder<'_> {
         format!("{NO_ENTRY_POINT}{away}")
     }
 
-    fn advise_opening_port(&self) -> Advice {
-        let advice = match &self.cluster.entrances {
-            Entrances::Shut(absent) if !absent.is_empty() => {
+    fn advise_opening_port(&self) -> VerdictAdvice {
+        let advice = match &self.cluster.entry_points {
+            EntryPoints::Missing(absent) if !absent.is_empty() => {
                 let names = self.names(absent);
                 self.advise(
                     &format!("Bring {names} back, or open a port for another machine: 'potluck node doctor' says how."),
@@ -328,12 +334,12 @@ impl SentenceBuilder<'_> {
                 "Let your friends reach one of the machines.",
             ),
         };
-        advice.with_remedy(Cure::OpenPort)
+        advice.with_remedy(VerdictRemedy::OpenPort)
     }
 
     /// Returns a warning if only one node is publicly reachable.
-    fn warn_of_single_entry_point(&self) -> Option<Advice> {
-        let Entrances::One(node) = self.cluster.entrances else { return None };
+    fn warn_of_single_entry_point(&self) -> Option<VerdictAdvice> {
+        let EntryPoints::One(node) = self.cluster.entry_points else { return None };
         let name = self.names([&node]);
         Some(self.advise(
             &format!(
@@ -371,7 +377,7 @@ impl SentenceBuilder<'_> {
 
     /// Returns a sentence about the limits of this view of the cluster, if there are any.
     fn caveat(&self) -> String {
-        match (self.cluster.majority, self.findings.hiding.is_empty()) {
+        match (self.cluster.majority, self.findings.possible_sole_holders.is_empty()) {
             (true, true) => String::new(),
             (false, true) => format!(" From here, {}.", self.minority()),
             (_, false) => format!(" From here, {}, and more data may be affected.", self.minority()),
@@ -379,15 +385,15 @@ impl SentenceBuilder<'_> {
     }
 
     fn minority(&self) -> String {
-        let Stripes { members, silent, .. } = self.stripes;
+        let StripeTotals { members, silent, .. } = self.stripes;
         format!("only {} of {members} machines can be reached", members - silent)
     }
 
-    fn amount(&self, amount: &Amount) -> String {
+    fn amount(&self, amount: &DataAmount) -> String {
         let bytes = match amount.bytes {
             0 => "some data".into(),
-            bytes if self.findings.is_understated => format!("about {} or more", rough(bytes)),
-            bytes => rough(bytes),
+            bytes if self.findings.is_understated => format!("about {} or more", format_size(bytes)),
+            bytes => format_size(bytes),
         };
         match amount.vaults.len() {
             _ if self.reader.is_on_page() => bytes,
@@ -397,7 +403,7 @@ impl SentenceBuilder<'_> {
     }
 
     /// Returns a sentence about whose data this is, if there is more than one vault.
-    fn owners(&self, amount: &Amount) -> String {
+    fn owners(&self, amount: &DataAmount) -> String {
         let table = self.cluster.table;
         let owner = |vault: &VaultId| match table.admin_records().owner_name(vault) {
             Some(name) => name.escape_debug().to_string(),
@@ -432,7 +438,7 @@ impl SentenceBuilder<'_> {
 
 fn format_duration(ms: u64) -> String {
     match ms.div_ceil(60_000) {
-        minutes @ ..120 => many(minutes, "minute", "minutes"),
+        minutes @ ..120 => pluralize(minutes, "minute", "minutes"),
         minutes @ 120..2880 => format!("{} hours", minutes.div_ceil(60)),
         minutes => format!("{} days", minutes.div_ceil(1440)),
     }

@@ -385,7 +385,7 @@ pub struct Knocked {
 /// How others reach a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reach {
-    #[prost(enumeration = "reach::Way", tag = "1")]
+    #[prost(enumeration = "reach::Reachability", tag = "1")]
     pub way: i32,
     /// connected rendezvous nodes
     #[prost(uint64, tag = "2")]
@@ -419,7 +419,7 @@ pub struct Reach {
 pub mod reach {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
-    pub enum Way {
+    pub enum Reachability {
         Unknown = 0,
         /// anybody can dial it
         Direct = 1,
@@ -432,7 +432,7 @@ pub mod reach {
         /// it cannot be dialled and has no rendezvous node; never in Advertisement
         Nobody = 5,
     }
-    impl Way {
+    impl Reachability {
         /// String value of the enum field names used in the ProtoBuf definition.
         ///
         /// The values are not transformed in any way and thus are considered stable
@@ -562,7 +562,7 @@ pub struct Members {
     pub table: ::core::option::Option<Table>,
     /// of the caller's entries: BLAKE3(digest, entry)[..8], little-endian
     #[prost(fixed64, repeated, tag = "3")]
-    pub marks: ::prost::alloc::vec::Vec<u64>,
+    pub entry_hashes: ::prost::alloc::vec::Vec<u64>,
     /// a liveness check: the reply has only the digest
     #[prost(bool, tag = "4")]
     pub probe: bool,
@@ -585,7 +585,7 @@ pub struct MembersReply {
     pub up: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// as in the call, of this node's table; none when the digests are equal
     #[prost(fixed64, repeated, tag = "4")]
-    pub marks: ::prost::alloc::vec::Vec<u64>,
+    pub entry_hashes: ::prost::alloc::vec::Vec<u64>,
     /// the IP address from which the call came; empty if it was relayed
     #[prost(string, tag = "5")]
     pub seen_from: ::prost::alloc::string::String,
@@ -635,7 +635,7 @@ pub struct Spread {
     pub targets: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// after this time the caller sends what is missing itself
     #[prost(uint32, tag = "4")]
-    pub patience_ms: u32,
+    pub timeout_ms: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SpreadReply {
@@ -842,18 +842,18 @@ pub struct VaultUseReply {
     pub bytes: u64,
     /// absent while shares are off
     #[prost(message, optional, tag = "2")]
-    pub books: ::core::option::Option<Books>,
+    pub usage_report: ::core::option::Option<UsageReport>,
 }
 /// One node's input to the members' shares (FORMAT.md, "Shares"). Each list has its 1024 largest entries.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Books {
+pub struct UsageReport {
     #[prost(message, repeated, tag = "1")]
-    pub taken: ::prost::alloc::vec::Vec<books::Taken>,
+    pub taken: ::prost::alloc::vec::Vec<usage_report::Taken>,
     #[prost(message, repeated, tag = "2")]
-    pub earned: ::prost::alloc::vec::Vec<books::Earned>,
+    pub earned: ::prost::alloc::vec::Vec<usage_report::Earned>,
 }
 /// Nested message and enum types in `Books`.
-pub mod books {
+pub mod usage_report {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Taken {
         /// the first eight bytes of its id
@@ -1215,7 +1215,7 @@ pub struct StatusReply {
     pub moving_shards: u64,
     /// why stripes still lack shards, one entry per reason
     #[prost(message, repeated, tag = "38")]
-    pub short: ::prost::alloc::vec::Vec<Short>,
+    pub shortfalls: ::prost::alloc::vec::Vec<Shortfall>,
     /// bytes of shards beyond what this node offers: others take them over
     #[prost(uint64, tag = "39")]
     pub excess: u64,
@@ -1238,7 +1238,7 @@ pub struct StatusReply {
     pub vaults: ::prost::alloc::vec::Vec<VaultBytes>,
     /// absent while shares are off
     #[prost(message, optional, tag = "54")]
-    pub books: ::core::option::Option<Books>,
+    pub usage_report: ::core::option::Option<UsageReport>,
     /// it has the cluster's key
     #[prost(bool, tag = "55")]
     pub governs: bool,
@@ -1438,8 +1438,8 @@ pub struct VaultBytes {
 }
 /// The stripes that lack shards for one reason, among those that a node is first responsible for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Short {
-    #[prost(enumeration = "short::Reason", tag = "1")]
+pub struct Shortfall {
+    #[prost(enumeration = "shortfall::Reason", tag = "1")]
     pub reason: i32,
     #[prost(uint64, tag = "2")]
     pub stripes: u64,
@@ -1451,7 +1451,7 @@ pub struct Short {
     pub wait_ms: u64,
 }
 /// Nested message and enum types in `Short`.
-pub mod short {
+pub mod shortfall {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum Reason {

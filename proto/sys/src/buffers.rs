@@ -26,7 +26,7 @@ const HUGE_PAGE: usize = 2 << 20;
 
 /// Reusable buffers. Clones share them.
 #[derive(Clone)]
-pub struct Pool(Arc<PoolState>);
+pub struct BufferPool(Arc<PoolState>);
 
 struct PoolState {
     limit: usize,
@@ -36,14 +36,14 @@ struct PoolState {
     buffers: Mutex<Vec<MmapMut>>,
 }
 
-impl Pool {
+impl BufferPool {
     /// Creates a pool that keeps up to `limit` bytes of idle buffers.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self(Arc::new(PoolState { limit, huge_from: usize::MAX, buffers: Mutex::default() }))
     }
 
-    /// Like [`Pool::new`], with huge pages for large buffers. Direct I/O pins each page and lists it in the disk
+    /// Like [`BufferPool::new`], with huge pages for large buffers. Direct I/O pins each page and lists it in the disk
     /// request, so fewer pages are faster.
     #[must_use]
     pub fn for_disk(limit: usize) -> Self {
@@ -57,7 +57,7 @@ impl Pool {
 
     /// Returns a buffer of `len` bytes with arbitrary contents. The smallest idle buffer that fits is reused.
     #[must_use]
-    pub fn take(&self, len: usize) -> Buffer {
+    pub fn take(&self, len: usize) -> PooledBuffer {
         let mut idle = self.0.buffers.lock();
         let fitting = idle.iter().enumerate().filter(|(_, memory)| memory.len() >= len);
         let fits = fitting.min_by_key(|(_, memory)| memory.len()).map(|(index, _)| index);
@@ -65,7 +65,7 @@ impl Pool {
         drop(idle);
         let memory =
             memory.unwrap_or_else(|| if len < self.0.huge_from { allocate(len, STEP) } else { allocate_huge(len) });
-        Buffer { memory: Some(memory), len, pool: self.0.clone() }
+        PooledBuffer { memory: Some(memory), len, pool: self.0.clone() }
     }
 }
 
@@ -81,21 +81,21 @@ fn allocate(len: usize, step: usize) -> MmapMut {
     MmapMut::map_anon(len).unwrap_or_else(|_| handle_alloc_error(Layout::new::<[u8; STEP]>()))
 }
 
-impl fmt::Debug for Pool {
+impl fmt::Debug for BufferPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Pool({} bytes)", self.0.limit)
     }
 }
 
 /// Memory that goes back to its pool when it is dropped.
-pub struct Buffer {
+pub struct PooledBuffer {
     /// `None` only during drop.
     memory: Option<MmapMut>,
     len: usize,
     pool: Arc<PoolState>,
 }
 
-impl Buffer {
+impl PooledBuffer {
     /// Makes the buffer shared and read-only. It returns to the pool when the last reference is dropped.
     #[must_use]
     pub fn freeze(self) -> Bytes {
@@ -103,7 +103,7 @@ impl Buffer {
     }
 }
 
-impl Deref for Buffer {
+impl Deref for PooledBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -111,19 +111,19 @@ impl Deref for Buffer {
     }
 }
 
-impl DerefMut for Buffer {
+impl DerefMut for PooledBuffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         self.memory.as_deref_mut().map_or(&mut [], |memory| &mut memory[..self.len])
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         self
     }
 }
 
-impl Drop for Buffer {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let Some(memory) = self.memory.take() else { return };
         if memory.len() > self.pool.limit {
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn buffers_are_aligned_reused_and_bounded() {
-        let pool = Pool::new(3 * STEP);
+        let pool = BufferPool::new(3 * STEP);
         for len in [0, 1, PAGE, STEP, 5 * STEP + 1] {
             let mut buffer = pool.take(len);
             assert_eq!((buffer.len(), buffer.as_ptr().align_offset(PAGE)), (len, 0));
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn the_size_that_was_used_last_is_kept() {
-        let pool = Pool::new(3 * STEP);
+        let pool = BufferPool::new(3 * STEP);
         let idle = || pool.0.buffers.lock().iter().map(|memory| memory.len() / STEP).collect::<Vec<_>>();
         let small = [pool.take(STEP), pool.take(STEP)];
         drop(small);

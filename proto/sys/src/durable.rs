@@ -21,12 +21,12 @@ pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
 }
 
 /// As [`replace`], for contents that are too large for memory. `write` writes them.
-pub fn replace_by(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+pub fn replace_streaming(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     replace_with(path, |file, _| write(file))
 }
 
 /// As [`replace`], but every user can read the file, whatever the umask is.
-pub fn publish(path: &Path, contents: &[u8]) -> io::Result<()> {
+pub fn replace_public(path: &Path, contents: &[u8]) -> io::Result<()> {
     replace_with(path, |file, draft| {
         os::make_public(file, draft);
         file.write_all(contents)

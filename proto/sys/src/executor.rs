@@ -73,7 +73,7 @@ impl Executor {
     /// Creates a separate executor with `limit` threads of its own, for work that may hang. An inline executor is only
     /// cloned.
     #[must_use]
-    pub fn apart(&self, limit: usize) -> Self {
+    pub fn with_own_threads(&self, limit: usize) -> Self {
         if matches!(self.0, ExecutorMode::Threads(..)) { Self::threads(limit) } else { self.clone() }
     }
 
@@ -87,7 +87,7 @@ impl Executor {
     }
 
     /// Like [`Executor::run`], but the work is queued at once, before anybody waits for it.
-    pub fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Started<T> {
+    pub fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> StartedWork<T> {
         let (sender, receiver) = oneshot::channel();
         // Sending fails if the caller has been dropped meanwhile, which is fine.
         let ticket = if let ExecutorMode::Threads(threads) = &self.0 {
@@ -97,7 +97,7 @@ impl Executor {
             tokio::spawn(async move { drop(sender.send(executor.run_inline(work).await)) });
             None
         };
-        Started { receiver: AssertUnwindSafe(receiver), _ticket: ticket }
+        StartedWork { receiver: AssertUnwindSafe(receiver), _ticket: ticket }
     }
 
     async fn run_inline<T>(&self, work: impl FnOnce() -> T) -> Result<T, ExecutorError> {
@@ -112,7 +112,7 @@ impl Executor {
     }
 
     /// Like [`Executor::run`], for work that costs as much as hashing `bytes` bytes. Small jobs run inline.
-    pub async fn run_on<T: Send + 'static>(
+    pub async fn run_sized<T: Send + 'static>(
         &self,
         bytes: usize,
         work: impl FnOnce() -> T + Send + 'static,
@@ -131,12 +131,12 @@ impl Executor {
 /// Work that [`Executor::start`] has queued. Dropping it cancels the work, unless that has begun.
 #[derive(Debug)]
 #[must_use]
-pub struct Started<T> {
+pub struct StartedWork<T> {
     receiver: AssertUnwindSafe<oneshot::Receiver<Result<T, ExecutorError>>>,
     _ticket: Option<Ticket>,
 }
 
-impl<T> Started<T> {
+impl<T> StartedWork<T> {
     /// Waits for the work.
     pub async fn result(mut self) -> Result<T, ExecutorError> {
         (&mut self.receiver.0).await.map_err(|_| ExecutorError::ShuttingDown)?
@@ -150,11 +150,11 @@ async fn pause(ms: u64) {
 }
 
 fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, ExecutorError> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| ExecutorError::Panicked(message(&*panic)))
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| ExecutorError::Panicked(panic_message(&*panic)))
 }
 
 /// Returns the message in a panic's payload.
-pub fn message(panic: &(dyn Any + Send)) -> String {
+pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a message").to_string()
 }

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tokio_rustls::TlsAcceptor;
 
-use crate::files::{self, FileError};
+use crate::files::{self, CredentialFileError};
 
 /// Headers that proxies add.
 const PROXY_HEADERS: [&str; 6] =
@@ -19,7 +19,7 @@ const PROXY_HEADERS: [&str; 6] =
 
 /// A server's token and certificate. The default has neither, and admits only this machine.
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct HttpAccess {
     /// The token's hash. This type compares in constant time, and hides the token's length.
     token: Option<blake3::Hash>,
     /// The acceptor for clients that begin with a TLS handshake, if there is a certificate.
@@ -27,7 +27,7 @@ pub struct Access {
 }
 
 /// The client at the other end of a connection.
-pub struct Caller {
+pub struct HttpClient {
     /// The client's IP address.
     pub address: IpAddr,
     /// Whether the connection uses TLS.
@@ -36,7 +36,7 @@ pub struct Caller {
 
 /// Why a request is refused. The server supplies the message, since only it knows where its files are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum AccessRefusal {
     /// A page of another site has sent the request.
     Origin,
     /// There is a certificate, and the caller does not use TLS.
@@ -47,7 +47,7 @@ pub enum Refusal {
     Token,
 }
 
-impl Refusal {
+impl AccessRefusal {
     /// Returns the HTTP response for this refusal, with `text` as its body.
     #[must_use]
     pub fn response(self, text: String) -> Response {
@@ -58,13 +58,13 @@ impl Refusal {
     }
 }
 
-impl Access {
+impl HttpAccess {
     /// Reads the token and the certificate from a data folder. Creates a missing token unless `listening` is a loopback
     /// address.
     ///
     /// # Errors
     /// A file exists but cannot be used.
-    pub fn open(folder: &Path, listening: IpAddr) -> Result<Self, FileError> {
+    pub fn open(folder: &Path, listening: IpAddr) -> Result<Self, CredentialFileError> {
         let tls = files::tls(folder)?.map(|config| Arc::new(config).into());
         let token = match files::token(folder)? {
             None if !is_loopback(listening) => files::make_token(folder),
@@ -74,12 +74,12 @@ impl Access {
     }
 
     /// Checks whether this client's request, with these headers, may be served.
-    pub fn admit(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Refusal> {
+    pub fn admit(&self, caller: &HttpClient, headers: &HeaderMap) -> Result<(), AccessRefusal> {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text(header::HOST).unwrap_or_default();
         let is_ours = |origin: &str| origin.split_once("://").is_some_and(|(_, site)| site.eq_ignore_ascii_case(host));
         if !text(header::ORIGIN).is_none_or(is_ours) {
-            return Err(Refusal::Origin);
+            return Err(AccessRefusal::Origin);
         }
 
         let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
@@ -89,13 +89,13 @@ impl Access {
 
         // This is checked first, so that the web UI does not ask for a token that would be sent unencrypted.
         if self.tls.is_some() && !caller.encrypted {
-            return Err(Refusal::Unencrypted);
+            return Err(AccessRefusal::Unencrypted);
         }
-        let token = self.token.ok_or(Refusal::NoToken)?;
+        let token = self.token.ok_or(AccessRefusal::NoToken)?;
         let (scheme, presented) =
             text(header::AUTHORIZATION).and_then(|value| value.split_once(' ')).unwrap_or_default();
         let is_right = scheme.eq_ignore_ascii_case("bearer") && blake3::hash(presented.trim().as_bytes()) == token;
-        if is_right { Ok(()) } else { Err(Refusal::Token) }
+        if is_right { Ok(()) } else { Err(AccessRefusal::Token) }
     }
 }
 

@@ -28,17 +28,17 @@ const MAX_TOKEN_LEN: usize = 512;
 /// A token, certificate or key file that cannot be used. The file is left unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {why}", path.display())]
-pub struct FileError {
+pub struct CredentialFileError {
     path: PathBuf,
     why: String,
 }
 
-fn file_error(path: &Path, why: impl ToString) -> FileError {
-    FileError { path: path.into(), why: why.to_string() }
+fn file_error(path: &Path, why: impl ToString) -> CredentialFileError {
+    CredentialFileError { path: path.into(), why: why.to_string() }
 }
 
 /// Returns the hash of the token, if there is one.
-pub(crate) fn token(folder: &Path) -> Result<Option<blake3::Hash>, FileError> {
+pub(crate) fn token(folder: &Path) -> Result<Option<blake3::Hash>, CredentialFileError> {
     let path = &folder.join(TOKEN);
     let Some(text) = read(path, "text in UTF-8")? else { return Ok(None) };
     let [line] = text.lines().collect::<Vec<_>>()[..] else {
@@ -67,12 +67,12 @@ pub(crate) fn make_token(folder: &Path) -> Option<blake3::Hash> {
 }
 
 /// Returns the TLS configuration, if the folder has a certificate.
-pub(crate) fn tls(folder: &Path) -> Result<Option<ServerConfig>, FileError> {
-    tls_from(&folder.join(CERTIFICATE), &folder.join(KEY))
+pub(crate) fn tls(folder: &Path) -> Result<Option<ServerConfig>, CredentialFileError> {
+    load_tls_config(&folder.join(CERTIFICATE), &folder.join(KEY))
 }
 
 /// Builds a TLS configuration from the PEM files of a certificate chain and its key; `None` if both files are missing.
-pub fn tls_from(chain_path: &Path, key_path: &Path) -> Result<Option<ServerConfig>, FileError> {
+pub fn load_tls_config(chain_path: &Path, key_path: &Path) -> Result<Option<ServerConfig>, CredentialFileError> {
     let [chain_name, key_name] = [chain_path, key_path].map(|path| path.file_name().unwrap_or_default().display());
     let missing = |path| file_error(path, format!("it is missing: TLS needs both {chain_name} and {key_name}"));
     let (chain, key) = match (read(chain_path, "PEM")?, read(key_path, "PEM")?) {
@@ -108,7 +108,7 @@ fn unindented(text: &Text) -> Vec<u8> {
 
 /// Reads a text file; `None` if it is missing. `format` is for the error message. A dangling link is an error, because
 /// it must not silently disable TLS.
-fn read(path: &Path, format: &str) -> Result<Option<Text>, FileError> {
+fn read(path: &Path, format: &str) -> Result<Option<Text>, CredentialFileError> {
     if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(None);
     }

@@ -4,49 +4,42 @@
 //! A connection has a short deadline until its first request has arrived, including the TLS handshake, and a longer one
 //! afterwards.
 
-use std::{
-    collections::VecDeque,
-    io,
-    net::SocketAddr,
-    pin::Pin,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use axum::{
-    extract::connect_info::Connected,
-    serve::{IncomingStream, Listener},
-};
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpListener,
-    sync::oneshot,
-    time::{Instant, Sleep, sleep, sleep_until},
-};
+use axum::extract::connect_info::Connected;
+use axum::serve::{IncomingStream, Listener};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_rustls::TlsAcceptor;
 
-use crate::{access::Caller, stream::MaybeTlsStream};
+use crate::access::HttpClient;
+use crate::stream::MaybeTlsStream;
 
 /// How many connections a server keeps, and for how long.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct ListenerLimits {
     /// Most connections at once.
     pub connections: usize,
     /// From accepting a connection to receiving its request.
-    pub request_time: Duration,
+    pub request_timeout: Duration,
     /// From accepting a connection to sending the last byte of the response.
-    pub connection_time: Duration,
+    pub connection_timeout: Duration,
 }
 
 /// A listener that always accepts, and evicts an old connection at the limit.
-pub struct Bounded {
+pub struct BoundedListener {
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
-    limits: Limits,
+    limits: ListenerLimits,
     /// The connections, oldest first; some may have ended.
     open: VecDeque<ConnectionHandle>,
 }
@@ -60,10 +53,10 @@ struct ConnectionHandle {
     answered: Arc<AtomicBool>,
 }
 
-impl Bounded {
+impl BoundedListener {
     /// Wraps a listener. With `tls`, the port serves both plain and encrypted clients.
     #[must_use]
-    pub fn new(listener: TcpListener, tls: Option<TlsAcceptor>, limits: Limits) -> Self {
+    pub fn new(listener: TcpListener, tls: Option<TlsAcceptor>, limits: ListenerLimits) -> Self {
         Self { listener, tls, limits, open: VecDeque::new() }
     }
 
@@ -78,7 +71,7 @@ impl Bounded {
     }
 }
 
-impl Listener for Bounded {
+impl Listener for BoundedListener {
     type Io = Connection;
     type Addr = SocketAddr;
 
@@ -96,12 +89,12 @@ impl Listener for Bounded {
         let work = Arc::downgrade(&open.work);
         self.open.push_back(open);
         let now = Instant::now();
-        let deadline = Box::pin(sleep_until(now + self.limits.request_time));
+        let deadline = Box::pin(sleep_until(now + self.limits.request_timeout));
         (
             Connection {
                 stream,
                 deadline,
-                end: now + self.limits.connection_time,
+                end: now + self.limits.connection_timeout,
                 write_timeout: None,
                 write_deadline: None,
                 work,
@@ -135,10 +128,10 @@ pub struct Connection {
 impl Connection {
     /// Returns the handle through which request handlers see this connection.
     #[must_use]
-    pub fn line(&self, address: SocketAddr) -> Line {
-        Line {
+    pub fn info(&self, address: SocketAddr) -> ConnectionInfo {
+        ConnectionInfo {
             address,
-            work: self.work.clone(),
+            mark_busy: self.work.clone(),
             encrypted: self.stream.encrypted.clone(),
             answered: self.answered.clone(),
         }
@@ -146,7 +139,7 @@ impl Connection {
 
     /// Makes a write fail once it has been blocked for this long.
     #[must_use]
-    pub fn with_patience(self, write_timeout: Duration) -> Self {
+    pub fn with_write_timeout(self, write_timeout: Duration) -> Self {
         Self { write_timeout: Some(write_timeout), ..self }
     }
 
@@ -220,18 +213,18 @@ impl AsyncWrite for Connection {
 
 /// A request handler's view of its connection.
 #[derive(Clone)]
-pub struct Line {
+pub struct ConnectionInfo {
     address: SocketAddr,
-    work: Weak<()>,
+    mark_busy: Weak<()>,
     encrypted: Arc<AtomicBool>,
     answered: Arc<AtomicBool>,
 }
 
-impl Line {
+impl ConnectionInfo {
     /// Returns the client's IP address, and whether it uses TLS.
     #[must_use]
-    pub fn caller(&self) -> Caller {
-        Caller { address: self.address.ip(), encrypted: self.encrypted.load(Ordering::Relaxed) }
+    pub fn caller(&self) -> HttpClient {
+        HttpClient { address: self.address.ip(), encrypted: self.encrypted.load(Ordering::Relaxed) }
     }
 
     /// Returns the client's socket address.
@@ -243,19 +236,19 @@ impl Line {
     /// Marks the connection as busy for as long as the result lives. At the connection limit, idle connections are
     /// closed first.
     #[must_use]
-    pub fn work(&self) -> Option<Arc<()>> {
-        self.work.upgrade()
+    pub fn mark_busy(&self) -> Option<Arc<()>> {
+        self.mark_busy.upgrade()
     }
 
     /// Switches from the short request deadline to the connection's longer one. Call it before a response that takes a
     /// while.
-    pub fn hold(&self) {
+    pub fn extend_deadline(&self) {
         self.answered.store(true, Ordering::Relaxed);
     }
 }
 
-impl Connected<IncomingStream<'_, Bounded>> for Line {
-    fn connect_info(incoming: IncomingStream<'_, Bounded>) -> Self {
-        incoming.io().line(*incoming.remote_addr())
+impl Connected<IncomingStream<'_, BoundedListener>> for ConnectionInfo {
+    fn connect_info(incoming: IncomingStream<'_, BoundedListener>) -> Self {
+        incoming.io().info(*incoming.remote_addr())
     }
 }

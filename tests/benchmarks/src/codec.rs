@@ -13,7 +13,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use potluck_proto::codec::{Codec, Level};
+use potluck_proto::codec::{Codec, SimdLevel};
 use potluck_proto::stripe::Scheme;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -175,7 +175,7 @@ fn measure(
     let rows = coefficients(scheme, task)?;
     let lost = rows.len() / k;
     let mut contenders = vec![Contender::new("memcpy", move |stripe| copy(stripe, k)), reference(scheme, task)?];
-    for level in Level::all() {
+    for level in SimdLevel::all() {
         contenders.push(Contender::new(level.name(), ours(scheme, task, lost, level)));
     }
     if let Some(isal) = isal {
@@ -256,7 +256,7 @@ fn reference(scheme: Scheme, task: Task) -> Result<Contender<'static>> {
     Ok(Contender::new("the crate", work))
 }
 
-fn ours(scheme: Scheme, task: Task, lost: usize, level: Level) -> impl FnMut(Stripe<'_>) -> Result<usize> {
+fn ours(scheme: Scheme, task: Task, lost: usize, level: SimdLevel) -> impl FnMut(Stripe<'_>) -> Result<usize> {
     let codec = Codec::at(scheme, level);
     let k = scheme.k();
     let m = scheme.m();

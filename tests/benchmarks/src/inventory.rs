@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::policy::locations::Locations;
+use potluck_node::policy::locations::LocationCache;
 use potluck_proto::human::ByteSize;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_tests::cluster::SimCluster;
@@ -65,12 +65,12 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
 /// The time to judge this many stripes from memory.
 fn look_over(stripes: usize) -> Result<Duration> {
-    let mut inventory = Locations::default();
+    let mut inventory = LocationCache::default();
     let scheme = scheme()?;
     let now = Instant::now();
     let nodes: Vec<NodeId> = (0..NODES as u8).map(|number| NodeId([number; 32])).collect();
     for node in &nodes {
-        inventory.heard(*node, now, &Bytes::from_static(b"disk"));
+        inventory.record_lineage(*node, now, &Bytes::from_static(b"disk"));
     }
     let holders: Vec<(NodeId, usize)> = nodes.iter().copied().take(scheme.n()).zip(0..).collect();
     let up: BTreeMap<NodeId, Instant> = nodes.iter().map(|node| (*node, now)).collect();
@@ -83,8 +83,8 @@ fn look_over(stripes: usize) -> Result<Duration> {
     // A pass visits them in this order.
     ids.sort_unstable();
     let began = std::time::Instant::now();
-    inventory.follow(&up, |_| false, now);
-    let known = ids.iter().filter(|id| inventory.judge(id, INTERVAL, now).is_some()).count();
+    inventory.apply_view(&up, |_| false, now);
+    let known = ids.iter().filter(|id| inventory.summarize(id, INTERVAL, now).is_some()).count();
     let took = began.elapsed();
     ensure!(known == stripes, "only {known} of {stripes} stripes are known to be whole");
     Ok(took)

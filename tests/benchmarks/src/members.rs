@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberTable, TableSync};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::Overview;
+use potluck_proto::verdict::ClusterOverview;
 use potluck_proto::wire::{self, reply, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::crowd::crowd;
@@ -39,7 +39,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         let mut newer = table.clone();
         add(
             "take one change in",
-            timed(|| (newer.merge(&one), newer.exchange().marks(&newer.digest()), newer.clone())).1,
+            timed(|| (newer.merge(&one), newer.exchange().entry_hashes(&newer.digest()), newer.clone())).1,
             "ms",
         );
         newer.merge(&day);
@@ -47,7 +47,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         add("a day's changes: sent", up, "MB");
         add("a day's changes: received", down, "MB");
         let replies = ring.nodes().iter().map(|node| (*node, &report));
-        add("verdict", timed(|| Overview::of(&table, replies, None)).1, "ms");
+        add("verdict", timed(|| ClusterOverview::of(&table, replies, None)).1, "ms");
         add("its reports, at least", report.encoded_len() as f64 * count as f64 / 1e6, "MB");
         // Freed memory would hide some of the next size's.
         kept.push((entries, table, newer, ring));
@@ -73,7 +73,7 @@ fn catch_up(own: &mut MemberTable, theirs: &MemberTable) -> Result<[f64; 2]> {
     let mut sync = TableSync::new(None);
     let mut bytes = [0; 2];
     loop {
-        let call = sync.call(own.digest(), own.exchange().marks(&own.digest()));
+        let call = sync.call(own.digest(), own.exchange().entry_hashes(&own.digest()));
         ensure!(call.pulls, "the answer would need marks");
         let reply = theirs.exchange().answer(&call, bare.clone(), std::iter::empty()).ok().context("refused")?;
         reply.table.iter().for_each(|news| _ = own.merge(news));

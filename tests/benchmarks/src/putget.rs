@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use potluck_node::store::Check;
+use potluck_node::store::VerifyBy;
 use potluck_proto::stripe::{DATA_LIMIT, shard_len};
 use potluck_tests::process::{Client, Processes, Used};
 
@@ -151,7 +151,7 @@ impl Floors {
             cpu.push(used.as_secs_f64());
             times[1].push(rate(size, quic::measure(Direction::Get, read as u64)?.time));
             times[2].push(rate(size, floor::sequential(&raw, written)?));
-            times[3].push(rate(size, floor::random(&raw, PIECE, read / PIECE, NODES, Check::Reader)?));
+            times[3].push(rate(size, floor::random(&raw, PIECE, read / PIECE, NODES, VerifyBy::Reader)?));
         }
         let [quic_put, quic_get, disk_put, disk_get] = times.map(median);
         Ok(Self { quic_put, quic_get, disk_put, disk_get, put_cpu: median(cpu) })

@@ -187,7 +187,7 @@ fn transport() -> Arc<TransportConfig> {
 
 /// AES-128-GCM alone: the fastest where processors have AES.
 fn provider() -> Arc<CryptoProvider> {
-    let mut provider = potluck_net::provider();
+    let mut provider = potluck_net::crypto_provider();
     provider.cipher_suites.retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }

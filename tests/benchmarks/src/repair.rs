@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use jiff::Timestamp;
 use potluck_engine::local::home::Home;
-use potluck_engine::session::objects::Objects;
+use potluck_engine::session::objects::ObjectStore;
 use potluck_engine::session::{Environment, Meta, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_node::config::Settings;
@@ -309,7 +309,7 @@ fn client(token: &str, place: &std::path::Path, stop: &AtomicBool, waited: &Mute
         let env = Environment::real()?;
         let folder = Home::at(place.into()).vault("foreground")?;
         let (session, _) = Session::create(&env, folder, &token.parse()?, Protection::Bare, Some(scheme()?)).await?;
-        let objects = Objects::new(session.clone());
+        let objects = ObjectStore::new(session.clone());
         let put = async |number: usize| {
             let mut bytes = vec![0; SMALL];
             blake3::Hasher::new().update(&number.to_le_bytes()).finalize_xof().fill(&mut bytes);

@@ -84,7 +84,7 @@ fn ring(nodes: u64, weight: impl Fn(u64) -> u64) -> Ring {
 fn ring_load(ring: &Ring, stripes: u64, scheme: Scheme) -> BTreeMap<NodeId, u64> {
     let mut load = BTreeMap::new();
     for stripe in (0..stripes).map(stripe) {
-        for home in ring.walk_stripe(&stripe, scheme).iter().take(scheme.n()) {
+        for home in ring.stripe_preference_list(&stripe, scheme).iter().take(scheme.n()) {
             *load.entry(home).or_default() += 1;
         }
     }
@@ -148,12 +148,12 @@ fn moved(before: &Ring, after: &Ring, stripes: u64, scheme: Scheme) -> (u64, u64
     let mut least = 0;
     let gone: BTreeSet<NodeId> = before.nodes().iter().copied().filter(|node| !after.contains(node)).collect();
     for stripe in (0..stripes).map(stripe) {
-        let homes = before.walk_stripe(&stripe, scheme).take(scheme.n());
+        let homes = before.stripe_preference_list(&stripe, scheme).take(scheme.n());
         let held = assign(&homes, scheme.n(), |_| None);
         let holdings: BTreeMap<NodeId, _> =
             held.by_home().iter().map(|&(home, index)| (home, BTreeSet::from([index]))).collect();
-        let now = after.walk_stripe(&stripe, scheme).take(scheme.n());
-        moved += assign(&now, scheme.n(), |home| holdings.get(home)).wanting(&holdings).count() as u64;
+        let now = after.stripe_preference_list(&stripe, scheme).take(scheme.n());
+        moved += assign(&now, scheme.n(), |home| holdings.get(home)).missing_shards(&holdings).count() as u64;
         // A departed node's shards must move, and a new node must get its share.
         let lost = homes.iter().filter(|home| gone.contains(home)).count();
         let won = now.iter().filter(|home| !before.contains(home)).count();
@@ -168,7 +168,7 @@ fn speed(nodes: u64, scheme: Scheme) -> Figure {
     let keys = (0..LOOKUPS).map(stripe).collect::<Vec<_>>();
     let start = Instant::now();
     for key in &keys {
-        black_box(ring.walk_stripe(key, scheme).take(scheme.n()));
+        black_box(ring.stripe_preference_list(key, scheme).take(scheme.n()));
     }
     Figure {
         case: format!("{nodes} nodes: finding 14 homes"),

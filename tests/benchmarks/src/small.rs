@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use potluck_engine::local::home::Home;
-use potluck_engine::session::objects::Objects;
+use potluck_engine::session::objects::ObjectStore;
 use potluck_engine::session::{Environment, Meta, Reader, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_tests::vaults::put_object;
@@ -107,7 +107,7 @@ fn key(number: usize, len: usize) -> Bytes {
 /// Puts files, each acknowledged before its lane goes on.
 async fn put(session: &Session, count: usize, len: usize) -> Result<Duration> {
     let files: Vec<Bytes> = (0..count).map(|number| contents(number, len).into()).collect();
-    let objects = Objects::new(session.clone());
+    let objects = ObjectStore::new(session.clone());
     let next = AtomicUsize::new(0);
     let began = Instant::now();
     let lane = || async {

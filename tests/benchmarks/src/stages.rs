@@ -14,7 +14,7 @@ use potluck_engine::vault::seal;
 use potluck_engine::vault::seal::{Opener, Sealer};
 use potluck_proto::blocks::{BLOCK_LEN, chaining_values};
 use potluck_proto::codec::Codec;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
 use super::load::{plain, scheme};
 use super::putget::OWN_CPU;
@@ -41,7 +41,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let mut file = tempfile::tempfile()?;
     file.write_all(&noise[..CHUNK])?;
     // Page-aligned, like the client's buffers. At an allocator's offset of 16 bytes the copy takes eight times as long.
-    let mut buffer = Pool::new(0).take(CHUNK);
+    let mut buffer = BufferPool::new(0).take(CHUNK);
     let read = seconds(bytes, CHUNK, || {
         file.rewind()?;
         Ok(file.read_exact(&mut buffer)?)

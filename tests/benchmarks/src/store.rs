@@ -20,8 +20,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Result;
 use potluck_node::store::segments::disk::{FolderDisk, INDEX_FOLDER};
 use potluck_node::store::segments::format::StoreId;
-use potluck_node::store::segments::{Options, SEGMENT_BYTES, SegmentStore};
-use potluck_node::store::{Check, ShardKey};
+use potluck_node::store::segments::{SEGMENT_BYTES, SegmentStore, StoreOptions};
+use potluck_node::store::{ShardKey, VerifyBy};
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -62,10 +62,10 @@ const SEGMENTS: &str = "segments";
 fn open(folder: &Path) -> Result<SegmentStore> {
     let folder = folder.join(SEGMENTS);
     let disk = Arc::new(FolderDisk::open(&folder)?);
-    let options = Options {
+    let options = StoreOptions {
         capacity: u64::MAX / 2,
         segment_bytes: SEGMENT_BYTES,
-        fresh: StoreId([7; 16]),
+        new_id: StoreId([7; 16]),
         trash_ms: 0,
         clock: Arc::new(|| SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)),
         threaded: true,
@@ -222,10 +222,10 @@ fn reads(below: &Path, quick: bool) -> Result<Vec<Figure>> {
                 let [mut verified, mut hashed, mut plain, mut pread] = <[Vec<f64>; 4]>::default();
                 let speed = |time: Duration| (count * READ) as f64 / 1e6 / time.as_secs_f64();
                 for _ in 0..rounds {
-                    verified.push(speed(random_reads(&store, &source, &stripes, count, readers, Check::Here)?));
-                    hashed.push(speed(floor::random(&raw, READ, count, readers, Check::Here)?));
-                    plain.push(speed(random_reads(&store, &source, &stripes, count, readers, Check::Reader)?));
-                    pread.push(speed(floor::random(&raw, READ, count, readers, Check::Reader)?));
+                    verified.push(speed(random_reads(&store, &source, &stripes, count, readers, VerifyBy::Store)?));
+                    hashed.push(speed(floor::random(&raw, READ, count, readers, VerifyBy::Store)?));
+                    plain.push(speed(random_reads(&store, &source, &stripes, count, readers, VerifyBy::Reader)?));
+                    pread.push(speed(floor::random(&raw, READ, count, readers, VerifyBy::Reader)?));
                 }
                 let [verified, hashed, plain, pread] = [verified, hashed, plain, pread].map(median);
                 let mut figure = |beside: &str, value, floor, goal| {
@@ -251,7 +251,7 @@ fn random_reads(
     stripes: &[SignedHeader],
     count: usize,
     readers: usize,
-    check: Check,
+    check: VerifyBy,
 ) -> Result<Duration> {
     let pieces = source.shard_len() / READ;
     in_lanes(readers, count, |number, rng: &mut Option<StdRng>| {

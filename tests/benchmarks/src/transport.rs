@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use potluck_net::{Endpoint, Limits};
+use potluck_net::{Endpoint, EndpointLimits};
 use potluck_proto::peer::Peer;
 use potluck_proto::wire::request;
 use potluck_tests::peers::{Obliging, Open, get, key, put};
@@ -134,7 +134,7 @@ fn endpoint(number: u8) -> Result<Endpoint> {
         address,
         &identity,
         Arc::new(Open(identity.public())),
-        Limits { relay: 1 << 36, ..Limits::node() },
+        EndpointLimits { relay: 1 << 36, ..EndpointLimits::node() },
     )?)
 }
 

@@ -3,7 +3,7 @@
 
 #![expect(clippy::expect_used, reason = "what does not hold is shown by panicking")]
 
-use potluck_proto::codec::{Codec, CodecError, Level};
+use potluck_proto::codec::{Codec, CodecError, SimdLevel};
 use potluck_proto::stripe::Scheme;
 use reed_solomon_erasure::galois_8::ReedSolomon;
 
@@ -39,7 +39,7 @@ pub fn run(data: &[u8]) {
     let given: Vec<(usize, &[u8])> = present.iter().map(|&index| (index, &shards[index][range.clone()])).collect();
     let expected: Vec<&[u8]> = wanted.iter().map(|&index| &shards[index][range.clone()]).collect();
 
-    for level in Level::all() {
+    for level in SimdLevel::all() {
         let codec = Codec::at(scheme, level);
         let mut room = vec![0xa5; shift + m * len + 1];
         codec.encode(plain, &mut room[shift..shift + m * len]).expect("equal shards");

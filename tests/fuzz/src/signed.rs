@@ -6,15 +6,15 @@ use potluck_proto::advertisement::SignedAdvertisement;
 use potluck_proto::blocks::BlockTree;
 use potluck_proto::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use potluck_proto::delegation::Delegation;
-use potluck_proto::ending::Ending;
+use potluck_proto::ending::VaultEnding;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::StripeId;
-use potluck_proto::invite::{Claim, Invitation};
-use potluck_proto::member::{Arrivals, SignedRecord, Statement};
+use potluck_proto::invite::{Invitation, TokenClaim};
+use potluck_proto::member::{Arrivals, RemovalStatement, SignedRecord};
 use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::vault_policy::{Promise, VaultPolicy};
-use potluck_proto::vote::Vote;
+use potluck_proto::vault_policy::{RankPromise, VaultPolicy};
+use potluck_proto::vote::LossVote;
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {
@@ -30,17 +30,17 @@ pub fn run(data: &[u8]) {
     }
     let _ = Revocation::decode(data);
     let _ = SignedRecord::decode(data);
-    let _ = Statement::decode(data);
+    let _ = RemovalStatement::decode(data);
     let _ = Delegation::decode(data);
-    let _ = Claim::decode(data);
+    let _ = TokenClaim::decode(data);
     let _ = AdminRecord::decode(data);
-    let _ = Vote::decode(data);
+    let _ = LossVote::decode(data);
     if let Ok(vault_policy) = VaultPolicy::decode(data) {
         assert_eq!(vault_policy.as_bytes(), data);
     }
-    let _ = Promise::decode(&owned);
+    let _ = RankPromise::decode(&owned);
     let _ = Arrivals::decode(data);
-    let _ = Ending::decode(data);
+    let _ = VaultEnding::decode(data);
     let _ = SignedAdvertisement::decode(data);
     let _ = SignedHead::decode(owned.clone());
     let _ = SignedHeader::decode(owned.clone());

@@ -5,14 +5,15 @@
 
 use std::ops::Range;
 
+use potluck_node::store::segments::check;
 use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::disk::{Disk, DiskFile};
 use potluck_node::store::segments::format::{
-    BLOCK, FormatError, Kind, RECORD_LEN, Record, RecordHeader, STRIPE_HEADER_LIMIT, Seal, SegmentHeader, StoreId,
-    Trashed, decode_footer, decode_front, encode_footer,
+    BLOCK, FormatError, RECORD_LEN, Record, RecordHeader, RecordKind, STRIPE_HEADER_LIMIT, Seal, SegmentHeader,
+    StoreId, TrashTime, decode_footer, decode_front, encode_footer,
 };
-use potluck_node::store::segments::recovery::{Unusable, read_segment};
-use potluck_node::store::segments::{check, log::segment_name};
+use potluck_node::store::segments::log::segment_name;
+use potluck_node::store::segments::recovery::{UnusableSegment, read_segment};
 use potluck_proto::id::Digest;
 
 const STORE: StoreId = StoreId([7; 16]);
@@ -135,18 +136,18 @@ fn fit(bytes: &mut [u8], at: usize, len: usize) {
     bytes[at + len..at + len + CHECKSUM_LEN].copy_from_slice(checksum.as_bytes());
 }
 
-fn kind(byte: u8) -> Kind {
+fn kind(byte: u8) -> RecordKind {
     let kinds = [
-        Kind::Head,
-        Kind::Member,
-        Kind::LiveSet,
-        Kind::Delete,
-        Kind::Trash,
-        Kind::Restore,
-        Kind::Complete,
-        Kind::Padding,
-        Kind::Shard,
-        Kind::Footer,
+        RecordKind::Head,
+        RecordKind::Member,
+        RecordKind::LiveSet,
+        RecordKind::Delete,
+        RecordKind::Trash,
+        RecordKind::Restore,
+        RecordKind::Complete,
+        RecordKind::Padding,
+        RecordKind::Shard,
+        RecordKind::Footer,
     ];
     kinds[usize::from(byte) % kinds.len()]
 }
@@ -159,9 +160,10 @@ fn segment(input: &mut Input<'_>) -> Vec<u8> {
     let shape = input.u8();
     for _ in 0..shape % 24 {
         let kind = kind(input.u8());
-        let has_payload = !matches!(kind, Kind::Delete | Kind::Trash | Kind::Restore | Kind::Complete);
+        let has_payload =
+            !matches!(kind, RecordKind::Delete | RecordKind::Trash | RecordKind::Restore | RecordKind::Complete);
         let payload = vec![input.u8(); if has_payload { usize::from(input.u16()) * 2 } else { 0 }];
-        let is_shard = kind == Kind::Shard;
+        let is_shard = kind == RecordKind::Shard;
         let mut header = RecordHeader {
             scheme: if is_shard { (2, 1) } else { (0, 0) },
             sequence: (SEGMENT << 32) + headers.len() as u64 + u64::from(input.u8() / 250),
@@ -171,7 +173,7 @@ fn segment(input: &mut Input<'_>) -> Vec<u8> {
             tree_len: if is_shard { payload.len().div_ceil(64 << 10).max(1) as u32 * 32 } else { 0 },
             payload_len: payload.len() as u32,
             payload: Digest::of(&payload),
-            trashed: (input.u8() % 2 == 1).then_some(Trashed::Since(5)),
+            trashed: (input.u8() % 2 == 1).then_some(TrashTime::Since(5)),
             ..RecordHeader::bare(kind, [input.u8(); 32], input.u8() % 3)
         };
         if header.is_aligned() {
@@ -227,7 +229,7 @@ fn seal(bytes: &mut Vec<u8>, headers: &[RecordHeader]) {
         offset: at as u64,
         payload_len: payload.len() as u32,
         payload: Digest::of(&payload),
-        ..RecordHeader::bare(Kind::Footer, [0; 32], 0)
+        ..RecordHeader::bare(RecordKind::Footer, [0; 32], 0)
     };
     bytes.extend_from_slice(&header.encode());
     bytes.resize(at + header.payload_at() as usize, 0);
@@ -257,7 +259,7 @@ fn file(mut bytes: Vec<u8>) {
     let named = name.write_at(0, &[&SegmentHeader { store: STORE, segment: 0, created_ms: 0 }.encode()]);
     assert!(written.is_ok() && named.is_ok());
     let counted = read(&*file, &bytes);
-    let looked = check::read(&disk, check::Depth::Whole, &mut |_, _| {});
+    let looked = check::check_store(&disk, check::CheckDepth::Full, &mut |_, _| {});
     let Ok(report) = looked else { panic!("a store with a name") };
     let segment = &report.segments[0];
     assert_eq!(segment.records, counted);
@@ -266,7 +268,7 @@ fn file(mut bytes: Vec<u8>) {
         assert!(part.offset >= end && part.offset + part.len <= len.max(BLOCK as u64), "{part:?}");
         end = part.offset + part.len;
     }
-    if segment.parts.is_empty() && segment.state == check::State::Sealed {
+    if segment.parts.is_empty() && segment.state == check::SegmentState::Sealed {
         assert!(report.is_sound());
     }
 }
@@ -282,7 +284,7 @@ fn read(file: &dyn DiskFile, bytes: &[u8]) -> u64 {
     let len = bytes.len() as u64;
     let contents = match read_segment(file, STORE, SEGMENT) {
         Ok(contents) => contents,
-        Err(Unusable::Disk(error)) => panic!("a disk without faults: {error}"),
+        Err(UnusableSegment::Disk(error)) => panic!("a disk without faults: {error}"),
         Err(_) => return 0,
     };
     let mut end = BLOCK as u64;

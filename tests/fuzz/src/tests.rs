@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::keyfile;
-use potluck_engine::vault::keyfile::{Access, DeviceSecrets, Protection};
+use potluck_engine::vault::keyfile::{DeviceSecrets, KeyAccess, Protection};
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::roster::Roster;
 use potluck_engine::vault::sheet::{RecoverySheet, SheetNode};
@@ -112,7 +112,7 @@ fn messages() -> Vec<(String, Vec<u8>)> {
         ..Default::default()
     };
     let call = Members { digest: Bytes::from_static(&[1; 32]), table: Some(table.clone()), ..Default::default() };
-    let answer = MembersReply { table: Some(table.clone()), marks: vec![1, 2], ..Default::default() };
+    let answer = MembersReply { table: Some(table.clone()), entry_hashes: vec![1, 2], ..Default::default() };
     vec![
         ("table".into(), table.encode_to_vec()),
         ("request".into(), Request { kind: Some(request::Kind::Members(call)) }.encode_to_vec()),
@@ -141,14 +141,14 @@ fn kept() -> Vec<(String, Vec<u8>)> {
     let secret = VaultSecret::from_bytes([5; 32]);
     let node = SheetNode::at(NodeId([2; 32]), vec![([127, 0, 0, 1], 4701).into()]);
     let sheet = RecoverySheet { secret: secret.clone(), cluster: ClusterId([1; 32]), nodes: vec![node] };
-    let secrets = DeviceSecrets { device: SecretKey::from_seed(&[6; 32]), vault: Access::Owner(secret.clone()) };
+    let secrets = DeviceSecrets { device: SecretKey::from_seed(&[6; 32]), vault: KeyAccess::Owner(secret.clone()) };
     let keys = keyfile::write(&secrets, &Protection::Bare, &mut StdRng::seed_from_u64(7)).unwrap();
     let mut roster = Roster::default();
     let nas = secret.device("nas");
     roster.admit(&secret, "nas", &nas, DeviceCert::issue(&secret.signing(), nas.public().into(), Rights::ALL, 6, 0));
     vec![
         ("roster".into(), roster.seal(&secret, 4095).into()),
-        ("file".into(), Entry::inline(Kind::File, "contents").identity()),
+        ("file".into(), Entry::inline(EntryKind::File, "contents").identity()),
         ("folder".into(), Entry::dir().identity()),
         ("keys".into(), keys),
         ("path".into(), b"photos/2026/sea.jpg".to_vec()),

@@ -3,9 +3,9 @@
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
-use potluck_engine::archive::Secrets;
+use potluck_engine::archive::SecretFinder;
 use potluck_engine::cluster::address::NodeAddress;
-use potluck_engine::dates::Within;
+use potluck_engine::dates::CalendarDuration;
 use potluck_engine::nightly::Profile;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_engine::vault::token::DeviceToken;
@@ -26,14 +26,14 @@ const VALUES_LIMIT: usize = 32;
 /// Takes any bytes.
 pub fn run(data: &[u8]) {
     // No key has these ids.
-    assert_eq!(Secrets { vault: VaultId([0; 32]), cluster: ClusterId([0; 32]) }.find(data), None);
+    assert_eq!(SecretFinder { vault: VaultId([0; 32]), cluster: ClusterId([0; 32]) }.find(data), None);
     let Some(file) = taken(Text::read(data, 1 << 16)) else { return };
     let whole = file.lossy();
     assert!(!whole.contains(['\r', '\0']) && !whole.starts_with('\u{feff}'));
     taken(Trace::parse(&file));
     taken(whole.parse::<RecoverySheet>());
     taken(whole.parse::<DeviceToken>());
-    taken(whole.parse::<nightly::Settings>());
+    taken(whole.parse::<nightly::AgentSettings>());
     if let Some(mut profile) = taken(Profile::parse("p".as_ref(), &whole)) {
         taken(profile.speed());
         taken(profile.set_option("limit-upload", ""));
@@ -56,15 +56,15 @@ fn value(line: &str) {
     assert!(text::same_name(&text::composed(line), &text::decomposed(line)));
     reads_back::<ByteSize>(line);
     reads_back::<Span>(line);
-    taken(line.parse::<nightly::Hours>());
+    taken(line.parse::<nightly::WorkingHours>());
     taken(ByteSize::speed(line));
-    assert!(taken(line.parse::<Percent>()).is_none_or(|percent| (0.0..=1.0).contains(&percent.part())));
+    assert!(taken(line.parse::<Percent>()).is_none_or(|percent| (0.0..=1.0).contains(&percent.fraction())));
     taken(line.parse::<NodeAddress>());
     if let Some(address) = taken(Address::numeric(line, NODE_PORT)) {
         assert_eq!(Address::numeric(&address.to_string(), 1), Ok(address));
     }
     taken(dates::time_of_day(line));
-    assert!(taken(line.parse::<Within>()).is_none_or(|within| within.before(1 << 41) <= 1 << 41));
+    assert!(taken(line.parse::<CalendarDuration>()).is_none_or(|within| within.before(1 << 41) <= 1 << 41));
     if let Some(ms) = taken(dates::parse(line)) {
         assert!(dates::parse(&dates::shown(ms as i64)).is_ok_and(|minute| minute.abs_diff(ms) < 60_000));
     }

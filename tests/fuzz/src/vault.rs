@@ -2,15 +2,15 @@
 
 use std::sync::LazyLock;
 
-use potluck_engine::computers::{Note, Wish};
+use potluck_engine::computers::{ComputerNote, RetentionPreference};
 use potluck_engine::session::gifts::{GiftCode, GiftList};
 use potluck_engine::vault::commit::{Commit, RootPointer};
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::gaps::Gaps;
 use potluck_engine::vault::keys::{VaultKeys, VaultSecret};
 use potluck_engine::vault::pointer::StripeRef;
-use potluck_engine::vault::roster::{Bearer, Roster};
-use potluck_engine::vault::setup::Setup;
+use potluck_engine::vault::roster::{Roster, RosterKey};
+use potluck_engine::vault::setup::ComputerSetup;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_engine::vault::{keyfile, path};
 use potluck_proto::id::StripeId;
@@ -32,16 +32,17 @@ pub fn run(data: &[u8]) {
         assert!(GiftList::decode(&gift.encode()).is_ok_and(|again| again == gift));
     }
     let _ = Gaps::decode(data).map(|gaps| gaps.text(|_| true));
-    let _ = Note::of(&Entry::inline(Kind::File, data.to_vec()));
-    let _ = Setup::of(&Entry { other: vec![(25, data.to_vec().into())], ..Entry::dir() }).map(Setup::encode);
+    let _ = ComputerNote::of(&Entry::inline(EntryKind::File, data.to_vec()));
+    let _ = ComputerSetup::of(&Entry { other: vec![(25, data.to_vec().into())], ..Entry::dir() })
+        .map(ComputerSetup::encode);
     let _ = Commit::decode(data, container);
     let state = [b"potstate", data].concat();
-    let _ = potluck_engine::copy::Saved::decode(&[&state[..], &potluck_proto::id::Digest::of(&state).0].concat());
+    let _ = potluck_engine::copy::CopyState::decode(&[&state[..], &potluck_proto::id::Digest::of(&state).0].concat());
     let (secret, keys) = &*KEYS;
     let _ = RootPointer::open(keys, data);
     // The last epoch is the cheapest to derive.
-    let _ = Roster::open(data, 4095, Bearer::Words(secret));
-    let _ = Roster::open(data, 4095, Bearer::Device(&secret.device("nas")));
+    let _ = Roster::open(data, 4095, RosterKey::Owner(secret));
+    let _ = Roster::open(data, 4095, RosterKey::Device(&secret.device("nas")));
     // Use no passphrase: key derivation is slow by design, and all fields are parsed before it.
     let _ = keyfile::needs_passphrase(data);
     let _ = keyfile::read(data, None);
@@ -51,11 +52,11 @@ pub fn run(data: &[u8]) {
         let _ = text.parse::<RecoverySheet>();
         let _ = text.parse::<GiftCode>();
         let _ = VaultSecret::from_words(text);
-        let mut setup = Setup::default();
+        let mut setup = ComputerSetup::default();
         setup.profile = Some(text.into());
-        let _ = Wish::of(&setup);
+        let _ = RetentionPreference::of(&setup);
         setup.agent = Some(text.into());
         setup.choices = Some(text.into());
-        let _ = Wish::of(&setup);
+        let _ = RetentionPreference::of(&setup);
     }
 }

@@ -310,7 +310,7 @@ impl Network {
         state.routers.insert(host, Router::new(ports, memory));
     }
 
-    /// Lets a host send from a second port, for `Endpoint::knock_with`.
+    /// Lets a host send from a second port, for `Endpoint::set_knock_sender`.
     pub fn side_door(&self, host: IpAddr) -> impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static {
         let network = self.clone();
         let from = SocketAddr::new(host, 1);

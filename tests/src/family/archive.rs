@@ -11,14 +11,14 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use bytes::Bytes;
-use potluck_engine::session::Portion;
+use potluck_engine::session::StripeSample;
 use potluck_engine::vault::content::ContentBuilder;
-use potluck_engine::vault::entry::{ChunkRef, Entry, Kind};
+use potluck_engine::vault::entry::{ChunkRef, Entry, EntryKind};
 use potluck_engine::vault::keys::VaultKeys;
-use potluck_engine::vault::pack::spine_scheme;
-use potluck_engine::vault::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
+use potluck_engine::vault::pack::metadata_scheme;
+use potluck_engine::vault::pointer::{EncodingTarget, PendingPointer, StoredStripeRef, StripeRef, Unsealed};
 use potluck_engine::vault::seal::{OVERHEAD, Sealer};
-use potluck_engine::vault::tree::{Change, Root};
+use potluck_engine::vault::tree::{Root, TreeChange};
 use potluck_engine::vault::{NodeStore, StoredObject, VaultError, pack, tree};
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::stripe::{Scheme, padded_len};
@@ -58,7 +58,7 @@ pub enum Lists {
 }
 
 /// The stripes that a sample takes for certain, and those that it may take.
-type Sampled = [Portion; 2];
+type Sampled = [StripeSample; 2];
 
 /// A stripe that is being filled.
 struct Open {
@@ -75,7 +75,7 @@ enum Packed {
 pub(super) struct Archive {
     keys: VaultKeys,
     sealer: Sealer,
-    writer: pack::Writer,
+    writer: pack::StripeSigner,
     rng: StdRng,
     lists: Lists,
     sampled: Sampled,
@@ -100,7 +100,13 @@ pub(super) fn bytes_of(files: u64) -> u64 {
 
 impl Archive {
     /// A sample with this seed is to take about this `share` of the stripes.
-    pub(super) fn new(keys: VaultKeys, writer: pack::Writer, scheme: Scheme, lists: Lists, sample: (f64, u64)) -> Self {
+    pub(super) fn new(
+        keys: VaultKeys,
+        writer: pack::StripeSigner,
+        scheme: Scheme,
+        lists: Lists,
+        sample: (f64, u64),
+    ) -> Self {
         let (share, seed) = sample;
         let open = |sequence| Open { sequence, bytes: Vec::new() };
         Self {
@@ -109,7 +115,7 @@ impl Archive {
             writer,
             rng: StdRng::seed_from_u64(seed),
             lists,
-            sampled: [0.8, 2.0].map(|factor| Portion::random(share * factor, seed)),
+            sampled: [0.8, 2.0].map(|factor| StripeSample::random(share * factor, seed)),
             shape: (scheme, Shape::new(scheme, padded_len(LIST_AT as usize))),
             data: (open(0), 0, false),
             spine: open(1),
@@ -158,7 +164,7 @@ impl Archive {
     /// A tree of so many empty files, below the folder `notes`.
     pub(super) async fn notes(&mut self, files: u64) -> Result<Root> {
         let note = |number: u64| {
-            let entry = Entry { mode: 0o644, ..Entry::inline(Kind::File, Bytes::new()) };
+            let entry = Entry { mode: 0o644, ..Entry::inline(EntryKind::File, Bytes::new()) };
             (format!("notes/{}", name(number)).into(), Some(entry))
         };
         let keys = self.keys.clone();
@@ -193,7 +199,7 @@ impl Archive {
         self.is_storing_list = true;
         let (size, content) = content.finish(self).await?;
         self.is_storing_list = false;
-        Ok(Entry { size, content, ..modified(Entry::inline(Kind::File, Bytes::new())) })
+        Ok(Entry { size, content, ..modified(Entry::inline(EntryKind::File, Bytes::new())) })
     }
 
     fn chunk(&mut self) -> Result<ChunkRef> {
@@ -228,9 +234,9 @@ impl Archive {
         let shape = if is_short { Shape::new(self.shape.0, len) } else { self.shape.1.clone() };
         if is_real {
             open.bytes.resize(len, 0);
-            self.finish(&shape, 0, open, |id| certain.has(id))
+            self.finish(&shape, 0, open, |id| certain.contains(id))
         } else {
-            self.finish(&shape, LIST_AT as usize, open, |id| !possible.has(id))
+            self.finish(&shape, LIST_AT as usize, open, |id| !possible.contains(id))
         }
     }
 
@@ -241,7 +247,7 @@ impl Archive {
         let next = self.next_open();
         let mut open = std::mem::replace(&mut self.spine, next);
         open.bytes.resize(padded_len(open.bytes.len().max(SPINE_LEAST)), 0);
-        self.finish(&Shape::new(spine_scheme(self.shape.0), open.bytes.len()), 0, open, |_| true)
+        self.finish(&Shape::new(metadata_scheme(self.shape.0), open.bytes.len()), 0, open, |_| true)
     }
 
     fn finish(
@@ -283,12 +289,14 @@ impl Archive {
 /// The stripe with this sequence number, as the place of an object.
 struct Within<'a>(u64, &'a [Option<StripeId>]);
 
-impl Place for Within<'_> {
-    fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
+impl EncodingTarget for Within<'_> {
+    fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed> {
         match stripe {
-            StripeRef::Sealed(id) => Ok(Location::Stripe(id)),
-            StripeRef::Open(sequence) if sequence == self.0 => Ok(Location::Own),
-            StripeRef::Open(sequence) => self.1[sequence as usize].map(Location::Stripe).ok_or(Unsealed(sequence)),
+            StripeRef::Sealed(id) => Ok(StoredStripeRef::Stripe(id)),
+            StripeRef::Open(sequence) if sequence == self.0 => Ok(StoredStripeRef::Own),
+            StripeRef::Open(sequence) => {
+                self.1[sequence as usize].map(StoredStripeRef::Stripe).ok_or(Unsealed(sequence))
+            }
         }
     }
 }
@@ -320,7 +328,7 @@ fn modified(entry: Entry) -> Entry {
 }
 
 /// Makes a sparse file. After the last of a folder, returns that folder's entry.
-fn make_file(folder: &Path, number: u64) -> Result<Option<Change>> {
+fn make_file(folder: &Path, number: u64) -> Result<Option<TreeChange>> {
     let name = name(number);
     let time = SystemTime::UNIX_EPOCH + MODIFIED;
     let album = &name[..=name.find('/').unwrap()];

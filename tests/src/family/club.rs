@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use potluck_engine::cluster::gate::ClientGate;
 use potluck_engine::cluster::join;
-use potluck_net::{Endpoint, Limits};
+use potluck_net::{Endpoint, EndpointLimits};
 use potluck_node::parts::system_clock;
 use potluck_node::store::VaultTag;
 use potluck_node::store::segments::disk::STORE_FOLDER;
-use potluck_node::store::segments::format::{Kind, RecordHeader};
+use potluck_node::store::segments::format::{RecordHeader, RecordKind};
 use potluck_node::store::segments::log::segment_name;
 use potluck_proto::blocks::chaining_values;
 use potluck_proto::cert::{DeviceCert, Rights};
@@ -54,8 +54,8 @@ impl Club {
         for key in &vaults {
             let token: InviteToken = cluster.invite(&["--vault"])?.parse()?;
             table = Some(runtime.block_on(async {
-                let gate = Arc::new(ClientGate::stranger(token.cluster));
-                let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), key, gate, Limits::client())?;
+                let gate = Arc::new(ClientGate::anonymous(token.cluster));
+                let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), key, gate, EndpointLimits::client())?;
                 let (_, table) = join::redeem_vault(&endpoint, &(&token).into(), system_clock()()).await?;
                 endpoint.close(Duration::from_secs(1)).await;
                 let mut members = MemberTable::new(token.cluster);
@@ -76,7 +76,7 @@ impl Club {
         std::thread::scope(|scope| {
             scope.spawn(move || self.headers(scheme, stripes).try_for_each(|header| signed.send(header).ok()));
             for header in headers {
-                let homes = ring.walk_stripe(&header.id(), scheme).take(scheme.n());
+                let homes = ring.stripe_preference_list(&header.id(), scheme).take(scheme.n());
                 let line = line(&header);
                 let front = [header.bytes(), tree.as_bytes()].concat();
                 for node in &mut nodes {
@@ -89,7 +89,7 @@ impl Club {
                         vault: VaultTag::from(&header.vault),
                         header_len: header.bytes().len() as u32,
                         tree_len: tree.as_bytes().len() as u32,
-                        ..RecordHeader::bare(Kind::Shard, header.id().0, 0)
+                        ..RecordHeader::bare(RecordKind::Shard, header.id().0, 0)
                     };
                     node.segment.add(record, &front, &SHARD);
                     node.shards += 1;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Event, Restore, RestoreOptions, Selection};
-use potluck_engine::copy::{CopyFolder, Sources};
-use potluck_engine::local::copies::Copies;
+use potluck_engine::copy::{CopyFolder, FolderSources};
+use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::Home;
-use potluck_engine::session::{Progress, Session, Updated};
+use potluck_engine::session::{CopyUpdateReport, Progress, Session};
 use potluck_engine::vault::entry::Entry;
 
 use super::jobs::{DOCUMENT, write_files};
@@ -20,20 +20,20 @@ impl Family {
     /// A complete copy that the laptop looks after. Its hollow stripes have not crossed the line.
     pub async fn begin_copy(&self) -> Result<CopyFolder> {
         let owner = &self.laptop.owner;
-        let copy = CopyFolder::begin(&self.cluster.new_folder()?, owner.profile()?.vault)?;
+        let copy = CopyFolder::open_or_create(&self.cluster.new_folder()?, owner.profile()?.vault)?;
         self.stripes.iter().try_for_each(|stripe| stripe.write_into(copy.path()))?;
-        Copies::choose(owner, copy.path(), self.cluster.clock()())?;
+        RegisteredCopies::register(owner, copy.path(), self.cluster.clock()())?;
         self.update_copy(&copy).await?;
         Ok(copy)
     }
 
     /// Brings it up to date.
-    pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(Cost, Updated)> {
+    pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(Cost, CopyUpdateReport)> {
         let update = async |session: &Session| {
             Ok(session.copies().update_copy(copy, Default::default(), &Progress::default()).await?)
         };
         let (cost, updated) = self.measure(self.with(self.laptop.owner.clone(), update)).await?;
-        ensure!(updated.verified > 0 && updated.mended == 0, "{updated:?}");
+        ensure!(updated.verified > 0 && updated.repaired == 0, "{updated:?}");
         Ok((cost, updated))
     }
 
@@ -57,7 +57,7 @@ impl Family {
         let key = format!("{}/", folder.display()).split_off(1);
         let target = self.cluster.new_folder()?;
         let restore = self.with(self.laptop.owner.clone(), async |session| {
-            let mut sources = Sources::new(copy.vault());
+            let mut sources = FolderSources::new(copy.vault());
             sources.add_copy(copy.clone())?;
             session.copies().read_from(sources);
             let state = session.state().await?;

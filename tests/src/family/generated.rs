@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use potluck_node::store::VaultTag;
 use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
-use potluck_node::store::segments::format::{BLOCK, Kind, RECORD_LEN, RecordHeader, Seal, SegmentHeader, StoreId};
+use potluck_node::store::segments::format::{
+    BLOCK, RECORD_LEN, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId,
+};
 use potluck_node::store::segments::log::{segment_name, segment_number};
 use potluck_node::store::segments::recovery::STORE_NAME;
-use potluck_node::store::segments::{Options, SEGMENT_BYTES, SegmentStore};
+use potluck_node::store::segments::{SEGMENT_BYTES, SegmentStore, StoreOptions};
 use potluck_proto::blocks::chaining_values;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::Digest;
@@ -69,9 +71,9 @@ impl Segment {
 
     pub(super) fn sealed(mut self) -> Vec<u8> {
         let end = self.bytes.len() + RECORD_LEN;
-        self.add(RecordHeader::bare(Kind::Padding, [0; 32], 0), &[], &vec![0; end.next_multiple_of(BLOCK) - end]);
+        self.add(RecordHeader::bare(RecordKind::Padding, [0; 32], 0), &[], &vec![0; end.next_multiple_of(BLOCK) - end]);
         let listed = self.footer.clone();
-        let footer = self.add(RecordHeader::bare(Kind::Footer, [0; 32], 0), &[], &listed);
+        let footer = self.add(RecordHeader::bare(RecordKind::Footer, [0; 32], 0), &[], &listed);
         self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
         let count = (listed.len() / RECORD_LEN) as u32;
         let len = (self.bytes.len() + BLOCK) as u64;
@@ -110,7 +112,7 @@ impl Shards {
             vault: VaultTag::from(&vault),
             header_len: header.bytes().len() as u32,
             tree_len: tree.as_bytes().len() as u32,
-            ..RecordHeader::bare(Kind::Shard, [0; 32], 0)
+            ..RecordHeader::bare(RecordKind::Shard, [0; 32], 0)
         };
         Ok(Self { record, front: [header.bytes(), tree.as_bytes()].concat(), time_at, payload })
     }
@@ -138,7 +140,7 @@ pub fn generate(folder: &Path, segments: u64) -> Result<()> {
         for _ in 0..SHARDS_IN_SEGMENT {
             unmarked.push_back(shards.put(&mut segment));
             if let Some(put) = (unmarked.len() > MARKED_AFTER).then(|| unmarked.pop_front()).flatten() {
-                let mark = RecordHeader::bare(Kind::Complete, put.key, 0);
+                let mark = RecordHeader::bare(RecordKind::Complete, put.key, 0);
                 segment.add(RecordHeader { generation: put.generation, complete: true, ..mark }, &[], &[]);
             }
         }
@@ -173,10 +175,10 @@ pub fn open(folder: &Path) -> Result<(SegmentStore, Start)> {
     let head = Head::new();
     let began = Instant::now();
     let disk = Spinning { written: FolderDisk::open(folder)?, made_up: [].into(), head: head.clone() };
-    let options = Options {
+    let options = StoreOptions {
         capacity: CAPACITY,
         segment_bytes: SEGMENT_BYTES,
-        fresh: StoreId([0; 16]),
+        new_id: StoreId([0; 16]),
         trash_ms: 0,
         clock: Arc::new(|| 0),
         threaded: false,

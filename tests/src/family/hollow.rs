@@ -15,7 +15,9 @@ use bytes::Bytes;
 use potluck_engine::vault::pack;
 use potluck_node::store::VaultTag;
 use potluck_node::store::segments::disk::DiskFile;
-use potluck_node::store::segments::format::{BLOCK, Kind, RecordHeader, Seal, SegmentHeader, StoreId, encode_footer};
+use potluck_node::store::segments::format::{
+    BLOCK, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId, encode_footer,
+};
 use potluck_proto::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN, chaining_values};
 use potluck_proto::codec::Codec;
 use potluck_proto::id::{Digest, StripeId};
@@ -79,7 +81,7 @@ impl Stripe {
     pub(super) fn code(
         shape: &Arc<Shape>,
         (offset, data): (usize, &[u8]),
-        (writer, created_ms): (&pack::Writer, u64),
+        (writer, created_ms): (&pack::StripeSigner, u64),
         fits: impl Fn(&StripeId) -> bool,
     ) -> Result<Self> {
         let Shape { scheme, shard_len, data_len, .. } = **shape;
@@ -150,7 +152,7 @@ impl Stripe {
             header_len: self.header.len() as u32,
             tree_len: self.shape.zeros.0.as_bytes().len() as u32,
             payload_len: self.shape.shard_len as u32,
-            ..RecordHeader::bare(Kind::Shard, self.id.0, index as u8)
+            ..RecordHeader::bare(RecordKind::Shard, self.id.0, index as u8)
         }
     }
 }
@@ -190,8 +192,10 @@ impl Segment {
     }
 
     fn footer_record(&self) -> RecordHeader {
-        let payload_len = encode_footer(&[RecordHeader::bare(Kind::Shard, [0; 32], 0)]).len() * self.records.len();
-        let bare = RecordHeader { payload_len: payload_len as u32, ..RecordHeader::bare(Kind::Footer, [0; 32], 0) };
+        let payload_len =
+            encode_footer(&[RecordHeader::bare(RecordKind::Shard, [0; 32], 0)]).len() * self.records.len();
+        let bare =
+            RecordHeader { payload_len: payload_len as u32, ..RecordHeader::bare(RecordKind::Footer, [0; 32], 0) };
         self.placed(bare, self.records.len(), self.footer)
     }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
-use potluck_engine::health::{Guarded, Status};
+use potluck_engine::health::{HealthStatus, TheftProtection};
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Progress, Session};
 use potluck_engine::tasks::Unobserved;
-use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
+use potluck_engine::tasks::housekeeping::{AutoMaintenance, MaintenanceState, RetentionPeriods};
 use potluck_engine::tasks::prune::{Prune, PruneOptions};
 use potluck_engine::tasks::recode::Recode;
 use potluck_engine::vault::entry::Entry;
@@ -92,10 +92,11 @@ impl Family {
     /// A week's sample and plan of a prune, and a look for deletions.
     pub async fn week(&self) -> Result<Cost> {
         let week = self.with(self.laptop.owner.clone(), async |session| {
-            let keep = Some(Keep::default());
-            let begun_ms = self.week_ms;
-            let mut chores = Chores::default();
-            let housekeeping = Housekeeping { session, made: &[], begun_ms, keep, observer: &Unobserved };
+            let retention = Some(RetentionPeriods::default());
+            let started_ms = self.week_ms;
+            let mut chores = MaintenanceState::default();
+            let housekeeping =
+                AutoMaintenance { session, new_snapshots: &[], started_ms, retention, observer: &Unobserved };
             let said = housekeeping.run(&mut chores).await;
             ensure!(said == ["Read a sample back: it is sound."], "{said:?}");
             look(session).await
@@ -109,9 +110,9 @@ impl Family {
     pub async fn look_after_deletion(&self) -> Result<Cost> {
         self.with(self.laptop.owner.clone(), async |session| {
             let mut writer = session.writer().await?;
-            let all = session.snapshots(pruning::settle(&mut writer).await?).await?;
+            let all = session.snapshots(pruning::commit_pending_merge(&mut writer).await?).await?;
             sleep(Duration::from_secs(5)).await;
-            writer.forget(all[..all.len() * 2 / 3].iter().map(|kept| kept.key.clone())).await?;
+            writer.forget_snapshots(all[..all.len() * 2 / 3].iter().map(|kept| kept.key.clone())).await?;
             writer.commit().await?;
             prune(session).await
         })
@@ -125,7 +126,7 @@ impl Family {
     pub async fn hasty_look_without_catalog(&self) -> Result<()> {
         fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
         self.with(self.laptop.owner.clone(), async |session| {
-            let mut guard = Guarded::of(session);
+            let mut guard = TheftProtection::of(session);
             let state = session.state().await?;
             // The deletion is found in under half a second, and the walk of all trees takes about two.
             guard.search(session, &state, Duration::from_secs(1)).await;
@@ -156,12 +157,12 @@ impl Family {
         let (_, (id, _)) = self.measure(self.back_up(owner(), &folder)).await?;
         let moves = self.with(owner(), async |session| {
             let mut writer = session.writer().await?;
-            let all = session.snapshots(pruning::settle(&mut writer).await?).await?;
+            let all = session.snapshots(pruning::commit_pending_merge(&mut writer).await?).await?;
             let newest = all.iter().find(|kept| kept.id == id).context("the backup is not listed")?;
             let older = all.iter().filter(|kept| kept.snapshot.paths == newest.snapshot.paths && kept.id != id);
-            writer.forget(older.map(|kept| kept.key.clone())).await?;
+            writer.forget_snapshots(older.map(|kept| kept.key.clone())).await?;
             writer.commit().await?;
-            Ok(PruneOptions::default().plan(session, &session.state().await?, &Unobserved).await?.moves)
+            Ok(PruneOptions::default().plan(session, &session.state().await?, &Unobserved).await?.bytes_to_move)
         });
         let moves = moves.await?;
         fs::remove_dir_all(&folder)?;
@@ -227,8 +228,8 @@ impl Family {
 
 /// Returns the number of large deletions that a status finds.
 async fn look(session: &Session) -> Result<usize> {
-    let mut status = Status::default();
-    status.ask(session, &Unobserved).await?;
+    let mut status = HealthStatus::default();
+    status.gather(session, &Unobserved).await?;
     let guard = status.guard.context("no guard")?;
     ensure!(guard.searched && guard.misled_since_ms.is_none(), "{guard:?}");
     Ok(guard.large_deletions.len())

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk, Space};
+use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk, StoreSpace};
 use potluck_proto::sync::Mutex;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 use tokio::time::Instant;
 
 use super::CAPACITY;
@@ -111,11 +111,11 @@ impl Disk for Spinning {
         Ok(())
     }
 
-    fn space(&self) -> io::Result<Space> {
-        Ok(Space { free: CAPACITY, total: CAPACITY })
+    fn space(&self) -> io::Result<StoreSpace> {
+        Ok(StoreSpace { free: CAPACITY, total: CAPACITY })
     }
 
-    fn pool(&self) -> &Pool {
+    fn pool(&self) -> &BufferPool {
         self.written.pool()
     }
 

@@ -4,11 +4,11 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Backup, BackupOptions, Pattern, Patterns, Source};
-use potluck_engine::health::Status;
+use potluck_engine::health::HealthStatus;
 use potluck_engine::session::Session;
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::find::find;
-use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
+use potluck_engine::tasks::housekeeping::{AutoMaintenance, MaintenanceState, RetentionPeriods};
 use potluck_engine::tasks::selection::SnapshotFilter;
 use potluck_engine::vault::gaps::GapKind;
 
@@ -26,22 +26,24 @@ impl Family {
     /// Deletes an album and backs up. Returns the cost of the housekeeping after that, without the weekly chores. It
     /// must notice the loss, and keep each snapshot, as each has the last version of some file.
     pub async fn lose_album(&self) -> Result<Cost> {
-        let mut chores = Chores::default();
+        let mut chores = MaintenanceState::default();
         chores.sampled_ms = self.cluster.clock()();
         self.keep_house(&[], &mut chores).await?;
         fs::remove_dir_all(self.pictures.join(ALBUM))?;
         let (_, (made, _)) = self.measure(self.back_up(self.laptop.nightly(), &self.pictures)).await?;
-        chores.thinned_ms = 0;
+        chores.retention_applied_ms = 0;
         let (cost, said) = self.keep_house(&[made], &mut chores).await?;
         ensure!(said == ["Since the backup before, 500 files were deleted or rewritten."], "{said:?}");
         Ok(cost)
     }
 
-    async fn keep_house(&self, made: &[String], chores: &mut Chores) -> Result<(Cost, Vec<String>)> {
+    async fn keep_house(&self, new_snapshots: &[String], chores: &mut MaintenanceState) -> Result<(Cost, Vec<String>)> {
         let job = async |session: &Session| {
-            let keep = Some(Keep::default());
-            let begun_ms = session.now_ms();
-            Ok(Housekeeping { session, made, begun_ms, keep, observer: &Unobserved }.run(chores).await)
+            let retention = Some(RetentionPeriods::default());
+            let started_ms = session.now_ms();
+            Ok(AutoMaintenance { session, new_snapshots, started_ms, retention, observer: &Unobserved }
+                .run(chores)
+                .await)
         };
         self.measure(self.with(self.laptop.owner.clone(), job)).await
     }
@@ -60,8 +62,9 @@ impl Family {
     /// A night with a new document, and a download for which the quota has no room.
     pub async fn night_without_room(&mut self) -> Result<Cost> {
         let vault = self.laptop.owner.profile()?.vault;
-        let used =
-            self.with(self.laptop.owner.clone(), async |it| it.capacity().on_nodes().await.context("no size")).await?;
+        let used = self
+            .with(self.laptop.owner.clone(), async |it| it.capacity().used_on_nodes().await.context("no size"))
+            .await?;
         self.cluster.set_quota(vault, used + LEFT).await?;
         tokio::time::sleep(std::time::Duration::from_secs(120)).await;
         write_files(&self.pictures.join("downloads"), 2000, 1, 2 * LEFT)?;
@@ -79,8 +82,8 @@ impl Family {
     /// The status after that night, which must name the download.
     pub async fn status_with_gap(&self) -> Result<Cost> {
         let job = async |session: &Session| {
-            let mut status = Status::default();
-            status.ask(session, &Unobserved).await?;
+            let mut status = HealthStatus::default();
+            status.gather(session, &Unobserved).await?;
             Ok(status.computer.context("no answer for this computer")?.gaps)
         };
         let (cost, gaps) = self.measure(self.with(self.laptop.owner.clone(), job)).await?;

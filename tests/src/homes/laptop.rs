@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use potluck_engine::session::Session;
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::keyfile::Protection;
-use potluck_engine::volume::view::{Access, Caller, New};
-use potluck_engine::volume::{Settings, Staging, Volume, VolumeError};
+use potluck_engine::volume::view::{Caller, NewEntry, OpenMode};
+use potluck_engine::volume::{Staging, Volume, VolumeError, VolumeSettings};
 use tokio::task::JoinSet;
 
 use super::Homes;
@@ -47,7 +47,7 @@ impl Laptop {
     /// Mounts the newest state. Only a session with a cache on disk keeps anything for later.
     pub async fn mount(&self, refresh: Duration) -> Result<LaptopMount> {
         let staging = Staging::open(&self.session.folder().path().join("staged"))?;
-        let settings = Settings { refresh, owner: (0, 0), ..Settings::default() };
+        let settings = VolumeSettings { refresh, owner: (0, 0), ..VolumeSettings::default() };
         let state = self.session.state().await?;
         let volume =
             Volume::open(&self.session, &state, settings, Some(staging), tokio::sync::mpsc::channel(1).0).await;
@@ -63,7 +63,7 @@ impl LaptopMount {
     pub async fn find(&self, path: &str) -> Result<u64, VolumeError> {
         let mut ino = TOP;
         for name in path.split('/') {
-            ino = self.volume.with(|view| view.lookup(ino, name.as_bytes())).await?.ino;
+            ino = self.volume.with_view(|view| view.lookup(ino, name.as_bytes())).await?.ino;
         }
         Ok(ino)
     }
@@ -71,7 +71,7 @@ impl LaptopMount {
     /// Reads a file from its start to its end.
     pub async fn read(&self, path: &str) -> Result<Vec<u8>, VolumeError> {
         let ino = self.find(path).await?;
-        self.volume.with(|view| view.open(ino, Access::Reads)).await?;
+        self.volume.with_view(|view| view.open(ino, OpenMode::Read)).await?;
         let mut bytes = Vec::new();
         let read = loop {
             let start = bytes.len() as u64;
@@ -81,15 +81,19 @@ impl LaptopMount {
                 Err(why) => break Err(why),
             }
         };
-        self.volume.close(ino, ino, Access::Reads);
+        self.volume.close(ino, ino, OpenMode::Read);
         read
     }
 
     /// Creates a file at the top, writes it, and leaves it open. Returns its inode.
     pub async fn begin(&self, name: &str, bytes: &[u8]) -> Result<u64> {
-        let new =
-            New { parent: TOP, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
-        let (stat, _) = self.volume.with(|view| view.create_open(&new, Access::Writes)).await?;
+        let new = NewEntry {
+            parent: TOP,
+            name: name.into(),
+            entry: Entry::inline(EntryKind::File, ""),
+            caller: Caller::default(),
+        };
+        let (stat, _) = self.volume.with_view(|view| view.create_open(&new, OpenMode::Write)).await?;
         self.write(name, 0, bytes).await?;
         Ok(stat.ino)
     }
@@ -97,14 +101,18 @@ impl LaptopMount {
     /// Writes into a file at the top, which is made if need be.
     pub async fn write(&self, name: &str, offset: usize, bytes: &[u8]) -> Result<()> {
         ensure!(!name.contains('/'), "{name} is not at the top");
-        let new =
-            New { parent: TOP, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
+        let new = NewEntry {
+            parent: TOP,
+            name: name.into(),
+            entry: Entry::inline(EntryKind::File, ""),
+            caller: Caller::default(),
+        };
         let ino = match self.find(name).await {
-            Err(VolumeError::NotFound) => self.volume.with(|view| view.create(&new)).await?.ino,
+            Err(VolumeError::NotFound) => self.volume.with_view(|view| view.create(&new)).await?.ino,
             found => found?,
         };
         for (at, part) in (offset..).step_by(REQUEST).zip(bytes.chunks(REQUEST)) {
-            self.volume.with(|view| view.write(ino, at as u64, part)).await?;
+            self.volume.with_view(|view| view.write(ino, at as u64, part)).await?;
         }
         Ok(())
     }

@@ -8,9 +8,9 @@ use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Backup, BackupOptions, Restore, RestoreOptions, Selection, Source};
 use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
-use potluck_engine::session::{Portion, Progress, ReadAhead, Reader, Session};
+use potluck_engine::session::{Progress, ReadAhead, Reader, Session, StripeSample};
 use potluck_engine::tasks::Unobserved;
-use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::entry::EntryKind;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
@@ -178,9 +178,9 @@ impl Friends {
                 ReadJob::Mount(most) => read_starts(&reader, most).await?,
                 ReadJob::Check => {
                     let checked =
-                        session.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await?;
-                    ensure!(checked.wrong.is_empty(), "{:?}", checked.wrong);
-                    checked.read
+                        session.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await?;
+                    ensure!(checked.broken.is_empty(), "{:?}", checked.broken);
+                    checked.bytes_read
                 }
             };
             Ok(ReadResult {
@@ -223,7 +223,7 @@ async fn read_starts(reader: &Reader, most: u64) -> Result<u64> {
     let mut scan = reader.scan(Default::default());
     let mut bytes = 0;
     while let Some((key, entry)) = scan.next().await? {
-        if entry.kind != Kind::File {
+        if entry.kind != EntryKind::File {
             continue;
         }
         let mut original = fs::read(Path::new("/").join(std::str::from_utf8(&key)?))?;

@@ -63,8 +63,10 @@ pub fn repair(seed: u64, uplinks: &[f64], bytes: usize) -> Result<RepairResult> 
         let mut shorts = Vec::new();
         for stripe in store.stripes(None, usize::MAX) {
             // A stripe with a shard in each home has to wait for a new machine.
-            let Some(held) = store.held(&stripe).first().copied().filter(|it| it.scheme.n() <= lost) else { continue };
-            let holders = (0..lost).filter(|home| !homes.cluster.store(*home).held(&stripe).is_empty()).collect();
+            let Some(held) = store.shards_of(&stripe).first().copied().filter(|it| it.scheme.n() <= lost) else {
+                continue;
+            };
+            let holders = (0..lost).filter(|home| !homes.cluster.store(*home).shards_of(&stripe).is_empty()).collect();
             shorts.push(Short { holders, k: held.scheme.k(), shard: held.len.into() });
             stripes.push((stripe, held.scheme));
         }

@@ -95,7 +95,7 @@ impl<'a> WriteCase<'a> {
         // Repairs that have begun take this long to show.
         sleep(Duration::from_secs(120)).await;
         for stripe in cluster.store(0).stripes(None, usize::MAX) {
-            let scheme = cluster.store(0).held(&stripe).first().context("no shard")?.scheme;
+            let scheme = cluster.store(0).shards_of(&stripe).first().context("no shard")?.scheme;
             ensure!(whole(cluster, &stripe, scheme), "{stripe} lacks shards");
         }
         let scheme = homes.session.scheme();

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use potluck::cli::Exit;
-use potluck::mount::{Settings, Staging, Volume};
+use potluck::mount::{Staging, Volume, VolumeSettings};
 use potluck_engine::local::home::Home;
-use potluck_engine::session::objects::Objects;
+use potluck_engine::session::objects::ObjectStore;
 use potluck_engine::session::{Environment, Session, SessionError};
 use potluck_proto::stripe::Scheme;
 use rand::RngExt;
@@ -101,7 +101,7 @@ fn harm_catalog(home: &Path, step: usize) -> std::io::Result<()> {
 
 /// Stores a file as a gateway does for a client that takes its time.
 async fn upload(environment: Environment, home: Home, name: String, bytes: Vec<u8>) -> anyhow::Result<()> {
-    let objects = Objects::new(Session::open(&environment, home.vault("default")?, None).await?);
+    let objects = ObjectStore::new(Session::open(&environment, home.vault("default")?, None).await?);
     let stored = async {
         let mut file = objects.upload();
         file.write(&bytes).await?;
@@ -297,7 +297,7 @@ impl Life {
                         Session::open(&environment(), Home::at(device.home.clone()).vault("default")?, None).await?;
                     let state = session.state().await?;
                     let staging = Staging::open(&session.folder().path().join("staged"))?;
-                    let settings = Settings { owner: (0, 0), ..Settings::default() };
+                    let settings = VolumeSettings { owner: (0, 0), ..VolumeSettings::default() };
                     Volume::open(&session, &state, settings, Some(staging), tokio::sync::mpsc::channel(1).0).await
                 }
             };

@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use jiff::tz::TimeZone;
 use potluck::cli::Exit;
-use potluck_engine::health::Told;
+use potluck_engine::health::NotificationState;
 use potluck_engine::local::home::{Home, VaultFolder};
-use potluck_engine::nightly::{AgentFile, Circumstances, Journal, Next, Settings};
+use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, NextRun, RunConditions};
 use potluck_engine::os::simulated;
 use potluck_engine::session::Environment;
-use potluck_proto::notice::Notice;
+use potluck_proto::notice::Notification;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 use super::members::text;
@@ -168,19 +168,20 @@ impl Desk {
     }
 
     /// Does what the agent's loop does. Returns the new notices.
-    pub(super) async fn wake(&mut self) -> anyhow::Result<Vec<Notice>> {
+    pub(super) async fn wake(&mut self) -> anyhow::Result<Vec<Notification>> {
         let vault = self.vault.clone();
         let clock = self.processes.clock(&self.cluster);
-        let settings = Settings::read(&vault)?.context("no settings")?;
-        let next = Next::at(clock(), &TimeZone::UTC, &settings, &Journal::read(&vault), Circumstances::default());
+        let settings = AgentSettings::read(&vault)?.context("no settings")?;
+        let next =
+            NextRun::at(clock(), &TimeZone::UTC, &settings, &AgentJournal::read(&vault), RunConditions::default());
         if next.due_ms <= clock() {
             self.run(&["agent", "work"]).await?;
-            tracing::info!(run = ?Journal::read(&vault).runs.last());
+            tracing::info!(run = ?AgentJournal::read(&vault).runs.last());
         }
-        if Told::read(&vault).is_look_due(&Journal::read(&vault), clock()) {
+        if NotificationState::read(&vault).is_check_due(&AgentJournal::read(&vault), clock()) {
             self.run(&["agent", "look"]).await?;
         }
-        let mut told = Told::read(&vault);
+        let mut told = NotificationState::read(&vault);
         let notices = told.outbox.drain(..).inspect(|letter| tracing::info!(?letter)).map(|it| it.notice).collect();
         told.write(&vault)?;
         Ok(notices)

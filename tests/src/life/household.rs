@@ -17,7 +17,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::Context;
-use potluck_engine::nightly::{AgentFile, Journal, Outcome};
+use potluck_engine::nightly::{AgentFile, AgentJournal, RunOutcome};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -215,7 +215,8 @@ impl Member {
         writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
         let status = inbox.compare(desk, &notices, judge).await?;
         let vault = desk.vault.profile()?.vault;
-        let room = ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).owned(&vault)).sum::<u64>() / 2);
+        let room =
+            ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).vault_bytes(&vault)).sum::<u64>() / 2);
         judge.hear(folder, (room, desk.processes.ahead_ms != 0), notices);
         desk.processes.ahead_ms = 0;
         if last_run_ms(desk) != run_before {
@@ -230,7 +231,11 @@ impl Member {
 
 /// When the last run began whose backup was not cut short.
 fn last_run_ms(desk: &Desk) -> Option<u64> {
-    Journal::read(&desk.vault).runs.iter().rfind(|run| run.outcome != Outcome::PutOff).map(|run| run.begun_ms)
+    AgentJournal::read(&desk.vault)
+        .runs
+        .iter()
+        .rfind(|run| run.outcome != RunOutcome::Postponed)
+        .map(|run| run.begun_ms)
 }
 
 /// The lid closes so many milliseconds after a backup has begun. The agent goes on later that day.

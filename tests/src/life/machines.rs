@@ -1,13 +1,13 @@
 //! The machines of a life, and what can happen to them.
 
 use futures_util::FutureExt;
-use potluck_net::Limits;
+use potluck_net::EndpointLimits;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
 use potluck_node::throttle::PAUSE;
 use potluck_proto::human::ByteSize;
-use potluck_proto::member::Standing;
+use potluck_proto::member::MemberStatus;
 
 use super::script::{Blow, Newcomer, Script};
 use crate::cluster::{Copied, SimCluster};
@@ -65,7 +65,7 @@ impl Machines {
             ..Settings::default()
         };
         // The search for larger packets would take most of a life's processor time.
-        let limits = Limits { largest_packet: 1200, ..Limits::node() };
+        let limits = EndpointLimits { largest_packet: 1200, ..EndpointLimits::node() };
         let mut cluster = SimCluster::found_within(network, script.seed, settings, limits).await?;
         cluster.stop(FOUNDER).await;
         cluster.offer(FOUNDER, 500_000_000);
@@ -100,15 +100,15 @@ impl Machines {
     /// Whether a running node takes that machine for lost.
     pub(super) fn is_lost(&self, number: usize) -> bool {
         let mut views = self.cluster.running().map(|node| node.membership().view());
-        views.any(|view| view.table.standing(&self.cluster.id(number)) == Some(Standing::Lost))
+        views.any(|view| view.table.status(&self.cluster.id(number)) == Some(MemberStatus::Lost))
     }
 
     /// Whether all nodes that knew of a machine's end have gone back to older images.
     fn is_end_forgotten(&self, number: usize) -> bool {
         let nodes = (0..self.all.len()).filter_map(|other| self.cluster.node(other));
         let known: Vec<_> =
-            nodes.filter_map(|node| node.membership().view().table.standing(&self.cluster.id(number))).collect();
-        !known.is_empty() && known.iter().all(|standing| *standing == Standing::Member)
+            nodes.filter_map(|node| node.membership().view().table.status(&self.cluster.id(number))).collect();
+        !known.is_empty() && known.iter().all(|standing| *standing == MemberStatus::Member)
     }
 
     pub(super) async fn join(&mut self, newcomer: Newcomer) -> anyhow::Result<()> {
@@ -210,7 +210,7 @@ impl Machines {
             let declared = self.cluster.declare_lost(number).await;
             let id = self.cluster.id(number);
             let founder = self.cluster.node(FOUNDER).map(|node| node.membership().view());
-            if declared.is_ok() || founder.is_some_and(|view| view.table.standing(&id).is_none()) {
+            if declared.is_ok() || founder.is_some_and(|view| view.table.status(&id).is_none()) {
                 self.all[number].fate = Fate::Gone;
             }
         }

@@ -141,7 +141,7 @@ impl Life {
     /// Gives a machine a nightly device, and retires the one that it has: `join` does so after `--no-folders`.
     pub(super) async fn renew_nightly(&mut self, owner: &Device) -> anyhow::Result<()> {
         let vault = Home::at(owner.home.clone()).vault("default")?;
-        if vault.has_one_key()? {
+        if vault.is_locked_without_passphrase()? {
             return Ok(());
         }
         let (environment, sockets) = self.processes.environments(&self.machines.cluster, owner.ip);

@@ -149,7 +149,7 @@ impl Oracle {
             here.map(|(at, _)| ShardKey { stripe: *id, index: at.1 })
         });
         let key = *Vec::from_iter(sound).choose(rng)?;
-        let place = machines.cluster.store(number).with_table(|table| table.entry(&key))?.place;
+        let place = machines.cluster.store(number).with_table(|table| table.entry(&key))?.location;
         self.disks.stripes.get_mut(&key.stripe)?.holdings.get_mut(&(number, key.index))?.rotten = Some(place);
         machines.cluster.damage_one_byte(number, key).then_some(())
     }

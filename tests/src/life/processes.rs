@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use potluck::cli::{Exit, Hosted};
 use potluck_engine::cluster::WallClock;
 use potluck_engine::os::simulated;
-use potluck_engine::session::{Bind, Environment};
-use potluck_net::{Endpoint, Limits};
+use potluck_engine::session::{BindEndpoint, Environment};
+use potluck_net::{Endpoint, EndpointLimits};
 use potluck_proto::sync::Mutex;
 use potluck_sys::executor::Executor;
 use serde_json::Value;
@@ -86,7 +86,7 @@ impl<T: 'static> Processes<T> {
         let clock = self.clock(cluster);
         let sockets = Sockets(cluster.network.clone(), Arc::default());
         let next = move || 3_000_000 + counter.fetch_add(1, Ordering::Relaxed);
-        let bind: Bind = Arc::new({
+        let bind: BindEndpoint = Arc::new({
             let Sockets(network, opened) = sockets.clone();
             let next = next.clone();
             move |key, gate, limits| {
@@ -94,9 +94,9 @@ impl<T: 'static> Processes<T> {
                 let address = SocketAddr::new(ip, 1024 + (number % 60_000) as u16);
                 let (socket, runtime) = network.host_at(address);
                 opened.lock().push(address);
-                let limits = Limits { largest_packet: 1200, ..limits };
+                let limits = EndpointLimits { largest_packet: 1200, ..limits };
                 Endpoint::with_socket(socket, runtime, Some(seed_of(seed, number)), key, gate, limits)
-                    .inspect(|endpoint| endpoint.knock_with(network.side_door(ip)))
+                    .inspect(|endpoint| endpoint.set_knock_sender(network.side_door(ip)))
             }
         });
         let environment = move || Environment {

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk, Space};
-use potluck_sys::buffers::Pool;
+use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk, StoreSpace};
+use potluck_sys::buffers::BufferPool;
 
 /// Space that it claims to have, in bytes.
 const CLAIMED: u64 = 1 << 40;
@@ -65,12 +65,12 @@ impl Disk for CarelessDisk {
         Ok(())
     }
 
-    fn space(&self) -> io::Result<Space> {
+    fn space(&self) -> io::Result<StoreSpace> {
         // No test fills this disk.
-        Ok(Space { free: CLAIMED, total: CLAIMED })
+        Ok(StoreSpace { free: CLAIMED, total: CLAIMED })
     }
 
-    fn pool(&self) -> &Pool {
+    fn pool(&self) -> &BufferPool {
         self.names.pool()
     }
 

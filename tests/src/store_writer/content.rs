@@ -6,7 +6,7 @@ use potluck_proto::blocks::{BlockTree, hash_shard};
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
 use super::lines::{HeadName, ShardName};
 
@@ -70,7 +70,7 @@ impl Content {
         let data_len = longest / 2 + longest * u64::from(dice[0]) / 512 + 1;
         let len = shard_len(data_len as usize, scheme.k());
         let shards = (0..SHARDS).map(|index| {
-            let mut bytes = Pool::new(0).take(len);
+            let mut bytes = BufferPool::new(0).take(len);
             bytes.copy_from_slice(&self.noise("shard", &[writer, number, index], len as u64));
             let (hash, tree) = hash_shard(&bytes);
             (hash, (bytes.freeze(), tree))

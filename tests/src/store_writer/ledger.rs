@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use potluck_node::store::segments::SegmentStore;
-use potluck_node::store::segments::format::Kind;
-use potluck_node::store::{Check, ShardKey, ShardState, StoreError};
+use potluck_node::store::segments::format::RecordKind;
+use potluck_node::store::{ShardKey, ShardState, StoreError, VerifyBy};
 use potluck_proto::id::StripeId;
 
 use super::content::{Content, Stripe};
@@ -184,10 +184,10 @@ impl Ledger {
         let stripe = &self.stripes[name.writer as usize][name.stripe as usize];
         let key = ShardKey { stripe: stripe.header.id(), index: name.index as usize };
         let bytes = &stripe.shards[key.index].0;
-        let held = store.held(&key.stripe).into_iter().find(|held| held.index == key.index);
+        let held = store.shards_of(&key.stripe).into_iter().find(|held| held.index == key.index);
         let found = held.map(|held| (held.state, held.complete));
         // After torn, unacknowledged records the store treats trashed shards as live, which only keeps them longer.
-        let doubted = store.with_table(|table| table.is_doubted(&key));
+        let doubted = store.with_table(|table| table.needs_rewrite(&key));
         let wanted = |word: Option<Word>| word.map(|(_, complete)| (ShardState::Live, complete));
         let known = self.shards.entry(name).or_default();
         let before: Vec<Option<Word>> = known.all().collect();
@@ -203,7 +203,7 @@ impl Ledger {
             // Reading would revive the shard.
             Some((ShardState::Trash { .. }, _)) => store.verify(key).map(|len| len == bytes.len() as u64),
             Some((ShardState::Live, _)) => {
-                let read = store.read(key, 0..0, Check::Here);
+                let read = store.read(key, 0..0, VerifyBy::Store);
                 read.map(|read| read.data[..] == bytes[..] && read.header == *stripe.header.bytes())
             }
         };
@@ -215,7 +215,7 @@ impl Ledger {
     }
 
     fn check_head(&mut self, store: &SegmentStore, name: HeadName) -> Option<Breach> {
-        let found = match store.kept(Kind::Head, self.content.head_key(name)) {
+        let found = match store.read_fact(RecordKind::Head, self.content.head_key(name)) {
             Ok(payload) => match Content::value_of(&payload) {
                 Ok(value) if payload[..] == self.content.head(name, value)[..] => Some(value),
                 _ => return Some(Breach::Wrong(format!("{name:?} has wrong bytes"))),
@@ -248,7 +248,7 @@ impl Ledger {
     /// Lists every breach.
     pub fn expect(&mut self, store: &SegmentStore) -> Result<()> {
         let breaches = self.check(store)?;
-        ensure!(breaches.is_empty(), "{breaches:#?}\nfound at the start: {:#?}", store.found());
+        ensure!(breaches.is_empty(), "{breaches:#?}\nfound at the start: {:#?}", store.recovery_report());
         Ok(())
     }
 }
@@ -307,12 +307,12 @@ mod tests {
         let mut ledger = ledger();
         let key = ledger.content.head_key(HEAD);
         let mut payload = ledger.content.head(HEAD, 7);
-        store.keep(Kind::Head, key, &payload).unwrap();
+        store.put_fact(RecordKind::Head, key, &payload).unwrap();
         assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Lost(_)]));
         ledger.read("begun keep 1 0 7\ndone keep 1 0 7\n").unwrap();
         ledger.expect(&store).unwrap();
         payload.push(0);
-        store.keep(Kind::Head, key, &payload).unwrap();
+        store.put_fact(RecordKind::Head, key, &payload).unwrap();
         assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Wrong(_)]));
         let elsewhere = Ledger::new(Content { seed: 2, ..ledger.content }).unwrap();
         put(&elsewhere, &store);

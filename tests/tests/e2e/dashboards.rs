@@ -2,23 +2,19 @@
 //!
 //! Whatever needs the metrics of a whole cluster is in `monitoring.rs`.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use potluck_node::metrics::Metrics;
 use potluck_node::metrics::label::{AuditResult, Call, Loop, StripeState};
 use potluck_node::monitoring::http::{self, Page};
 use potluck_proto::wire::Code;
-use potluck_tests::{
-    dashboard::{alerts, dashboard, deploy, expand, rule_file},
-    prometheus::{Prometheus, promtool},
-};
+use potluck_tests::dashboard::{alerts, dashboard, deploy, expand, rule_file};
+use potluck_tests::prometheus::{Prometheus, promtool};
 
 /// Longest wait for Prometheus to have scraped often enough, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -117,7 +113,7 @@ fn a_real_prometheus_answers_every_query_about_a_node() {
     runtime.spawn(http::serve(
         listener,
         Arc::new(Busy(Metrics::new().unwrap())),
-        http::Access::default(),
+        http::HttpAccess::default(),
         std::future::pending(),
     ));
 

@@ -104,7 +104,7 @@ fn a_node_bears_what_no_client_would_send() {
     within("a stranger's broken frames", &mut || {
         runtime.block_on(timely(broken_frames(address, &stranger, None, STRANGER_MESSAGE_LIMIT, 0)));
     });
-    let (member, cert) = identity::operator(cluster.data(0)).unwrap();
+    let (member, cert) = identity::read_credentials(cluster.data(0)).unwrap();
     within("a member's broken frames", &mut || {
         let cert = Some(&cert.as_bytes()[..]);
         runtime.block_on(timely(broken_frames(address, &member, cert, MESSAGE_LIMIT, PAYLOAD_LIMIT)));

@@ -253,7 +253,7 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
         let said = machine.run_and_cut(&plan, rng.random_range(0..LINES)).unwrap();
         all += ledger.read(&said).unwrap();
         let store = plan.open().unwrap();
-        gaps += store.found().gaps.len();
+        gaps += store.recovery_report().gaps.len();
         ledger.expect(&store).with_context(|| format!("round {round}")).unwrap();
     }
     eprintln!("the power failed {rounds} times: {all:?}, {gaps} gaps");
@@ -342,7 +342,7 @@ impl Small {
     }
 
     fn holds(&self, name: &ShardName) -> bool {
-        let held = self.store().held(&self.ledger.key(*name).stripe);
+        let held = self.store().shards_of(&self.ledger.key(*name).stripe);
         held.iter().any(|held| held.index == name.index as usize)
     }
 
@@ -369,7 +369,7 @@ fn filled(seed: &Seed, folder: &Path, segment_bytes: u64) -> Option<(Small, Vec<
     small.open();
     let mut names = plan.content().shards();
     let held: Vec<ShardName> = names.by_ref().take_while(|name| small.put(*name)).collect();
-    assert!(held.len() > 300 && small.store().full(), "{}", held.len());
+    assert!(held.len() > 300 && small.store().is_full(), "{}", held.len());
     small.expect();
     Some((small, held, ShardName { index: 0, ..names.next().unwrap() }))
 }
@@ -383,7 +383,7 @@ fn a_full_disk_takes_no_puts_and_keeps_all_else() {
     // Deletions still work, even after reopening on the full disk.
     assert!(held[..10].iter().all(|name| small.delete(*name)));
     small.open();
-    assert!(small.store().full());
+    assert!(small.store().is_full());
     assert!(held[10..20].iter().all(|name| small.delete(*name)));
     // Now use up the reserve too, to the last byte.
     let ballast = fill(&small.disk.path().join("ballast"));
@@ -402,7 +402,7 @@ fn a_full_disk_takes_no_puts_and_keeps_all_else() {
         }
         small.compact();
     }
-    assert!(small.free() > 5 * MIB && !small.store().full(), "{} bytes are free", small.free());
+    assert!(small.free() > 5 * MIB && !small.store().is_full(), "{} bytes are free", small.free());
     small.expect();
     assert!(small.put(refused));
     for name in held.iter().take(held.len() / 3) {

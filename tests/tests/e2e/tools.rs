@@ -1,7 +1,6 @@
 //! Tools that need no running cluster, as real processes. The store tools report accurately and change only what they
 //! are asked to; the planning tools predict how a cluster would fare.
 
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -10,11 +9,12 @@ use std::process::Output;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER};
-use potluck_node::store::segments::format::{Kind, RecordHeader, SegmentHeader, StoreId};
+use potluck_node::store::segments::format::{RecordHeader, RecordKind, SegmentHeader, StoreId};
 use potluck_node::store::segments::log::segment_name;
 use potluck_node::store::segments::recovery::read_segment;
-use potluck_node::store::segments::{Options, SegmentStore};
+use potluck_node::store::segments::{SegmentStore, StoreOptions};
 use potluck_node::store::{ShardKey, StoreError};
 use potluck_proto::blocks::chaining_values;
 use potluck_proto::cert::{DeviceCert, Rights};
@@ -49,10 +49,10 @@ struct Made {
 fn open(data: &Path) -> SegmentStore {
     let disk: Arc<dyn Disk> = Arc::new(FolderDisk::open(&data.join(STORE_FOLDER)).unwrap());
     let clock = Arc::new(|| 1_700_000_000_000);
-    let options = Options {
+    let options = StoreOptions {
         capacity: 1 << 40,
         segment_bytes: 8 << 20,
-        fresh: STORE,
+        new_id: STORE,
         trash_ms: 0,
         clock,
         threaded: true,
@@ -93,7 +93,7 @@ impl Made {
             assert!(store.put(&header, 0, &Bytes::from(shard.clone()), &chaining_values(&shard), 0).unwrap());
             keys.push(ShardKey { stripe: header.id(), index: 0 });
         }
-        store.keep(Kind::Head, [4; 32], &[4; 500]).unwrap();
+        store.put_fact(RecordKind::Head, [4; 32], &[4; 500]).unwrap();
         store.trash(keys[0], 1).unwrap();
         store.delete(keys[0], 2).unwrap();
         drop(store);
@@ -105,7 +105,7 @@ impl Made {
     }
 
     /// The first segment's record of a kind and key.
-    fn record(&self, kind: Kind, key: [u8; 32]) -> RecordHeader {
+    fn record(&self, kind: RecordKind, key: [u8; 32]) -> RecordHeader {
         let disk = FolderDisk::open_to_read(&self.folder()).unwrap();
         let records = read_segment(&*disk.open(&segment_name(1)).unwrap(), STORE, 1).unwrap().records;
         records.into_iter().find(|header| header.kind == kind && header.key == key).unwrap()
@@ -120,7 +120,7 @@ impl Made {
     }
 
     fn damage_shard(&self, key: &ShardKey) {
-        let record = self.record(Kind::Shard, key.stripe.0);
+        let record = self.record(RecordKind::Shard, key.stripe.0);
         self.damage(record.offset + record.payload_at() + 77);
     }
 
@@ -229,7 +229,7 @@ fn a_repair_gives_up_the_damaged_and_keeps_the_rest() {
     drop(store);
 
     // Damage that only other nodes can fix is reported on every run.
-    let head = made.record(Kind::Head, [4; 32]);
+    let head = made.record(RecordKind::Head, [4; 32]);
     made.damage(head.offset + head.payload_at());
     for _ in 0..2 {
         let words = ["The heads of 1 vault are damaged here", "The other replicas have them"];

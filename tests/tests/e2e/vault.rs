@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use potluck_node::config::Settings;
 use potluck_node::store::segments::disk::STORE_FOLDER;
-use potluck_node::store::segments::format::{BLOCK, Kind, RecordHeader};
+use potluck_node::store::segments::format::{BLOCK, RecordHeader, RecordKind};
 use potluck_proto::human::Span;
 use potluck_tests::mount::{Mounted, skipped};
 use potluck_tests::process::{Client, Processes, quick};
@@ -275,7 +275,7 @@ fn each_shard(store: &Path, mut visit: impl FnMut(&fs::File, usize, &RecordHeade
         let mut at = BLOCK;
         file.read_to_end(&mut bytes)?;
         while let Some(header) = bytes.get(at..).and_then(|bytes| RecordHeader::decode(bytes).ok()) {
-            if header.kind == Kind::Shard {
+            if header.kind == RecordKind::Shard {
                 visit(&file, at, &header)?;
             }
             at += header.extent() as usize;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use foca::{Codec as _, PostcardCodec};
 use potluck_net::CallError;
-use potluck_node::context::Ended;
+use potluck_node::context::StopReason;
 use potluck_node::membership::swim::Life;
 use potluck_node::node::Node;
 use potluck_proto::id::{Digest, NodeId};
-use potluck_proto::member::Standing;
+use potluck_proto::member::MemberStatus;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::vote::Vote;
+use potluck_proto::vote::LossVote;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
@@ -72,8 +72,8 @@ fn two_halves_of_a_partition_find_each_other_again() {
             (0..9).all(|number| sees(cluster.node(number).unwrap()) == if number < 3 { 3 } else { 6 })
         };
         cluster.until("each half sees itself alone", seconds(120), split).await.unwrap();
-        assert!(!cluster.node(0).unwrap().membership().view().majority());
-        assert!(cluster.node(8).unwrap().membership().view().majority());
+        assert!(!cluster.node(0).unwrap().membership().view().has_majority());
+        assert!(cluster.node(8).unwrap().membership().view().has_majority());
         cluster.network.heal();
         cluster.settled(seconds(600)).await.unwrap();
     });
@@ -111,10 +111,10 @@ fn nodes_declared_lost_are_looked_for_too() {
             cluster.declare_lost(number).await.unwrap();
         }
         let standing = |cluster: &SimCluster, number: usize, of: usize| {
-            cluster.node(number).unwrap().membership().view().table.standing(&cluster.id(of))
+            cluster.node(number).unwrap().membership().view().table.status(&cluster.id(of))
         };
         let told = |cluster: &SimCluster| {
-            (4..8).all(|number| (1..4).all(|of| standing(cluster, number, of) == Some(Standing::Lost)))
+            (4..8).all(|number| (1..4).all(|of| standing(cluster, number, of) == Some(MemberStatus::Lost)))
         };
         cluster.until("all see them as lost", seconds(60), told).await.unwrap();
         // The founder is the only other node that they know.
@@ -123,7 +123,7 @@ fn nodes_declared_lost_are_looked_for_too() {
             cluster.start(number).await.unwrap();
         }
         cluster.settled(seconds(60)).await.unwrap();
-        let back = |cluster: &SimCluster| (1..4).all(|of| standing(cluster, 7, of) == Some(Standing::Member));
+        let back = |cluster: &SimCluster| (1..4).all(|of| standing(cluster, 7, of) == Some(MemberStatus::Member));
         cluster.until("nobody is lost any more", seconds(60), back).await.unwrap();
     });
 }
@@ -150,7 +150,7 @@ fn absences(ahead: i64) {
         cluster.kill(6).await;
         let lost = |cluster: &SimCluster, node: &Node| {
             let view = node.membership().view();
-            (5..7).filter(|number| view.table.standing(&cluster.id(*number)) == Some(Standing::Lost)).count()
+            (5..7).filter(|number| view.table.status(&cluster.id(*number)) == Some(MemberStatus::Lost)).count()
         };
         let all_say = |count| move |cluster: &SimCluster| cluster.running().all(|node| lost(cluster, node) == count);
         cluster.until("one is called lost", seconds(600), all_say(1)).await.unwrap();
@@ -176,14 +176,14 @@ fn an_evicted_node_is_refused_by_all() {
         let evicted = cluster.id(4);
         // Gossip may be ahead of the record that makes it a member.
         let known = |cluster: &SimCluster| {
-            cluster.node(0).unwrap().membership().view().table.standing(&evicted) == Some(Standing::Member)
+            cluster.node(0).unwrap().membership().view().table.status(&evicted) == Some(MemberStatus::Member)
         };
         cluster.until("the founder has its record", seconds(60), known).await.unwrap();
         cluster.evict(4).await.unwrap();
         let told = |cluster: &SimCluster| {
             (0..4).all(|number| {
                 let view = cluster.node(number).unwrap().membership().view();
-                view.table.standing(&evicted) == Some(Standing::Evicted)
+                view.table.status(&evicted) == Some(MemberStatus::Evicted)
                     && !view.is_up(&evicted)
                     && view.ring.len() == 4
             })
@@ -207,18 +207,19 @@ async fn evicted_unheard(network: Network, runs: bool) -> SimCluster {
         cluster.kill(3).await;
     }
     cluster.evict(4).await.unwrap();
-    let told = |cluster: &SimCluster| (0..3).all(|number| standing_of_last(cluster, number) == Some(Standing::Evicted));
+    let told =
+        |cluster: &SimCluster| (0..3).all(|number| standing_of_last(cluster, number) == Some(MemberStatus::Evicted));
     cluster.until("the others know of the eviction", seconds(120), told).await.unwrap();
     cluster
 }
 
-fn standing_of_last(cluster: &SimCluster, number: usize) -> Option<Standing> {
-    cluster.node(number).unwrap().membership().view().table.standing(&cluster.id(4))
+fn standing_of_last(cluster: &SimCluster, number: usize) -> Option<MemberStatus> {
+    cluster.node(number).unwrap().membership().view().table.status(&cluster.id(4))
 }
 
 /// Sends a request from the last node to node 3.
 fn ask(cluster: &SimCluster) -> JoinHandle<Result<(), CallError>> {
-    assert_eq!(standing_of_last(cluster, 3), Some(Standing::Member));
+    assert_eq!(standing_of_last(cluster, 3), Some(MemberStatus::Member));
     let stranger = cluster.node(4).unwrap().endpoint().clone();
     let peer = cluster.node(3).unwrap().membership().view().peer(&cluster.id(3)).unwrap();
     let call = request::Kind::HaveShards(wire::HaveShards::default());
@@ -458,7 +459,7 @@ fn goodbyes(config: NetConfig) {
 
 /// The incarnation of a node that is `later` steps after the first one of its record.
 fn life_of(host: &Node, node: NodeId, later: u64) -> Life {
-    let first = Life::new(node, host.membership().view().table.record(&node).unwrap().life);
+    let first = Life::new(node, host.membership().view().table.record(&node).unwrap().start_count);
     Life { incarnation: first.incarnation + later, ..first }
 }
 
@@ -554,11 +555,11 @@ fn two_with_one_key_are_noticed_and_all_is_quiet_once_one_stops() {
             let copy = cluster.start_copy(copied).await.unwrap();
             let here = cluster.node(3).unwrap();
             let noticed = |_: &SimCluster| {
-                let at = |host: &Node| host.membership().made().unwrap().addresses.clone();
+                let at = |host: &Node| host.membership().last_signed_record().unwrap().addresses.clone();
                 sees(&copy, &at(here)) && sees(here, &at(&copy))
             };
             cluster.until("each says where the other is", seconds(60), noticed).await.unwrap();
-            assert_eq!(tokio::time::timeout(seconds(60), copy.failed()).await, Ok(Ended::Elsewhere));
+            assert_eq!(tokio::time::timeout(seconds(60), copy.failed()).await, Ok(StopReason::KeyInUse));
             assert!(tokio::time::timeout(seconds(60), cluster.node(3).unwrap().failed()).await.is_err());
             let together = gossip(&cluster).await;
             let refuted = here.metrics().refutations.get() + copy.metrics().refutations.get();
@@ -586,7 +587,7 @@ fn a_node_whose_folder_was_deleted_ends() {
         cluster.grow(3, 3).await.unwrap();
         let node = cluster.node(2).unwrap();
         std::fs::remove_dir_all(&node.identity().folder).unwrap();
-        assert_eq!(tokio::time::timeout(seconds(120), node.failed()).await, Ok(Ended::Folder));
+        assert_eq!(tokio::time::timeout(seconds(120), node.failed()).await, Ok(StopReason::FolderMissing));
     });
 }
 
@@ -633,17 +634,16 @@ fn a_node_declared_lost_while_it_was_cut_off_counts_again_without_a_restart() {
         cluster.settled(seconds(60)).await.unwrap();
         let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
         let lost = cluster.id(4);
-        let standing = |cluster: &SimCluster, number: usize| {
-            cluster.node(number).unwrap().membership().view().table.standing(&lost)
-        };
+        let standing =
+            |cluster: &SimCluster, number: usize| cluster.node(number).unwrap().membership().view().table.status(&lost);
         cluster.network.partition(&ips[..4], &ips[4..]);
         let down = |cluster: &SimCluster| !cluster.node(0).unwrap().membership().view().is_up(&lost);
         cluster.until("the founder sees it as down", seconds(120), down).await.unwrap();
         cluster.declare_lost(4).await.unwrap();
-        let told = |cluster: &SimCluster| (0..4).all(|number| standing(cluster, number) == Some(Standing::Lost));
+        let told = |cluster: &SimCluster| (0..4).all(|number| standing(cluster, number) == Some(MemberStatus::Lost));
         cluster.until("the others see it as lost", seconds(120), told).await.unwrap();
         cluster.network.heal();
-        let back = |cluster: &SimCluster| (0..5).all(|number| standing(cluster, number) == Some(Standing::Member));
+        let back = |cluster: &SimCluster| (0..5).all(|number| standing(cluster, number) == Some(MemberStatus::Member));
         cluster.until("it has revoked its loss", seconds(120), back).await.unwrap();
         assert_eq!(cluster.node(0).unwrap().membership().view().ring.len(), 5);
     });
@@ -660,7 +660,7 @@ fn a_node_says_that_it_has_left_only_when_others_know() {
         cluster.network.partition(&ips[..4], &ips[4..]);
         cluster.node(4).unwrap().leave().await.unwrap();
         let written = |cluster: &SimCluster| {
-            cluster.node(4).unwrap().membership().view().table.standing(&leaver) == Some(Standing::Left)
+            cluster.node(4).unwrap().membership().view().table.status(&leaver) == Some(MemberStatus::Left)
         };
         cluster.until("it is empty, and its record says so", seconds(300), written).await.unwrap();
         assert!(!cluster.node(4).unwrap().status().left, "nobody knows of it yet");
@@ -670,7 +670,7 @@ fn a_node_says_that_it_has_left_only_when_others_know() {
         cluster.kill(4).await;
         let known = (0..4).filter(|number| {
             let view = cluster.node(*number).unwrap().membership().view();
-            view.table.standing(&leaver) == Some(Standing::Left)
+            view.table.status(&leaver) == Some(MemberStatus::Left)
         });
         assert!(known.count() >= 3);
     });
@@ -707,7 +707,7 @@ fn a_retired_partner_stays_lost_while_friends_join_and_its_survivor_leaves() {
         let membership = survivor.membership().clone();
         let table = membership.view().table.clone();
         let generation = table.record(&dead).unwrap().generation;
-        membership.vote(Vote::cast(table.cluster(), dead, generation, &survivor.identity().key, 0));
+        membership.add_vote(LossVote::cast(table.cluster(), dead, generation, &survivor.identity().key, 0));
         for number in 2..4 {
             cluster.grow(number + 1, 4).await.unwrap();
             let has_voted = |it: &SimCluster| membership.view().table.has_vote(dead, it.id(number));
@@ -716,6 +716,6 @@ fn a_retired_partner_stays_lost_while_friends_join_and_its_survivor_leaves() {
         let survivor = cluster.node(0).unwrap();
         survivor.leave().await.unwrap();
         cluster.until("the survivor has left", seconds(600), |_| survivor.has_left()).await.unwrap();
-        assert_eq!(membership.view().table.standing(&dead), Some(Standing::Lost));
+        assert_eq!(membership.view().table.status(&dead), Some(MemberStatus::Lost));
     });
 }

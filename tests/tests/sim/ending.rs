@@ -29,14 +29,14 @@ const LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// Waits until all nodes have heard whether a vault ends.
 async fn heard(cluster: &SimCluster, vault: VaultId, ends: bool) {
     let all = |cluster: &SimCluster| {
-        cluster.running().all(|node| node.membership().view().table.vault_states().ends(&vault) == ends)
+        cluster.running().all(|node| node.membership().view().table.vault_states().has_ended(&vault) == ends)
     };
     cluster.until("all know whether the vault ends", Duration::from_secs(300), all).await.unwrap();
 }
 
 /// Bytes of a vault's shards in use on each node.
 fn owned(cluster: &SimCluster, vault: VaultId) -> Vec<u64> {
-    (0..cluster.len()).map(|number| cluster.store(number).owned(&vault)).collect()
+    (0..cluster.len()).map(|number| cluster.store(number).vault_bytes(&vault)).collect()
 }
 
 fn held(cluster: &SimCluster) -> u64 {

@@ -34,7 +34,7 @@ fn sum(cluster: &SimCluster, figure: impl Fn(&Metrics) -> u64) -> u64 {
 
 fn is_whole(cluster: &SimCluster) -> bool {
     let store = cluster.store(0);
-    store.stripes(None, 1000).iter().all(|stripe| whole(cluster, stripe, store.held(stripe)[0].scheme))
+    store.stripes(None, 1000).iter().all(|stripe| whole(cluster, stripe, store.shards_of(stripe)[0].scheme))
 }
 
 /// Bytes of four full stripes with two pieces of data and three spare ones.
@@ -106,7 +106,7 @@ fn a_backup_goes_on_while_two_of_five_sleep() {
         homes.cluster.stop(4).await;
         sleep(seconds(60)).await;
         homes.store("file", &noise(1, 100_000)).await.unwrap();
-        assert!(homes.session.scheme_choice().coding_doubt().unwrap().contains("coded 2+2"));
+        assert!(homes.session.scheme_choice().weak_scheme_warning().unwrap().contains("coded 2+2"));
         homes.cluster.start(3).await.unwrap();
         homes
             .cluster
@@ -143,7 +143,8 @@ fn sleep_costs_no_repair_and_a_loss_little_more_than_it_must() {
                 cluster.start(number).await.unwrap();
             }
         }
-        let held = cluster.store(7).stripes(None, 1000).into_iter().flat_map(|stripe| cluster.store(7).held(&stripe));
+        let held =
+            cluster.store(7).stripes(None, 1000).into_iter().flat_map(|stripe| cluster.store(7).shards_of(&stripe));
         let floor: u64 = held.map(|held| u64::from(held.len) * (held.scheme.k() as u64 + 1)).sum();
         cluster.destroy(7).await;
         cluster.grow(9, 9).await.unwrap();

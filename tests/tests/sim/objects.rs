@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_engine::session::Session;
-use potluck_engine::session::objects::{Notes, ObjectError, Objects, Uploaded};
+use potluck_engine::session::objects::{ObjectError, ObjectNotes, ObjectStore, UploadedObject};
 use potluck_node::config::Settings;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::{SimCluster, quick};
@@ -21,14 +21,14 @@ const TRASH: Duration = Duration::from_secs(300);
 const LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// A cluster, a gateway's store, and another device of its vault.
-async fn founded(network: Network) -> (SimCluster, Objects, Session) {
+async fn founded(network: Network) -> (SimCluster, ObjectStore, Session) {
     let settings = Settings { trash_time: Some(Span(TRASH)), ..quick() };
     let (mut cluster, session) = vaults::founded(network, seed(), settings, NODES, NODES).await;
     let other = another(&mut cluster, &session).await;
-    (cluster, Objects::new(session), other)
+    (cluster, ObjectStore::new(session), other)
 }
 
-async fn upload(objects: &Objects, bytes: &[u8]) -> Result<Uploaded, ObjectError> {
+async fn upload(objects: &ObjectStore, bytes: &[u8]) -> Result<UploadedObject, ObjectError> {
     let mut file = objects.upload();
     for piece in bytes.chunks(100_003) {
         file.write(piece).await?;
@@ -36,7 +36,7 @@ async fn upload(objects: &Objects, bytes: &[u8]) -> Result<Uploaded, ObjectError
     file.finish().await
 }
 
-async fn put(objects: &Objects, key: &str, bytes: &[u8]) -> Result<(), ObjectError> {
+async fn put(objects: &ObjectStore, key: &str, bytes: &[u8]) -> Result<(), ObjectError> {
     name(objects, key, upload(objects, bytes).await?).await
 }
 
@@ -95,20 +95,20 @@ fn a_view_is_the_newest_or_none_and_a_refusal_rests_on_what_is_stored() {
         let view = objects.view().await.unwrap();
         let [pushed, read] = [view.get(b"pushed").await, view.get(b"read").await].map(|it| it.unwrap().unwrap());
         assert!(other.snapshot_list().same_content(&pushed, &read));
-        let mut noted = objects.noted(pushed, &Notes::from([("etag".into(), "1".into())]));
+        let mut noted = objects.with_notes(pushed, &ObjectNotes::from([("etag".into(), "1".into())]));
         assert_eq!(objects.notes(&noted).len(), 1);
         noted.size -= 1;
         assert!(objects.notes(&noted).is_empty(), "notes outlive their bytes");
 
-        let mut first = objects.change().await.unwrap();
+        let mut first = objects.begin_transaction().await.unwrap();
         first.remove("read".into()).unwrap();
         for number in 1..NODES {
             cluster.kill(number).await;
         }
         let second = async {
-            let change = objects.change().await.unwrap();
+            let change = objects.begin_transaction().await.unwrap();
             assert_eq!(change.get(b"read").await.unwrap(), None);
-            change.end::<(), _>(Err(ObjectError::TooMuch("it is gone"))).await
+            change.end::<(), _>(Err(ObjectError::LimitExceeded("it is gone"))).await
         };
         let (second, first) = tokio::join!(biased; second, first.end::<_, ObjectError>(Ok(())));
         assert!(first.is_err() && matches!(second, Err(ObjectError::Session(_))), "{second:?}");
@@ -133,7 +133,7 @@ fn beside_large_uploads(helper_budget: Option<ByteSize>) -> f64 {
     sim::run(seed(), between(), LIMIT, |network| async move {
         let homes = Homes::new(network, seed(), 5, Settings { helper_budget, ..Settings::default() }).await.unwrap();
         homes.set_uplink(0, LINE);
-        let objects = &Objects::new(homes.session.clone());
+        let objects = &ObjectStore::new(homes.session.clone());
         let began = Instant::now();
         let files = BTreeMap::from_iter((0..).zip(["a", "b", "c", "d", "e"]).map(|(n, it)| (it, noise(n, 8 << 20))));
         let large = files.iter().map(|(name, bytes)| async move {

@@ -9,7 +9,7 @@ use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Freshness, Session};
 use potluck_net::CallError;
 use potluck_node::config::Settings;
-use potluck_node::store::{Check, ShardKey};
+use potluck_node::store::{ShardKey, VerifyBy};
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::head::Head;
 use potluck_proto::human::{ByteSize, Span};
@@ -51,7 +51,7 @@ async fn vault(network: Network, nodes: usize, scheme: &str, settings: Settings)
 
 fn shards_on(cluster: &SimCluster, number: usize) -> Vec<ShardKey> {
     let store = cluster.store(number);
-    let keys = |stripe| store.held(&stripe).into_iter().map(move |held| ShardKey { stripe, index: held.index });
+    let keys = |stripe| store.shards_of(&stripe).into_iter().map(move |held| ShardKey { stripe, index: held.index });
     store.stripes(None, usize::MAX).into_iter().flat_map(keys).collect()
 }
 
@@ -178,7 +178,7 @@ fn nodes_need_not_be_trusted() {
         // Noise does not compress, so only encryption keeps it out of the shards.
         for number in 0..7 {
             for key in shards_on(&cluster, number) {
-                let shard = cluster.store(number).read(key, 0..0, Check::Here).unwrap().data;
+                let shard = cluster.store(number).read(key, 0..0, VerifyBy::Store).unwrap().data;
                 for plain in [name.as_bytes(), &content[..32]] {
                     assert!(!shard.windows(plain.len()).any(|window| window == plain));
                 }
@@ -209,7 +209,7 @@ async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
         async |kind, payload| node.endpoint().call(&peer, kind, payload, seconds(30)).await.map(|answer| answer.0);
 
     let key = shards_on(cluster, 0)[0];
-    let shard = cluster.store(0).read(key, 0..0, Check::Here).unwrap();
+    let shard = cluster.store(0).read(key, 0..0, VerifyBy::Store).unwrap();
     let put = wire::PutShard { header: shard.header, index: key.index as u32, ..Default::default() };
     let answer = call(request::Kind::PutShard(put), vec![noise(2, shard.data.len()).into()]).await;
     assert!(matches!(answer, Err(CallError::Refused(_))), "{answer:?}");
@@ -315,13 +315,13 @@ fn nothing_stalls_in_silence() {
         store(&session, &files).await;
         sleep(seconds(60)).await;
         let stalled = |cluster: &SimCluster| {
-            short::sum(&cluster.running().flat_map(|node| node.status().short).collect::<Vec<_>>())
+            short::sum(&cluster.running().flat_map(|node| node.status().shortfalls).collect::<Vec<_>>())
         };
         cluster.destroy(3).await;
         let explained =
             |cluster: &SimCluster| stalled(cluster).first().is_some_and(|why| why.reason() == Reason::TooFewNodes);
         cluster.until("repair reports too few nodes", seconds(600), explained).await.unwrap();
-        let told = stalled(&cluster)[0].told();
+        let told = stalled(&cluster)[0].message();
         assert!(told.contains("more nodes") && told.contains("add"), "{told}");
 
         cluster.kill(2).await;

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use potluck_engine::session::maintenance::pruning;
-use potluck_engine::session::{Draft, Progress, Session, SessionError};
+use potluck_engine::session::{Progress, Session, SessionError, SnapshotDraft};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
@@ -50,7 +50,7 @@ fn space_comes_back_after_its_time_in_the_trash() {
         // One node misses the prune. It has seen the stripes proved, so it will try to repair them when it returns.
         let are_proved = |cluster: &SimCluster| {
             let store = cluster.store(7);
-            store.stripes(None, 100).iter().all(|stripe| store.held(stripe).iter().all(|held| held.complete))
+            store.stripes(None, 100).iter().all(|stripe| store.shards_of(stripe).iter().all(|held| held.complete))
         };
         cluster.until("the stripes are proved", Duration::from_secs(900), are_proved).await.unwrap();
         cluster.stop(7).await;
@@ -116,11 +116,12 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         let mut writer = session.writer().await.unwrap();
         let snapshot =
             Snapshot { files: writer.base().root.clone(), time_ms: 5, complete: true, ..Snapshot::default() };
-        let snapshot = writer.keep(&mut Draft::after(Some(&snapshot)), snapshot, None).await.unwrap();
+        let snapshot =
+            writer.save_snapshot(&mut SnapshotDraft::based_on(Some(&snapshot)), snapshot, None).await.unwrap();
         writer.commit().await.unwrap();
         let mut writer = session.writer().await.unwrap();
         writer.remove("big", false).await.unwrap();
-        writer.forget([snapshot.key.clone()]).await.unwrap();
+        writer.forget_snapshots([snapshot.key.clone()]).await.unwrap();
         writer.commit().await.unwrap();
         let live_set = prune(&session).await;
         swept(&session, live_set, 8).await;
@@ -145,8 +146,8 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         // Undeleting the snapshot reports the loss and changes nothing.
         let forgotten = session.maintenance().forgotten(&session.state().await.unwrap()).await.unwrap();
         let writer = session.writer().await.unwrap();
-        let error = pruning::check_left(&writer, &forgotten[0]).await.unwrap_err();
-        assert!(matches!(error, SessionError::TooLate { away: 0, .. }), "{error}");
+        let error = pruning::check_restorable(&writer, &forgotten[0]).await.unwrap_err();
+        assert!(matches!(error, SessionError::SnapshotDataGone { away: 0, .. }), "{error}");
         drop(writer);
         compare(&session, &kept).await;
     });
@@ -355,7 +356,7 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
         let mut writer = session.writer().await.unwrap();
         let snapshot =
             Snapshot { files: writer.base().root.clone(), time_ms: 5, complete: true, ..Snapshot::default() };
-        let kept = writer.keep(&mut Draft::after(Some(&snapshot)), snapshot, None).await.unwrap();
+        let kept = writer.save_snapshot(&mut SnapshotDraft::based_on(Some(&snapshot)), snapshot, None).await.unwrap();
         writer.commit().await.unwrap();
         remove(&session, "old").await;
 
@@ -433,10 +434,10 @@ fn what_was_forgotten_is_found_behind_hundreds_of_commits() {
         store(&session, &BTreeMap::from([("photo", noise(1, 20_000))])).await;
         let mut writer = session.writer().await.unwrap();
         let snapshot = Snapshot { files: writer.base().root.clone(), complete: true, ..Snapshot::default() };
-        let kept = writer.keep(&mut Draft::after(Some(&snapshot)), snapshot, None).await.unwrap();
+        let kept = writer.save_snapshot(&mut SnapshotDraft::based_on(Some(&snapshot)), snapshot, None).await.unwrap();
         writer.commit().await.unwrap();
         let mut writer = session.writer().await.unwrap();
-        writer.forget([kept.key]).await.unwrap();
+        writer.forget_snapshots([kept.key]).await.unwrap();
         writer.commit().await.unwrap();
         for number in 0..300 {
             store(&session, &BTreeMap::from([("diary", noise(number, 10))])).await;
@@ -456,12 +457,12 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
         let mut writer = session.writer().await.unwrap();
         let snapshot =
             Snapshot { files: writer.base().root.clone(), time_ms: 5, complete: true, ..Snapshot::default() };
-        let kept = writer.keep(&mut Draft::after(Some(&snapshot)), snapshot, None).await.unwrap();
+        let kept = writer.save_snapshot(&mut SnapshotDraft::based_on(Some(&snapshot)), snapshot, None).await.unwrap();
         writer.commit().await.unwrap();
         remove(&session, "photos/one").await;
         let forget = || async {
             let mut writer = session.writer().await.unwrap();
-            writer.forget([kept.key.clone()]).await.unwrap();
+            writer.forget_snapshots([kept.key.clone()]).await.unwrap();
             writer.commit().await.unwrap();
             let live_set = prune(&session).await;
             swept(&session, live_set, NODES).await;
@@ -472,8 +473,8 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
         let forgotten = forget().await;
         assert_eq!(forgotten.iter().map(|one| &one.id).collect::<Vec<_>>(), [&kept.id]);
         let mut writer = session.writer().await.unwrap();
-        pruning::check_left(&writer, &forgotten[0]).await.unwrap();
-        pruning::bring_back(&mut writer, &forgotten[0]).await.unwrap();
+        pruning::check_restorable(&writer, &forgotten[0]).await.unwrap();
+        pruning::restore_forgotten(&mut writer, &forgotten[0]).await.unwrap();
         writer.commit().await.unwrap();
         tokio::time::sleep(3 * TRASH).await;
         let state = session.state().await.unwrap();
@@ -485,9 +486,9 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
         let forgotten = forget().await;
         tokio::time::sleep(3 * TRASH).await;
         let mut writer = session.writer().await.unwrap();
-        let error = pruning::check_left(&writer, &forgotten[0]).await.unwrap_err();
-        assert!(matches!(error, SessionError::TooLate { away: 0, .. }), "{error}");
-        pruning::bring_back(&mut writer, &forgotten[0]).await.unwrap();
+        let error = pruning::check_restorable(&writer, &forgotten[0]).await.unwrap_err();
+        assert!(matches!(error, SessionError::SnapshotDataGone { away: 0, .. }), "{error}");
+        pruning::restore_forgotten(&mut writer, &forgotten[0]).await.unwrap();
         let error = writer.commit().await.unwrap_err();
         assert_eq!(error.exit_code(), 5, "{error}");
     });

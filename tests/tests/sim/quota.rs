@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Progress, SessionError};
-use potluck_net::{CallError, frame_time};
+use potluck_net::{CallError, frame_timeout};
 use potluck_node::node::Node;
-use potluck_node::store::{Check, ShardKey};
+use potluck_node::store::{ShardKey, VerifyBy};
 use potluck_proto::cert::{Rights, VaultCert};
 use potluck_proto::id::{StripeId, VaultId};
-use potluck_proto::shares::Disks;
+use potluck_proto::shares::UsableSpace;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
@@ -48,7 +48,7 @@ async fn bring(sim: &SimCluster, from: usize, to: usize, stripe: (&wire::PutShar
     let node = sim.node(from).unwrap();
     let peer = node.membership().view().peer(&sim.id(to)).unwrap();
     let call = request::Kind::PutShard(stripe.0.clone());
-    match node.endpoint().call(&peer, call, vec![stripe.1.clone()], frame_time(stripe.1.len())).await {
+    match node.endpoint().call(&peer, call, vec![stripe.1.clone()], frame_timeout(stripe.1.len())).await {
         Ok(_) => Ok(()),
         Err(CallError::Refused(refusal)) => Err(refusal.code()),
         Err(error) => panic!("seed {}: {error}", seed()),
@@ -87,7 +87,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         writer.read_all().await.unwrap();
 
         // A node of the vault's owner passes off new stripes as repairs. The vault's reserve limits this.
-        let before = sim.store(4).owned(&vault);
+        let before = sim.store(4).vault_bytes(&vault);
         let refused = loop {
             let (header, shards, _) = writer.stripe(scheme, LEN).unwrap();
             let call = wire::PutShard { header: header.bytes().clone(), ..Default::default() };
@@ -95,7 +95,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
                 break code;
             }
             // Node 4 may hand off other shards meanwhile, so check its total.
-            let owned = sim.store(4).owned(&vault);
+            let owned = sim.store(4).vault_bytes(&vault);
             assert!(owned <= before + (32 << 20), "seed {}: {before}, then {owned}", seed());
         };
         assert_eq!(refused, Code::Quota);
@@ -109,9 +109,9 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         let known = stripes[0];
         let store = sim.store(4);
         let header = store.header(&known).unwrap();
-        let index = store.held(&known)[0].index;
+        let index = store.shards_of(&known)[0].index;
         let key = ShardKey { stripe: known, index };
-        let shard = store.read(key, 0..0, Check::Here).unwrap().data;
+        let shard = store.read(key, 0..0, VerifyBy::Store).unwrap().data;
         store.trash(key, 0).unwrap();
         let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, ..Default::default() };
         assert_eq!(bring(&sim, 1, 4, (&call, &shard)).await, Ok(()));
@@ -152,7 +152,7 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
         let plan = session.maintenance().plan_prune(writer.base(), 0.3).await.unwrap();
         let pruned = pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
         session.liveness().follow_live_set(pruned.live_set).await;
-        let freed = |sim: &SimCluster| (0..3).all(|number| sim.store(number).owned(&vault) < 40_000_000);
+        let freed = |sim: &SimCluster| (0..3).all(|number| sim.store(number).vault_bytes(&vault) < 40_000_000);
         sim.until("what was removed is in the trash", seconds(600), freed).await.unwrap();
         compare(&session, &BTreeMap::from([("b", noise(1, 16_000_000)), ("c", noise(2, 16_000_000))])).await;
     });
@@ -187,8 +187,8 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         assert!(refusal.contains("used up its share"), "seed {}: {refusal}", seed());
         // Half of the room is lent. The manual allows the reserve beyond that, the puts of ten seconds, and half of
         // what the absent node is guessed to hold.
-        let half = Disks::of(&sim.node(1).unwrap().membership().view().table, scheme).usable(&sim.id(1)) / 2;
-        let owned = sim.store(1).owned(&vault);
+        let half = UsableSpace::of(&sim.node(1).unwrap().membership().view().table, scheme).usable(&sim.id(1)) / 2;
+        let owned = sim.store(1).vault_bytes(&vault);
         let most = half + half / 5 + (32 << 20) + 4 * LEN as u64;
         assert!((half..most).contains(&owned), "seed {}: {owned} bytes, not {half} to {most}", seed());
         store(&other, &BTreeMap::from([("photo", noise(1, LEN))])).await;
@@ -209,13 +209,13 @@ fn a_shard_on_its_way_to_a_newcomer_is_charged_once() {
         for number in 0..30 {
             store(&session, &BTreeMap::from([("photo", noise(number, 400_000))])).await;
         }
-        let before = session.cluster().reports().used(vault).await.unwrap();
+        let before = session.cluster().reports().used_bytes(vault).await.unwrap();
         sim.grow(4, 4).await.unwrap();
-        while sim.store(3).owned(&vault) < before / 4 {
+        while sim.store(3).vault_bytes(&vault) < before / 4 {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         session.cluster().refresh().await.unwrap();
-        let used = session.cluster().reports().used(vault).await.unwrap();
+        let used = session.cluster().reports().used_bytes(vault).await.unwrap();
         assert!(used.abs_diff(before) < before / 10, "seed {}: {before} bytes have become {used}", seed());
     });
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use potluck_engine::archive::{Backup, BackupOptions, Event, Source};
 use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
-use potluck_engine::recovery::{LostComputer, Plan, Recovery};
+use potluck_engine::recovery::{LostComputer, Recovery, RecoveryPlan};
 use potluck_engine::session::Session;
 use potluck_engine::tasks::Unobserved;
 use potluck_proto::stripe::Scheme;
@@ -47,10 +47,10 @@ async fn snapshot(session: &Session, folder: &Path) {
     backup.run(&start, session.writer().await.unwrap(), &Unobserved).await.unwrap();
 }
 
-async fn plan(session: &Session, home: &Path) -> Plan {
+async fn plan(session: &Session, home: &Path) -> RecoveryPlan {
     let state = session.state().await.unwrap();
     let computers = LostComputer::all(session, &state, &session.snapshots(&state).await.unwrap()).await.unwrap();
-    Plan::of((session, &state), &computers[0], (home, false), |_| true).await.unwrap()
+    RecoveryPlan::of((session, &state), &computers[0], (home, false), |_| true).await.unwrap()
 }
 
 /// Leaves other bytes under a file's time, as a power cut can.
@@ -89,7 +89,7 @@ async fn carry_on(session: &Session, events: u32) {
         biased;
         () = is_off.notified() => {}
         // It fails if too few machines answer, and must then stay pending.
-        _ = Box::pin(recovery.carry_on(session, (&home, vault), &reporter)) => {}
+        _ = Box::pin(recovery.resume(session, (&home, vault), &reporter)) => {}
     }
 }
 
@@ -103,7 +103,7 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
 
     let session = another(cluster, &lost).await;
     let plan = plan(&session, &home).await;
-    let aside = |path: &Path| plan.places.aside.join(path.strip_prefix("/").unwrap());
+    let aside = |path: &Path| plan.locations.aside.join(path.strip_prefix("/").unwrap());
     let mut wanted = Files::from_iter(taken.keys().map(|path| (aside(path), old[path].clone())));
     wanted.extend(old.into_iter().chain(taken.clone()));
     Recovery::new(plan).write(session.folder()).unwrap();
@@ -237,13 +237,13 @@ fn files_that_stay_away_become_a_gap_and_come_later_without_undoing_the_members_
         for number in [3, 4] {
             cluster.stop(number).await;
         }
-        assert!(planned.run().await.waits() && Recovery::is_pending(vault));
+        assert!(planned.run().await.waits_for_nodes() && Recovery::is_pending(vault));
 
         write(&["edited", "db"].map(|name| (place(name), b"mine".into())).into());
         fs::remove_file(place("db-wal")).unwrap();
         planned.rewrite(|saved| saved["waited"] = json!([1, 2, 3, 4, 5, 6, 7]));
         let recovery = planned.run().await;
-        assert!(!Recovery::is_pending(vault) && recovery.lacks_files(vault) && recovery.tally.left_out == 1);
+        assert!(!Recovery::is_pending(vault) && recovery.has_missing_files(vault) && recovery.tally.left_out == 1);
 
         fs::remove_dir_all(place("old")).unwrap();
         let mut wanted = read(&planned.folder);
@@ -252,7 +252,7 @@ fn files_that_stay_away_become_a_gap_and_come_later_without_undoing_the_members_
             cluster.start(number).await.unwrap();
         }
         cluster.settled(seconds(60)).await.unwrap();
-        assert!(!planned.run().await.lacks_files(vault));
+        assert!(!planned.run().await.has_missing_files(vault));
         assert!(read(&planned.folder) == wanted && read(&planned.home).is_empty());
         assert!(!place("old").exists() && !place("db-wal").exists());
     });

@@ -144,7 +144,7 @@ fn what_is_sent_home_is_not_sent_again_and_again() {
         let mut sent_home = Vec::new();
         for _ in 0..5 {
             let (header, shards, _) = writer.stripe(scheme, 1000).unwrap();
-            let homes = ring.walk_stripe(&header.id(), scheme).take(5);
+            let homes = ring.stripe_preference_list(&header.id(), scheme).take(5);
             sent_home.push((header.id(), homes[4]));
             for (home, held) in homes.iter().zip([&[0, 4][..], &[3], &[2, 3], &[0, 1], &[1, 2]]) {
                 let number = (0..7).find(|number| cluster.id(*number) == *home).unwrap();
@@ -244,7 +244,7 @@ fn no_zone_gets_more_than_it_should_while_a_node_is_away() {
         cluster.until("every stripe is whole", seconds(600), whole).await.unwrap();
         for (stripe, zone) in stripes.iter().flat_map(|stripe| (0..ZONES).map(move |zone| (stripe, zone))) {
             let others = (0..cluster.len()).filter(|number| *number != 3 && number % ZONES != zone);
-            let held = others.flat_map(|number| cluster.store(number).held(stripe));
+            let held = others.flat_map(|number| cluster.store(number).shards_of(stripe));
             let left = held.filter(|held| held.state == ShardState::Live).map(|held| held.index);
             assert!(left.collect::<BTreeSet<_>>().len() >= 3, "{} without zone {zone}", stripe.short());
         }
@@ -258,7 +258,7 @@ fn what_evicted_nodes_hold_is_rebuilt_from() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
         let stripe = *writer.put.keys().next().unwrap();
-        let holds = |cluster: &SimCluster, number: usize| !cluster.store(number).held(&stripe).is_empty();
+        let holds = |cluster: &SimCluster, number: usize| !cluster.store(number).shards_of(&stripe).is_empty();
         let evicted: Vec<usize> = (1..12).filter(|number| holds(&cluster, *number)).take(4).collect();
         assert_eq!(evicted.len(), 4);
         for number in &evicted {
@@ -267,7 +267,7 @@ fn what_evicted_nodes_hold_is_rebuilt_from() {
         let kept: Vec<usize> = (0..12).filter(|number| !evicted.contains(number)).collect();
         let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
         let indices = |cluster: &SimCluster, stripe: &StripeId| {
-            let held = kept.iter().flat_map(|number| cluster.store(*number).held(stripe));
+            let held = kept.iter().flat_map(|number| cluster.store(*number).shards_of(stripe));
             held.filter(|held| held.state == ShardState::Live).map(|held| held.index).collect::<BTreeSet<_>>().len()
         };
         let whole = |cluster: &SimCluster| stripes.iter().all(|stripe| indices(cluster, stripe) == scheme().n());
@@ -288,7 +288,7 @@ fn damaged_shards_are_never_data_and_are_repaired() {
         let mut damaged = 0;
         for stripe in writer.put.keys() {
             for number in (0..cluster.len()).filter(|number| number % 5 == 0) {
-                for held in cluster.store(number).held(stripe) {
+                for held in cluster.store(number).shards_of(stripe) {
                     assert!(cluster.damage_one_byte(number, ShardKey { stripe: *stripe, index: held.index }));
                     damaged += 1;
                 }
@@ -328,7 +328,7 @@ async fn all_damaged(network: sim::Network, seed: u64) {
     cluster.until("all are counted", seconds(300), |cluster| counted(cluster) == 20).await.unwrap();
     let mut damaged = 0;
     for (stripe, number) in writer.put.keys().flat_map(|stripe| [(stripe, 1), (stripe, 2)]) {
-        for held in cluster.store(number).held(stripe) {
+        for held in cluster.store(number).shards_of(stripe) {
             assert!(cluster.damage_one_byte(number, ShardKey { stripe: *stripe, index: held.index }));
             damaged += 1;
         }
@@ -348,14 +348,14 @@ fn a_whole_stripe_is_counted_once_although_its_first_holder_has_failed_an_audit(
         let (mut cluster, writer) = pairs(network, seed(), 5, Settings { lost_after: None, ..quick() }, 1).await;
         let stripe = *writer.put.keys().next().unwrap();
         let scheme = Scheme::new(2, 2).unwrap();
-        let homes = cluster.node(0).unwrap().membership().view().ring.walk_stripe(&stripe, scheme).take(2);
+        let homes = cluster.node(0).unwrap().membership().view().ring.stripe_preference_list(&stripe, scheme).take(2);
         let [first, second] = [0, 1].map(|place| (0..5).find(|number| cluster.id(*number) == homes[place]).unwrap());
         cluster.kill(first).await;
         cluster.until("a stand-in has it", seconds(600), |cluster| whole(cluster, &stripe, scheme)).await.unwrap();
         cluster.start(first).await.unwrap();
         tokio::time::sleep(seconds(180)).await;
         let doubter = cluster.node(second).unwrap();
-        doubter.repair().failed_audits.add(stripe, homes[0], cluster.store(first).held(&stripe)[0].index);
+        doubter.repair().failed_audits.add(stripe, homes[0], cluster.store(first).shards_of(&stripe)[0].index);
         tokio::time::sleep(seconds(360)).await;
         assert_eq!((count(&cluster, |it| it.shards), count(&cluster, |it| it.stripes_whole)), (5, 1));
     });
@@ -395,7 +395,8 @@ fn a_node_that_returns_gets_its_shards_back_and_copies_are_given_up_after_proof(
         all_whole(&cluster, &writer, seconds(600)).await;
         let homes_of_4 = |cluster: &SimCluster| {
             let view = cluster.node(0).unwrap().membership().view();
-            let homes = |stripe: &StripeId| view.ring.walk_stripe(stripe, scheme()).take(8).contains(&cluster.id(4));
+            let homes =
+                |stripe: &StripeId| view.ring.stripe_preference_list(stripe, scheme()).take(8).contains(&cluster.id(4));
             writer.put.keys().copied().filter(homes).collect::<Vec<_>>()
         };
         let expected = homes_of_4(&cluster);
@@ -439,9 +440,9 @@ fn a_leaving_node_is_emptied_and_says_when_it_has_left() {
 fn a_node_leaves_also_where_the_next_home_of_what_it_holds_is_full() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
-        let stripe = writer.put.keys().find(|stripe| !cluster.store(7).held(stripe).is_empty()).unwrap();
+        let stripe = writer.put.keys().find(|stripe| !cluster.store(7).shards_of(stripe).is_empty()).unwrap();
         let view = cluster.node(0).unwrap().membership().view();
-        let next = view.ring.walk_stripe(stripe, scheme()).iter().nth(scheme().n()).unwrap();
+        let next = view.ring.stripe_preference_list(stripe, scheme()).iter().nth(scheme().n()).unwrap();
         cluster.fill((0..cluster.len()).find(|number| cluster.id(*number) == next).unwrap());
         cluster.node(7).unwrap().leave().await.unwrap();
         let empty = |cluster: &SimCluster| cluster.store(7).usage().shards == 0;
@@ -459,12 +460,12 @@ fn what_a_node_says_it_holds_does_not_count_once_it_has_failed_to_prove_others()
         let (cluster, writer) = stored(network, 12).await;
         let liar = cluster.id(5);
         let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
-        assert!(stripes.iter().any(|stripe| !cluster.store(5).held(stripe).is_empty()));
+        assert!(stripes.iter().any(|stripe| !cluster.store(5).shards_of(stripe).is_empty()));
         for node in cluster.running().filter(|node| node.id() != liar) {
-            (0..60).for_each(|_| node.repair().scores.audited(liar, false));
+            (0..60).for_each(|_| node.repair().scores.record_audit(liar, false));
         }
         let with_others = |cluster: &SimCluster, stripe: &StripeId| {
-            let held = (0..12).filter(|number| *number != 5).flat_map(|number| cluster.store(number).held(stripe));
+            let held = (0..12).filter(|number| *number != 5).flat_map(|number| cluster.store(number).shards_of(stripe));
             held.filter(|held| held.state == ShardState::Live).map(|held| held.index).collect::<BTreeSet<_>>().len()
         };
         let whole = |cluster: &SimCluster| stripes.iter().all(|stripe| with_others(cluster, stripe) == scheme().n());
@@ -510,7 +511,7 @@ async fn nothing_is_rebuilt(cluster: &SimCluster, for_s: u64) {
 fn homes(cluster: &SimCluster, stripe: &StripeId) -> Vec<usize> {
     let view = cluster.node(0).unwrap().membership().view();
     let number_of = |id| (0..cluster.len()).find(|number| cluster.id(*number) == id).unwrap();
-    view.ring.walk_stripe(stripe, scheme()).iter().take(scheme().n()).map(number_of).collect()
+    view.ring.stripe_preference_list(stripe, scheme()).iter().take(scheme().n()).map(number_of).collect()
 }
 
 #[test]
@@ -618,7 +619,7 @@ fn every_shard_is_audited_when_its_turn_comes() {
         let (cluster, writer) = pairs(network, seed(), 4, Settings { survey_interval: None, ..quick() }, 40).await;
         let stripes = || writer.put.keys();
         let proved = |cluster: &SimCluster| {
-            let holds = |number| stripes().flat_map(move |stripe| cluster.store(number).held(stripe));
+            let holds = |number| stripes().flat_map(move |stripe| cluster.store(number).shards_of(stripe));
             (0..4).flat_map(holds).all(|held| held.complete)
         };
         cluster.until("every new stripe is proved", seconds(1200), proved).await.unwrap();
@@ -690,7 +691,7 @@ fn a_starting_node_asks_only_likely_holders() {
         tokio::time::sleep(seconds(60)).await;
         // The sleeper's stand-in, which depends on the zones, is a likely holder too.
         let view = cluster.node(homes[0]).unwrap().membership().view();
-        let likely = view.ring.walk_stripe(&stripe, scheme()).among(view.present()).take(scheme().n());
+        let likely = view.ring.stripe_preference_list(&stripe, scheme()).among(view.present()).take(scheme().n());
         let strangers: Vec<usize> =
             (0..16).filter(|number| !homes.contains(number) && !likely.contains(&cluster.id(*number))).collect();
         assert_eq!(strangers.len(), 16 - scheme().n() - 1);
@@ -746,7 +747,7 @@ fn every_holder_learns_that_a_stripe_was_whole_once() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 12).await;
         let complete = |cluster: &SimCluster| {
-            let held = |number| writer.put.keys().flat_map(move |stripe| cluster.store(number).held(stripe));
+            let held = |number| writer.put.keys().flat_map(move |stripe| cluster.store(number).shards_of(stripe));
             (0..cluster.len()).flat_map(held).all(|held| held.complete)
         };
         cluster.until("all are complete", seconds(3600), complete).await.unwrap();
@@ -762,7 +763,7 @@ fn what_is_only_in_trash_is_brought_back_and_not_deleted() {
         // As if every node that took over a shard had been lost after the trash time.
         for stripe in writer.put.keys() {
             for number in 0..cluster.len() {
-                for held in cluster.store(number).held(stripe) {
+                for held in cluster.store(number).shards_of(stripe) {
                     cluster.store(number).trash(ShardKey { stripe: *stripe, index: held.index }, 0).unwrap();
                 }
             }
@@ -777,11 +778,12 @@ fn a_node_that_failed_a_proof_may_retry_before_the_shard_is_rebuilt() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 10).await;
         let stripe = *writer.put.keys().next().unwrap();
-        let holds = |number: &usize| cluster.store(*number).held(&stripe).first().map(|held| (*number, held.index));
+        let holds =
+            |number: &usize| cluster.store(*number).shards_of(&stripe).first().map(|held| (*number, held.index));
         let (holder, index) = (0..cluster.len()).find_map(|number| holds(&number)).unwrap();
         for node in cluster.running() {
             node.repair().failed_audits.add(stripe, cluster.id(holder), index);
-            node.repair().alerts.add(stripe);
+            node.repair().alerts.add_loss(stripe);
         }
         let settled = |cluster: &SimCluster| {
             // Only the repair's leader challenges again; the others keep their record for now.

@@ -12,10 +12,10 @@ use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOpti
 use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
 use potluck_engine::session::maintenance::pruning;
-use potluck_engine::session::{ListedSnapshot, Portion, Progress, Session};
+use potluck_engine::session::{ListedSnapshot, Progress, Session, StripeSample};
 use potluck_engine::tasks::Unobserved;
-use potluck_engine::tasks::moving::Move;
-use potluck_engine::vault::content::References;
+use potluck_engine::tasks::moving::VaultMove;
+use potluck_engine::vault::content::ContentRefs;
 use potluck_engine::vault::entry::Entry;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{Device, SimCluster};
@@ -135,7 +135,7 @@ fn the_lists_of_large_files_lie_together_and_end_no_stripe() {
         let mut lists = Vec::new();
         let mut chunks = BTreeSet::new();
         for photo in photos {
-            let mut all = References::of(&stored(&session, &photo).await.0);
+            let mut all = ContentRefs::of(&stored(&session, &photo).await.0);
             while let Some((item, depth)) = all.next_new(&reader, &keys, |_, _| false).await.unwrap() {
                 if depth > 0 { lists.push(item.pointer.stripe) } else { _ = chunks.insert(item.pointer.stripe) }
             }
@@ -154,33 +154,33 @@ fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
         (0..150).step_by(3).for_each(|number| fs::remove_file(folder.join(format!("{number:03}"))).unwrap());
         back_up(&session, &folder).await;
         let mut writer = session.writer().await.unwrap();
-        writer.forget([snapshots(&session).await[0].key.clone()]).await.unwrap();
+        writer.forget_snapshots([snapshots(&session).await[0].key.clone()]).await.unwrap();
         writer.commit().await.unwrap();
         let plan = async || session.maintenance().plan_prune(&session.state().await.unwrap(), 0.2).await.unwrap();
         let prune = async |progress| {
             let mut writer = session.writer().await.unwrap();
-            pruning::settle(&mut writer).await.unwrap();
+            pruning::commit_pending_merge(&mut writer).await.unwrap();
             pruning::prune(writer, &plan().await, progress).await.unwrap()
         };
 
-        let all = plan().await.moves;
+        let all = plan().await.bytes_to_move;
         let [first, second, last] = [(); 3].map(|()| Progress::default());
         kill_after_rest(prune(&first), &first.bytes_read, [10 * MB, 45 * MB]).await;
-        let rest = plan().await.moves;
+        let rest = plan().await.bytes_to_move;
         assert!(rest < all - 10 * MB, "no checkpoint: {rest} of {all} bytes are left");
         run_to(pin!(prune(&second)), &second.bytes_sent, 0).await;
-        assert_eq!(plan().await.moves, rest);
-        assert!(prune(&last).await.moved.why.is_none());
+        assert_eq!(plan().await.bytes_to_move, rest);
+        assert!(prune(&last).await.moved.error.is_none());
         assert!(last.bytes_stored.load(Ordering::Relaxed) < rest - 10 * MB, "{last:?}");
 
-        assert!(plan().await.moves < MB);
+        assert!(plan().await.bytes_to_move < MB);
         let other = another(cluster, &session).await;
         let checked = other
             .maintenance()
-            .check(&other.state().await.unwrap(), Some(Portion::all()), &Progress::default())
+            .check(&other.state().await.unwrap(), Some(StripeSample::all()), &Progress::default())
             .await
             .unwrap();
-        assert_eq!((checked.read, checked.wrong.len(), checked.lacking.len()), (100 * MB, 0, 0));
+        assert_eq!((checked.bytes_read, checked.broken.len(), checked.degraded.len()), (100 * MB, 0, 0));
     });
 }
 
@@ -196,11 +196,15 @@ fn a_check_and_a_restore_go_on_where_they_were() {
         let progress = Progress::default();
         let reads = || session.connection().traffic();
 
-        let check = session.maintenance().check(&state, Some(Portion::all()), &progress);
+        let check = session.maintenance().check(&state, Some(StripeSample::all()), &progress);
         kill_after_rest(check, &progress.bytes_read, [80 * MB, 85 * MB]).await;
         let before = reads();
-        let checked = session.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
-        assert_eq!((checked.read, checked.wrong.len(), checked.whole), (100 * MB, 0, checked.stripes));
+        let checked =
+            session.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
+        assert_eq!(
+            (checked.bytes_read, checked.broken.len(), checked.complete_stripes),
+            (100 * MB, 0, checked.stripes)
+        );
         assert!(reads() - before < 30 * MB);
 
         let snapshot = snapshots(&session).await.remove(0).snapshot;
@@ -241,7 +245,7 @@ fn a_move_goes_on_inside_a_snapshot_and_a_file() {
         let (to, _) = Session::create(&environment, folder, &token, protection, None).await.unwrap();
         let state = from.state().await.unwrap();
         let progress = Progress::default();
-        let planned = Move::plan(&from, &state, &to).await.unwrap();
+        let planned = VaultMove::plan(&from, &state, &to).await.unwrap();
         kill_after_rest(planned.copy(&progress), &progress.bytes_read, [20 * MB, 70 * MB]).await;
 
         let reads = || from.connection().traffic();

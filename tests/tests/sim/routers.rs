@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use potluck_net::{CallError, Endpoint, Limits};
-use potluck_proto::advertisement::Way;
-use potluck_proto::peer::{Directions, Peer};
+use potluck_net::{CallError, Endpoint, EndpointLimits};
+use potluck_proto::advertisement::Reachability;
+use potluck_proto::peer::{Peer, RouteHints};
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::peers::{Obliging, Open, get, key};
@@ -39,7 +39,7 @@ fn run<F: Future>(scenario: impl FnOnce(Network) -> F) -> F::Output {
     sim::run(seed(), NetConfig { latency: Duration::from_millis(25), ..NetConfig::perfect() }, 120 * MINUTE, scenario)
 }
 
-fn start(network: &Network, number: u8, router: Option<Ports>, limits: Limits) -> Endpoint {
+fn start(network: &Network, number: u8, router: Option<Ports>, limits: EndpointLimits) -> Endpoint {
     router.inspect(|ports| network.put_behind_router(ip(number), *ports, MEMORY));
     network.limit_packets(1472);
     let (socket, runtime) = network.host(ip(number));
@@ -47,20 +47,21 @@ fn start(network: &Network, number: u8, router: Option<Ports>, limits: Limits) -
     let endpoint =
         Endpoint::with_socket(socket, runtime, seed, &key(number), Arc::new(Open(key(number).public())), limits)
             .unwrap();
-    endpoint.guide(|key| match RENDEZVOUS_NODES.map(peer) {
-        open if open.iter().any(|open| open.key == key) => Directions::default(),
-        open => Directions {
-            is_hidden: key != peer(MISTAKEN).key,
+    endpoint.set_directions_source(|key| match RENDEZVOUS_NODES.map(peer) {
+        open if open.iter().any(|open| open.key == key) => RouteHints::default(),
+        open => RouteHints {
+            is_behind_nat: key != peer(MISTAKEN).key,
             is_up: true,
             rendezvous_nodes: open.into(),
-            ..Directions::default()
+            ..RouteHints::default()
         },
     });
     endpoint
 }
 
 fn rendezvous_nodes(network: &Network, relay: u64) -> [Endpoint; 2] {
-    let both = RENDEZVOUS_NODES.map(|number| start(network, number, None, Limits { relay, ..Limits::node() }));
+    let both =
+        RENDEZVOUS_NODES.map(|number| start(network, number, None, EndpointLimits { relay, ..EndpointLimits::node() }));
     both.iter().for_each(|endpoint| endpoint.serve(Arc::new(Obliging)));
     both
 }
@@ -68,12 +69,12 @@ fn rendezvous_nodes(network: &Network, relay: u64) -> [Endpoint; 2] {
 /// Starts a node that stays connected to its rendezvous nodes, and lets it idle past every timeout.
 async fn node(network: &Network, number: u8, router: Option<Ports>) {
     // Longer probes would not leave a machine with Ethernet.
-    let endpoint = start(network, number, router, Limits { largest_packet: 1472, ..Limits::node() });
+    let endpoint = start(network, number, router, EndpointLimits { largest_packet: 1472, ..EndpointLimits::node() });
     endpoint.serve(Arc::new(Obliging));
     let kept = RENDEZVOUS_NODES.map(peer);
     tokio::spawn(async move {
         loop {
-            kept.iter().for_each(|peer| endpoint.hold(peer));
+            kept.iter().for_each(|peer| endpoint.keep_connected(peer));
             sleep(Duration::from_secs(1)).await;
         }
     });
@@ -104,7 +105,7 @@ fn each_pair_of_routers_has_its_way_and_a_relay_only_where_it_must() {
             let [first, second] = rendezvous_nodes(&network, 1_000_000);
             node(&network, 3, there).await;
             // The smallest packets make the smallest buffers.
-            let client = start(&network, 4, here, Limits { largest_packet: 1200, ..Limits::client() });
+            let client = start(&network, 4, here, EndpointLimits { largest_packet: 1200, ..EndpointLimits::client() });
             let took = fetch(&client, 3, 1).await.unwrap();
             println!("{here:?} to {there:?}: the first answer after {took:?}");
             assert!(took <= Duration::from_millis(if is_relayed { 1000 } else { 500 }));
@@ -122,7 +123,8 @@ fn a_relay_keeps_its_budget_shares_it_and_lets_small_talk_pass() {
         let [relay, other] = rendezvous_nodes(&network, BUDGET);
         other.abort();
         node(&network, 3, Some(Ports::Changed)).await;
-        let [one, greedy, quiet] = [4, 5, 6].map(|number| start(&network, number, Some(Ports::Kept), Limits::client()));
+        let [one, greedy, quiet] =
+            [4, 5, 6].map(|number| start(&network, number, Some(Ports::Kept), EndpointLimits::client()));
         fetch(&quiet, 3, 1).await.unwrap();
         let talk = async {
             for _ in 0..20 {
@@ -144,7 +146,7 @@ fn a_member_that_relays_for_nobody_says_so_and_still_introduces() {
     run(async |network| {
         let _both = rendezvous_nodes(&network, 0);
         tokio::join!(node(&network, 3, Some(Ports::Changed)), node(&network, 4, Some(Ports::Kept)));
-        let client = start(&network, 5, Some(Ports::Kept), Limits::client());
+        let client = start(&network, 5, Some(Ports::Kept), EndpointLimits::client());
         let error = fetch(&client, 3, 1).await.unwrap_err();
         assert!(error.is_unreachable() && error.to_string().contains("relays for nobody"), "{error}");
         fetch(&client, 4, 1).await.unwrap();
@@ -156,7 +158,7 @@ fn a_direct_way_takes_over_and_what_runs_ends_on_the_relay() {
     run(async |network| {
         let _both = rendezvous_nodes(&network, 100_000);
         node(&network, 3, Some(Ports::Kept)).await;
-        let client = start(&network, 4, Some(Ports::Kept), Limits::client());
+        let client = start(&network, 4, Some(Ports::Kept), EndpointLimits::client());
         network.partition(&[ip(3)], &[ip(4)]);
         let heal = async {
             sleep(Duration::from_secs(2)).await;
@@ -174,7 +176,7 @@ fn another_relay_takes_over_and_a_new_address_is_found() {
     run(async |network| {
         let [first, _second] = rendezvous_nodes(&network, 1_000_000);
         node(&network, 3, Some(Ports::Changed)).await;
-        let client = start(&network, 4, Some(Ports::Kept), Limits::client());
+        let client = start(&network, 4, Some(Ports::Kept), EndpointLimits::client());
         let until_fetched = async || {
             let begun = Instant::now();
             while fetch(&client, 3, 10_000).await.is_err() {
@@ -195,7 +197,7 @@ fn a_relay_that_says_goodbye_costs_no_waiting() {
     run(async |network| {
         let [first, _second] = rendezvous_nodes(&network, 1_000_000);
         node(&network, 3, Some(Ports::Changed)).await;
-        let client = start(&network, 4, Some(Ports::Kept), Limits::client());
+        let client = start(&network, 4, Some(Ports::Kept), EndpointLimits::client());
         fetch(&client, 3, 1).await.unwrap();
         first.close(Duration::ZERO).await;
         assert!(fetch(&client, 3, 1).await.unwrap() < Duration::from_secs(2));
@@ -208,7 +210,7 @@ fn a_node_that_takes_itself_for_open_is_reached_all_the_same() {
     run(async |network| {
         let _both = rendezvous_nodes(&network, 0);
         node(&network, MISTAKEN, Some(Ports::Kept)).await;
-        fetch(&start(&network, 4, None, Limits::client()), MISTAKEN, 1).await.unwrap();
+        fetch(&start(&network, 4, None, EndpointLimits::client()), MISTAKEN, 1).await.unwrap();
     });
 }
 
@@ -243,7 +245,7 @@ fn an_idle_node_stays_reachable_for_little() {
         let month = network.passed(ip(3)).bytes * 24 * 30 / RENDEZVOUS_NODES.len() as u64;
         println!("sent to each go-between: {month} bytes a month");
         assert!(month * potluck_proto::advertisement::RENDEZVOUS_NODES as u64 <= 20_000_000);
-        fetch(&start(&network, 4, None, Limits::client()), 3, 1).await.unwrap();
+        fetch(&start(&network, 4, None, EndpointLimits::client()), 3, 1).await.unwrap();
     });
 }
 
@@ -257,11 +259,12 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
         cluster.grow(12, 12).await.unwrap();
         let know_all_ways = |cluster: &SimCluster| {
             let way = |number| {
-                (cluster.routers)(number)
-                    .map_or(Way::Direct, |ports| if ports == Ports::Kept { Way::Punched } else { Way::Relayed })
+                (cluster.routers)(number).map_or(Reachability::Direct, |ports| {
+                    if ports == Ports::Kept { Reachability::Punched } else { Reachability::Relayed }
+                })
             };
             let mut views = cluster.running().map(|node| node.membership().view());
-            views.all(|view| (0..12).all(|number| view.table.routes().way(&cluster.id(number)) == way(number)))
+            views.all(|view| (0..12).all(|number| view.table.routes().reachability(&cluster.id(number)) == way(number)))
         };
         cluster.until("all know how each is reached", MINUTE, know_all_ways).await.unwrap();
         cluster.settled(2 * MINUTE).await.unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_node::config::Settings;
-use potluck_node::store::segments::format::Kind;
+use potluck_node::store::segments::format::RecordKind;
 use potluck_proto::blocks::hash_shard;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::StripeId;
@@ -53,7 +53,7 @@ async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluste
 /// The number of short stripes for each reason, as these nodes report it.
 fn reasons(cluster: &SimCluster, numbers: impl IntoIterator<Item = usize>) -> BTreeMap<&'static str, u64> {
     let running = numbers.into_iter().filter_map(|number| cluster.node(number));
-    let told: Vec<_> = running.flat_map(|node| node.status().short).collect();
+    let told: Vec<_> = running.flat_map(|node| node.status().shortfalls).collect();
     short::sum(&told).iter().map(|part| (part.reason().name(), part.stripes)).collect()
 }
 
@@ -138,7 +138,8 @@ fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
         let unreadable = "of one vault cannot be read until at least one of these machines is back";
         says_within(seconds(20), &cluster, 0, unreadable, &["yes"]).await;
         tokio::time::sleep(seconds(15)).await;
-        let is_unreadable = |stripe: &&StripeId| (0..2).any(|number| cluster.store(number).held(stripe).is_empty());
+        let is_unreadable =
+            |stripe: &&StripeId| (0..2).any(|number| cluster.store(number).shards_of(stripe).is_empty());
         let bytes = overview(&cluster, 0).await["unreadable_bytes"].as_u64().unwrap();
         assert_eq!(bytes / 70_000, writer.put.keys().filter(is_unreadable).count() as u64);
         for number in 2..5 {
@@ -233,10 +234,10 @@ fn a_shard_that_has_failed_its_audit_is_proved_again_or_rebuilt() {
         let (cluster, mut writer) = ready(network, 5).await;
         let (stripe, _) = writer.put(scheme(), 70_000).await.unwrap();
         tokio::time::sleep(seconds(180)).await;
-        let homes = cluster.node(0).unwrap().membership().view().ring.walk_stripe(&stripe, scheme()).take(2);
+        let homes = cluster.node(0).unwrap().membership().view().ring.stripe_preference_list(&stripe, scheme()).take(2);
         let [first, second] = [0, 1].map(|place| (0..5).find(|number| cluster.id(*number) == homes[place]).unwrap());
         let node = cluster.node(first).unwrap();
-        node.repair().failed_audits.add(stripe, homes[1], cluster.store(second).held(&stripe)[0].index);
+        node.repair().failed_audits.add(stripe, homes[1], cluster.store(second).shards_of(&stripe)[0].index);
         let is_settled =
             |_: &SimCluster| node.repair().failed_audits.of(&stripe).is_empty() || node.status().repaired_shards > 0;
         cluster.until("the doubt is settled", seconds(180), is_settled).await.unwrap();
@@ -258,7 +259,7 @@ fn repair_reports_how_long_it_waits_and_then_that_nodes_are_missing() {
         assert!(held > 0, "seed {}", seed());
         cluster.destroy(4).await;
         until(&cluster, seconds(180), &[("away", held)]).await;
-        let told: Vec<_> = cluster.running().flat_map(|node| node.status().short).collect();
+        let told: Vec<_> = cluster.running().flat_map(|node| node.status().shortfalls).collect();
         let wait = short::sum(&told)[0].wait_ms;
         assert!((400_000..=600_000).contains(&wait), "{wait} ms");
         until(&cluster, 2 * LAZY, &[]).await;
@@ -307,7 +308,7 @@ fn what_a_faulty_program_stored_is_malformed_and_not_repaired() {
         let header = faulty.sign(&writer.device_key);
         writer.cluster.writer().put_stripe(&header, shards, 0).await.unwrap();
         tokio::time::sleep(seconds(180)).await;
-        let holder = (1..6).find(|number| !cluster.store(*number).held(&header.id()).is_empty()).unwrap();
+        let holder = (1..6).find(|number| !cluster.store(*number).shards_of(&header.id()).is_empty()).unwrap();
         cluster.destroy(holder).await;
         until(&cluster, 3 * LAZY, &[("malformed", 1)]).await;
     });
@@ -337,7 +338,7 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
         let mut stripes: Vec<StripeId> = Vec::new();
         while stripes.len() < 3 {
             let (header, shards, _) = writer.stripe(scheme(), DATA).unwrap();
-            let homes = ring.walk_stripe(&header.id(), scheme()).take(4);
+            let homes = ring.stripe_preference_list(&header.id(), scheme()).take(4);
             let numbers: Vec<usize> =
                 homes.iter().filter_map(|home| (0..4).find(|at| cluster.id(*at) == *home)).collect();
             if numbers.len() == 4 {
@@ -416,8 +417,11 @@ fn a_node_says_that_it_is_full_also_if_it_cannot_write_that_down() {
         cluster.fill(1);
         let store = cluster.store(1).clone();
         let key = table(&cluster).cluster().0;
-        let saved = store.kept(Kind::Member, key).unwrap();
-        assert!((0..10_000).any(|_| store.keep(Kind::Member, key, &saved).is_err()), "the last segment is used up");
+        let saved = store.read_fact(RecordKind::Member, key).unwrap();
+        assert!(
+            (0..10_000).any(|_| store.put_fact(RecordKind::Member, key, &saved).is_err()),
+            "the last segment is used up"
+        );
         cluster.until("it is known to be full", seconds(300), is_full).await.unwrap();
 
         // Its next start knows nothing of that record.

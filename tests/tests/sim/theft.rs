@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use potluck_engine::session::{Portion, Progress, Session, SessionError};
+use potluck_engine::session::{Progress, Session, SessionError, StripeSample};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::deletions::LargeDeletion;
-use potluck_engine::tasks::housekeeping::{Chores, Housekeeping};
-use potluck_engine::tasks::theft::{LockedOut, Theft};
+use potluck_engine::tasks::housekeeping::{AutoMaintenance, MaintenanceState};
+use potluck_engine::tasks::theft::{LockOutReport, TheftResponse};
 use potluck_engine::vault::commit::RootPointer;
 use potluck_engine::vault::entry::Content;
 use potluck_engine::vault::keyfile::Protection;
-use potluck_engine::vault::roster::{Bearer, Roster};
+use potluck_engine::vault::roster::{Roster, RosterKey};
 use potluck_engine::vault::seal::Opener;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_engine::vault::{keyfile, pack};
@@ -79,9 +79,9 @@ impl Scene {
         session
     }
 
-    pub(super) async fn lock_out(&mut self) -> (Session, LockedOut) {
+    pub(super) async fn lock_out(&mut self) -> (Session, LockOutReport) {
         let owner = self.new_machine().await;
-        let theft = Theft::survey(&owner).await.unwrap();
+        let theft = TheftResponse::survey(&owner).await.unwrap();
         let stolen = theft.devices().map(|device| device.name.clone()).collect();
         let out = theft.lock_out(stolen, None, &Unobserved).await.unwrap();
         assert!(out.revoked.len() == 1 && !out.secret_exposed, "{out:?}");
@@ -92,7 +92,7 @@ impl Scene {
     async fn age(&mut self, nodes: &[usize], days: u32) {
         self.cluster.age(nodes, days * DAY).await.unwrap();
         sleep(seconds(60)).await;
-        self.cluster.running().for_each(|node| node.vaults().live_sets.tell(self.laptop.vault_id(), u64::MAX));
+        self.cluster.running().for_each(|node| node.vaults().live_sets.hint(self.laptop.vault_id(), u64::MAX));
         sleep(4 * TRASH).await;
     }
 
@@ -110,7 +110,7 @@ impl Scene {
     /// Lets a node hear 20 days late that the photos are pruned, and waits until the others have freed them.
     async fn miss_prune(&mut self) -> usize {
         let vault = self.laptop.vault_id();
-        let late = ALL.into_iter().find(|it| self.cluster.store(*it).owned(&vault) > PHOTOS / 2).unwrap();
+        let late = ALL.into_iter().find(|it| self.cluster.store(*it).vault_bytes(&vault) > PHOTOS / 2).unwrap();
         let others = Vec::from_iter(ALL.into_iter().filter(|it| *it != late));
         remove(&self.laptop, "photos").await;
         self.cluster.stop(late).await;
@@ -152,7 +152,7 @@ impl Scene {
     /// Publishes a live set that lists nothing.
     async fn forge_live_set(&self, number: u64) {
         let (key, cert) = self.stolen_keys();
-        let writer = pack::Writer { cert, key, born: number };
+        let writer = pack::StripeSigner { cert, key, born: number };
         let list = LiveSet::new(number, &[]).encode();
         let (header, shards) = pack::plain_stripe(self.laptop.scheme(), &list, &writer, 1).unwrap();
         self.laptop.cluster().writer().put_stripe(&header, shards, number).await.unwrap();
@@ -166,7 +166,7 @@ impl Scene {
         let table = owner.cluster().members().view().table;
         let vault_policy = table.vault_states().vault_policy(&owner.vault_id()).unwrap();
         assert!(
-            Roster::open(&vault_policy.keys, vault_policy.epoch, Bearer::Device(&self.stolen_keys().0))
+            Roster::open(&vault_policy.keys, vault_policy.epoch, RosterKey::Device(&self.stolen_keys().0))
                 .unwrap()
                 .is_none()
         );
@@ -194,14 +194,14 @@ fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
         let vault = scene.laptop.vault_id();
         let before_ms = scene.laptop.now_ms();
         scene.delete_all().await;
-        assert!(scene.laptop.capacity().on_nodes().await.unwrap() > 2 * PHOTOS);
+        assert!(scene.laptop.capacity().used_on_nodes().await.unwrap() > 2 * PHOTOS);
         scene.cluster.set_clock(1, 10 * 365 * 86_400_000);
         scene.wait(29).await;
 
         let holders = |cluster: &SimCluster| {
             Vec::from_iter(
                 ALL.into_iter()
-                    .filter(|it| cluster.node(*it).is_some() && cluster.store(*it).owned(&vault) > PHOTOS / 2),
+                    .filter(|it| cluster.node(*it).is_some() && cluster.store(*it).vault_bytes(&vault) > PHOTOS / 2),
             )
         };
         let lost = holders(&scene.cluster)[3];
@@ -307,8 +307,14 @@ fn a_device_goes_by_the_nodes_time_even_if_its_own_node_shares_its_wrong_clock()
         let clock = scene.cluster.clock();
         environment.clock = std::sync::Arc::new(move || clock().saturating_add_signed(AHEAD));
         let session = Session::open(&environment, scene.laptop.folder().clone(), None).await.unwrap();
-        let chores = Housekeeping { session: &session, made: &[], begun_ms: 0, keep: None, observer: &Unobserved };
-        let mut done = Chores::default();
+        let chores = AutoMaintenance {
+            session: &session,
+            new_snapshots: &[],
+            started_ms: 0,
+            retention: None,
+            observer: &Unobserved,
+        };
+        let mut done = MaintenanceState::default();
         chores.run(&mut done).await;
         assert!(done.trouble().unwrap().contains("clock"));
         assert_eq!(session.now_ms().abs_diff(scene.laptop.now_ms()) / 5000, 0);
@@ -321,14 +327,15 @@ fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_faul
         let overtaken = scene.laptop.state().await.unwrap();
         let live_set = scene.delete_all().await;
         let laptop = &scene.laptop;
-        assert_eq!(laptop.maintenance().endangered(&overtaken).await.unwrap(), 0);
-        assert!(matches!(laptop.access().free(live_set).await, Err(SessionError::NotOwner)));
+        assert_eq!(laptop.maintenance().endangered_parts(&overtaken).await.unwrap(), 0);
+        assert!(matches!(laptop.access().end_grace_period(live_set).await, Err(SessionError::NotOwner)));
         laptop.access().unlock(scene.sheet.secret.clone()).unwrap();
-        laptop.access().free(live_set).await.unwrap();
+        laptop.access().end_grace_period(live_set).await.unwrap();
         laptop.liveness().follow_live_set(live_set).await;
         scene.cluster.until("the space is free", 8 * TRASH, |cluster| used(cluster) < PHOTOS / 4).await.unwrap();
-        let checked = laptop.maintenance().check(&overtaken, Some(Portion::all()), &Progress::default()).await.unwrap();
-        assert!(checked.wrong.is_empty() && checked.lacking.is_empty(), "{checked:?}");
+        let checked =
+            laptop.maintenance().check(&overtaken, Some(StripeSample::all()), &Progress::default()).await.unwrap();
+        assert!(checked.broken.is_empty() && checked.degraded.is_empty(), "{checked:?}");
     });
 }
 
@@ -380,12 +387,12 @@ fn a_live_set_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old
         let live_set = prune(&scene.laptop).await;
         swept(&scene.laptop, live_set, ALL.len()).await;
         let state = scene.laptop.state().await.unwrap();
-        assert_eq!(scene.laptop.maintenance().endangered(&state).await.unwrap(), 0);
+        assert_eq!(scene.laptop.maintenance().endangered_parts(&state).await.unwrap(), 0);
         scene.wait(31).await;
         scene.laptop.cluster().connect().await.unwrap();
         scene.forge_live_set(live_set).await;
         scene.forge_live_set(live_set + 1).await;
-        assert!(scene.laptop.maintenance().endangered(&state).await.unwrap() > 0);
+        assert!(scene.laptop.maintenance().endangered_parts(&state).await.unwrap() > 0);
         scene.wait(29).await;
         let (owner, _) = scene.lock_out().await;
         scene.wait(31).await;
@@ -421,7 +428,7 @@ fn a_running_device_stops_at_a_revocation_without_new_keys_and_goes_on_with_them
         owner.devices().revoke("friend").await.unwrap();
         assert!(used(&scene.cluster) < before + 100_000, "nothing is uploaded again");
         store(&scene.laptop, &new).await;
-        assert_eq!(scene.laptop.access().guard().epoch, 2);
+        assert_eq!(scene.laptop.access().lock_status().epoch, 2);
         compare(&owner, &new).await;
         compare(&owner, &scene.files).await;
     });

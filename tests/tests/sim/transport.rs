@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use potluck_net::{CallError, Endpoint, Limits};
+use potluck_net::{CallError, Endpoint, EndpointLimits};
 use potluck_proto::id::Digest;
 use potluck_proto::peer::Peer;
 use potluck_proto::wire::request;
@@ -21,11 +21,11 @@ fn ip(number: u8) -> IpAddr {
 }
 
 fn start(network: &Network, number: u8) -> Endpoint {
-    start_at(network, number, address(number), Limits::node())
+    start_at(network, number, address(number), EndpointLimits::node())
 }
 
 #[expect(clippy::unwrap_used, reason = "without an endpoint the test has failed")]
-fn start_at(network: &Network, number: u8, address: SocketAddr, limits: Limits) -> Endpoint {
+fn start_at(network: &Network, number: u8, address: SocketAddr, limits: EndpointLimits) -> Endpoint {
     let (socket, runtime) = network.host_at(address);
     let seed = Some(sim::seed_of(seed(), number.into()));
     let gate = Arc::new(Open(key(number).public()));
@@ -187,7 +187,7 @@ fn a_limit_on_what_is_sent_holds_and_all_get_their_part_of_it() {
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         network.limit_packets(1472);
         let limit = 200_000;
-        let limits = Limits { upload: Some(limit), ..Limits::client() };
+        let limits = EndpointLimits { upload: Some(limit), ..EndpointLimits::client() };
         let a = start_at(&network, 1, address(1), limits);
         let _others: Vec<Endpoint> = (2..10).map(|number| start(&network, number)).collect();
         // This uplink only counts bytes; it delays nothing.
@@ -256,7 +256,7 @@ fn quiet_connections_stay_until_the_other_side_dies() {
         sleep(seconds(60)).await;
         assert_eq!((a.stats().connections, b.stats().connections), (1, 1));
         network.kill(address(2));
-        sleep(2 * Limits::node().idle_timeout).await;
+        sleep(2 * EndpointLimits::node().idle_timeout).await;
         assert_eq!(a.stats().connections, 0);
     });
 }
@@ -307,7 +307,7 @@ fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
         let far = NetConfig { latency: Duration::from_millis(150), ..NetConfig::perfect() };
         network.set_way(ip(1), ip(3), far);
         for number in [3, 4] {
-            a.approach(&peer(number));
+            a.preconnect(&peer(number));
         }
         let silence = |number: u8| a.silence(key(number).public());
         sleep(Duration::from_millis(250)).await;
@@ -327,7 +327,7 @@ fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
             assert!(silence(2) > seconds(1), "{:?}", silence(2));
         });
         assert!(lost.unwrap_err().is_unreachable());
-        a.approach(&peer(5));
+        a.preconnect(&peer(5));
         let begun = Instant::now();
         let (lost, ()) = tokio::join!(call(&a, 5, get(1)), a.close(seconds(10)));
         assert!(matches!(lost, Err(CallError::Stopped(_))), "{lost:?}");
@@ -354,11 +354,11 @@ fn what_is_given_up_takes_the_line_no_longer() {
 #[test]
 fn one_address_gets_so_many_connections_and_no_more() {
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
-        let limits = Limits { connections_per_ip: 2, ..Limits::node() };
+        let limits = EndpointLimits { connections_per_ip: 2, ..EndpointLimits::node() };
         let target = start_at(&network, 1, address(1), limits);
         let crowd = [2, 3, 4].map(|number| {
             let address = SocketAddr::new(ip(9), 1000 + u16::from(number));
-            start_at(&network, number, address, Limits::node())
+            start_at(&network, number, address, EndpointLimits::node())
         });
         for (endpoint, fits) in crowd.iter().zip([true, true, false]) {
             let result = call(endpoint, 1, get(1)).await;
@@ -369,7 +369,7 @@ fn one_address_gets_so_many_connections_and_no_more() {
         crowd[0].close(seconds(1)).await;
         sleep(seconds(16)).await;
         call(&crowd[2], 1, get(1)).await.unwrap();
-        assert_eq!(target.stats().turned_away, 1);
+        assert_eq!(target.stats().rejected, 1);
     });
 }
 

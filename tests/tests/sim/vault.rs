@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use potluck_engine::session::maintenance::pruning;
-use potluck_engine::session::{Draft, Environment, Portion, Progress, Session, SessionError};
+use potluck_engine::session::{Environment, Progress, Session, SessionError, SnapshotDraft, StripeSample};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
@@ -88,26 +88,26 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
         store(&session, &files).await;
         let check = async || {
             let state = session.state().await.unwrap();
-            session.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap()
+            session.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap()
         };
         let sound = check().await;
-        assert_eq!((sound.whole, sound.unproved, sound.wrong.len()), (sound.stripes, 0, 0), "{sound:?}");
+        assert_eq!((sound.complete_stripes, sound.unproved, sound.broken.len()), (sound.stripes, 0, 0), "{sound:?}");
         let mut spoiled = 0;
         for number in 0..3 {
             for stripe in cluster.store(number).stripes(None, usize::MAX) {
-                for held in cluster.store(number).held(&stripe) {
+                for held in cluster.store(number).shards_of(&stripe) {
                     spoiled += u64::from(cluster.damage_one_byte(number, ShardKey { stripe, index: held.index }));
                 }
             }
         }
         // Everything is still readable, and the check counts the failed proofs.
         let found = check().await;
-        assert!(found.unproved > 0 && found.unproved <= spoiled && found.wrong.is_empty(), "{spoiled}: {found:?}");
-        assert_eq!(found.whole + found.lacking.len() as u64, found.stripes);
-        assert!(found.lacking.iter().all(|stripe| stripe.spare().is_some()), "{found:?}");
+        assert!(found.unproved > 0 && found.unproved <= spoiled && found.broken.is_empty(), "{spoiled}: {found:?}");
+        assert_eq!(found.complete_stripes + found.degraded.len() as u64, found.stripes);
+        assert!(found.degraded.iter().all(|stripe| stripe.tolerated_losses().is_some()), "{found:?}");
         tokio::time::sleep(seconds(120)).await;
         let mended = check().await;
-        assert_eq!((mended.whole, mended.unproved), (mended.stripes, 0), "{mended:?}");
+        assert_eq!((mended.complete_stripes, mended.unproved), (mended.stripes, 0), "{mended:?}");
     });
 }
 
@@ -166,7 +166,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         };
         let mut writer = device.writer().await.unwrap();
         let changed = BTreeMap::from([(&*names[1500], noise(3, 200_000))]);
-        device.connection().outlast(seconds(600));
+        device.connection().retry_outages_for(seconds(600));
         // The network fails while the writer reads the tree, then at each stage of a commit.
         tokio::join!(put(&mut writer, &changed), gone_after(Duration::ZERO, 2));
         writer.commit().await.unwrap();
@@ -185,7 +185,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         compare(&session, &files).await;
 
         // The wait has a limit.
-        device.connection().outlast(seconds(60));
+        device.connection().retry_outages_for(seconds(60));
         let mut writer = device.writer().await.unwrap();
         put(&mut writer, &BTreeMap::from([("late", vec![3])])).await;
         cluster.network.partition(&ips, &nodes);
@@ -239,7 +239,8 @@ fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
             cluster.settled(seconds(60)).await.unwrap();
             // It may have left by itself.
             let _ = cluster.declare_lost(leaver).await;
-            let is_gone = |cluster: &SimCluster| cluster.node(0).unwrap().membership().view().gone(&cluster.id(leaver));
+            let is_gone =
+                |cluster: &SimCluster| cluster.node(0).unwrap().membership().view().is_gone(&cluster.id(leaver));
             cluster.until("it is gone for good", seconds(60), is_gone).await.unwrap();
             tokio::time::sleep(seconds(120)).await;
         }
@@ -362,7 +363,7 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
             let Device { environment, folder, .. } = cluster.device(seed).unwrap();
             Session::join_vault(&environment, folder, &token, Protection::Bare).await.map(|(session, _)| session)
         };
-        let backup = Rights::READ.and(Rights::WRITE);
+        let backup = Rights::READ.union(Rights::WRITE);
         let reader = join("friend", Rights::READ, 2_000).await.unwrap();
         let writer = join("nas", backup, 3_000).await.unwrap();
         assert!(matches!(join("nas", backup, 4_000).await, Err(SessionError::TokenUsed)));
@@ -371,7 +372,7 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
         let backup_of = async |host: &str| {
             let mut change = writer.writer().await?;
             let about = Snapshot { host: host.into(), complete: true, ..Snapshot::default() };
-            change.keep(&mut Draft::default(), about, None).await?;
+            change.save_snapshot(&mut SnapshotDraft::default(), about, None).await?;
             change.commit().await
         };
         let hosts = async |device: &Session| {
@@ -391,7 +392,7 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
         assert!(matches!(refused(reader.writer().await), SessionError::NoRight(_)));
         let mut change = writer.writer().await.unwrap();
         assert_eq!(refused(writer.writer().await).exit_code(), 7, "it has one number for its heads");
-        assert!(matches!(change.forget([]).await.unwrap_err(), SessionError::NoRight(_)));
+        assert!(matches!(change.forget_snapshots([]).await.unwrap_err(), SessionError::NoRight(_)));
         let plan = writer.maintenance().plan_prune(change.base(), 0.3).await.unwrap();
         assert!(matches!(
             pruning::prune(change, &plan, &Progress::default()).await.unwrap_err(),
@@ -409,7 +410,7 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
         let laptop = join("laptop", Rights::ALL, 6_000).await.unwrap();
         let mut change = laptop.writer().await.unwrap();
         let oldest = laptop.snapshots(change.base()).await.unwrap().remove(0);
-        change.forget([oldest.key]).await.unwrap();
+        change.forget_snapshots([oldest.key]).await.unwrap();
         change.commit().await.unwrap();
         assert_eq!(hosts(&session).await.len(), 1);
         store(&laptop, &BTreeMap::from([("changed", noise(10, 90_000))])).await;

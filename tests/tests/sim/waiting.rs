@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::time::Duration;
 
-use potluck_engine::session::{Committed, Draft, Meta, Progress, Session, SessionError};
+use potluck_engine::session::{CommitResult, Meta, Progress, Session, SessionError, SnapshotDraft};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::path;
 use potluck_engine::vault::snapshot::Snapshot;
@@ -45,7 +45,7 @@ async fn open(device: &Device) -> Session {
     Session::open(&device.environment, device.folder.clone(), None).await.unwrap()
 }
 
-async fn put(session: &Session, bytes: Vec<u8>) -> Committed {
+async fn put(session: &Session, bytes: Vec<u8>) -> CommitResult {
     let mut writer = session.writer().await.unwrap();
     let key = path::file("file").unwrap();
     let meta = Meta { mode: 0o644, mtime_ns: 7 };
@@ -55,12 +55,12 @@ async fn put(session: &Session, bytes: Vec<u8>) -> Committed {
 
 async fn backup(session: &Session, bytes: Vec<u8>) {
     let mut writer = session.writer().await.unwrap();
-    let mut draft = Draft::default();
+    let mut draft = SnapshotDraft::default();
     let source = writer.prepare(Cursor::new(bytes));
-    let (entry, _) = writer.take(source, None, &Progress::default()).await.unwrap();
-    writer.draw(&mut draft, path::file("file").unwrap(), Some(entry)).await.unwrap();
+    let (entry, _) = writer.upload_prepared(source, None, &Progress::default()).await.unwrap();
+    writer.set_in_draft(&mut draft, path::file("file").unwrap(), Some(entry)).await.unwrap();
     let about = Snapshot { host: "home".into(), complete: true, ..Snapshot::default() };
-    writer.keep(&mut draft, about, None).await.unwrap();
+    writer.save_snapshot(&mut draft, about, None).await.unwrap();
     writer.commit().await.unwrap();
 }
 
@@ -242,7 +242,7 @@ fn where_headers_are_enough_no_data_is_fetched() {
             let before = sent();
             match command {
                 "prune" => _ = session.maintenance().plan_prune(&state, 1.0).await.unwrap(),
-                "recode" => _ = session.maintenance().weak(&state).await.unwrap(),
+                "recode" => _ = session.maintenance().find_weak(&state).await.unwrap(),
                 _ => _ = session.maintenance().check(&state, None, &Progress::default()).await.unwrap(),
             }
             fetched.push((sent() - before) / 24);

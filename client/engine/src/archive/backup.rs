@@ -26,11 +26,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use self::lock::Lock;
+use self::lock::BackupLock;
 use self::parent::find_parent;
-use self::pass::{LastNightly, Pass, Work};
-use self::related::Related;
-use self::relatives::Relatives;
+use self::pass::{BackupPass, LastNightly, SnapshotInProgress};
+use self::related::RelatedSnapshots;
+use self::relatives::IdentityCheck;
 use self::screened::is_screened;
 pub use self::source::Source;
 use super::error::StoreError;
@@ -39,11 +39,12 @@ use super::upload::{check_quota, report_stall};
 use crate::session::maintenance::losses;
 use crate::session::write::dedup;
 use crate::session::{
-    Committed, Draft, ListedSnapshot, OUTAGE, OwnClock, Progress, Session, SessionError, State, Writer, is_loss,
+    ClockStatus, CommitResult, ListedSnapshot, OUTAGE_TIMEOUT, Progress, Session, SessionError, SnapshotDraft, State,
+    Writer, is_loss,
 };
 use crate::vault::gaps::Gaps;
 use crate::vault::seal::ZSTD_LEVEL;
-use crate::vault::setup::Setup;
+use crate::vault::setup::ComputerSetup;
 use crate::vault::snapshot::Snapshot;
 
 /// Settings of a backup.
@@ -98,12 +99,12 @@ pub struct BackupStats {
     /// The gaps that the snapshot records. A dry run leaves this empty.
     pub gaps: Gaps,
     /// Whether the backup was limited by the nodes' free disk space, rather than by the vault's share or quota.
-    pub meets_full_nodes: bool,
+    pub is_limited_by_nodes: bool,
 }
 
 /// The result of a backup.
 #[derive(Debug)]
-pub struct BackedUp {
+pub struct BackupResult {
     /// The new snapshot's id. To read the snapshot, find it in [`Session::snapshots`].
     pub id: String,
     /// False if the backup was stopped.
@@ -117,7 +118,7 @@ pub struct BackedUp {
     /// What changed.
     pub stats: BackupStats,
     /// The commit that holds the snapshot.
-    pub committed: Committed,
+    pub committed: CommitResult,
 }
 
 /// A backup job. Call [`Backup::start`], then open a writer, then call [`Backup::run`].
@@ -136,8 +137,8 @@ pub struct Backup<'a> {
 }
 
 /// A backup that has started. Other backups of the same paths wait until this is dropped.
-pub struct Started {
-    _lock: Option<Lock>,
+pub struct StartedBackup {
+    _lock: Option<BackupLock>,
     started_at: Instant,
     header: Snapshot,
 }
@@ -150,8 +151,8 @@ impl<'a> Backup<'a> {
 
     /// Stores a record of this computer's setup in the snapshot, which marks this as a scheduled backup.
     #[must_use]
-    pub fn describing(self, setup: Option<Bytes>) -> Self {
-        let setup = setup.map(|record| Setup::with_selection(record, &self.source.paths, &self.options.tags));
+    pub fn with_setup_record(self, setup: Option<Bytes>) -> Self {
+        let setup = setup.map(|record| ComputerSetup::with_selection(record, &self.source.paths, &self.options.tags));
         Self { setup, ..self }
     }
 
@@ -159,10 +160,10 @@ impl<'a> Backup<'a> {
     pub async fn dry_run(&self, state: &State, reporter: &dyn Reporter) -> Result<BackupStats, SessionError> {
         let session = self.session;
         let header = self.header();
-        let mut pass = Pass::new(self, reporter);
+        let mut pass = BackupPass::new(self, reporter);
         let snapshots = readable_snapshots(session, state, reporter).await?;
         let parent = find_parent(session, &snapshots, &header).map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = Related::of(session, state, &snapshots, &header, &parent);
+        pass.related = RelatedSnapshots::select(session, state, &snapshots, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         pass.dry_run(&session.reader(&state.at(&parent)).with_catalog()).await?;
         check_quota(session, pass.recorder.stats.allocated, reporter).await;
@@ -171,69 +172,69 @@ impl<'a> Backup<'a> {
 
     /// Waits for any running backup of the same paths, and then fixes the snapshot's time. From here on, the session
     /// waits out network outages instead of failing.
-    pub async fn start(&self, reporter: &dyn Reporter) -> Result<Started, StoreError> {
+    pub async fn start(&self, reporter: &dyn Reporter) -> Result<StartedBackup, StoreError> {
         let lock = match self.source.stream {
-            None => Some(Lock::acquire(self.session.folder(), &self.source.paths, reporter).await?),
+            None => Some(BackupLock::acquire(self.session.folder(), &self.source.paths, reporter).await?),
             Some(_) => None,
         };
-        self.session.connection().outlast(OUTAGE);
+        self.session.connection().retry_outages_for(OUTAGE_TIMEOUT);
         screened::begin(self.session, self.source);
-        Ok(Started { _lock: lock, started_at: Instant::now(), header: self.header() })
+        Ok(StartedBackup { _lock: lock, started_at: Instant::now(), header: self.header() })
     }
 
     /// Stores the source and commits the snapshot.
     pub async fn run(
         &self,
-        started: &Started,
+        started: &StartedBackup,
         writer: Writer,
         reporter: &dyn Reporter,
-    ) -> Result<BackedUp, StoreError> {
+    ) -> Result<BackupResult, StoreError> {
         self.boxed(started, writer, reporter).await
     }
 
     /// Boxes the future, so that the backup's loop is compiled in this crate. The caller's crate may be optimised less.
     fn boxed<'s>(
         &'s self,
-        started: &'s Started,
+        started: &'s StartedBackup,
         writer: Writer,
         reporter: &'s dyn Reporter,
-    ) -> BoxFuture<'s, Result<BackedUp, StoreError>> {
+    ) -> BoxFuture<'s, Result<BackupResult, StoreError>> {
         Box::pin(report_stall(self.session, reporter, self.store(started, writer, reporter)))
     }
 
     async fn store(
         &self,
-        started: &Started,
+        started: &StartedBackup,
         mut writer: Writer,
         reporter: &dyn Reporter,
-    ) -> Result<BackedUp, StoreError> {
+    ) -> Result<BackupResult, StoreError> {
         let session = self.session;
         let mut header = started.header.clone();
-        let mut pass = Pass::new(self, reporter);
+        let mut pass = BackupPass::new(self, reporter);
 
-        writer.compress(self.options.compression);
+        writer.set_compression_level(self.options.compression);
         dedup::skip_reuse_checks(&writer);
         reporter.report(Event::Phase(Phase::Indexing));
         if self.options.reread {
-            writer.prove_chunks().await?;
+            writer.audit_known_chunks().await?;
         } else {
-            writer.know_chunks(true).await?;
+            writer.load_chunk_index(true).await?;
         }
         reporter.report(Event::Phase(Phase::Transferring));
 
         let mut snapshots = readable_snapshots(session, writer.base(), reporter).await?;
         // Correct the time if the local clock is wrong, and keep it after that of earlier snapshots.
         if self.options.time_ms.is_none() {
-            if let OwnClock::Wrong(_) = session.connection().check_clock().await {
+            if let ClockStatus::Wrong(_) = session.connection().check_clock().await {
                 header.time_ms = session.now_ms().saturating_sub(started.started_at.elapsed().as_millis() as u64);
             }
-            header.after(
+            header.order_after(
                 snapshots.iter().filter(|listed| session.snapshot_list().trusts(listed)).map(|listed| &listed.snapshot),
             );
         }
         let identity_check = match &self.setup {
             Some(record) => {
-                Some(Box::pin(Relatives::find(session, writer.base(), &mut snapshots, record, header.time_ms)).await)
+                Some(Box::pin(IdentityCheck::run(session, writer.base(), &mut snapshots, record, header.time_ms)).await)
             }
             None => None,
         };
@@ -251,29 +252,34 @@ impl<'a> Backup<'a> {
         }
         let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = Related::of(session, writer.base(), &snapshots, &header, &parent);
+        pass.related = RelatedSnapshots::select(session, writer.base(), &snapshots, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         if !self.options.reread {
             dedup::avoid_lost(&mut writer, pass.related.trees().chain([parent.files.clone()]).collect()).await;
         }
-        pass.recorder.earlier_gaps = session.snapshot_list().gaps(writer.base(), &parent).await;
+        pass.recorder.parent_gaps = session.snapshot_list().gaps(writer.base(), &parent).await;
         if self.setup.is_some() {
             pass.last_nightly = Box::pin(LastNightly::find(session, writer.base(), &snapshots, &parent)).await;
         }
-        pass.rechecks.follow(&parent, &pass.recorder.earlier_gaps);
+        pass.rechecks.set_parent(&parent, &pass.recorder.parent_gaps);
 
         // Read the source into the draft.
         reporter.report(Event::Stoppable);
-        let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.started_at, replaces };
+        let mut work = SnapshotInProgress {
+            draft: SnapshotDraft::based_on(Some(&parent)),
+            header,
+            started_at: started.started_at,
+            replaces,
+        };
         let reader = session.reader(&writer.base().at(&parent)).with_catalog();
         let stored = pass.run(&mut writer, &mut work, &reader).await;
         drop(reader);
         match stored {
             // Retry once on top of the readable part of the parent, so that only its lost files are read again.
             Err(StoreError::Session(error)) if is_loss(&error) && !pass.has_opened_stream => {
-                let (rest, files) = losses::readable(&mut writer, &parent).await?;
+                let (rest, files) = losses::without_unreadable_parts(&mut writer, &parent).await?;
                 reporter.report(Event::ParentDamaged { files });
-                (pass, work.draft) = (Pass::new(self, reporter), Draft::after(Some(&rest)));
+                (pass, work.draft) = (BackupPass::new(self, reporter), SnapshotDraft::based_on(Some(&rest)));
                 pass.setup = setup;
                 let reader = session.reader(&writer.base().at(&rest)).with_catalog();
                 pass.run(&mut writer, &mut work, &reader).await?;
@@ -284,28 +290,28 @@ impl<'a> Backup<'a> {
         let complete = !pass.stopped();
         reporter.report(Event::Phase(Phase::Committing));
         // This copy of the snapshot may point into a stripe that has no id yet, so it is not returned.
-        let ListedSnapshot { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
+        let ListedSnapshot { id, snapshot, .. } = pass.write_snapshot(&mut writer, &mut work, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
         pass.rechecks.save(complete, &pass.recorder.stats.gaps);
         if complete {
             pass.recorder.skipped.finish(reporter);
-            pass.journal.end();
+            pass.journal.clear();
             if self.setup.is_some()
-                && let Err(error) = pass.recorder.use_up_acceptances().and_then(|()| pass.note_disks())
+                && let Err(error) = pass.recorder.expire_acceptances().and_then(|()| pass.record_known_disks())
             {
                 tracing::warn!(%error, "cannot note which disks and files were confirmed");
             }
             if snapshot.left_out == 0
                 && let Some(identity_check) = identity_check
             {
-                identity_check.end(session);
+                identity_check.retire_if_replaced(session);
             }
             if let Some(host) = &self.options.host {
-                hosts::note(session, host);
+                hosts::record_host_name(session, host);
             }
         }
-        Ok(BackedUp {
+        Ok(BackupResult {
             id,
             complete,
             entries,

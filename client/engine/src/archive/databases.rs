@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::local::begins;
+use super::local::file_starts_with;
 use crate::file_group::{JOURNAL_SUFFIXES, SMALLEST_PAGE};
 use crate::known_paths::DatabaseFolder;
 use crate::os::FileMetadata;
@@ -18,43 +18,43 @@ use crate::os::metadata::Stat;
 const IDLE_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 
 /// The first bytes of an unencrypted SQLite database.
-pub(crate) const HEADER: &[u8] = b"SQLite format 3\0";
+pub(crate) const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
 
 /// Returns whether a file of this size may be a database. An encrypted one can be recognised only by size and logs.
-pub(crate) fn may_be_one(size: u64) -> bool {
+pub(crate) fn may_be_database(size: u64) -> bool {
     size > 0 && size.is_multiple_of(SMALLEST_PAGE)
 }
 
 /// Returns whether a file begins like an unencrypted SQLite database.
-pub(super) fn has_header(path: &Path) -> bool {
-    begins(path, HEADER)
+pub(super) fn has_sqlite_header(path: &Path) -> bool {
+    file_starts_with(path, SQLITE_HEADER)
 }
 
 /// Returns whether a file begins like a write-ahead log, or like a rollback journal that SQLite would apply.
 pub(super) fn is_log(path: &Path) -> bool {
-    begins(path, b"\x37\x7f\x06") || begins(path, b"\xd9\xd5\x05\xf9\x20\xa1\x63\xd7")
+    file_starts_with(path, b"\x37\x7f\x06") || file_starts_with(path, b"\xd9\xd5\x05\xf9\x20\xa1\x63\xd7")
 }
 
 /// Returns whether there is a valid log beside this database.
 pub(crate) fn has_log(database: &Path) -> bool {
-    JOURNAL_SUFFIXES.iter().any(|suffix| is_log(&path_of(database, suffix)))
+    JOURNAL_SUFFIXES.iter().any(|suffix| is_log(&path_with_suffix(database, suffix)))
 }
 
 /// Appends the suffix of a log to a path.
-pub(super) fn path_of(database: &Path, suffix: &str) -> PathBuf {
+pub(super) fn path_with_suffix(database: &Path, suffix: &str) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
     path.push(suffix);
     path.into()
 }
 
 /// Appends the suffix of a log to a key.
-pub(crate) fn key_of(database: &[u8], suffix: &str) -> Bytes {
+pub(crate) fn key_with_suffix(database: &[u8], suffix: &str) -> Bytes {
     [database, suffix.as_bytes()].concat().into()
 }
 
 /// The data folder of a database server, with its state when the walk entered it.
 #[derive(Debug)]
-pub(super) struct ServerFolder {
+pub(super) struct DatabaseServerFolder {
     pub(super) path: PathBuf,
     /// A file that exists only while the server runs.
     running_marker: PathBuf,
@@ -63,7 +63,7 @@ pub(super) struct ServerFolder {
     written_ms: u64,
 }
 
-impl ServerFolder {
+impl DatabaseServerFolder {
     pub(super) fn at(path: &Path, database: &DatabaseFolder) -> Self {
         let running_marker = path.join(database.while_running);
         Self { path: path.into(), was_running: running_marker.exists(), running_marker, written_ms: 0 }

@@ -43,7 +43,7 @@ pub struct RestoreError {
     /// Number of files that are in place.
     pub restored: u64,
     /// The file or folder that failed, if the caller asked for it by name.
-    pub key: Option<Bytes>,
+    pub(crate) key: Option<Bytes>,
     /// The cause.
     pub source: FileError,
 }
@@ -123,7 +123,7 @@ fn and_more(count: usize) -> String {
 }
 
 /// Returns a function that converts the error of a write to `path`, for use with `map_err`.
-pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
+pub(super) fn write_error(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
     move |error| match error.kind() {
         ErrorKind::InvalidFilename => FileError::NameTooLong,
         _ => FileError::Write(path.into(), error),
@@ -136,6 +136,6 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 }
 
 /// Returns whether a read might succeed when more nodes are online.
-pub(super) fn wants_nodes(error: &SessionError) -> bool {
+pub(super) fn needs_offline_nodes(error: &SessionError) -> bool {
     matches!(error, SessionError::Read(ReadError::Unreadable { .. } | ReadError::NotFound { .. }))
 }

@@ -7,18 +7,18 @@ use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
-use super::local::{begins, is_mount_point};
+use super::local::{file_starts_with, is_mount_point};
 use super::patterns::Patterns;
 use crate::disks::{DiskKind, MountedDisks};
-use crate::known_paths::{Anchor, PathKind, SNAPPER, is_among_programs};
+use crate::known_paths::{PathKind, RequiredLocation, SNAPPER_FOLDER, is_in_program_folder};
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, NameBytes};
 
 /// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
-pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
+pub(super) const CACHE_TAG_SIGNATURE: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
 
 /// The name of that file.
-pub(super) const CACHE_FILE: &str = "CACHEDIR.TAG";
+pub(super) const CACHE_TAG_FILE: &str = "CACHEDIR.TAG";
 
 /// The name and first bytes of the file that marks a node's store: node/FORMAT.md, "Segments".
 const STORE_FILE: &str = "store";
@@ -47,14 +47,14 @@ pub struct Excludes {
 
 /// Everything that the walk of a backup needs to decide whether and where to read a path.
 #[derive(Debug, Default)]
-pub(super) struct Filter {
+pub(super) struct WalkFilter {
     pub(super) patterns: Patterns,
     pub(super) excludes: Excludes,
     /// The outermost named paths.
     pub(super) roots: HashSet<PathBuf>,
     /// The named paths that lie inside other named paths.
     pub(super) nested: HashSet<PathBuf>,
-    pub(super) images: Vec<Image>,
+    pub(super) images: Vec<FileSystemImage>,
     /// The kinds of well-known paths that are excluded.
     pub(super) kinds: Vec<PathKind>,
     pub(super) disks: MountedDisks,
@@ -62,26 +62,26 @@ pub(super) struct Filter {
 
 /// A mounted file system snapshot (btrfs, ZFS, LVM) of a folder. The backup reads it instead of the folder.
 #[derive(Debug)]
-pub(super) struct Image {
+pub(super) struct FileSystemImage {
     /// The original folder, whose paths the backup records.
     pub(super) folder: PathBuf,
     /// The folder's device number. Other file systems that are mounted inside are not in the image, and are read
     /// directly.
     pub(super) device: u64,
     /// Where the snapshot is mounted.
-    pub(super) place: PathBuf,
+    pub(super) mount_point: PathBuf,
 }
 
-impl Filter {
+impl WalkFilter {
     /// Returns the kind of a well-known path, if that kind is excluded. The caller exempts named paths.
     pub(super) fn excluded_kind(&self, path: &Path, key: &[u8]) -> Option<PathKind> {
         if self.kinds.is_empty() {
             return None;
         }
         let is_folder = key.ends_with(b"/");
-        let kind = if is_folder && self.disks.kind_at(path).is_some_and(DiskKind::needs_choosing) {
+        let kind = if is_folder && self.disks.kind_at(path).is_some_and(DiskKind::is_opt_in) {
             PathKind::Mount
-        } else if is_folder && path.ends_with(SNAPPER) && is_mount_point(path) {
+        } else if is_folder && path.ends_with(SNAPPER_FOLDER) && is_mount_point(path) {
             PathKind::Snapshots
         } else {
             PathKind::of(key).filter(|_| self.is_in_usual_location(path, key))?
@@ -93,22 +93,24 @@ impl Filter {
     fn is_in_usual_location(&self, path: &Path, key: &[u8]) -> bool {
         let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { return true };
         let is_top = |folder: &Path| self.disks.kind_at(folder).is_some() || is_mount_point(folder);
-        match Anchor::of(name.as_bytes()) {
+        match RequiredLocation::of(name.as_bytes()) {
             None => true,
-            Some(Anchor::TopOfDisk) => is_top(above) || self.images.iter().any(|image| image.folder == above),
+            Some(RequiredLocation::TopOfDisk) => is_top(above) || self.images.iter().any(|image| image.folder == above),
             // A share may be a plain folder at the top of its volume.
-            Some(Anchor::TopOfShare) => self.roots.contains(above) || above.ancestors().take(2).any(is_top),
-            Some(Anchor::MacLibrary) => ["Preferences", "Application Support"].iter().any(|it| above.join(it).is_dir()),
-            Some(Anchor::AmongPrograms) => is_among_programs(key),
+            Some(RequiredLocation::TopOfShare) => self.roots.contains(above) || above.ancestors().take(2).any(is_top),
+            Some(RequiredLocation::MacLibrary) => {
+                ["Preferences", "Application Support"].iter().any(|it| above.join(it).is_dir())
+            }
+            Some(RequiredLocation::AmongPrograms) => is_in_program_folder(key),
         }
     }
 
     /// Returns where a path is found in an image, and the device number of the original file system.
     pub(super) fn in_image(&self, path: &Path) -> Option<(PathBuf, u64)> {
-        self.images.iter().find_map(|Image { folder, device, place }| {
+        self.images.iter().find_map(|FileSystemImage { folder, device, mount_point }| {
             let inside = path.strip_prefix(folder).ok()?;
             let nearest = path.ancestors().find_map(|above| lstat(above).ok())?;
-            (nearest.dev() == *device).then(|| (place.join(inside), *device))
+            (nearest.dev() == *device).then(|| (mount_point.join(inside), *device))
         })
     }
 
@@ -119,13 +121,17 @@ impl Filter {
     }
 
     /// Returns the marker file, if any, that excludes the rest of a folder. `names` are the folder's entries.
-    pub(super) fn mark(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
+    pub(super) fn exclusion_marker(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
         let is_present = |name: &OsStr| names.iter().any(|(other, _)| other == name);
         let mark = self.excludes.if_present.iter().find(|name| is_present(name));
-        let cache = OsStr::new(CACHE_FILE);
+        let cache = OsStr::new(CACHE_TAG_FILE);
         let is_named = || self.roots.contains(folder) || self.nested.contains(folder);
-        let is_cache =
-            || self.excludes.caches && is_present(cache) && !is_named() && begins(&folder.join(cache), CACHE_MARK);
+        let is_cache = || {
+            self.excludes.caches
+                && is_present(cache)
+                && !is_named()
+                && file_starts_with(&folder.join(cache), CACHE_TAG_SIGNATURE)
+        };
         mark.cloned().or_else(|| is_cache().then(|| cache.into()))
     }
 }
@@ -133,12 +139,12 @@ impl Filter {
 /// Returns whether a folder with these entries contains a node's store.
 pub(super) fn has_store(folder: &Path, names: &[(OsString, bool)]) -> bool {
     let has = |wanted| names.iter().any(|(name, _)| name == wanted);
-    (has(STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MAGIC))
+    (has(STORE_FILE) && file_starts_with(&folder.join(STORE_FILE), STORE_MAGIC))
         || (folder.ends_with(EXTRA_STORE_NAME) && has(EXTRA_STORE_NAME))
 }
 
 /// Returns whether this entry of a store's folder belongs to the store.
-pub(super) fn is_of_store(name: &OsStr) -> bool {
+pub(super) fn is_store_file(name: &OsStr) -> bool {
     name.as_bytes().ends_with(b".segment")
         || matches!(name.to_str(), Some(STORE_FILE | "lock" | "trial" | "index" | "index.damaged"))
 }

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
-use super::secrets::{HEAD_LEN, SEARCHED, Secret, Secrets, may_hold_one};
+use super::secrets::{HEAD_LEN, SEARCHED_FILE_SIZES, SecretFinder, SecretKind, may_contain_secret};
 use crate::os::files::{hole_end, open_unfollowed};
 use crate::os::metadata::stat;
 use crate::os::{FileAt, FileIdentity, FileMetadata, simulated};
-use crate::session::Holes;
+use crate::session::SparseRead;
 
 /// The unit of `st_blocks`, in bytes.
 const STAT_BLOCK_LEN: u64 = 512;
@@ -21,24 +21,24 @@ pub(super) fn allocated_len(metadata: &Metadata) -> u64 {
 }
 
 /// Reads a file up to the length that it had when it was opened, even if it keeps growing.
-pub(crate) struct Bounded {
+pub(crate) struct BoundedReader {
     file: File,
     position: u64,
     length: u64,
     is_sparse: bool,
     /// The secrets to search for before the first read.
-    secrets: Option<Secrets>,
+    secrets: Option<SecretFinder>,
 }
 
-impl Bounded {
+impl BoundedReader {
     pub(crate) fn new(file: File, metadata: &Metadata) -> Self {
         let is_sparse = allocated_len(metadata) < metadata.len();
         Self { file, position: 0, length: metadata.len(), is_sparse, secrets: None }
     }
 
-    /// Makes the first read fail if the file contains one of these secrets (see `Secret::from_error`). The search thus
-    /// runs on the reading thread, in parallel with those of other files.
-    pub(super) fn screened(self, secrets: Option<Secrets>) -> Self {
+    /// Makes the first read fail if the file contains one of these secrets (see `SecretKind::from_error`). The search
+    /// thus runs on the reading thread, in parallel with those of other files.
+    pub(super) fn screened(self, secrets: Option<SecretFinder>) -> Self {
         Self { secrets, ..self }
     }
 
@@ -48,10 +48,10 @@ impl Bounded {
     }
 
     /// Searches the file for a secret. Returns `None` if the file cannot be read.
-    pub(super) fn secret(&self, secrets: Secrets) -> Option<Secret> {
-        let length = SEARCHED.contains(&self.length).then_some(self.length as usize)?;
+    pub(super) fn find_secret(&self, secrets: SecretFinder) -> Option<SecretKind> {
+        let length = SEARCHED_FILE_SIZES.contains(&self.length).then_some(self.length as usize)?;
         let mut head = Zeroizing::new([0; HEAD_LEN]);
-        if length > HEAD_LEN && !(self.file.read_exact_at(&mut *head, 0).is_ok() && may_hold_one(&*head)) {
+        if length > HEAD_LEN && !(self.file.read_exact_at(&mut *head, 0).is_ok() && may_contain_secret(&*head)) {
             return None;
         }
         let mut bytes = Zeroizing::new(vec![0; length]);
@@ -60,9 +60,9 @@ impl Bounded {
     }
 }
 
-impl Read for Bounded {
+impl Read for BoundedReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if let Some(secret) = self.secrets.take().and_then(|secrets| self.secret(secrets)) {
+        if let Some(secret) = self.secrets.take().and_then(|secrets| self.find_secret(secrets)) {
             return Err(io::Error::other(secret));
         }
         let mut read = self.file.read(buffer)?;
@@ -76,7 +76,7 @@ impl Read for Bounded {
     }
 }
 
-impl Holes for Bounded {
+impl SparseRead for BoundedReader {
     fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
         if !self.is_sparse {
             return Ok(0);
@@ -92,18 +92,18 @@ impl Holes for Bounded {
 
 /// Opens a regular file without following links. Fails if something else has replaced it, as reading a pipe would
 /// block.
-pub(super) fn open(path: &Path) -> io::Result<Bounded> {
+pub(super) fn open(path: &Path) -> io::Result<BoundedReader> {
     let file = open_unfollowed(path)?;
     let metadata = file.metadata()?;
     if metadata.is_file() {
-        Ok(Bounded::new(file, &metadata))
+        Ok(BoundedReader::new(file, &metadata))
     } else {
         Err(io::Error::other("it is no longer a regular file"))
     }
 }
 
 /// Returns whether `path` is a regular file that starts with these bytes.
-pub(super) fn begins(path: &Path, prefix: &[u8]) -> bool {
+pub(super) fn file_starts_with(path: &Path, prefix: &[u8]) -> bool {
     let mut begin = vec![0; prefix.len()];
     // Merely opening a device can have side effects.
     path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == prefix
@@ -128,8 +128,8 @@ mod tests {
 
     use super::*;
 
-    fn bounded(path: impl AsRef<Path>) -> Bounded {
-        Bounded::new(File::open(&path).unwrap(), &path.as_ref().metadata().unwrap())
+    fn bounded(path: impl AsRef<Path>) -> BoundedReader {
+        BoundedReader::new(File::open(&path).unwrap(), &path.as_ref().metadata().unwrap())
     }
 
     #[test]
@@ -161,6 +161,6 @@ mod tests {
         fs::write(&file, b"mark").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert!(open(&pipe).is_err() && open(&link).is_err());
-        assert!(begins(&file, b"mark") && !begins(&pipe, b"mark"));
+        assert!(file_starts_with(&file, b"mark") && !file_starts_with(&pipe, b"mark"));
     }
 }

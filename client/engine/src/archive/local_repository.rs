@@ -4,9 +4,8 @@
 //! only reads. A difference in a *significant* member means that the repository has changed. See `file_group`.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use bytes::Bytes;
 
@@ -21,7 +20,7 @@ const ANY_SIZE: u64 = 0;
 #[derive(Default)]
 pub(crate) struct LocalRepository {
     /// Their local paths, by the keys that they would have in a snapshot.
-    pub(crate) places: BTreeMap<Bytes, PathBuf>,
+    pub(crate) paths: BTreeMap<Bytes, PathBuf>,
     /// Some folder could not be listed.
     pub(crate) is_incomplete: bool,
 }
@@ -40,7 +39,7 @@ impl LocalRepository {
 
     /// Returns the significant members, each with its key and local path.
     pub(crate) fn significant(&self, group: &FileGroup) -> Vec<(&Bytes, &PathBuf)> {
-        self.places.iter().filter(|(key, _)| group.is_significant(key, ANY_SIZE)).collect()
+        self.paths.iter().filter(|(key, _)| group.is_significant(key, ANY_SIZE)).collect()
     }
 
     fn add_folder(
@@ -59,9 +58,9 @@ impl LocalRepository {
                 subfolders.push(([&key[..], b"/"].concat().into(), child.path()));
             } else if (kind.is_file() || kind.is_symlink())
                 && !group.is_reader_trace(&key, ANY_SIZE)
-                && temporary::owner_of(&name).is_none()
+                && temporary::process_id_of(&name).is_none()
             {
-                self.places.insert(key.into(), child.path());
+                self.paths.insert(key.into(), child.path());
             }
         }
         Ok(())

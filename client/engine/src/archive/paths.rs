@@ -39,7 +39,7 @@ pub(crate) fn without_dots(path: &Path) -> PathBuf {
 }
 
 /// Returns a name in Unicode's composed form (NFC), in which all encodings of `ü` are equal.
-pub fn composed(name: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn composed(name: &[u8]) -> Cow<'_, [u8]> {
     match str::from_utf8(name).ok().filter(|name| !name.is_ascii()).map(text::composed) {
         Some(Cow::Owned(composed)) => composed.into_bytes().into(),
         _ => name.into(),

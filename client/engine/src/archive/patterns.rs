@@ -13,9 +13,9 @@ use bytes::Bytes;
 use globset::{Glob, GlobSet, GlobSetBuilder};
 use potluck_proto::text;
 
-use self::readings::{Reading, literal, readings};
+use self::readings::{PatternReading, literal, readings};
 use super::paths;
-use crate::known_paths::is_among_programs;
+use crate::known_paths::is_in_program_folder;
 use crate::os::NameBytes;
 use crate::vault::path::{self, PATH_LIMIT};
 
@@ -73,7 +73,7 @@ pub struct Patterns {
 struct Rule {
     /// The index of the pattern.
     pattern: usize,
-    reading: Reading,
+    reading: PatternReading,
     /// Whether this reading decides matches. An inactive reading only records whether it would have matched.
     is_active: bool,
     has_matched: AtomicBool,
@@ -126,12 +126,12 @@ impl Patterns {
     }
 
     /// Whether a pattern has several readings. If so, match all paths once and then call [`Patterns::resolve`].
-    pub fn are_ambiguous(&self) -> bool {
+    pub(crate) fn are_ambiguous(&self) -> bool {
         self.rules.windows(2).any(|pair| pair[0].pattern == pair[1].pattern)
     }
 
     /// Gives each pattern its first reading that has matched, or its last if none has.
-    pub fn resolve(&mut self) {
+    pub(crate) fn resolve(&mut self) {
         for rules in self.rules.chunk_by_mut(|left, right| left.pattern == right.pattern) {
             let meant =
                 rules.iter().position(|rule| rule.has_matched.load(Ordering::Relaxed)).unwrap_or(rules.len() - 1);
@@ -150,12 +150,12 @@ impl Patterns {
     }
 
     /// Whether the key itself matches. A folder's key ends in a slash.
-    pub fn matches(&self, key: &[u8]) -> bool {
+    pub(crate) fn matches(&self, key: &[u8]) -> bool {
         self.decision(key).unwrap_or(false)
     }
 
     /// Whether the key or a folder above it matches.
-    pub fn matches_with_parents(&self, key: &[u8]) -> bool {
+    pub(crate) fn matches_with_parents(&self, key: &[u8]) -> bool {
         let upwards = std::iter::successors(Some(key), |key| Some(path::parent(key)));
         upwards
             .take_while(|key| !key.is_empty() && !self.is_empty())
@@ -184,7 +184,7 @@ impl Patterns {
     /// Returns the patterns that have matched nothing so far, or perhaps not what the user meant.
     pub fn warnings(&self) -> PatternWarnings<'_> {
         // The setup excludes the folders of programs and the Windows registry, whether or not they exist.
-        let is_usual = |path: &str| is_among_programs(path.as_bytes()) || path.contains("/ntuser.dat.");
+        let is_usual = |path: &str| is_in_program_folder(path.as_bytes()) || path.contains("/ntuser.dat.");
         let should_match = |written: &Pattern| !written.is_path || !is_usual(&written.text);
         let mut unmatched =
             Vec::from_iter(self.patterns.iter().map(|written| should_match(written).then_some(written)));

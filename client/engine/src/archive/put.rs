@@ -14,24 +14,24 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::error::{FileError, StoreError};
-use super::local::{Bounded, allocated_len};
+use super::local::{BoundedReader, allocated_len};
 use super::paths::join;
 use super::report::{Event, Phase, Reporter, leave_out};
-use super::secrets::{Secret, Secrets};
+use super::secrets::{SecretFinder, SecretKind};
 use super::upload::{OpenStream, checkpoint};
-use super::vanished::Vanished;
-use super::walk::{Found, Walk};
+use super::vanished::DeletionCheck;
+use super::walk::{Walk, WalkEntry};
 use crate::os::{FileMetadata, names};
 use crate::session::write::dedup;
-use crate::session::{Committed, Meta, Preparing, Progress, SessionError, Stored, Writer};
-use crate::vault::entry::{Entry, Kind};
+use crate::session::{CommitResult, Meta, PendingSource, Progress, SessionError, UploadStats, Writer};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path;
 
 /// The number of files that are read at once.
 const READ_CONCURRENCY: usize = 32;
 
 /// One input of a put.
-pub enum Input<'a> {
+pub enum PutInput<'a> {
     /// A local file, or a folder with its contents. If the path itself is a link, it is followed.
     Path(&'a Path),
     /// A stream, stored as one file.
@@ -42,7 +42,7 @@ pub enum Input<'a> {
 #[derive(Default)]
 pub struct Put<'a> {
     /// Each input with its key in the vault. The empty key puts a folder's contents into the root.
-    pub inputs: Vec<(Input<'a>, Bytes)>,
+    pub inputs: Vec<(PutInput<'a>, Bytes)>,
     /// Names of files and folders to skip.
     pub exclude: &'a [OsString],
     /// Read unchanged files too, and store the chunks that the vault has lost.
@@ -70,7 +70,7 @@ impl Put<'_> {
         let mut total = 0;
         let mut allocated = 0;
         for (input, _) in &self.inputs {
-            let Input::Path(path) = input else { continue };
+            let PutInput::Path(path) = input else { continue };
             for file in Walk::for_copy(path, self.exclude).flatten().filter(|found| found.metadata.is_file()) {
                 total += file.metadata.len();
                 allocated += allocated_len(&file.metadata);
@@ -80,7 +80,7 @@ impl Put<'_> {
     }
 
     /// Stores the inputs and commits.
-    pub async fn run(&self, writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, Committed), StoreError> {
+    pub async fn run(&self, writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, CommitResult), StoreError> {
         self.boxed(writer, reporter).await
     }
 
@@ -89,33 +89,33 @@ impl Put<'_> {
         &'s self,
         writer: Writer,
         reporter: &'s dyn Reporter,
-    ) -> BoxFuture<'s, Result<(PutStats, Committed), StoreError>> {
+    ) -> BoxFuture<'s, Result<(PutStats, CommitResult), StoreError>> {
         Box::pin(self.store(writer, reporter))
     }
 
-    async fn store(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, Committed), StoreError> {
+    async fn store(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, CommitResult), StoreError> {
         // Chunks that an interrupted put has sent are not sent again.
         if self.reread {
-            writer.prove_chunks().await?;
+            writer.audit_known_chunks().await?;
         } else {
-            writer.know_chunks(false).await?;
+            writer.load_chunk_index(false).await?;
             let roots = vec![writer.base().root.clone()];
             dedup::avoid_lost(&mut writer, roots).await;
         }
         let mut upload = PutRun {
             put: self,
             reporter,
-            secrets: Secrets::of(writer.session()),
+            secrets: SecretFinder::of(writer.session()),
             stats: PutStats::default(),
             reading: VecDeque::new(),
             lost: 0,
-            vanished: Vanished::default(),
+            vanished: DeletionCheck::default(),
             unmatched: self.exclude.iter().collect(),
         };
         for (input, key) in &self.inputs {
             match input {
-                Input::Path(path) => upload.store_tree(&mut writer, path, key).await?,
-                Input::Stream(open) => {
+                PutInput::Path(path) => upload.store_tree(&mut writer, path, key).await?,
+                PutInput::Stream(open) => {
                     let stream = open().map_err(StoreError::Stream)?;
                     upload.count(&writer.put_file(key.clone(), Meta::default(), stream, &self.progress).await?);
                     checkpoint(&mut writer, &self.progress, reporter).await?;
@@ -137,20 +137,20 @@ struct PendingFile {
     path: PathBuf,
     /// The file was found inside a named folder.
     is_inside: bool,
-    source: Preparing<Bounded>,
+    source: PendingSource<BoundedReader>,
 }
 
 /// The state of a running put.
 struct PutRun<'a> {
     put: &'a Put<'a>,
     reporter: &'a dyn Reporter,
-    secrets: Secrets,
+    secrets: SecretFinder,
     stats: PutStats,
     /// Files that are being read, in order.
     reading: VecDeque<PendingFile>,
     /// The number of unchanged files whose data the cluster has lost.
     lost: u64,
-    vanished: Vanished,
+    vanished: DeletionCheck,
     /// Excluded names that have matched nothing so far.
     unmatched: Vec<&'a OsString>,
 }
@@ -199,7 +199,8 @@ impl PutRun<'_> {
             }
             Err(SessionError::Source(error)) => {
                 let why = |secret| format!("it holds {secret}, which all devices could then read: name it to store it");
-                let reason = Secret::behind(&error).map(why).map_or(FileError::Read(error), FileError::Unsupported);
+                let reason =
+                    SecretKind::from_error(&error).map(why).map_or(FileError::Read(error), FileError::Unsupported);
                 self.leave_out(path, reason);
                 Ok(())
             }
@@ -216,7 +217,7 @@ impl PutRun<'_> {
     }
 
     /// Processes one path of the walk. A regular file is only queued for reading.
-    async fn found(&mut self, writer: &mut Writer, found: Found, key: Vec<u8>) -> Result<(), SessionError> {
+    async fn found(&mut self, writer: &mut Writer, found: WalkEntry, key: Vec<u8>) -> Result<(), SessionError> {
         let kind = found.metadata.file_type();
         let meta = meta(&found.metadata);
         if kind.is_dir() {
@@ -241,7 +242,7 @@ impl PutRun<'_> {
                     let entry = Entry::symlink(names::slashed(&link).into_owned());
                     writer.put_entry(key, Entry { mode: meta.mode, mtime_ns: meta.mtime_ns, ..entry }).await?;
                 }
-                Err(error) if self.vanished.has(&found.path, found.origin, &error) => {}
+                Err(error) if self.vanished.was_deleted(&found.path, found.origin, &error) => {}
                 Err(error) => self.leave_out(&found.path, FileError::Read(error)),
             }
             return Ok(());
@@ -253,7 +254,7 @@ impl PutRun<'_> {
 
         let old = if self.put.reread { None } else { writer.get(&key).await? };
         if let Some(old) = old.filter(|old| is_unchanged(Some(old), &found.metadata)) {
-            if !dedup::has_lost(writer, &old).await {
+            if !dedup::needs_lost_data(writer, &old).await {
                 self.stats.unchanged += 1;
                 self.put.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
                 return Ok(());
@@ -262,20 +263,22 @@ impl PutRun<'_> {
             self.reporter.report(Event::Lost { path: &found.path, nth: self.lost });
         }
 
-        match File::open(&found.path).and_then(|file| file.metadata().map(|metadata| Bounded::new(file, &metadata))) {
+        match File::open(&found.path)
+            .and_then(|file| file.metadata().map(|metadata| BoundedReader::new(file, &metadata)))
+        {
             Ok(file) => {
-                let file = file.screened((!found.named).then_some(self.secrets));
+                let file = file.screened((!found.is_named).then_some(self.secrets));
                 let is_inside = !found.key.is_empty();
                 let source = writer.prepare_sparse(file);
                 self.reading.push_back(PendingFile { key, meta, path: found.path, is_inside, source });
             }
-            Err(error) if self.vanished.has(&found.path, found.origin, &error) => {}
+            Err(error) if self.vanished.was_deleted(&found.path, found.origin, &error) => {}
             Err(error) => self.leave_out(&found.path, FileError::Read(error)),
         }
         Ok(())
     }
 
-    fn count(&mut self, stored: &Stored) {
+    fn count(&mut self, stored: &UploadStats) {
         self.stats.files += 1;
         self.stats.bytes += stored.size;
     }
@@ -293,7 +296,7 @@ fn meta(metadata: &Metadata) -> Meta {
 fn is_unchanged(stored: Option<&Entry>, metadata: &Metadata) -> bool {
     let meta = meta(metadata);
     stored.is_some_and(|entry| {
-        entry.kind == Kind::File
+        entry.kind == EntryKind::File
             && entry.size == metadata.len()
             && entry.mtime_ns == meta.mtime_ns
             && entry.mtime_ns != 0
@@ -312,12 +315,12 @@ mod tests {
         std::fs::write(&path, "12345").unwrap();
         let metadata = std::fs::metadata(&path).unwrap();
         let own = meta(&metadata);
-        let entry = Entry { mode: own.mode, mtime_ns: own.mtime_ns, ..Entry::inline(Kind::File, "12345") };
+        let entry = Entry { mode: own.mode, mtime_ns: own.mtime_ns, ..Entry::inline(EntryKind::File, "12345") };
         assert!(is_unchanged(Some(&entry), &metadata));
         assert!(!is_unchanged(None, &metadata));
         assert!(!is_unchanged(Some(&Entry { size: 6, ..entry.clone() }), &metadata));
         assert!(!is_unchanged(Some(&Entry { mtime_ns: own.mtime_ns + 1, ..entry.clone() }), &metadata));
         assert!(!is_unchanged(Some(&Entry { mode: own.mode ^ 0o100, ..entry.clone() }), &metadata));
-        assert!(!is_unchanged(Some(&Entry { kind: Kind::Symlink, ..entry }), &metadata));
+        assert!(!is_unchanged(Some(&Entry { kind: EntryKind::Symlink, ..entry }), &metadata));
     }
 }

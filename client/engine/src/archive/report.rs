@@ -10,8 +10,8 @@ use potluck_proto::id::NodeId;
 
 use super::error::FileError;
 use super::patterns::PatternWarnings;
-use super::secrets::Secret;
-use super::unlisted::Unlisted;
+use super::secrets::SecretKind;
+use super::unlisted::UnreadableParts;
 use crate::session::SessionError;
 
 /// Receives the events of a job. Any closure that takes an [`Event`] is a reporter.
@@ -82,7 +82,7 @@ pub enum Event<'a> {
     NodeStore(&'a Path),
     /// The backup skipped the file at `path` because it contains a `secret`. `was_stored` means that the parent
     /// snapshot's version of the file contains one too.
-    Secret { path: &'a Path, secret: Secret, was_stored: bool },
+    Secret { path: &'a Path, secret: SecretKind, was_stored: bool },
     /// The backup has tried its patterns on all paths, with this result.
     Patterns(PatternWarnings<'a>),
     /// A restore starts a pass over all files, and its progress returns to zero.
@@ -105,7 +105,7 @@ pub enum Event<'a> {
     /// A restore gave up on this many `files`. The nodes that are `away`, if any, may have them.
     Unavailable { files: u64, away: &'a [NodeId] },
     /// A restore skipped parts of the tree that cannot be read.
-    Unlisted(&'a Unlisted),
+    Unlisted(&'a UnreadableParts),
 }
 
 /// Counts a path as left out and reports it.

@@ -27,21 +27,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::displaced::{Displaced, DisplacedFolder, Displacer};
+pub use self::displaced::{DisplacedFiles, DisplacedFolder, Displacer};
 pub use self::metadata::MetadataErrors;
-pub(crate) use self::outdated::OutdatedFiles;
-use self::rounds::{Rounds, Wanted};
-pub(crate) use self::wave::Wave;
+pub(crate) use self::outdated::ReplaceableFiles;
+use self::rounds::{RestoreDriver, Wanted};
+pub(crate) use self::wave::RecoveryWave;
 use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;
-use super::unlisted::Unlisted;
+use super::unlisted::UnreadableParts;
 use crate::local::home::Home;
 use crate::os::names;
-use crate::session::gifts::Gift;
+use crate::session::gifts::ReceivedGift;
 use crate::session::{Reader, Session, SessionError, is_loss};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::snapshot::Snapshot;
 
 /// A job that restores files from a snapshot or from the live files. For a whole snapshot with default settings, the
@@ -73,16 +73,16 @@ impl Restore<'_> {
     /// Restores the selected files below `target`, with their paths relative to the key `above`. That folder must be or
     /// contain everything that is selected.
     pub async fn below(self, above: Bytes, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
-        self.session.connection().outlast_silence(self.options.wait);
+        self.session.connection().retry_total_outages_for(self.options.wait);
         let reader = &self.reader.clone().with_catalog();
         // The target keeps its owner and its mode.
         let wanted = |key: &[u8], entry: &Entry| match selection.wants(key, entry) {
-            Wanted::Yes if *key == above => Wanted::OnTheWay,
+            Wanted::Yes if *key == above => Wanted::Ancestor,
             wanted => wanted,
         };
         let displacer = Displacer::new(self.session, self.home, &selection.restored_paths(&above, target));
-        let rounds = Rounds::new(Restore { reader, ..self }, above.clone(), target, true, &displacer);
-        rounds.all(&selection.roots, &wanted).await
+        let rounds = RestoreDriver::new(Restore { reader, ..self }, above.clone(), target, true, &displacer);
+        rounds.restore_all(&selection.roots, &wanted).await
     }
 
     /// Fetches one file, or one folder with its contents, as `target`.
@@ -99,13 +99,15 @@ impl Restore<'_> {
         target: &Path,
         displacer: &Displacer,
     ) -> Result<RestoreStats, RestoreError> {
-        if entry.kind != Kind::Dir {
-            let is_long = entry.size > files::SMALL;
-            return Rounds::new(self, key.clone(), target, is_long, displacer).one(key, entry, target).await;
+        if entry.kind != EntryKind::Dir {
+            let is_long = entry.size > files::SMALL_FILE_LIMIT;
+            return RestoreDriver::new(self, key.clone(), target, is_long, displacer)
+                .restore_one(key, entry, target)
+                .await;
         }
         let reader = &self.reader.clone().with_catalog();
-        Rounds::new(Restore { reader, ..self }, key.clone(), target, true, displacer)
-            .all(&[(key, entry)], &|_, _| Wanted::Yes)
+        RestoreDriver::new(Restore { reader, ..self }, key.clone(), target, true, displacer)
+            .restore_all(&[(key, entry)], &|_, _| Wanted::Yes)
             .await
     }
 }
@@ -113,7 +115,7 @@ impl Restore<'_> {
 /// How long the download of a gift waits for offline nodes.
 const GIFT_TIMEOUT: Duration = Duration::from_secs(120);
 
-impl Gift {
+impl ReceivedGift {
     /// Restores the gift's file or folder into the folder `target`. Existing files are never replaced.
     pub async fn receive(
         &self,
@@ -122,7 +124,7 @@ impl Gift {
         target: &Path,
         reporter: &dyn Reporter,
     ) -> Result<RestoreStats, RestoreError> {
-        session.connection().outlast_silence(GIFT_TIMEOUT);
+        session.connection().retry_total_outages_for(GIFT_TIMEOUT);
         let options = RestoreOptions { keep: true, wait: GIFT_TIMEOUT, ..RestoreOptions::default() };
         Restore { session, reader: &self.reader, home, options, reporter }.get(Bytes::new(), Entry::dir(), target).await
     }
@@ -157,7 +159,7 @@ pub struct RestoreStats {
     /// Existing files that differed and were replaced. A file group counts as one.
     pub replaced: u64,
     /// The replaced files that were moved aside.
-    pub displaced: Displaced,
+    pub displaced: DisplacedFiles,
     /// Existing files that differed and were kept.
     pub kept: u64,
     /// Files that were not restored.
@@ -190,7 +192,9 @@ impl Selection {
     /// Selects these files and folders, as [`Reader::lookup`] returns them.
     pub fn new(snapshot: &Snapshot, mut roots: Vec<(Bytes, Entry)>) -> Self {
         roots.sort_by(|left, right| left.0.cmp(&right.0));
-        roots.dedup_by(|(key, _), (other, entry)| key == other || (entry.kind == Kind::Dir && key.starts_with(other)));
+        roots.dedup_by(|(key, _), (other, entry)| {
+            key == other || (entry.kind == EntryKind::Dir && key.starts_with(other))
+        });
         Self { roots, patterns: Patterns::default(), includes: false, paths: snapshot.paths.clone() }
     }
 
@@ -202,7 +206,7 @@ impl Selection {
             for (key, _) in &self.roots {
                 patterns.matches_with_parents(key);
                 let mut scan = reader.scan(key.clone());
-                while let Some((key, _)) = Unlisted::default().entry(&mut scan).await? {
+                while let Some((key, _)) = UnreadableParts::default().next_entry(&mut scan).await? {
                     patterns.matches(&key);
                 }
             }
@@ -252,7 +256,7 @@ impl Selection {
         if self.patterns.matches_with_parents(key) != self.includes {
             Wanted::No
         } else if is_above(key, entry, &self.paths) {
-            Wanted::OnTheWay
+            Wanted::Ancestor
         } else {
             Wanted::Yes
         }
@@ -263,14 +267,14 @@ impl Selection {
 fn is_above(key: &[u8], entry: &Entry, paths: &[Bytes]) -> bool {
     let leads_to = |path: &Bytes| path.strip_prefix(b"/").is_some_and(|path| path.starts_with(key));
     let holds = |path: &Bytes| crate::vault::path::dir(path).is_ok_and(|folder| key.starts_with(&folder));
-    entry.kind == Kind::Dir
-        && (Attributes::of(entry).is_ok_and(|attributes| attributes.above)
+    entry.kind == EntryKind::Dir
+        && (Attributes::of(entry).is_ok_and(|attributes| attributes.is_ancestor_only)
             || (paths.iter().any(leads_to) && !paths.iter().any(holds)))
 }
 
 /// Returns the size in bytes of a file, or of everything in a folder. It is 0 if the needed tree nodes are unreadable.
 pub async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Result<u64, SessionError> {
-    if entry.kind != Kind::Dir {
+    if entry.kind != EntryKind::Dir {
         return Ok(entry.size);
     }
     match reader.size_below(key).await {

@@ -19,7 +19,7 @@ use crate::vault::keys::{KEY_LEN, VaultSecret, WORD_COUNT};
 use crate::vault::token::DeviceToken;
 
 /// The sizes of the files that are searched, in bytes. A recovery sheet with its QR code has about 4 KiB.
-pub(crate) const SEARCHED: RangeInclusive<u64> = KEY_LEN as u64..=64 << 10;
+pub(crate) const SEARCHED_FILE_SIZES: RangeInclusive<u64> = KEY_LEN as u64..=64 << 10;
 
 /// The number of leading bytes that decide whether a file is worth searching.
 pub(super) const HEAD_LEN: usize = 256;
@@ -37,10 +37,10 @@ const PDF_MAGIC: &[u8] = b"%PDF-";
 
 /// The kind of secret that a file contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Secret {
+pub enum SecretKind {
     /// The vault's recovery phrase of 24 words.
     #[error("this vault's 24 words")]
-    Words,
+    RecoveryPhrase,
     /// A key file without a passphrase, or a long token, of one of the vault's devices.
     #[error("a key of this vault without a passphrase")]
     DeviceKey,
@@ -52,26 +52,26 @@ pub enum Secret {
     GatewayKey,
 }
 
-impl Secret {
-    /// The first word of a file that holds a [`Secret::GatewayKey`].
-    pub const GATEWAY_MARK: &str = "potluck_gateway_keys";
+impl SecretKind {
+    /// The first word of a file that holds a [`SecretKind::GatewayKey`].
+    pub const GATEWAY_MARKER: &str = "potluck_gateway_keys";
 
     /// Returns the secret that made the read of a screened file fail, if that is what this error means.
-    pub(super) fn behind(error: &io::Error) -> Option<Self> {
+    pub(super) fn from_error(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().copied()
     }
 }
 
 /// Finds the secrets of one vault and its cluster. It needs only their public ids, so a guest can search too.
 #[derive(Debug, Clone, Copy)]
-pub struct Secrets {
+pub struct SecretFinder {
     /// The vault.
     pub vault: VaultId,
     /// The cluster that stores it.
     pub cluster: ClusterId,
 }
 
-impl Secrets {
+impl SecretFinder {
     pub(crate) fn of(session: &Session) -> Self {
         Self { vault: session.vault_id(), cluster: session.cluster_id() }
     }
@@ -91,16 +91,16 @@ impl Secrets {
 
     /// Returns the first secret in a file's bytes. The words of a phrase may be separated by numbers and punctuation.
     #[must_use]
-    pub fn find(&self, bytes: &[u8]) -> Option<Secret> {
+    pub fn find(&self, bytes: &[u8]) -> Option<SecretKind> {
         // A file of exactly a key's length can only be the cluster's raw key.
         if let Ok(seed) = bytes.try_into() {
-            return self.is_cluster_key(seed).then_some(Secret::ClusterKey);
+            return self.is_cluster_key(seed).then_some(SecretKind::ClusterKey);
         }
-        if !may_hold_one(&bytes[..bytes.len().min(HEAD_LEN)]) {
+        if !may_contain_secret(&bytes[..bytes.len().min(HEAD_LEN)]) {
             return None;
         }
         if self.is_key_file(bytes) {
-            return Some(Secret::DeviceKey);
+            return Some(SecretKind::DeviceKey);
         }
 
         let decoded = Decoded::new(bytes);
@@ -119,23 +119,23 @@ impl Secrets {
         if is_plain_utf8 { None } else { self.find_in_text(&ascii_without_nuls(bytes)) }
     }
 
-    fn find_by_pdf_title(&self, pdf: &str) -> Option<Secret> {
+    fn find_by_pdf_title(&self, pdf: &str) -> Option<SecretKind> {
         if pdf.contains(&Self::sheet_title(self.vault)) {
-            return Some(Secret::Words);
+            return Some(SecretKind::RecoveryPhrase);
         }
-        pdf.contains(&Self::cluster_key_title(self.cluster)).then_some(Secret::ClusterKey)
+        pdf.contains(&Self::cluster_key_title(self.cluster)).then_some(SecretKind::ClusterKey)
     }
 
-    fn find_in_text(&self, text: &str) -> Option<Secret> {
+    fn find_in_text(&self, text: &str) -> Option<SecretKind> {
         // Search for the recovery phrase first, because it is the most powerful secret.
         if let Some(secret) = self.find_phrase(text.as_bytes()) {
             return Some(secret);
         }
         if self.has_token(text) {
-            return Some(Secret::DeviceKey);
+            return Some(SecretKind::DeviceKey);
         }
         let from_first_word = text.trim_start_matches(|letter: char| !letter.is_ascii_alphabetic());
-        from_first_word.starts_with(Secret::GATEWAY_MARK).then_some(Secret::GatewayKey)
+        from_first_word.starts_with(SecretKind::GATEWAY_MARKER).then_some(SecretKind::GatewayKey)
     }
 
     fn is_cluster_key(&self, seed: &[u8; KEY_LEN]) -> bool {
@@ -156,7 +156,7 @@ impl Secrets {
     }
 
     /// Searches for a recovery phrase. Word lengths alone rule out nearly all text, so few words are looked up.
-    fn find_phrase(&self, bytes: &[u8]) -> Option<Secret> {
+    fn find_phrase(&self, bytes: &[u8]) -> Option<SecretKind> {
         let words = bytes.split(|byte| !byte.is_ascii_alphabetic()).filter(|word| !word.is_empty());
         let mut candidates: Vec<&[u8]> = Vec::new();
         for word in words.chain([&[][..]]) {
@@ -175,14 +175,14 @@ impl Secrets {
     }
 
     /// Tries every 24 consecutive BIP-39 words of a run as a phrase, in every column layout.
-    fn find_phrase_in_run(&self, candidates: &[&[u8]]) -> Option<Secret> {
+    fn find_phrase_in_run(&self, candidates: &[&[u8]]) -> Option<SecretKind> {
         let listed: Vec<Option<&str>> = candidates.iter().map(|word| listed(word)).collect();
         let windows = listed.split(Option::is_none).flat_map(|run| run.windows(WORD_COUNT));
         windows.flat_map(|words| COLUMNS.into_iter().filter_map(move |columns| seed(words, columns))).find_map(|seed| {
             if VaultId::from(VaultSecret::from_bytes(*seed).signing().public()) == self.vault {
-                Some(Secret::Words)
+                Some(SecretKind::RecoveryPhrase)
             } else {
-                self.is_cluster_key(&seed).then_some(Secret::ClusterKey)
+                self.is_cluster_key(&seed).then_some(SecretKind::ClusterKey)
             }
         })
     }
@@ -190,7 +190,7 @@ impl Secrets {
 
 /// Returns whether a file that begins with `head` may be text, a PDF or a key file. Photos and other binary files fail
 /// this test, and are not searched.
-pub(super) fn may_hold_one(head: &[u8]) -> bool {
+pub(super) fn may_contain_secret(head: &[u8]) -> bool {
     head.starts_with(&keyfile::MAGIC)
         || head.starts_with(PDF_MAGIC)
         || !Decoded::new(head).as_str().chars().any(is_sign_of_binary)
@@ -243,15 +243,15 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::vault::keyfile::{Access, Cost, DeviceSecrets, Protection};
+    use crate::vault::keyfile::{DeviceSecrets, KdfCost, KeyAccess, Protection};
     use crate::vault::sheet::RecoverySheet;
 
     const CLUSTER_SEED: [u8; KEY_LEN] = [9; KEY_LEN];
 
-    fn vault(number: u8) -> (VaultSecret, Secrets) {
+    fn vault(number: u8) -> (VaultSecret, SecretFinder) {
         let secret = VaultSecret::from_bytes(*blake3::hash(&[number]).as_bytes());
         let cluster = SecretKey::from_seed(&CLUSTER_SEED).public().into();
-        let secrets = Secrets { vault: secret.keys().vault(), cluster };
+        let secrets = SecretFinder { vault: secret.keys().vault(), cluster };
         (secret, secrets)
     }
 
@@ -273,10 +273,13 @@ mod tests {
             let wide = [0xfeff].into_iter().chain(sheet.encode_utf16()).flat_map(u16::to_le_bytes).collect();
             let in_notes = format!("bank: 1234\npotluck key: {}, keep safe", line.to_uppercase());
             for bytes in [sheet.into_bytes(), wide, in_notes.into_bytes(), appended] {
-                assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(Secret::Words), None));
+                assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(SecretKind::RecoveryPhrase), None));
             }
             let both = format!("{}\n{line}", other_secret.words().join(" "));
-            assert_eq!([own, other].map(|secrets| secrets.find(both.as_bytes())), [Some(Secret::Words); 2]);
+            assert_eq!(
+                [own, other].map(|secrets| secrets.find(both.as_bytes())),
+                [Some(SecretKind::RecoveryPhrase); 2]
+            );
         }
     }
 
@@ -286,11 +289,11 @@ mod tests {
         let (other_secret, _) = vault(2);
         let both_tokens = format!("theirs: {}\nours: {}\n", token(&other_secret), token(&secret));
         let texts = [
-            (secret.words().join(" "), Secret::Words),
-            (VaultSecret::from_bytes(CLUSTER_SEED).words().join("\r\n"), Secret::ClusterKey),
-            (token(&secret).to_uppercase(), Secret::DeviceKey),
-            (both_tokens, Secret::DeviceKey),
-            (format!("{} = []\n# and more than a key's length", Secret::GATEWAY_MARK), Secret::GatewayKey),
+            (secret.words().join(" "), SecretKind::RecoveryPhrase),
+            (VaultSecret::from_bytes(CLUSTER_SEED).words().join("\r\n"), SecretKind::ClusterKey),
+            (token(&secret).to_uppercase(), SecretKind::DeviceKey),
+            (both_tokens, SecretKind::DeviceKey),
+            (format!("{} = []\n# and more than a key's length", SecretKind::GATEWAY_MARKER), SecretKind::GatewayKey),
         ];
         for (text, kind) in texts {
             let marked = format!("\u{feff}{text}");
@@ -314,10 +317,10 @@ mod tests {
         let (_, other) = vault(2);
         let phrase = secret.words().join(" ");
         let texts = [
-            (phrase.clone(), Secret::Words),
-            (VaultSecret::from_bytes(CLUSTER_SEED).words().join("\r\n"), Secret::ClusterKey),
-            (token(&secret), Secret::DeviceKey),
-            (format!("{} = []\n# and more than a key's length", Secret::GATEWAY_MARK), Secret::GatewayKey),
+            (phrase.clone(), SecretKind::RecoveryPhrase),
+            (VaultSecret::from_bytes(CLUSTER_SEED).words().join("\r\n"), SecretKind::ClusterKey),
+            (token(&secret), SecretKind::DeviceKey),
+            (format!("{} = []\n# and more than a key's length", SecretKind::GATEWAY_MARKER), SecretKind::GatewayKey),
         ];
         for (text, kind) in texts {
             for text in [format!("\u{feff}{text}"), text] {
@@ -329,7 +332,7 @@ mod tests {
             }
         }
         for bytes in utf32(&format!("Ключ – секрет:\n{phrase}")) {
-            assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(Secret::Words), None));
+            assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(SecretKind::RecoveryPhrase), None));
         }
     }
 
@@ -341,7 +344,7 @@ mod tests {
         let elf = b"\x7fELF\x02\x01\x01\0\0\0\0\0";
         let sqlite = b"SQLite format 3\0\x10\0\x01\x01";
         for head in [jpeg, png, mp4, elf, sqlite] {
-            assert!(!may_hold_one(head), "{head:?}");
+            assert!(!may_contain_secret(head), "{head:?}");
         }
     }
 
@@ -350,11 +353,11 @@ mod tests {
         let (secret, own) = vault(1);
         let (_, other) = vault(2);
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-        for vault in [Access::Keys(Box::new(secret.keys())), Access::Owner(secret)] {
+        for vault in [KeyAccess::Keys(Box::new(secret.keys())), KeyAccess::Owner(secret)] {
             let keys = DeviceSecrets { device: SecretKey::from_seed(&[1; KEY_LEN]), vault };
             let bare = keyfile::write(&keys, &Protection::Bare, &mut rng).unwrap();
-            assert_eq!((own.find(&bare), other.find(&bare)), (Some(Secret::DeviceKey), None));
-            let protection = Protection::Passphrase("open sesame", Cost::new(8, 1, 1).unwrap());
+            assert_eq!((own.find(&bare), other.find(&bare)), (Some(SecretKind::DeviceKey), None));
+            let protection = Protection::Passphrase("open sesame", KdfCost::new(8, 1, 1).unwrap());
             assert_eq!(own.find(&keyfile::write(&keys, &protection, &mut rng).unwrap()), None);
         }
     }
@@ -363,8 +366,8 @@ mod tests {
     fn the_clusters_key_is_found_as_a_file_and_as_words() {
         let (_, secrets) = vault(1);
         let words = VaultSecret::from_bytes(CLUSTER_SEED).words().join("\n");
-        assert_eq!(secrets.find(&CLUSTER_SEED), Some(Secret::ClusterKey));
-        assert_eq!(secrets.find(words.as_bytes()), Some(Secret::ClusterKey));
+        assert_eq!(secrets.find(&CLUSTER_SEED), Some(SecretKind::ClusterKey));
+        assert_eq!(secrets.find(words.as_bytes()), Some(SecretKind::ClusterKey));
         assert_eq!(secrets.find(&[8; KEY_LEN]), None);
         assert_eq!(secrets.find(Language::English.word_list().join("\n").as_bytes()), None);
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use potluck_proto::sync::Mutex;
 
-use super::backup::{BackedUp, Backup, BackupOptions, Source, readable_snapshots};
+use super::backup::{Backup, BackupOptions, BackupResult, Source, readable_snapshots};
 use super::error::{FileError, RestoreError, StoreError};
 use super::report::{Event, Reporter};
 use super::restore::{Restore, RestoreOptions, RestoreStats, Selection};
-use super::secrets::Secret;
+use super::secrets::SecretKind;
 use super::snapshot_id::{SnapshotIdError, find_by_id};
 use crate::human;
 use crate::local::home::Home;
@@ -62,7 +62,7 @@ pub async fn back_up(session: &Session, paths: &[impl AsRef<Path>]) -> Result<Ba
     let job = Backup::new(session, &source, BackupOptions::default());
     let started = job.start(&collector).await?;
     let backup = job.run(&started, session.writer().await?, &collector).await?;
-    session.maintenance().tell_of_backup().await;
+    session.maintenance().report_backup().await;
 
     let mut left_out = std::mem::take(&mut collector.0.lock().left_out);
     left_out.add_gaps(&backup.stats.gaps);
@@ -153,7 +153,7 @@ fn home_of(session: &Session) -> Home {
     {
         return home;
     }
-    let vault_folder = session.folder().of_computer();
+    let vault_folder = session.folder().shared_dir();
     Home::at(vault_folder.parent().unwrap_or(vault_folder).into())
 }
 
@@ -163,7 +163,7 @@ fn home_of(session: &Session) -> Home {
 #[non_exhaustive]
 pub struct BackupReport {
     /// The new snapshot's id, its size and the statistics of the backup.
-    pub backup: BackedUp,
+    pub backup: BackupResult,
     /// The paths whose current contents the snapshot lacks, wholly or in part.
     pub left_out: LeftOut,
 }
@@ -259,7 +259,7 @@ pub enum LeftOutReason {
     Failed(FileError),
     /// It contains a secret that every device of the vault could then read. A file that is named itself is stored.
     #[error("it contains {0}")]
-    Secret(Secret),
+    Secret(SecretKind),
     /// The folder contains a node's shards or a copy of a vault. Any other files in it were backed up.
     #[error("it contains a node's shards or a copy of a vault")]
     NodeStore,
@@ -354,7 +354,11 @@ mod tests {
         collector.report(Event::NodeStore(Path::new("/first/pass")));
         collector.report(Event::ParentDamaged { files: 1 });
         for _ in 0..MAX_NAMED_PATHS + 2 {
-            collector.report(Event::Secret { path: Path::new("notes"), secret: Secret::Words, was_stored: false });
+            collector.report(Event::Secret {
+                path: Path::new("notes"),
+                secret: SecretKind::RecoveryPhrase,
+                was_stored: false,
+            });
         }
         let mut left_out = std::mem::take(&mut collector.0.lock().left_out);
         let gaps = [(GapKind::Secret, "/notes"), (GapKind::Altered, "/photo"), (GapKind::Link, "/link")];

@@ -16,7 +16,7 @@ use crate::os::{FileIdentity, files, simulated};
 const MAX_SINGLE_SYNCS: usize = 8;
 
 /// The maximum number of open files in one batch. A service on macOS may have 256, and two batches exist at a time.
-pub(super) const HANDLES: usize = 48;
+pub(super) const MAX_OPEN_HANDLES: usize = 48;
 
 /// The maximum number of threads that sync files. A file system combines concurrent syncs into one commit.
 const MAX_THREADS: usize = 8;
@@ -61,7 +61,7 @@ impl Syncer {
     }
 
     /// Syncs the batch, and the folders above `path` on the same disk, which may be new too.
-    pub(super) fn sync_way_to(mut self, path: &Path) -> io::Result<()> {
+    pub(super) fn sync_with_ancestors(mut self, path: &Path) -> io::Result<()> {
         let disk = |path: &Path| lstat(path).map(|it| it.dev()).ok();
         let path = std::path::absolute(path)?;
         let own_disk = disk(&path);
@@ -72,7 +72,7 @@ impl Syncer {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.disks.values().map(|disk| disk.handles.len()).sum::<usize>() >= HANDLES
+        self.disks.values().map(|disk| disk.handles.len()).sum::<usize>() >= MAX_OPEN_HANDLES
     }
 
     /// Makes everything that was added durable. After an error, none of it can be relied on.

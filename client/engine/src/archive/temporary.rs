@@ -141,14 +141,14 @@ pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::
 
 /// Finds the temporary files of killed processes. It caches the listing of the last folder.
 #[derive(Default)]
-pub(super) struct Leftovers {
+pub(super) struct StaleTempFiles {
     folder: PathBuf,
     stale_names: Vec<OsString>,
 }
 
-impl Leftovers {
+impl StaleTempFiles {
     /// Returns the longest temporary file that was left for `final_path`, by any process including this one.
-    pub(super) fn of(&mut self, final_path: &Path) -> Option<PathBuf> {
+    pub(super) fn longest_for(&mut self, final_path: &Path) -> Option<PathBuf> {
         let folder = final_path.parent()?;
         if self.folder != folder {
             let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
@@ -169,13 +169,13 @@ impl Leftovers {
 }
 
 /// Opens a local file from which a restore can copy unchanged chunks, instead of downloading them.
-pub(super) fn older(path: &Path) -> Option<fs::File> {
+pub(super) fn open_for_reuse(path: &Path) -> Option<fs::File> {
     let is_file = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file() && !metadata.is_placeholder());
     if is_file { fs::File::open(path).ok() } else { None }
 }
 
 /// Removes the temporary files and folders of killed processes from a folder. Errors are ignored.
-pub(super) fn clear(folder: &Path) {
+pub(super) fn remove_stale(folder: &Path) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries.filter(|entry| is_stale(folder, &entry.file_name())) {
         let is_folder = entry.file_name().to_string_lossy().contains(&format!("{FOLDER_SUFFIX}{MARKER}"))
@@ -186,7 +186,7 @@ pub(super) fn clear(folder: &Path) {
 }
 
 /// Returns the process id in a temporary name, or `None` for any other name.
-pub(super) fn owner_of(file: &OsStr) -> Option<i32> {
+pub(super) fn process_id_of(file: &OsStr) -> Option<i32> {
     let name = file.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
     let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{MARKER}{number}").as_bytes());
@@ -195,7 +195,7 @@ pub(super) fn owner_of(file: &OsStr) -> Option<i32> {
 
 /// Returns whether this is a temporary name whose process has ended.
 fn is_stale(folder: &Path, file: &OsStr) -> bool {
-    let Some(id) = owner_of(file) else { return false };
+    let Some(id) = process_id_of(file) else { return false };
     // After a reboot, an unrelated process may have the same id.
     process::has_ended(id) || (id.cast_unsigned() != std::process::id() && precedes_boot(&folder.join(file)))
 }
@@ -236,9 +236,9 @@ mod tests {
         // A restore can resume from the partial file.
         fs::write(folder.path().join("a"), "older").unwrap();
         fs::write(folder.path().join(&left), "half of a newer").unwrap();
-        let left_for = |final_path: &str| Leftovers::default().of(&folder.path().join(final_path));
+        let left_for = |final_path: &str| StaleTempFiles::default().longest_for(&folder.path().join(final_path));
         assert_eq!([left_for("a"), left_for("b")], [Some(folder.path().join(&left)), None]);
-        clear(folder.path());
+        remove_stale(folder.path());
         assert_eq!(left_for("a"), None);
         assert!(!folder.path().join(left).exists() && own.name.path.exists());
         assert!(others.iter().all(|name| folder.path().join(name).exists()));

@@ -4,24 +4,24 @@
 
 use bytes::Bytes;
 
-use crate::session::{Differences, Scan, SessionError};
+use crate::session::{Differences, EntryScan, SessionError};
 use crate::vault::entry::Entry;
-use crate::vault::tree::{Difference, Skipped};
+use crate::vault::tree::{Difference, SkippedSubtree};
 
 /// The parts of a tree that a scan had to skip.
 #[derive(Debug, Default)]
-pub struct Unlisted {
+pub struct UnreadableParts {
     /// Number of files in them.
     pub files: u64,
     /// Total size of those files in bytes.
     pub bytes: u64,
     /// Why the last one cannot be read.
-    pub why: Option<SessionError>,
+    pub last_error: Option<SessionError>,
 }
 
-impl Unlisted {
+impl UnreadableParts {
     /// Returns the next entry that can be read, and counts any skipped part.
-    pub async fn entry(&mut self, scan: &mut Scan<'_>) -> Result<Option<(Bytes, Entry)>, SessionError> {
+    pub async fn next_entry(&mut self, scan: &mut EntryScan<'_>) -> Result<Option<(Bytes, Entry)>, SessionError> {
         loop {
             match scan.next().await {
                 Err(why) => self.add(scan.skip(), why)?,
@@ -31,7 +31,7 @@ impl Unlisted {
     }
 
     /// Returns the next difference that can be read, and counts any skipped part.
-    pub async fn difference(&mut self, all: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
+    pub async fn next_difference(&mut self, all: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
         loop {
             match all.next().await {
                 Err(why) => self.add(all.skip(), why)?,
@@ -41,11 +41,11 @@ impl Unlisted {
     }
 
     /// Counts a skipped part. Returns the error if it affects more than that part.
-    pub fn add(&mut self, part: Option<Skipped>, why: SessionError) -> Result<(), SessionError> {
+    pub fn add(&mut self, part: Option<SkippedSubtree>, why: SessionError) -> Result<(), SessionError> {
         let (Some(part), SessionError::Read(_) | SessionError::Vault(_)) = (part, &why) else { return Err(why) };
         self.files = self.files.saturating_add(part.entries);
         self.bytes = self.bytes.saturating_add(part.bytes);
-        self.why = Some(why);
+        self.last_error = Some(why);
         Ok(())
     }
 }

@@ -25,7 +25,7 @@ pub(super) async fn checkpoint(
 
 /// Reports [`Event::QuotaShort`] if `new` bytes of files may not fit into the vault's quota.
 pub async fn check_quota(session: &Session, new: u64, reporter: &dyn Reporter) {
-    let room = session.capacity().quota().await.map(|quota| quota.room(session.scheme()));
+    let room = session.capacity().quota().await.map(|quota| quota.free_bytes(session.scheme()));
     if let Some(room) = room.filter(|room| new > *room) {
         reporter.report(Event::QuotaShort { new, room });
     }
@@ -36,7 +36,7 @@ pub async fn report_stall<T>(session: &Session, reporter: &dyn Reporter, upload:
     let mut upload = Box::pin(upload);
     tokio::select! {
         biased;
-        away = session.cluster().stalled() => reporter.report(Event::Stalled { away: &away }),
+        away = session.cluster().wait_for_stall() => reporter.report(Event::Stalled { away: &away }),
         done = &mut upload => return done,
     }
     upload.await

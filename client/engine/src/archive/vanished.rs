@@ -18,14 +18,14 @@ const RELIST_LIMIT: u32 = 16;
 
 /// Where a walk found a name. A path that the user named has no origin.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Origin {
+pub(crate) struct ListingOrigin {
     /// The device number of the folder that listed the name.
     pub(super) device: u64,
     /// The number of levels up to the folder that the user named.
     depth: usize,
 }
 
-impl Origin {
+impl ListingOrigin {
     /// Returns the origin of the names in a folder. `folder` is that folder's own origin, and `device` its device
     /// number.
     pub(super) fn inside(folder: Option<Self>, device: u64) -> Self {
@@ -35,16 +35,16 @@ impl Origin {
 
 /// Checks whether files were deleted. It caches the last listing, because files are often deleted by the thousand.
 #[derive(Debug, Default)]
-pub(super) struct Vanished {
+pub(super) struct DeletionCheck {
     folder: PathBuf,
     names: HashSet<OsString>,
     /// The number of listings of this folder that still contained the name in question.
     misses: u32,
 }
 
-impl Vanished {
+impl DeletionCheck {
     /// Returns whether `error` means that `path` was deleted.
-    pub(super) fn has(&mut self, path: &Path, origin: Option<Origin>, error: &io::Error) -> bool {
+    pub(super) fn was_deleted(&mut self, path: &Path, origin: Option<ListingOrigin>, error: &io::Error) -> bool {
         let Some(origin) = origin.filter(|_| is_gone(error)) else { return false };
         let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, stat(folder).ok()?.dev())));
@@ -74,7 +74,11 @@ mod tests {
         fs::write(named.path().join("listed"), "").unwrap();
         let device = stat(named.path()).unwrap().dev();
         let has = |path: &str, device, depth| {
-            Vanished::default().has(&named.path().join(path), Some(Origin { device, depth }), &missing())
+            DeletionCheck::default().was_deleted(
+                &named.path().join(path),
+                Some(ListingOrigin { device, depth }),
+                &missing(),
+            )
         };
         assert!(has("file", device, 1) && has("folder/file", device, 2));
         assert!(!has("listed", device, 1), "a name that cannot be opened");
@@ -86,10 +90,10 @@ mod tests {
     fn a_folder_is_not_listed_for_each_name_that_cannot_be_opened() {
         let named = tempfile::tempdir().unwrap();
         let path = named.path().join("listed");
-        let mut vanished = Vanished::default();
+        let mut vanished = DeletionCheck::default();
         fs::write(&path, "").unwrap();
-        let origin = Origin::inside(None, stat(named.path()).unwrap().dev());
-        assert!(!(0..2 * RELIST_LIMIT).any(|_| vanished.has(&path, Some(origin), &missing())));
+        let origin = ListingOrigin::inside(None, stat(named.path()).unwrap().dev());
+        assert!(!(0..2 * RELIST_LIMIT).any(|_| vanished.was_deleted(&path, Some(origin), &missing())));
         assert_eq!(vanished.misses, RELIST_LIMIT);
     }
 }

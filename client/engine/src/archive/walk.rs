@@ -8,15 +8,15 @@ use std::ffi::OsString;
 use std::io::{self};
 use std::path::{Path, PathBuf};
 
-use super::databases::{ServerFolder, path_of};
-use super::filter::{CACHE_FILE, Filter, SNAPSHOTS_FOLDER, has_store, is_of_store};
+use super::databases::{DatabaseServerFolder, path_with_suffix};
+use super::filter::{CACHE_TAG_FILE, SNAPSHOTS_FOLDER, WalkFilter, has_store, is_store_file};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
-use super::vanished::{Origin, Vanished};
+use super::vanished::{DeletionCheck, ListingOrigin};
 use crate::copy::{BLOCKS, is_copy};
 use crate::disks::{DiskKind, MountedDisks};
 use crate::known_paths::{DATABASES, PathKind};
-use crate::local::home::{CATALOG, OF_MOUNTS, is_vault_folder};
+use crate::local::home::{CATALOG, MOUNT_DATA_FOLDERS, is_vault_folder};
 use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names, simulated};
 use crate::vault::attributes::{ExcludedNames, Provenance};
@@ -29,7 +29,7 @@ const OMITTED_LIMIT: usize = 10_000;
 
 /// A file, folder or link that the walk has found.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct WalkEntry {
     /// The local path.
     pub path: PathBuf,
     /// For a backup, the path without its leading slash, and with a trailing one for a folder. For a copy, the path
@@ -38,30 +38,30 @@ pub struct Found {
     /// The metadata. For a link, it describes the link itself.
     pub metadata: Stat,
     /// It is a mount point.
-    pub(super) mounted: bool,
+    pub(super) is_mount_point: bool,
     /// The user has named exactly this path.
-    pub(super) named: bool,
+    pub(super) is_named: bool,
     /// It is only an ancestor of a named path.
-    pub(super) above: bool,
+    pub(super) is_ancestor: bool,
     /// It is a folder whose contents are excluded by its `CACHEDIR.TAG`.
     pub(super) is_tagged: bool,
-    pub(super) origin: Option<Origin>,
+    pub(super) origin: Option<ListingOrigin>,
     /// The walk fills in a folder's excluded names, and the backup the rest.
     pub(super) provenance: Provenance,
     /// The corresponding path in a file system snapshot, if the backup reads from one.
     in_image: Option<PathBuf>,
 }
 
-impl Found {
+impl WalkEntry {
     /// Returns the path from which the file is actually read.
-    pub(super) fn place(&self) -> &Path {
+    pub(super) fn read_path(&self) -> &Path {
         self.in_image.as_deref().unwrap_or(&self.path)
     }
 
     /// Returns the entry for the file whose name has this suffix added. It still has this file's metadata.
-    pub(super) fn beside(&self, suffix: &str) -> Self {
-        let path = path_of(&self.path, suffix);
-        let in_image = self.in_image.as_deref().map(|it| path_of(it, suffix));
+    pub(super) fn with_suffix(&self, suffix: &str) -> Self {
+        let path = path_with_suffix(&self.path, suffix);
+        let in_image = self.in_image.as_deref().map(|it| path_with_suffix(it, suffix));
         Self {
             path,
             in_image,
@@ -82,7 +82,7 @@ impl Found {
 struct PendingPath {
     path: PathBuf,
     key: Vec<u8>,
-    origin: Option<Origin>,
+    origin: Option<ListingOrigin>,
     /// Whether to visit its contents. False for the ancestors of a named path.
     descends: bool,
     /// It is excluded, and is visited only because a named path lies below it.
@@ -101,14 +101,14 @@ struct ExaminedPath {
 #[derive(Debug, Clone, Copy)]
 enum WalkMode<'a> {
     /// Keys are those of a snapshot and come in order. No link is followed.
-    Backup(&'a Filter),
+    Backup(&'a WalkFilter),
     /// Keys are relative to the start, which may be a link, and never end in a slash. Only these names are excluded.
     Copy(&'a [OsString]),
 }
 
 /// A path that cannot be examined or listed.
 #[derive(Debug)]
-pub struct Unreadable {
+pub struct UnreadablePath {
     pub(super) path: PathBuf,
     pub(super) error: io::Error,
 }
@@ -121,10 +121,10 @@ pub struct Walk<'a> {
     stack: Vec<PendingPath>,
     /// Visit only folders. Patterns still see every name.
     pub(super) only_folders: bool,
-    vanished: Vanished,
+    vanished: DeletionCheck,
     /// The folders with a node's store or a vault's copy, which a backup skips. A vault that contained its own shards
     /// would grow every night.
-    pub(super) stores: Vec<PathBuf>,
+    pub(super) skipped_stores: Vec<PathBuf>,
     /// The excluded names that have not matched anything yet, for a copy.
     pub(super) unmatched: Vec<&'a OsString>,
     /// The well-known folders that were excluded, with their kinds.
@@ -134,7 +134,7 @@ pub struct Walk<'a> {
     /// Whether the folder that was listed last is tagged. It may be missing from `tagged` if that list is full.
     is_last_tagged: bool,
     /// The folders of database servers, unless they are read from a file system snapshot.
-    pub(super) servers: Vec<ServerFolder>,
+    pub(super) database_servers: Vec<DatabaseServerFolder>,
 }
 
 /// Returns the snapshot key of an absolute path.
@@ -152,7 +152,7 @@ fn is_subvolume(folder: &Path) -> bool {
 
 impl<'a> Walk<'a> {
     /// Begins a walk over `roots`, which are sorted and not nested, and the folders above them.
-    pub(super) fn for_backup(roots: &[PathBuf], filter: &'a Filter) -> Self {
+    pub(super) fn for_backup(roots: &[PathBuf], filter: &'a WalkFilter) -> Self {
         let mut stack: Vec<PendingPath> = Vec::new();
         let mut last: Vec<u8> = Vec::new();
         for root in roots {
@@ -182,13 +182,13 @@ impl<'a> Walk<'a> {
             mode,
             stack,
             only_folders: false,
-            vanished: Vanished::default(),
-            stores: Vec::new(),
+            vanished: DeletionCheck::default(),
+            skipped_stores: Vec::new(),
             unmatched: Vec::new(),
             omitted: Vec::new(),
             tagged: Vec::new(),
             is_last_tagged: false,
-            servers: Vec::new(),
+            database_servers: Vec::new(),
         }
     }
 
@@ -219,7 +219,7 @@ impl<'a> Walk<'a> {
         let WalkMode::Backup(filter) = self.mode else { return false };
         let is_omitted = filter.kinds.contains(&PathKind::Mount)
             && !filter.nested.iter().any(|named| named.starts_with(&folder.path))
-            && MountedDisks::now().kind_at(&folder.path).is_some_and(DiskKind::needs_choosing);
+            && MountedDisks::now().kind_at(&folder.path).is_some_and(DiskKind::is_opt_in);
         if is_omitted {
             self.omitted.push((PathKind::Mount, folder.path.clone()));
         }
@@ -253,7 +253,7 @@ impl<'a> Walk<'a> {
         if let WalkMode::Backup(filter) = self.mode
             && next.key.ends_with(b"/")
         {
-            filter.disks.check_answers(&next.path)?;
+            filter.disks.check_responsive(&next.path)?;
         }
         let metadata = if is_copy && next.origin.is_none() { stat(place) } else { lstat(place) }?;
         let device = in_image.map_or(metadata.dev(), |(_, device)| *device);
@@ -282,11 +282,11 @@ impl<'a> Walk<'a> {
         let is_marked = self.exclude_by_name(folder, &mut names);
         for database in DATABASES.iter().filter(|_| place == folder.path) {
             if names.iter().any(|(name, _)| name == database.always) {
-                self.servers.push(ServerFolder::at(place, database));
+                self.database_servers.push(DatabaseServerFolder::at(place, database));
             }
         }
 
-        let origin = Some(Origin::inside(folder.origin, device));
+        let origin = Some(ListingOrigin::inside(folder.origin, device));
         let mut children = Vec::with_capacity(names.len());
         let mut excluded = Vec::new();
         for (name, is_dir) in names {
@@ -346,22 +346,22 @@ impl<'a> Walk<'a> {
             WalkMode::Backup(filter) => {
                 names.retain(|(name, _)| !files::is_system_file(&folder.path, name));
                 if folder.origin.is_some() && has_store(&folder.path, names) {
-                    self.stores.push(folder.path.clone());
+                    self.skipped_stores.push(folder.path.clone());
                     // The store's folder may be a whole disk that holds the user's files too.
-                    names.retain(|(name, _)| !is_of_store(name));
+                    names.retain(|(name, _)| !is_store_file(name));
                 }
                 // A restored staging folder would apply its old changes again. The other two folders are caches.
                 if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
-                    names.retain(|(name, _)| name != CATALOG && !OF_MOUNTS.iter().any(|own| name == own));
+                    names.retain(|(name, _)| name != CATALOG && !MOUNT_DATA_FOLDERS.iter().any(|own| name == own));
                 }
                 // Backing up a copy of a vault would make both grow with every run.
                 if folder.origin.is_some() && is_copy(|wanted| names.iter().any(|(name, _)| name == wanted)) {
-                    self.stores.push(folder.path.clone());
+                    self.skipped_stores.push(folder.path.clone());
                     names.retain(|(name, _)| name != BLOCKS);
                 }
-                if let Some(mark) = filter.mark(&folder.path, names) {
+                if let Some(mark) = filter.exclusion_marker(&folder.path, names) {
                     names.retain(|(name, _)| *name == mark);
-                    self.is_last_tagged = mark == CACHE_FILE;
+                    self.is_last_tagged = mark == CACHE_TAG_FILE;
                     if self.is_last_tagged && self.tagged.len() < OMITTED_LIMIT {
                         self.tagged.push(folder.path.clone());
                     }
@@ -383,23 +383,27 @@ impl<'a> Walk<'a> {
 }
 
 impl Iterator for Walk<'_> {
-    type Item = Result<Found, Unreadable>;
+    type Item = Result<WalkEntry, UnreadablePath>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let next = self.stack.pop()?;
             self.is_last_tagged = false;
             let in_image = match self.mode {
-                WalkMode::Backup(filter) if filter.images.iter().any(|image| image.place == next.path) => continue,
+                WalkMode::Backup(filter) if filter.images.iter().any(|image| image.mount_point == next.path) => {
+                    continue;
+                }
                 WalkMode::Backup(filter) => filter.in_image(&next.path),
                 WalkMode::Copy(_) => None,
             };
             let ExaminedPath { metadata, device, excluded } = match self.visit(&next, in_image.as_ref()) {
                 Ok(visited) => visited,
-                Err(error) if self.vanished.has(&next.path, next.origin, &error) || self.is_unwanted_mount(&next) => {
+                Err(error)
+                    if self.vanished.was_deleted(&next.path, next.origin, &error) || self.is_unwanted_mount(&next) =>
+                {
                     continue;
                 }
-                Err(error) => return Some(Err(Unreadable { path: next.path, error })),
+                Err(error) => return Some(Err(UnreadablePath { path: next.path, error })),
             };
             if let WalkMode::Backup(filter) = self.mode {
                 let too_large = filter.excludes.larger_than.is_some_and(|limit| metadata.len() > limit);
@@ -410,23 +414,23 @@ impl Iterator for Walk<'_> {
                     continue;
                 }
             }
-            if let Some(server) = self.servers.last_mut().filter(|_| metadata.is_file()) {
+            if let Some(server) = self.database_servers.last_mut().filter(|_| metadata.is_file()) {
                 server.note_file(&next.path, &metadata);
             }
             let PendingPath { path, key, origin, descends, .. } = next;
             let has_own_device = || origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != device);
             let mounted = metadata.is_dir()
                 && simulated::is_mount_point(&path).unwrap_or_else(|| has_own_device() && !is_subvolume(&path));
-            let named = descends && (origin.is_none() || self.is_named_nested(&path));
+            let is_named = descends && (origin.is_none() || self.is_named_nested(&path));
             let in_image = in_image.map(|(place, _)| place);
             let provenance = Provenance { excluded, ..Provenance::default() };
-            return Some(Ok(Found {
+            return Some(Ok(WalkEntry {
                 path,
                 key,
                 metadata,
-                mounted,
-                named,
-                above: !descends,
+                is_mount_point: mounted,
+                is_named,
+                is_ancestor: !descends,
                 is_tagged: self.is_last_tagged,
                 origin,
                 provenance,
@@ -441,10 +445,10 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::archive::filter::{CACHE_MARK, Excludes};
+    use crate::archive::filter::{CACHE_TAG_SIGNATURE, Excludes};
     use crate::archive::patterns::{Pattern, Patterns};
 
-    fn names(root: &Path, filter: &Filter) -> Vec<String> {
+    fn names(root: &Path, filter: &WalkFilter) -> Vec<String> {
         let begin = key_of(root, true);
         let walk = Walk::for_backup(&[root.into()], filter);
         let keys: Vec<Vec<u8>> = walk.map(|found| found.unwrap().key).collect();
@@ -460,11 +464,11 @@ mod tests {
             fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
             fs::write(root.join(path), "x").unwrap();
         }
-        fs::write(root.join("cache/CACHEDIR.TAG"), CACHE_MARK).unwrap();
+        fs::write(root.join("cache/CACHEDIR.TAG"), CACHE_TAG_SIGNATURE).unwrap();
         fs::write(root.join("large"), "x".repeat(60)).unwrap();
         let all = ["", "a.b", "a/", "a/deep/", "a/deep/x.o", "a/y", "cache/", "cache/CACHEDIR.TAG", "cache/data"];
         let all = [&all[..], &["large", "no/", "no/.skip", "no/data"]].concat();
-        assert_eq!(names(&root, &Filter::default()), all);
+        assert_eq!(names(&root, &WalkFilter::default()), all);
         let excludes = Excludes {
             caches: true,
             if_present: vec![".skip".into()],
@@ -474,7 +478,7 @@ mod tests {
         };
         let patterns = Patterns::new(Pattern::arguments(&["*.o".into(), "y".into()]), &[], false).unwrap();
         let left = ["", "a.b", "a/", "a/deep/", "cache/", "cache/CACHEDIR.TAG", "no/", "no/.skip"];
-        let filter = Filter { patterns, excludes, ..Filter::default() };
+        let filter = WalkFilter { patterns, excludes, ..WalkFilter::default() };
         assert_eq!(names(&root, &filter), left);
         let is_recorded = |path: &str| {
             let path = root.join(path);
@@ -492,7 +496,7 @@ mod tests {
         let root = folder.path().canonicalize().unwrap();
         ["out/keep/photos", "out/other"].iter().for_each(|path| fs::create_dir_all(root.join(path)).unwrap());
         let patterns = Patterns::new(Pattern::arguments(&["out".into()]), &[], false).unwrap();
-        let filter = Filter { patterns, nested: [root.join("out/keep")].into(), ..Filter::default() };
+        let filter = WalkFilter { patterns, nested: [root.join("out/keep")].into(), ..WalkFilter::default() };
         assert_eq!(names(&root, &filter), ["", "out/", "out/keep/", "out/keep/photos/"]);
     }
 

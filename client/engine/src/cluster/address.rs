@@ -15,7 +15,7 @@ use crate::vault::sheet::{NodeError, node_key};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddress {
     /// The key that the node must prove; `None` accepts any member of the cluster.
-    pub key: Option<NodeId>,
+    pub(crate) key: Option<NodeId>,
     /// Names or addresses, each with its port.
     places: Vec<Address>,
 }
@@ -23,18 +23,18 @@ pub struct NodeAddress {
 /// The text is not a node address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}. A node is HOST, HOST:PORT, or KEY@HOST:PORT as on the recovery sheet")]
-pub struct NoAddress(NodeError);
+pub struct InvalidNodeAddress(NodeError);
 
 impl FromStr for NodeAddress {
-    type Err = NoAddress;
+    type Err = InvalidNodeAddress;
 
-    fn from_str(text: &str) -> Result<Self, NoAddress> {
+    fn from_str(text: &str) -> Result<Self, InvalidNodeAddress> {
         let (key, places) = match bare(text).split_once('@') {
-            Some((key, places)) => (Some(node_key(key).map_err(NoAddress)?), places),
+            Some((key, places)) => (Some(node_key(key).map_err(InvalidNodeAddress)?), places),
             None => (None, bare(text)),
         };
         let places = places.trim_end_matches(',').split([',', ';']).map(|host| Address::read(host, NODE_PORT));
-        Ok(Self { key, places: places.collect::<Result<_, _>>().map_err(|error| NoAddress(error.into()))? })
+        Ok(Self { key, places: places.collect::<Result<_, _>>().map_err(|error| InvalidNodeAddress(error.into()))? })
     }
 }
 
@@ -65,18 +65,18 @@ impl NodeAddress {
 
     /// Restricts the address to the member with this key.
     #[must_use]
-    pub fn of(self, node: NodeId) -> Self {
+    pub fn with_key(self, node: NodeId) -> Self {
         Self { key: Some(node), ..self }
     }
 
     /// Removes the key, so that any member at these hosts is accepted.
     #[must_use]
-    pub fn keyless(self) -> Self {
+    pub(crate) fn without_key(self) -> Self {
         Self { key: None, ..self }
     }
 
     /// Resolves the address. Names are not cached, because home connections change their addresses.
-    pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {
+    pub(crate) async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
         let mut found = Vec::new();
         let mut failure = String::new();
         for host in &self.places {

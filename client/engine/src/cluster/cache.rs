@@ -41,7 +41,7 @@ impl StripeCache {
     }
 
     /// Returns a copy of the stripe's entry, which is empty if nothing is cached.
-    pub(super) fn known(&self, stripe: &StripeId) -> CachedStripe {
+    pub(super) fn get(&self, stripe: &StripeId) -> CachedStripe {
         self.stripes.lock().get(stripe).cloned().unwrap_or_default()
     }
 
@@ -54,7 +54,7 @@ impl StripeCache {
     }
 
     /// Updates a stripe's entry, creating it if needed.
-    pub(super) fn note(&self, stripe: &StripeId, change: impl FnOnce(&mut CachedStripe)) {
+    pub(super) fn update(&self, stripe: &StripeId, change: impl FnOnce(&mut CachedStripe)) {
         let mut stripes = self.stripes.lock();
         if let Some(known) = stripes.get(stripe) {
             change(known);
@@ -67,7 +67,7 @@ impl StripeCache {
 
     /// Returns the lock to hold while looking up the stripe's header. The last byte picks it, as stripes often come
     /// sorted.
-    pub(super) fn turn(&self, StripeId([.., last]): &StripeId) -> &tokio::sync::Mutex<()> {
+    pub(super) fn lookup_lock(&self, StripeId([.., last]): &StripeId) -> &tokio::sync::Mutex<()> {
         &self.lookup_locks[usize::from(*last) % LOOKUP_LOCKS]
     }
 
@@ -76,7 +76,7 @@ impl StripeCache {
         *self.scheme.lock()
     }
 
-    pub(super) fn note_scheme(&self, scheme: Scheme) {
+    pub(super) fn set_scheme(&self, scheme: Scheme) {
         *self.scheme.lock() = Some(scheme);
     }
 }

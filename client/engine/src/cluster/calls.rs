@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::{CallError, Endpoint};
-use potluck_proto::advertisement::Way;
+use potluck_proto::advertisement::Reachability;
 use potluck_proto::id::NodeId;
 use potluck_proto::peer::Peer;
 use potluck_proto::sync::Mutex;
@@ -114,7 +114,7 @@ impl ByteBudget {
     }
 
     /// Waits until `bytes` of the budget are free, and reserves them. A larger request takes the whole budget.
-    pub(super) async fn take(&self, bytes: usize) -> ByteReservation {
+    pub(super) async fn reserve(&self, bytes: usize) -> ByteReservation {
         let units = bytes.div_ceil(BUDGET_UNIT).min(self.units) as u32;
         ByteReservation(self.available.clone().acquire_many_owned(units).await.ok())
     }
@@ -127,7 +127,7 @@ pub(super) struct NodeCalls {
     rng: Mutex<StdRng>,
     node_states: Mutex<BTreeMap<NodeId, Arc<NodeCallState>>>,
     /// Bytes of puts in flight.
-    pub(super) puts: ByteBudget,
+    pub(super) put_budget: ByteBudget,
     pub(super) uplink: Uplink,
     /// Notified when an operation must be retried for lack of nodes.
     pub(super) stalled: Notify,
@@ -138,7 +138,7 @@ pub(super) struct NodeCalls {
     /// Shard requests are made as the recipient of a gift.
     pub(super) reads_gifts: AtomicBool,
     /// Reads fail at once for nodes that are known to be down.
-    pub(super) spares_absent: AtomicBool,
+    pub(super) skips_down_nodes: AtomicBool,
 }
 
 impl NodeCalls {
@@ -148,14 +148,14 @@ impl NodeCalls {
             members,
             rng: Mutex::new(rng),
             node_states: Mutex::default(),
-            puts: ByteBudget::new(MAX_PUT_BYTES),
+            put_budget: ByteBudget::new(MAX_PUT_BYTES),
             uplink: Uplink::default(),
             stalled: Notify::new(),
             reports: Arc::new(Semaphore::new(MAX_REPORTS)),
             background_writes: Arc::new(Semaphore::new(MAX_BACKGROUND_WRITES)),
             ended: Notify::new(),
             reads_gifts: AtomicBool::new(false),
-            spares_absent: AtomicBool::new(false),
+            skips_down_nodes: AtomicBool::new(false),
         }
     }
 
@@ -191,7 +191,7 @@ impl NodeCalls {
     }
 
     /// Whether a node seems unreachable: it is silent while others answer, or connecting takes too long.
-    pub(super) fn is_unreached(&self, node: &NodeId) -> bool {
+    pub(super) fn seems_unreachable(&self, node: &NodeId) -> bool {
         let since = *self.node_state(*node).dialling_since.lock();
         let is_away = since.is_some_and(|since| SLOW_DIAL.contains(&since.elapsed())) && !self.is_connected(node);
         is_away || self.silence(node) >= SUSPECT_AFTER
@@ -203,7 +203,7 @@ impl NodeCalls {
     }
 
     /// Returns how many connections have been dialled so far, and how many connections have closed.
-    pub(super) fn turnover(&self) -> (u64, u64) {
+    pub(super) fn connection_counts(&self) -> (u64, u64) {
         let stats = self.endpoint.stats();
         (stats.dialled, (stats.dialled + stats.accepted).saturating_sub(stats.connections))
     }
@@ -218,20 +218,20 @@ impl NodeCalls {
     }
 
     /// Whether a node is known to be on this device's LAN.
-    pub(super) fn is_in_house(&self, node: &NodeId) -> bool {
-        self.endpoint.is_in_house((*node).into())
+    pub(super) fn is_on_lan(&self, node: &NodeId) -> bool {
+        self.endpoint.is_on_lan((*node).into())
     }
 
     pub(super) fn distance(&self, node: &NodeId) -> Distance {
         if self.is_connected(node) {
             if self.is_relayed(node) {
                 Distance::Relayed
-            } else if self.is_in_house(node) {
+            } else if self.is_on_lan(node) {
                 Distance::Lan
             } else {
                 Distance::Internet
             }
-        } else if self.members.table().routes().way(node) == Way::Relayed {
+        } else if self.members.table().routes().reachability(node) == Reachability::Relayed {
             Distance::Relayed
         } else {
             Distance::Unknown
@@ -239,11 +239,11 @@ impl NodeCalls {
     }
 
     /// Returns what the read schedule needs to know about the connection to a node.
-    pub(super) fn facts(&self, node: &NodeId) -> ConnectionInfo {
+    pub(super) fn connection_info(&self, node: &NodeId) -> ConnectionInfo {
         ConnectionInfo {
             distance: self.distance(node),
             round_trip: self.round_trip(node),
-            patience: self.node_state(*node).hedge_after(0),
+            usual_latency: self.node_state(*node).hedge_after(0),
             is_silent: self.silence(node) >= MIN_HEDGE_DELAY,
         }
     }
@@ -266,19 +266,19 @@ impl NodeCalls {
     }
 
     /// Caps a small reply's deadline at [`DOWN_NODE_TIMEOUT`] if the node is known to be down.
-    pub(super) fn patience(&self, node: &NodeId, deadline: Duration) -> Duration {
+    pub(super) fn timeout_for(&self, node: &NodeId, deadline: Duration) -> Duration {
         if self.members.is_down(node) { deadline.min(DOWN_NODE_TIMEOUT) } else { deadline }
     }
 
     /// Like [`NodeCalls::call`], for requests to all nodes that can do without some. Gives up on a silent node, and
     /// does so sooner if others report it down.
-    pub(super) async fn ask(
+    pub(super) async fn call_unless_silent(
         &self,
         node: NodeId,
         request: request::Kind,
         deadline: Duration,
     ) -> Result<(reply::Kind, Bytes), CallError> {
-        self.unless_silent(node, self.call(node, request, Bytes::new(), self.patience(&node, deadline))).await
+        self.unless_silent(node, self.call(node, request, Bytes::new(), self.timeout_for(&node, deadline))).await
     }
 
     /// Waits for a call to `node`, but fails if the node stays silent for too long.
@@ -294,7 +294,7 @@ impl NodeCalls {
             }
             let max_silence = if self.members.is_down(&node) { BRIEF_WAIT } else { GIVE_UP_AFTER };
             if self.silence(&node) >= max_silence {
-                self.members.failed(node);
+                self.members.record_failure(node);
                 return Err(CallError::Unreachable { peer: node.into(), reason: "it does not answer".into() });
             }
         }
@@ -312,7 +312,7 @@ impl NodeCalls {
             return Err(CallError::Unreachable { peer: node.into(), reason: "its address is not known".into() });
         };
         let is_read = matches!(request, request::Kind::GetShard(_) | request::Kind::HaveShards(_));
-        if is_read && self.spares_absent.load(Ordering::Relaxed) && self.members.is_down(&node) {
+        if is_read && self.skips_down_nodes.load(Ordering::Relaxed) && self.members.is_down(&node) {
             return Err(CallError::Unreachable { peer: node.into(), reason: "it is known to be away".into() });
         }
 
@@ -341,10 +341,10 @@ impl NodeCalls {
         match &answer {
             Ok((_, bytes)) => {
                 let mut latency = node_state.latency.lock();
-                latency.count(begun.elapsed(), bytes.len());
-                self.members.answered(node);
+                latency.record(begun.elapsed(), bytes.len());
+                self.members.record_success(node);
             }
-            Err(CallError::Refused(_)) => self.members.answered(node),
+            Err(CallError::Refused(_)) => self.members.record_success(node),
             // These errors do not show whether the node is up.
             Err(CallError::Stopped(_) | CallError::BadRequest(_) | CallError::BadReply(_)) => {}
             Err(
@@ -353,23 +353,23 @@ impl NodeCalls {
                 | CallError::Unaccepted(_)
                 | CallError::WrongPeer { .. }
                 | CallError::Closed(_),
-            ) => self.members.failed(node),
+            ) => self.members.record_failure(node),
         }
         answer
     }
 
     /// Starts connecting to a node that will be called soon.
-    pub(super) fn approach(&self, peer: &Peer) {
-        self.endpoint.approach(peer);
+    pub(super) fn dial(&self, peer: &Peer) {
+        self.endpoint.preconnect(peer);
     }
 
     /// Returns a permit to finish a head write in the background after its quorum, or `None` if too many are running.
-    pub(super) fn straggler(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn background_write_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.background_writes.clone().try_acquire_owned().ok()
     }
 
     /// Waits briefly for calls in flight, giving each node its usual latency. Ignores silent nodes.
-    pub(super) async fn settle(&self) {
+    pub(super) async fn finish_background_calls(&self) {
         let begun = Instant::now();
         loop {
             let mut ended = pin!(self.ended.notified());
@@ -390,7 +390,7 @@ impl NodeCalls {
     }
 
     /// Sends a request without waiting for the reply. Drops it if too many are in flight.
-    pub(super) fn report(self: &Arc<Self>, node: NodeId, request: request::Kind, deadline: Duration) {
+    pub(super) fn send_in_background(self: &Arc<Self>, node: NodeId, request: request::Kind, deadline: Duration) {
         let Ok(permit) = self.reports.clone().try_acquire_owned() else { return };
         let calls = self.clone();
         tokio::spawn(async move {

@@ -5,7 +5,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use potluck_proto::clocks::{ahead_of, judge};
+use potluck_proto::clocks::{ahead_of, median_skew};
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ impl NodeClocks {
     }
 
     fn ahead_ms(&self, now_ms: u64) -> Option<i64> {
-        judge(self.offsets(now_ms, |_| true))
+        median_skew(self.offsets(now_ms, |_| true))
     }
 }
 
@@ -47,15 +47,15 @@ impl Cluster {
 
     /// Returns how many milliseconds `now_ms` is ahead of each trusted node's clock.
     pub(crate) fn clock_offsets(&self, now_ms: u64) -> Vec<i64> {
-        let relied_on = self.members().relied_on();
+        let relied_on = self.members().trusted_up_nodes();
         self.members().clocks.offsets(now_ms, |node| relied_on.contains(node))
     }
 
     /// Discards the recorded times, which are wrong after this machine has slept, and asks up to `count` nodes again.
-    pub(crate) async fn hear_clocks(&self, count: usize) {
+    pub(crate) async fn refresh_clocks(&self, count: usize) {
         self.members().clocks.0.lock().clear();
-        let up = self.members().relied_on().into_iter().take(2 * count);
-        let asked = FuturesUnordered::from_iter(up.map(|node| self.exchange(node)));
+        let up = self.members().trusted_up_nodes().into_iter().take(2 * count);
+        let asked = FuturesUnordered::from_iter(up.map(|node| self.exchange_members(node)));
         asked.filter(|answer| ready(answer.is_ok())).take(count).count().await;
     }
 }

@@ -32,7 +32,7 @@ impl PendingEnrollments {
     }
 
     /// Removes stripes that a head write has enrolled.
-    pub(super) fn named(&self, stripes: &[wire::Enrolled]) {
+    pub(super) fn remove(&self, stripes: &[wire::Enrolled]) {
         let mut pending = self.0.lock();
         for id in stripes.iter().filter_map(|enrolled| StripeId::from_slice(&enrolled.stripe)) {
             pending.remove(&id);
@@ -42,7 +42,7 @@ impl PendingEnrollments {
 
 impl StripeWriter<'_> {
     /// Queues an acknowledged put for enrollment. It has placed `spare` shards beyond k.
-    pub(super) async fn acknowledged(self, header: &SignedHeader, live_set: u64, spare: usize) {
+    pub(super) async fn queue_enrollment(self, header: &SignedHeader, live_set: u64, spare: usize) {
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let live_set = live_set.max(header.born);
         let enrolled = wire::Enrolled { stripe, live_set, bytes: header.data_len, spare: Some(spare as u32) };
@@ -64,7 +64,7 @@ impl StripeWriter<'_> {
         let stripes = stripes.collect::<Vec<_>>();
         for batch in stripes.chunks(wire::HAVE_LIMIT) {
             // The first node on a stripe's preference list usually leads its repair.
-            let walks = batch.iter().map(|stripe| view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX));
+            let walks = batch.iter().map(|stripe| view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX));
             let first =
                 walks.flat_map(|walk| walk.iter().filter(|node| view.up.contains(node)).take(2).collect::<Vec<_>>());
             let nodes = first.chain(view.head_list(&vault).members()).collect();
@@ -85,7 +85,9 @@ impl StripeWriter<'_> {
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let call = request::Kind::Enroll(wire::Enroll { vault, stripes, sums: Vec::new(), lacking });
         let nodes = nodes.into_iter().filter(|node| !self.cluster.members().is_down(node));
-        for answer in join_all(nodes.map(|node| self.cluster.calls.ask(node, call.clone(), CALL_TIMEOUT))).await {
+        for answer in
+            join_all(nodes.map(|node| self.cluster.calls.call_unless_silent(node, call.clone(), CALL_TIMEOUT))).await
+        {
             if let Err(error) = answer {
                 tracing::debug!(%error, "a node was not told which data the vault needs");
             }

@@ -14,15 +14,15 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
-use potluck_proto::blocks::{BLOCK_LEN, widen};
+use potluck_proto::blocks::{BLOCK_LEN, widen_to_blocks};
 use potluck_proto::codec::Codec;
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
 pub(super) use self::driver::ReadScheduler;
 use super::headers::ProbeKind;
-use super::schedule::{SHORT_READ_BYTES, SearchScope, Segment, ShardRequest, StripeLayout};
+use super::schedule::{DataSegment, SHORT_READ_BYTES, SearchScope, ShardRequest, StripeLayout};
 use super::{ReadError, StripeReader};
 
 /// Average pause before a read's second and last attempt.
@@ -31,11 +31,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(400);
 /// Most bytes of idle rebuild buffers kept for reuse.
 const POOL_LIMIT: usize = 8 << 20;
 
-static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
 /// When bytes from a folder, and rebuilt bytes, are verified. Bytes from a node always are, since reads share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
+pub(crate) enum VerifyWhen {
     /// Before they are returned.
     Now,
     /// By the caller, as it decrypts them. On a mismatch the caller reads again with `Now`, which identifies and avoids
@@ -56,20 +56,20 @@ enum ReadAttempt {
 
 impl<'c> StripeReader<'c> {
     pub(super) fn retries_reads(self) -> bool {
-        !self.cluster.calls.spares_absent.load(Ordering::Relaxed)
+        !self.cluster.calls.skips_down_nodes.load(Ordering::Relaxed)
     }
 
     /// Reads a range of a stripe's data.
     pub async fn read(self, stripe: StripeId, range: Range<u64>) -> Result<Bytes, ReadError> {
-        self.read_pieces(stripe, range, Proof::Now).await.map(StripeBytes::join)
+        self.read_segments(stripe, range, VerifyWhen::Now).await.map(StripeBytes::join)
     }
 
     /// Reads a range of a stripe's data without joining its segments. Short ranges are cached.
-    pub fn read_pieces(
+    pub(crate) fn read_segments(
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: Proof,
+        proof: VerifyWhen,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         self.read_ahead(stripe, range, proof, 0)
     }
@@ -79,7 +79,7 @@ impl<'c> StripeReader<'c> {
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: Proof,
+        proof: VerifyWhen,
         lead: u64,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         self.read_range(stripe, range, proof, lead, ReadAttempt::First)
@@ -91,7 +91,7 @@ impl<'c> StripeReader<'c> {
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: Proof,
+        proof: VerifyWhen,
         lead: u64,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         self.read_range(stripe, range, proof, lead, ReadAttempt::KnownHolders)
@@ -101,7 +101,7 @@ impl<'c> StripeReader<'c> {
     /// data.
     ///
     /// Returns `None` if no node has sent the header. That excludes local folders, whose bytes may be unverified.
-    pub(crate) async fn read_remains(self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
+    pub(crate) async fn salvage_blocks(self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
         let header = self.cluster.cache.header(&stripe)?;
         let shard_len = u64::from(header.shard_len);
         let data_len = u64::from(header.data_len);
@@ -110,7 +110,7 @@ impl<'c> StripeReader<'c> {
         for offset in (0..shard_len).step_by(BLOCK_LEN) {
             let block_len = (shard_len - offset).min(BLOCK_LEN as u64);
             for start in (offset..data_len).step_by(header.shard_len as usize) {
-                let read = self.read_after_failure(stripe, start..data_len.min(start + block_len), Proof::Now, 0);
+                let read = self.read_after_failure(stripe, start..data_len.min(start + block_len), VerifyWhen::Now, 0);
                 reads.push(async move { Some((start, read.await.ok()?.join())) });
             }
         }
@@ -121,7 +121,7 @@ impl<'c> StripeReader<'c> {
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: Proof,
+        proof: VerifyWhen,
         lead: u64,
         attempt: ReadAttempt,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
@@ -130,7 +130,7 @@ impl<'c> StripeReader<'c> {
                 return Ok(StripeBytes::default());
             }
             let ticket = self.cluster.scheduler.ticket(lead);
-            if let Some(parts) = self.cluster.read_local(stripe, range.clone(), proof == Proof::Now).await? {
+            if let Some(parts) = self.cluster.read_local(stripe, range.clone(), proof == VerifyWhen::Now).await? {
                 return Ok(StripeBytes(parts));
             }
 
@@ -158,12 +158,12 @@ impl<'c> StripeReader<'c> {
             }
             let segments = gathered?;
 
-            let is_coded = segments.iter().any(|segment| matches!(segment, Segment::Coded { .. }));
+            let is_coded = segments.iter().any(|segment| matches!(segment, DataSegment::Coded { .. }));
             let decode_bytes = if is_coded { (range.end - range.start) as usize } else { 0 };
             let whole = range.clone();
-            let decoded = self.cluster.executor.run_on(decode_bytes, move || {
+            let decoded = self.cluster.executor.run_sized(decode_bytes, move || {
                 let data = decode(&header, segments)?;
-                let is_malformed = is_coded && proof == Proof::Now && !shard_hashes_match(&header, &range, &data);
+                let is_malformed = is_coded && proof == VerifyWhen::Now && !shard_hashes_match(&header, &range, &data);
                 if is_malformed { Err(ReadError::Malformed { stripe }) } else { Ok(data) }
             });
             match decoded.await.map_err(|error| ReadError::Internal(error.to_string()))? {
@@ -177,13 +177,13 @@ impl<'c> StripeReader<'c> {
     /// wrong: a writer with faulty memory may have signed wrong parity beside intact data.
     pub(crate) async fn read_without_parity(self, stripe: StripeId, range: Range<u64>) -> Option<StripeBytes> {
         let header = self.cluster.cache.header(&stripe)?;
-        let mut holders = self.search(&header, SearchScope::Up).concat().await;
+        let mut holders = self.search_holders(&header, SearchScope::Up).concat().await;
         let damaged = self.cluster.cache.damaged(&stripe);
         holders.sort_by_key(|holder| damaged.contains(holder));
         let mut buffers = Vec::new();
         for (index, part) in StripeLayout::of(&header).parts(&range) {
             let (_, node) = *holders.iter().find(|(held, _)| *held == index)?;
-            let range = widen(part.start, part.end - part.start, header.shard_len.into());
+            let range = widen_to_blocks(part.start, part.end - part.start, header.shard_len.into());
             let within = (part.start - range.start) as usize..(part.end - range.start) as usize;
             let request = ShardRequest { stripe, index, node, range, expected: Duration::ZERO };
             let answer = self.fetch_shard(&header, &request).await.ok()?;
@@ -197,14 +197,14 @@ impl<'c> StripeReader<'c> {
 }
 
 /// Turns segments into data, rebuilding those that were fetched as k other shards.
-fn decode(header: &SignedHeader, segments: Vec<Segment>) -> Result<StripeBytes, ReadError> {
+fn decode(header: &SignedHeader, segments: Vec<DataSegment>) -> Result<StripeBytes, ReadError> {
     let decode = |segment| match segment {
-        Segment::Fetched(bytes) => Ok(bytes),
+        DataSegment::Fetched(bytes) => Ok(bytes),
         // With one data shard, all others are copies of it.
-        Segment::Coded { mut siblings, .. } if header.scheme.k() == 1 && !siblings.is_empty() => {
+        DataSegment::Coded { mut siblings, .. } if header.scheme.k() == 1 && !siblings.is_empty() => {
             Ok(siblings.swap_remove(0).1)
         }
-        Segment::Coded { index, siblings } => {
+        DataSegment::Coded { index, siblings } => {
             let present = Vec::from_iter(siblings.iter().map(|(index, bytes)| (*index, &bytes[..])));
             let mut rebuilt = POOL.take(present.first().map_or(0, |(_, bytes)| bytes.len()));
             let done = Codec::new(header.scheme).rebuild_into(&present, &[index], &mut [&mut rebuilt[..]]);
@@ -228,7 +228,7 @@ fn shard_hashes_match(header: &SignedHeader, range: &Range<u64>, data: &StripeBy
 
 /// A range of a stripe's data, in the buffers that nodes sent. Most callers never need to join them.
 #[derive(Debug, Clone, Default)]
-pub struct StripeBytes(Vec<Bytes>);
+pub(crate) struct StripeBytes(Vec<Bytes>);
 
 impl From<Bytes> for StripeBytes {
     fn from(bytes: Bytes) -> Self {
@@ -245,7 +245,7 @@ impl FromIterator<Self> for StripeBytes {
 impl StripeBytes {
     /// Returns a subrange, which is copied only if it spans buffers, or `None` if it extends past the end.
     #[must_use]
-    pub fn get(&self, range: Range<usize>) -> Option<Bytes> {
+    pub(crate) fn get(&self, range: Range<usize>) -> Option<Bytes> {
         let mut begin = 0;
         let mut joined = BytesMut::new();
         for buffer in &self.0 {
@@ -269,7 +269,7 @@ impl StripeBytes {
 
     /// Joins the buffers into one.
     #[must_use]
-    pub fn join(self) -> Bytes {
+    pub(crate) fn join(self) -> Bytes {
         let len = self.0.iter().map(Bytes::len).sum();
         self.get(0..len).unwrap_or_default()
     }

@@ -5,7 +5,7 @@
 
 use std::sync::OnceLock;
 
-use potluck_net::{Gate, Role};
+use potluck_net::{Gate, PeerRole};
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::PublicKey;
@@ -28,19 +28,19 @@ impl ClientGate {
 
     /// Creates the gate of a client with no certificate yet, for redeeming an invite or recovering.
     #[must_use]
-    pub fn stranger(cluster: ClusterId) -> Self {
+    pub fn anonymous(cluster: ClusterId) -> Self {
         Self { cluster: cluster.into(), certs: None }
     }
 
     /// Creates the gate of a client that does not know its cluster. Nothing received through it may be trusted.
     #[must_use]
-    pub fn lost() -> Self {
+    pub(crate) fn for_any_cluster() -> Self {
         Self { cluster: OnceLock::new(), certs: None }
     }
 
     /// Returns the cluster whose members are admitted, if that is known yet.
     #[must_use]
-    pub fn cluster(&self) -> Option<ClusterId> {
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.cluster.get().copied()
     }
 }
@@ -57,7 +57,7 @@ impl Gate for ClientGate {
         hello
     }
 
-    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
+    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
         if hello.member_cert.is_empty() {
             return Err(wire::Error::new(Code::NotAdmitted, "not a node: it shows no member certificate"));
         }
@@ -72,7 +72,7 @@ impl Gate for ClientGate {
         if cert.node() != NodeId::from(key) {
             return Err(wire::Error::new(Code::NotAdmitted, "the member certificate is for another key"));
         }
-        Ok(Role::Node(cert))
+        Ok(PeerRole::Node(cert))
     }
 }
 
@@ -87,10 +87,10 @@ mod tests {
         let cluster = SecretKey::from_seed(&[1; 32]);
         let other = SecretKey::from_seed(&[2; 32]);
         let node = SecretKey::from_seed(&[3; 32]);
-        let gate = ClientGate::stranger(cluster.public().into());
+        let gate = ClientGate::anonymous(cluster.public().into());
         let showing = |cert: MemberCert| wire::Hello { member_cert: cert.as_bytes().clone(), ..wire::Hello::default() };
         let genuine = showing(MemberCert::issue(&cluster, node.public().into(), "a", 0, 0));
-        assert!(matches!(gate.admit(node.public(), &genuine), Ok(Role::Node(_))));
+        assert!(matches!(gate.admit(node.public(), &genuine), Ok(PeerRole::Node(_))));
         let code = |key: &SecretKey, hello: &wire::Hello| gate.admit(key.public(), hello).map_err(|error| error.code());
         assert_eq!(code(&other, &genuine), Err(Code::NotAdmitted));
         assert_eq!(code(&node, &wire::Hello::default()), Err(Code::NotAdmitted));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_net::CallError;
-use potluck_proto::blocks::{BLOCK_LEN, widen};
+use potluck_proto::blocks::{BLOCK_LEN, widen_to_blocks};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::wire::{self, reply, request};
@@ -53,7 +53,7 @@ pub(super) enum ProbeKind {
 
 impl StripeReader<'_> {
     /// Returns a stripe's header, from a local folder or from the cluster.
-    pub async fn header(self, stripe: StripeId) -> Result<SignedHeader, ReadError> {
+    pub(crate) async fn header(self, stripe: StripeId) -> Result<SignedHeader, ReadError> {
         match self.cluster.local_header(stripe).await? {
             Some(header) => Ok(header),
             None => self.find_header(stripe, ProbeKind::Header).await,
@@ -66,7 +66,7 @@ impl StripeReader<'_> {
             return Ok(header);
         }
         // One search per stripe, however many reads wait for it.
-        let _lookup_guard = self.cluster.cache.turn(&stripe).lock().await;
+        let _lookup_guard = self.cluster.cache.lookup_lock(&stripe).lock().await;
         if let Some(header) = self.cluster.cache.header(&stripe) {
             return Ok(header);
         }
@@ -92,8 +92,8 @@ impl StripeReader<'_> {
     async fn probe_all(self, stripe: StripeId, wanted: ProbeKind, includes_absent: bool) -> Option<SignedHeader> {
         let view = self.cluster.members().view();
         let walk: Vec<NodeId> = match self.cluster.cache.scheme() {
-            Some(scheme) => view.ring.walk_stripe(&stripe, scheme).iter().collect(),
-            None => view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect(),
+            Some(scheme) => view.ring.stripe_preference_list(&stripe, scheme).iter().collect(),
+            None => view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect(),
         };
         let leaving = view.holders().into_iter().filter(|node| !view.ring.contains(node));
         let mut nodes: Vec<NodeId> = walk.iter().copied().chain(leaving).collect();
@@ -137,23 +137,23 @@ impl StripeReader<'_> {
         let id = Bytes::copy_from_slice(stripe.as_bytes());
         let header_only = wanted == ProbeKind::Header;
         let call = wire::GetShard { stripe: id, index: None, offset: 0, length: 1, header_only };
-        let deadline = self.cluster.calls.patience(&node, PROBE_TIMEOUT);
+        let deadline = self.cluster.calls.timeout_for(&node, PROBE_TIMEOUT);
         let answer = self.cluster.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await?;
         let (reply::Kind::GetShard(reply), payload) = answer else {
             return Err(CallError::BadReply("not an answer to a get".into()));
         };
         let header = SignedHeader::decode_known(reply.header.clone(), &stripe)
             .map_err(|error| CallError::BadReply(error.to_string()))?;
-        self.cluster.cache.note(&stripe, |known| known.header = Some(header.clone()));
-        self.cluster.cache.note_scheme(header.scheme);
+        self.cluster.cache.update(&stripe, |known| known.header = Some(header.clone()));
+        self.cluster.cache.set_scheme(header.scheme);
         if header_only && payload.is_empty() {
             return Ok(header);
         }
         let index = reply.index as usize;
-        let range = widen(0, 1, u64::from(header.shard_len));
+        let range = widen_to_blocks(0, 1, u64::from(header.shard_len));
         match verify::damaged_rows(&header, index, &range, &reply, &payload) {
             Ok(damaged) if damaged.is_empty() => {
-                self.cluster.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
+                self.cluster.cache.update(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
                 self.cluster.scheduler.keep_first_block(&header, index, payload);
             }
             Ok(_) | Err(_) => {
@@ -165,7 +165,7 @@ impl StripeReader<'_> {
     }
 
     /// Asks a node which shards of a stripe it holds.
-    pub(super) async fn have(self, node: NodeId, stripe: StripeId) -> Option<wire::Holding> {
+    pub(super) async fn holding_of(self, node: NodeId, stripe: StripeId) -> Option<wire::Holding> {
         self.holdings_of(node, &[stripe], None).await?.into_iter().next()
     }
 
@@ -180,7 +180,7 @@ impl StripeReader<'_> {
         let deadline =
             if hold.is_some() { HOLD_TIMEOUT } else { HAVE_TIMEOUT + HAVE_TIME_PER_STRIPE * stripes.len() as u32 };
         let stripes = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
-        let deadline = self.cluster.calls.patience(&node, deadline);
+        let deadline = self.cluster.calls.timeout_for(&node, deadline);
         let call = wire::HaveShards { stripes, hold };
         match self.cluster.calls.call(node, request::Kind::HaveShards(call), Bytes::new(), deadline).await {
             Ok((reply::Kind::HaveShards(reply), _)) => Some(reply.holdings),

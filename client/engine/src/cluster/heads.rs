@@ -16,12 +16,12 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_net::CallError;
 use potluck_proto::head::{CONCURRENT_LIMIT, HeadSet, SignedHead};
 use potluck_proto::id::{Digest, HeadId, NodeId, VaultId};
-use potluck_proto::replica::{FORMER_LIMIT, Heard};
+use potluck_proto::replica::{MAX_SUPERSEDED_HEADS, ReplicaAnswer};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
 use super::calls::DOWN_NODE_TIMEOUT;
-use super::quorum::{Answer, QuorumTally, WriteVerdict};
+use super::quorum::{QuorumTally, ReplicaReply, WriteOutcome};
 use super::{Cluster, HeadClient};
 
 /// Timeout for one replica. A write includes a sync to its disk.
@@ -58,14 +58,14 @@ pub struct HeadsRead {
     /// answered.
     pub heads: Vec<SignedHead>,
     /// Why the answer may lack an acknowledged head; `None` if a settled quorum answered and holds these heads.
-    pub stale: Option<Stale>,
+    pub(crate) stale: Option<StaleReason>,
     /// Too many replicas were lost at once, so acknowledged heads may be gone. No head accepts the loss yet.
-    pub behind: bool,
+    pub(crate) behind: bool,
 }
 
 /// Why heads may be older than the newest acknowledged ones.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Stale {
+pub enum StaleReason {
     /// Too few replicas answered.
     #[error(
         "{answered} of {replicas} nodes that keep track of the vault answered, {needed} are needed{}",
@@ -102,23 +102,23 @@ fn down_text(down: usize) -> String {
     }
 }
 
-impl Stale {
+impl StaleReason {
     /// Whether so many replicas are known to be down that a retry cannot reach a quorum.
     #[must_use]
-    pub fn is_hopeless(&self) -> bool {
+    pub(crate) fn is_hopeless(&self) -> bool {
         matches!(self, Self::TooFew { needed, replicas, down, .. } if replicas - down < *needed)
     }
 }
 
 /// The result of a head write that a quorum has acknowledged.
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct HeadWritten {
     /// Replicas that have it on disk.
-    pub replicas: usize,
+    pub(crate) replicas: usize,
     /// Whether they include a quorum of settled replicas. If not, a quorum of every relevant list has the head.
-    pub settled: bool,
+    pub(crate) settled: bool,
     /// Heads of concurrent writers, to be merged.
-    pub concurrent: Vec<SignedHead>,
+    pub(crate) concurrent: Vec<SignedHead>,
 }
 
 /// Why a head was not acknowledged.
@@ -129,7 +129,7 @@ pub enum WriteHeadError {
     Dominated(Vec<SignedHead>),
     /// A newer live set is known: follow it first. Nothing was written.
     #[error("another device has pruned the vault: {0}")]
-    StaleSweep(String),
+    StaleLiveSet(String),
     /// So many replicas refused that a quorum is impossible.
     #[error("the nodes refuse: {}", .0.message)]
     Refused(wire::Error),
@@ -148,25 +148,25 @@ pub enum WriteHeadError {
 impl HeadClient<'_> {
     /// Starts connecting to the vault's head replicas while members are still being exchanged. An outdated address
     /// costs some seconds, so call this only if the member table is recent.
-    pub fn approach(self, vault: VaultId) {
+    pub(crate) fn dial_replicas(self, vault: VaultId) {
         let view = self.cluster.members().view();
         let peers =
             view.head_list(&vault).members().filter_map(|node| self.cluster.members().peer(&node)).collect::<Vec<_>>();
         for peer in &peers {
-            self.cluster.calls.approach(peer);
+            self.cluster.calls.dial(peer);
         }
     }
 
     /// Notifies the replicas that the vault is being created. Each would otherwise wait for a quorum of the replica
     /// list from before it joined, and so for more nodes than a write needs.
-    pub(crate) async fn begin_vault(self, vault: VaultId) {
+    pub(crate) async fn announce_new_vault(self, vault: VaultId) {
         let list = self.cluster.members().view().head_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let id = Bytes::copy_from_slice(list.id().as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault, list: id, is_new: true, ..Default::default() });
         let notify = async |node: NodeId| {
             // The node's member table may lack the vault, or the newest member.
-            let exchanged = self.cluster.exchange(node).await.map(drop);
+            let exchanged = self.cluster.exchange_members(node).await.map(drop);
             if let Err(error) = self.cluster.calls.call(node, call.clone(), Bytes::new(), REPLICA_TIMEOUT).await {
                 tracing::debug!(node = %node.short(), %error, ?exchanged, "a replica was not told of the new vault");
             }
@@ -194,8 +194,8 @@ impl HeadClient<'_> {
                 let unwritten = self.write_back(&tally, &mut heads, until).await.err();
                 // A head that predates a live set is refused for good. Retry once, in case its successor is in flight.
                 let was_outdated =
-                    std::mem::replace(&mut is_outdated, matches!(unwritten, Some(WriteHeadError::StaleSweep(_))));
-                (unwritten.map(|_| Stale::NotWrittenBack), was_outdated && is_outdated)
+                    std::mem::replace(&mut is_outdated, matches!(unwritten, Some(WriteHeadError::StaleLiveSet(_))));
+                (unwritten.map(|_| StaleReason::NotWrittenBack), was_outdated && is_outdated)
             } else {
                 let stale = self.staleness(&tally, until).await;
                 // A long-idle session may have asked nodes that are no longer replicas. Start over once with the new
@@ -215,7 +215,7 @@ impl HeadClient<'_> {
             }
             // Give up if there is no time for another round.
             if is_last_round || Instant::now() >= until {
-                let behind = tally.behind(&heads);
+                let behind = tally.is_behind(&heads);
                 return HeadsRead { heads: heads.iter().cloned().collect(), stale, behind };
             }
         }
@@ -223,7 +223,7 @@ impl HeadClient<'_> {
 
     /// Returns guests' former heads that no owner's head includes yet, oldest first. Waits for a quorum plus a grace
     /// period.
-    pub async fn former_heads(self, vault: VaultId) -> Vec<SignedHead> {
+    pub(crate) async fn former_heads(self, vault: VaultId) -> Vec<SignedHead> {
         if let Some((_, former)) = self.cluster.local_heads() {
             return former;
         }
@@ -238,8 +238,9 @@ impl HeadClient<'_> {
         let mut former = BTreeMap::new();
         while let Ok(Some(answer)) = tokio::time::timeout_at(until, replies.next()).await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
-            for head in
-                self.genuine(vault, &reply.former, CONCURRENT_LIMIT * FORMER_LIMIT).filter(|head| head.is_guests())
+            for head in self
+                .verified_heads(vault, &reply.former, CONCURRENT_LIMIT * MAX_SUPERSEDED_HEADS)
+                .filter(|head| head.is_from_guest())
             {
                 former.insert((head.vector.clone(), head.id()), head);
             }
@@ -254,7 +255,7 @@ impl HeadClient<'_> {
     /// Like [`Self::read_heads`], but also asks every other member. A former replica keeps its heads, so it may have
     /// the newest if too many replicas were lost at once. Such a head is written back to a quorum. The vault is then
     /// reported as behind, because heads held only by the lost replicas are gone.
-    pub async fn read_heads_of_all(self, vault: VaultId) -> HeadsRead {
+    pub(crate) async fn read_heads_of_all(self, vault: VaultId) -> HeadsRead {
         let mut read = self.read_heads(vault).await;
         let view = self.cluster.members().view();
         let list = view.head_list(&vault);
@@ -272,16 +273,16 @@ impl HeadClient<'_> {
         let mut replies = std::pin::pin!(replies.buffer_unordered(MAX_CONCURRENT_CALLS));
         let mut other_replies = QuorumTally::new(list);
         while let Ok(Some((node, answer))) = tokio::time::timeout_at(until, replies.next()).await {
-            other_replies.take(node, answer);
+            other_replies.record(node, answer);
         }
         other_replies.heads_into(&mut heads);
 
         let known: BTreeSet<HeadId> = read.heads.iter().map(SignedHead::id).collect();
         let found: Vec<SignedHead> = heads.iter().filter(|head| !known.contains(&head.id())).cloned().collect();
         for head in &found {
-            if let Err(error) = self.offer(head, &[], Instant::now() + WRITE_BACK_TIMEOUT).await {
+            if let Err(error) = self.send_to_quorum(head, &[], Instant::now() + WRITE_BACK_TIMEOUT).await {
                 tracing::debug!(%error, "a head cannot be brought back to a quorum");
-                read.stale.get_or_insert(Stale::NotWrittenBack);
+                read.stale.get_or_insert(StaleReason::NotWrittenBack);
             }
         }
         read.behind |= !found.is_empty();
@@ -294,7 +295,7 @@ impl HeadClient<'_> {
         let below_quorum: Vec<SignedHead> =
             heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
         for head in below_quorum {
-            match self.offer(&head, &[], until.max(Instant::now() + WRITE_BACK_TIMEOUT)).await {
+            match self.send_to_quorum(&head, &[], until.max(Instant::now() + WRITE_BACK_TIMEOUT)).await {
                 Ok(_) => {}
                 // A newer head turned up. The next poll shows which replicas hold it.
                 Err(WriteHeadError::Dominated(newer)) => {
@@ -313,20 +314,20 @@ impl HeadClient<'_> {
     }
 
     /// Writes a head to a quorum, with the stripes that were put since the last one. Waits and retries up to a minute.
-    pub async fn write_head(self, head: &SignedHead) -> Result<Written, WriteHeadError> {
+    pub async fn write_head(self, head: &SignedHead) -> Result<HeadWritten, WriteHeadError> {
         let stripes = self.cluster.pending_enrollments.all();
-        let written = self.offer(head, &stripes, Instant::now() + WRITE_TIMEOUT).await?;
-        self.cluster.pending_enrollments.named(&stripes);
+        let written = self.send_to_quorum(head, &stripes, Instant::now() + WRITE_TIMEOUT).await?;
+        self.cluster.pending_enrollments.remove(&stripes);
         Ok(written)
     }
 
     /// Sends a head to the replicas, and retries until a quorum has accepted or refused it, or `until` passes.
-    async fn offer(
+    async fn send_to_quorum(
         self,
         head: &SignedHead,
         stripes: &[wire::Enrolled],
         until: Instant,
-    ) -> Result<Written, WriteHeadError> {
+    ) -> Result<HeadWritten, WriteHeadError> {
         let vault = head.vault();
         let begun = Instant::now();
         loop {
@@ -335,20 +336,20 @@ impl HeadClient<'_> {
             self.poll(vault, &mut tally, HeadRequest::Write(head, stripes), until).await;
             let mut heads = HeadSet::default();
             tally.heads_into(&mut heads);
-            match tally.written(head) {
-                WriteVerdict::Acknowledged { replicas, settled } => {
+            match tally.write_outcome(head) {
+                WriteOutcome::Acknowledged { replicas, settled } => {
                     let concurrent = heads.iter().filter(|other| other.id() != head.id()).cloned().collect();
-                    return Ok(Written { replicas, settled, concurrent });
+                    return Ok(HeadWritten { replicas, settled, concurrent });
                 }
-                WriteVerdict::Dominated => return Err(WriteHeadError::Dominated(heads.iter().cloned().collect())),
-                WriteVerdict::Refused(error) if error.code() == Code::StaleSweep => {
-                    return Err(WriteHeadError::StaleSweep(error.message));
+                WriteOutcome::Dominated => return Err(WriteHeadError::Dominated(heads.iter().cloned().collect())),
+                WriteOutcome::Refused(error) if error.code() == Code::StaleSweep => {
+                    return Err(WriteHeadError::StaleLiveSet(error.message));
                 }
-                WriteVerdict::Refused(error) => return Err(WriteHeadError::Refused(error)),
-                WriteVerdict::Missing if begun.elapsed() >= STALL_THRESHOLD => {
+                WriteOutcome::Refused(error) => return Err(WriteHeadError::Refused(error)),
+                WriteOutcome::Undecided if begun.elapsed() >= STALL_THRESHOLD => {
                     self.cluster.calls.stalled.notify_waiters()
                 }
-                WriteVerdict::Missing => {}
+                WriteOutcome::Undecided => {}
             }
             if Instant::now() < until {
                 self.prepare_retry(&tally, until).await;
@@ -374,16 +375,16 @@ impl HeadClient<'_> {
                 !tally.list().members().any(|node| tally.is_awaited(&node) && !self.cluster.members().is_down(&node));
             let wait = if only_down { deadline.min(down_until) } else { deadline };
             let Ok(Some((node, answer))) = tokio::time::timeout_at(wait, calls.next()).await else { break };
-            tally.take(node, answer);
+            tally.record(node, answer);
             if let HeadRequest::Write(..) = head_request {
                 for node in tally.more_to_ask() {
                     // Enter a placeholder, so that the node is asked only once.
-                    tally.take(node, Answer::Away);
+                    tally.record(node, ReplicaReply::Unreachable);
                     calls.push(ask(node));
                 }
             }
 
-            if !head_request.answered(tally) {
+            if !head_request.is_decided(tally) {
                 continue;
             }
             match head_request {
@@ -398,7 +399,7 @@ impl HeadClient<'_> {
             }
             // Finish the remaining writes in the background.
             if matches!(head_request, HeadRequest::Write(..))
-                && let Some(permit) = self.cluster.calls.straggler()
+                && let Some(permit) = self.cluster.calls.background_write_permit()
             {
                 tokio::spawn(async move {
                     while calls.next().await.is_some() {}
@@ -413,21 +414,21 @@ impl HeadClient<'_> {
 
     /// Whether a node that was asked is likely to answer.
     fn is_responsive(self, node: &NodeId) -> bool {
-        self.cluster.members().is_up(node) && !self.cluster.calls.is_unreached(node)
+        self.cluster.members().is_up(node) && !self.cluster.calls.seems_unreachable(node)
     }
 
     /// Parses a replica's reply, keeping only genuine heads.
-    fn parse_reply(self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
-        let Some(heard) = Heard::read(reply) else { return Answer::Away };
-        self.take_vault_policy(reply);
+    fn parse_reply(self, vault: VaultId, reply: &wire::HeadsReply) -> ReplicaReply {
+        let Some(heard) = ReplicaAnswer::read(reply) else { return ReplicaReply::Unreachable };
+        self.merge_vault_policy(reply);
         let table = self.cluster.members().view().table;
-        let genuine = self.genuine(vault, &reply.heads, 2 * CONCURRENT_LIMIT);
-        let (revoked, heads) = genuine.partition(|head| table.vault_states().revoked(&head.device));
-        Answer::Told { heard, heads, revoked, accepted: reply.accepted }
+        let genuine = self.verified_heads(vault, &reply.heads, 2 * CONCURRENT_LIMIT);
+        let (revoked, heads) = genuine.partition(|head| table.vault_states().is_revoked(&head.device));
+        ReplicaReply::Heads { heard, heads, revoked, accepted: reply.accepted }
     }
 
     /// Decodes the first `most` heads and keeps those validly signed for this vault.
-    fn genuine<'a>(
+    fn verified_heads<'a>(
         self,
         vault: VaultId,
         heads: &'a [Bytes],
@@ -441,27 +442,27 @@ impl HeadClient<'_> {
     }
 
     /// Explains why these replies do not form a quorum.
-    async fn staleness(self, tally: &QuorumTally, until: Instant) -> Stale {
+    async fn staleness(self, tally: &QuorumTally, until: Instant) -> StaleReason {
         let answered = tally.answered();
         let settled = tally.settled();
         let needed = tally.list().quorum();
         let replicas = tally.list().len();
         if answered >= needed {
-            return Stale::Unsettled { settled, needed };
+            return StaleReason::Unsettled { settled, needed };
         }
         // Do not count a node as down based on old reports.
-        if !self.cluster.members().fresh() {
+        if !self.cluster.members().is_fresh() {
             let until = until.max(Instant::now() + DOWN_NODE_TIMEOUT);
             let _ = tokio::time::timeout_at(until, self.cluster.try_refresh()).await;
         }
         let down = tally.silent().filter(|node| self.cluster.members().is_down(node)).count();
-        Stale::TooFew { answered, needed, replicas, down }
+        StaleReason::TooFew { answered, needed, replicas, down }
     }
 
     /// Exchanges members, preferably with a replica whose list differs, and pauses.
     async fn prepare_retry(self, tally: &QuorumTally, until: Instant) {
         let exchanged = match tally.other_list() {
-            Some(node) => self.cluster.exchange(node).await.map(|_| ()).map_err(|error| error.to_string()),
+            Some(node) => self.cluster.exchange_members(node).await.map(|_| ()).map_err(|error| error.to_string()),
             None => self.cluster.refresh().await.map(|_| ()).map_err(|error| error.to_string()),
         };
         if let Err(error) = exchanged {
@@ -473,17 +474,22 @@ impl HeadClient<'_> {
 }
 
 /// Calls one replica. Takes the cluster by value, so that the call can outlive its caller.
-async fn call_replica(cluster: Cluster, vault: VaultId, node: NodeId, mut request: request::Kind) -> (NodeId, Answer) {
+async fn call_replica(
+    cluster: Cluster,
+    vault: VaultId,
+    node: NodeId,
+    mut request: request::Kind,
+) -> (NodeId, ReplicaReply) {
     if let request::Kind::ReadHeads(read) = &mut request {
         read.vault_policy = Some(cluster.heads().vault_policy_rank(vault));
     }
     let answer = match cluster.calls.call(node, request, Bytes::new(), REPLICA_TIMEOUT).await {
         Ok((reply::Kind::Heads(reply), _)) => cluster.heads().parse_reply(vault, &reply),
-        Ok(_) => Answer::Away,
-        Err(CallError::Refused(error)) => Answer::Refused(error),
+        Ok(_) => ReplicaReply::Unreachable,
+        Err(CallError::Refused(error)) => ReplicaReply::Refused(error),
         Err(error) => {
             tracing::debug!(node = %node.short(), %error, "a head replica does not answer");
-            Answer::Away
+            ReplicaReply::Unreachable
         }
     };
     (node, answer)
@@ -512,10 +518,10 @@ impl HeadRequest<'_> {
     }
 
     /// Whether the replies so far decide the request.
-    fn answered(self, tally: &QuorumTally) -> bool {
+    fn is_decided(self, tally: &QuorumTally) -> bool {
         match self {
             HeadRequest::Read => tally.has_quorum(),
-            HeadRequest::Write(head, _) => !matches!(tally.written(head), WriteVerdict::Missing),
+            HeadRequest::Write(head, _) => !matches!(tally.write_outcome(head), WriteOutcome::Undecided),
         }
     }
 }

@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use potluck_net::frame_time;
+use potluck_net::frame_timeout;
 use potluck_proto::id::NodeId;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::schedule::{Offer, StripeLoad, Ticket, WriteSchedule};
+use self::schedule::{HelperOffer, StripeLoad, UploadTicket, WriteSchedule};
 use super::StripeWriter;
 use super::calls::POLL_INTERVAL;
-use super::members::View;
+use super::members::ClusterView;
 use super::placement::Placement;
 
 /// A smaller stripe, in bytes, is sent directly and at once, because a commit may be waiting for it.
@@ -34,55 +34,55 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The write schedule that all puts of one client share.
 #[derive(Default)]
-pub(super) struct Helpers(Mutex<WriteSchedule>);
+pub(super) struct SharedWriteSchedule(Mutex<WriteSchedule>);
 
 /// Links a put to the writer's sequence of stripes.
 #[derive(Clone, Copy)]
-pub(crate) struct Flow<'a> {
+pub(crate) struct UploadContext<'a> {
     /// The writer has more to send.
-    pub(crate) is_followed: bool,
+    pub(crate) has_more_stripes: bool,
     /// Called when most of the stripe has left this device. It may be called more than once, or never.
-    pub(crate) left: &'a (dyn Fn(Departure) + Sync),
+    pub(crate) on_sent: &'a (dyn Fn(SentTo) + Sync),
 }
 
-impl Flow<'_> {
+impl UploadContext<'_> {
     /// For a stripe that is put on its own.
-    pub(crate) const ALONE: Self = Self { is_followed: false, left: &|_| () };
+    pub(crate) const SINGLE: Self = Self { has_more_stripes: false, on_sent: &|_| () };
 }
 
 /// Where a stripe was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Departure {
-    ToHolders,
-    ToHelper,
+pub(crate) enum SentTo {
+    Holders,
+    Helper,
 }
 
 /// A stripe's entry in the write schedule, which is removed on drop.
 pub(super) struct ScheduledUpload<'a> {
     schedule: &'a Mutex<WriteSchedule>,
-    ticket: Ticket,
+    ticket: UploadTicket,
     /// The shards for nodes outside the LAN, with those nodes.
-    far: Vec<(usize, NodeId)>,
+    remote_shards: Vec<(usize, NodeId)>,
 }
 
 impl ScheduledUpload<'_> {
     /// Frees the uplink once most shards have arrived. The rest may be limited by their holders' own links.
-    pub(super) fn follow(&self, placement: &Placement) {
-        if 2 * self.missing(placement) < self.far.len() {
-            self.schedule.lock().left(self.ticket, Instant::now());
+    pub(super) fn update_progress(&self, placement: &Placement) {
+        if 2 * self.missing(placement) < self.remote_shards.len() {
+            self.schedule.lock().on_uploaded(self.ticket, Instant::now());
         }
     }
 
     /// Counts the remote shards that are not stored yet.
     fn missing(&self, placement: &Placement) -> usize {
-        let taken = placement.taken();
-        self.far.iter().filter(|(index, _)| taken.iter().all(|(other, _)| other != index)).count()
+        let taken = placement.stored_shards();
+        self.remote_shards.iter().filter(|(index, _)| taken.iter().all(|(other, _)| other != index)).count()
     }
 }
 
 impl Drop for ScheduledUpload<'_> {
     fn drop(&mut self) {
-        self.schedule.lock().forget(self.ticket, Instant::now());
+        self.schedule.lock().remove(self.ticket, Instant::now());
     }
 }
 
@@ -91,29 +91,30 @@ impl<'c> StripeWriter<'c> {
     /// records the proved ones in `placement`. Returns `None` for a stripe that bypasses the schedule.
     pub(super) async fn upload_via_helper(
         self,
-        view: &View,
+        view: &ClusterView,
         header: &SignedHeader,
         shards: &[Bytes],
         &wire::PutShard { live_set, enrolls, .. }: &wire::PutShard,
         placement: &mut Placement,
-        flow: Flow<'_>,
+        flow: UploadContext<'_>,
     ) -> Option<ScheduledUpload<'c>> {
         let schedule = &self.cluster.helpers.0;
         let k = header.scheme.k();
-        let mut far = placement.first_choice(Instant::now());
-        far.retain(|(_, node)| view.up.contains(node) && !self.cluster.calls.is_in_house(node));
+        let mut remote_shards = placement.first_choice(Instant::now());
+        remote_shards.retain(|(_, node)| view.up.contains(node) && !self.cluster.calls.is_on_lan(node));
         // Nothing proves which live set a helper has named, so it gets only stripes whose header says that.
-        if header.data_len < MIN_HELPED_BYTES || far.len() <= k || live_set > header.born {
+        if header.data_len < MIN_HELPED_BYTES || remote_shards.len() <= k || live_set > header.born {
             return None;
         }
         let data = header.data_len as usize;
         let shard = header.shard_len as usize;
-        let load = StripeLoad { data, shard, far: far.len(), is_followed: flow.is_followed };
-        let offers = self.offers(view, &far);
-        let ticket = schedule.lock().arrive(load, Instant::now());
-        let passage = ScheduledUpload { schedule, ticket, far };
+        let load =
+            StripeLoad { data, shard, remote_shards: remote_shards.len(), has_more_stripes: flow.has_more_stripes };
+        let offers = self.offers(view, &remote_shards);
+        let ticket = schedule.lock().add(load, Instant::now());
+        let passage = ScheduledUpload { schedule, ticket, remote_shards };
         // This ends, because each stripe ahead of this one has a deadline.
-        while !schedule.lock().may_leave(ticket, &offers, Instant::now()) {
+        while !schedule.lock().may_start(ticket, &offers, Instant::now()) {
             sleep(POLL_INTERVAL).await;
         }
 
@@ -122,17 +123,17 @@ impl<'c> StripeWriter<'c> {
             header: header.bytes().clone(),
             enrolls,
             targets: vec![Bytes::new(); shards.len()],
-            patience_ms: u32::try_from(time_limit.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(time_limit.as_millis()).unwrap_or(u32::MAX),
         };
-        for (index, node) in &passage.far {
+        for (index, node) in &passage.remote_shards {
             call.targets[*index] = Bytes::copy_from_slice(node.as_bytes());
         }
         let Some(helper) = self.first_ready(ticket, &offers, &call).await else { return Some(passage) };
-        if self.spread(helper, &call, Bytes::from(shards[..k].concat()).slice(..data), frame_time(data)).await {
-            schedule.lock().left(ticket, Instant::now());
-            (flow.left)(Departure::ToHelper);
+        if self.spread(helper, &call, Bytes::from(shards[..k].concat()).slice(..data), frame_timeout(data)).await {
+            schedule.lock().on_uploaded(ticket, Instant::now());
+            (flow.on_sent)(SentTo::Helper);
             let recalled = async {
-                while !schedule.lock().recalls(ticket, Instant::now()) {
+                while !schedule.lock().should_recall(ticket, Instant::now()) {
                     sleep(POLL_INTERVAL).await;
                 }
             };
@@ -142,7 +143,7 @@ impl<'c> StripeWriter<'c> {
                 _ = self.spread(helper, &call, Bytes::new(), time_limit) => {}
                 () = recalled => {}
             }
-            let proofs = passage.far.iter().map(|&(index, node)| async move {
+            let proofs = passage.remote_shards.iter().map(|&(index, node)| async move {
                 let proof = self
                     .cluster
                     .calls
@@ -150,36 +151,36 @@ impl<'c> StripeWriter<'c> {
                 matches!(proof.await, Ok(Some(true))).then_some((index, node))
             });
             for (index, node) in join_all(proofs).await.into_iter().flatten() {
-                placement.proved(index, node);
+                placement.on_proved(index, node);
             }
         }
         let missing = passage.missing(placement);
         tracing::debug!(stripe = %header.id().short(), helper = %helper.short(), missing, "a helper has ended");
-        schedule.lock().helped(ticket, missing, Instant::now());
+        schedule.lock().on_helper_finished(ticket, missing, Instant::now());
         Some(passage)
     }
 
     /// Lists the connected nodes outside the LAN that offer help. One that is itself a holder has one shard less to
     /// send.
-    fn offers(self, view: &View, far: &[(usize, NodeId)]) -> Vec<Offer> {
+    fn offers(self, view: &ClusterView, far: &[(usize, NodeId)]) -> Vec<HelperOffer> {
         let helps = |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.helps);
         let offer = |node: &NodeId| {
             let shards = far.iter().filter(|(_, holder)| holder != node).count();
             let round_trip = self.cluster.calls.round_trip(node)?;
-            let is_direct_wan = !self.cluster.calls.is_relayed(node) && !self.cluster.calls.is_in_house(node);
-            is_direct_wan.then_some(Offer { node: *node, shards, round_trip })
+            let is_direct_wan = !self.cluster.calls.is_relayed(node) && !self.cluster.calls.is_on_lan(node);
+            is_direct_wan.then_some(HelperOffer { node: *node, shards, round_trip })
         };
         view.up.iter().filter(helps).filter_map(offer).collect()
     }
 
     /// Starts a stripe's upload. Returns the first helper that is ready, or `None` to send the shards directly.
-    async fn first_ready(self, ticket: Ticket, offers: &[Offer], call: &wire::Spread) -> Option<NodeId> {
+    async fn first_ready(self, ticket: UploadTicket, offers: &[HelperOffer], call: &wire::Spread) -> Option<NodeId> {
         for _ in 0..MAX_HELPERS_ASKED {
-            let helper = self.cluster.helpers.0.lock().route(ticket, offers, Instant::now())?;
+            let helper = self.cluster.helpers.0.lock().start(ticket, offers, Instant::now())?;
             if self.spread(helper, call, Bytes::new(), READY_TIMEOUT).await {
                 return Some(helper);
             }
-            self.cluster.helpers.0.lock().declined(ticket, helper, Instant::now());
+            self.cluster.helpers.0.lock().on_declined(ticket, helper, Instant::now());
         }
         None
     }

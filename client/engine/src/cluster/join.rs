@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use potluck_net::{CallError, Endpoint, LOOKUP_TIME, look_up};
+use potluck_net::{CallError, Endpoint, LOOKUP_TIMEOUT, look_up};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
-use potluck_proto::invite::{CANCELLED, Claimed, Invitation, InviteKind, InviteToken, ShortToken};
+use potluck_proto::invite::{CANCELLED, ClaimKind, Invitation, InviteKind, InviteToken, ShortToken};
 use potluck_proto::member::{MemberTable, SignedRecord};
 use potluck_proto::peer::Peer;
 use potluck_proto::wire::{self, Code, reply, request};
@@ -95,15 +95,15 @@ pub async fn redeem_vault(
     let tried = match token {
         Invitation::Single(InviteToken { kind: InviteKind::Node, .. }) => return Err(JoinError::NodeInvite),
         Invitation::Single(token) => token.addresses.len(),
-        Invitation::Short(token) => token.doors.len(),
+        Invitation::Short(token) => token.addresses.len(),
     };
-    match endpoint.redeem(token, Claimed::Vault, "", CALL_TIMEOUT).await {
+    match endpoint.redeem(token, ClaimKind::Vault, "", CALL_TIMEOUT).await {
         Ok(reply::Kind::Redeemed(reply)) => {
             verify_admission(endpoint, token.cluster(), &reply.cert, reply.table.unwrap_or_default())
         }
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
         Err(error) if error.code() == Some(Code::InviteExpired) => {
-            Err(JoinError::ExpiredInvite(token.run_out(now_ms / 1000)))
+            Err(JoinError::ExpiredInvite(token.expiry_message(now_ms / 1000)))
         }
         Err(error) => Err(to_join_error(&error, tried)),
     }
@@ -112,44 +112,46 @@ pub async fn redeem_vault(
 /// Fetches the members and the terms of a short token without redeeming it.
 pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Redeemed, JoinError> {
     let invitation = Invitation::Short(token.clone());
-    match endpoint.redeem(&invitation, Claimed::Preview, "", CALL_TIMEOUT).await {
+    match endpoint.redeem(&invitation, ClaimKind::Preview, "", CALL_TIMEOUT).await {
         Ok(reply::Kind::Redeemed(reply)) => Ok(reply),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
-        Err(error) if error.code() == Some(Code::InviteExpired) => Err(JoinError::ExpiredInvite(invitation.run_out(0))),
-        Err(error) => Err(to_join_error(&error, token.doors.len())),
+        Err(error) if error.code() == Some(Code::InviteExpired) => {
+            Err(JoinError::ExpiredInvite(invitation.expiry_message(0)))
+        }
+        Err(error) => Err(to_join_error(&error, token.addresses.len())),
     }
 }
 
 /// Cancels the parts of a short token that have not been redeemed.
-pub async fn use_up(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
-    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Nothing, "", CALL_TIMEOUT).await {
+pub(crate) async fn cancel_token(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
+    match endpoint.redeem(&Invitation::Short(token.clone()), ClaimKind::VoidRest, "", CALL_TIMEOUT).await {
         Ok(_) => Ok(()),
-        Err(error) => Err(to_join_error(&error, token.doors.len())),
+        Err(error) => Err(to_join_error(&error, token.addresses.len())),
     }
 }
 
 /// Notifies the inviter that the token's node now belongs to the vault whose key `endpoint` proves.
-pub(crate) async fn come_back(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Table, JoinError> {
-    let claimed = endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Return, "", CALL_TIMEOUT).await;
+pub(crate) async fn claim_replacement_node(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Table, JoinError> {
+    let claimed = endpoint.redeem(&Invitation::Short(token.clone()), ClaimKind::Return, "", CALL_TIMEOUT).await;
     match claimed {
-        Err(error) if error.code() != Some(Code::InviteUsed) => Err(to_join_error(&error, token.doors.len())),
+        Err(error) if error.code() != Some(Code::InviteUsed) => Err(to_join_error(&error, token.addresses.len())),
         Ok(reply::Kind::Redeemed(reply)) => Ok(reply.table.unwrap_or_default()),
         _ => Ok(wire::Table::default()),
     }
 }
 
 /// Fetches the sealed keys that were left for a device's short token.
-pub async fn fetch_key_bundle(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
-    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Device, "", CALL_TIMEOUT).await {
+pub(crate) async fn fetch_key_bundle(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
+    match endpoint.redeem(&Invitation::Short(token.clone()), ClaimKind::Device, "", CALL_TIMEOUT).await {
         Ok(reply::Kind::KeyBundle(key_bundle)) => Ok(key_bundle.sealed),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to a device's token".into())),
-        Err(error) => Err(to_join_error(&error, token.doors.len())),
+        Err(error) => Err(to_join_error(&error, token.addresses.len())),
     }
 }
 
 /// Fetches the members and the certificate of the vault whose key `endpoint` proves. Asks all contacts at once and
 /// merges the prompt answers, since a single node could list only its accomplices.
-pub async fn fetch_vault(
+pub(crate) async fn fetch_vault(
     endpoint: &Endpoint,
     cluster: ClusterId,
     contacts: &[SheetNode],
@@ -183,7 +185,7 @@ pub(crate) async fn fetch_vault_without(
 
 /// Fetches the members as a certified device, merging the prompt answers of these nodes. Of a long table it gets
 /// only enough to fetch the rest.
-pub async fn fetch_members(
+pub(crate) async fn fetch_members(
     endpoint: &Endpoint,
     cluster: ClusterId,
     contacts: &[SheetNode],
@@ -198,13 +200,13 @@ pub async fn fetch_members(
 
 /// Identifies the node at an address from the user. Without a given key, accepts the key of any node that answers. The
 /// endpoint's gate ensures that it is a member of the cluster.
-pub async fn find(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode, JoinError> {
-    let addresses = named.look_up().await.map_err(|last| JoinError::Unreachable { tried: 1, last })?;
+pub(crate) async fn identify_node(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode, JoinError> {
+    let addresses = named.resolve().await.map_err(|last| JoinError::Unreachable { tried: 1, last })?;
     if let Some(node) = named.key {
         return Ok(SheetNode::at(node, addresses));
     }
     let tried = addresses.len().min(CONTACTS_LIMIT);
-    let meet = |address: SocketAddr| async move { (address, endpoint.meet(address).await) };
+    let meet = |address: SocketAddr| async move { (address, endpoint.connect_to_address(address).await) };
     let mut handshakes: FuturesUnordered<_> = addresses.into_iter().take(tried).map(meet).collect();
     let mut failure = JoinError::Unreachable { tried, last: "no address given".into() };
     while let Some((address, handshake)) = handshakes.next().await {
@@ -267,7 +269,7 @@ async fn ask_all<T>(
     let mut failure = JoinError::Unreachable { tried: 0, last: "no address given".into() };
     let begun = Instant::now();
     let mut found = Vec::new();
-    let mut deadline = begun + LOOKUP_TIME + CALL_TIMEOUT + MIN_WAIT_FOR_OTHERS;
+    let mut deadline = begun + LOOKUP_TIMEOUT + CALL_TIMEOUT + MIN_WAIT_FOR_OTHERS;
     while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, calls.next()).await {
         let error = match answer {
             Ok((reply, _)) => match read(reply) {

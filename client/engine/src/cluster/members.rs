@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::Endpoint;
-use potluck_proto::club::Club;
+use potluck_proto::club::CapacityModel;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
-use potluck_proto::member::{Aged, MemberTable};
+use potluck_proto::member::{AgedNodes, MemberTable};
 use potluck_proto::peer::Peer;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
@@ -40,11 +40,11 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 #[error("{}", self.text())]
 pub struct Disconnected {
     /// Nodes known.
-    pub known: usize,
+    pub(crate) known: usize,
     /// Nodes tried.
-    pub tried: usize,
+    pub(crate) tried: usize,
     /// The last error.
-    pub last: String,
+    pub(crate) last: String,
     /// A node said that this device's certificate was revoked or has expired.
     pub revoked: bool,
 }
@@ -69,7 +69,7 @@ impl Disconnected {
 
 /// A snapshot of the member table, the ring and the members' liveness.
 #[derive(Debug, Clone)]
-pub struct View {
+pub struct ClusterView {
     /// All signed records.
     pub table: Arc<MemberTable>,
     /// The table's digest.
@@ -80,16 +80,16 @@ pub struct View {
     pub up: BTreeSet<NodeId>,
 }
 
-impl View {
+impl ClusterView {
     /// Returns a node's addresses, or `None` if the node is unknown.
     #[must_use]
-    pub fn peer(&self, node: &NodeId) -> Option<Peer> {
+    pub(crate) fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.table.routes().peer(node)
     }
 
     /// Returns the nodes that replicate a vault's heads.
     #[must_use]
-    pub fn head_list(&self, vault: &VaultId) -> ReplicaList {
+    pub(crate) fn head_list(&self, vault: &VaultId) -> ReplicaList {
         ReplicaList::new(self.ring.head_replicas(vault))
     }
 
@@ -106,19 +106,19 @@ struct MembershipState {
     digest: Digest,
     ring: Arc<Ring>,
     /// Computed from the table on first use.
-    club: Option<CachedPlan>,
+    plan: Option<CachedPlan>,
     /// Decides which nodes have been members long enough to count as vetted.
-    aged: Aged,
+    aged: AgedNodes,
     /// Nodes reported up; empty until a node has reported.
     reported_up: BTreeSet<NodeId>,
     /// When each failed node stops counting as away.
     away: BTreeMap<NodeId, Instant>,
     /// The time of the last successful exchange.
-    heard: Option<Instant>,
+    last_exchange: Option<Instant>,
     /// No node answered the last exchange.
     is_offline: bool,
     /// Why the last exchange failed, or that a node has refused this device since.
-    cut_off: Option<Disconnected>,
+    disconnection: Option<Disconnected>,
     /// Further addresses of nodes, the best first.
     extra_addresses: Vec<NodeAddress>,
 }
@@ -127,10 +127,10 @@ struct MembershipState {
 #[derive(Debug)]
 struct CachedPlan {
     /// The plan that the nodes have voted for.
-    voted: Arc<Club>,
+    voted: Arc<CapacityModel>,
     /// The plan after the scheme changes that suit even full shares. The nodes vote for those within seconds, unless
     /// one of them is off.
-    moved: Arc<Club>,
+    moved: Arc<CapacityModel>,
 }
 
 /// The member table and the members' liveness, shared by all calls of a client.
@@ -156,13 +156,13 @@ impl Members {
                 digest: own.digest(),
                 ring: Arc::new(own.ring()),
                 table: Arc::new(own),
-                club: None,
-                aged: Aged::default(),
+                plan: None,
+                aged: AgedNodes::default(),
                 reported_up: BTreeSet::new(),
                 away: BTreeMap::new(),
-                heard: None,
+                last_exchange: None,
                 is_offline: false,
-                cut_off: None,
+                disconnection: None,
                 extra_addresses: Vec::new(),
             })),
             clocks: NodeClocks::default(),
@@ -171,12 +171,12 @@ impl Members {
     }
 
     /// Gives the endpoint a callback that finds the routes to members behind NAT.
-    pub(super) fn guide(&self, endpoint: &Endpoint) {
+    pub(super) fn install_routes(&self, endpoint: &Endpoint) {
         let state = self.state.clone();
-        endpoint.guide(move |key| {
+        endpoint.set_directions_source(move |key| {
             let state = state.lock();
             let now = Instant::now();
-            let mut directions = state.table.routes().directions(&key.into(), |node| state.up(node, now));
+            let mut directions = state.table.routes().route_hints(&key.into(), |node| state.is_up(node, now));
             for place in state.extra_addresses_of(key.into()) {
                 if let Address::Named(host, port) = place {
                     directions.names.push((host.clone(), *port));
@@ -189,23 +189,23 @@ impl Members {
     }
 
     /// Adds addresses that the table may lack. They are tried first.
-    pub(crate) fn add_shortcuts(&self, more: impl IntoIterator<Item = NodeAddress>) {
+    pub(crate) fn add_extra_addresses(&self, more: impl IntoIterator<Item = NodeAddress>) {
         self.state.lock().extra_addresses.splice(..0, more);
     }
 
     /// Returns a handle that lists the absent members, and that stays usable after the session has ended.
     #[must_use]
-    pub fn absentees(&self) -> Absentees {
-        Absentees(self.state.clone())
+    pub fn absent_members(&self) -> AbsentMembers {
+        AbsentMembers(self.state.clone())
     }
 
     /// Returns the current view.
     #[must_use]
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> ClusterView {
         let now = Instant::now();
         let state = self.state.lock();
-        let up = state.table.members().map(|record| record.node()).filter(|node| state.up(node, now)).collect();
-        View { table: state.table.clone(), digest: state.digest, ring: state.ring.clone(), up }
+        let up = state.table.members().map(|record| record.node()).filter(|node| state.is_up(node, now)).collect();
+        ClusterView { table: state.table.clone(), digest: state.digest, ring: state.ring.clone(), up }
     }
 
     /// Returns only the table, which is cheaper than a view.
@@ -215,52 +215,52 @@ impl Members {
 
     /// Returns the ring of the members.
     #[must_use]
-    pub fn ring(&self) -> Arc<Ring> {
+    pub(crate) fn ring(&self) -> Arc<Ring> {
         self.state.lock().ring.clone()
     }
 
     /// Returns a node's addresses, or `None` if the node is unknown.
     #[must_use]
-    pub fn peer(&self, node: &NodeId) -> Option<Peer> {
+    pub(crate) fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.state.lock().peer(node)
     }
 
     /// Returns the cluster's plan according to the member table. A backup that begins right after a join may last for
     /// days, so a scheme change that is certain to be voted for counts at once.
-    pub(crate) fn club(&self) -> Arc<Club> {
-        let MembershipState { club, table, aged, reported_up, .. } = &mut *self.state.lock();
-        let CachedPlan { voted, moved } = club.get_or_insert_with(|| {
-            let voted = Club::of(table, aged);
+    pub(crate) fn cluster_plan(&self) -> Arc<CapacityModel> {
+        let MembershipState { plan, table, aged, reported_up, .. } = &mut *self.state.lock();
+        let CachedPlan { voted, moved } = plan.get_or_insert_with(|| {
+            let voted = CapacityModel::of(table, aged);
             let mut moved = voted.clone();
-            moved.move_if_harmless();
+            moved.improve_if_harmless();
             CachedPlan { voted: voted.into(), moved: moved.into() }
         });
-        if voted.has_heard_all(|node| reported_up.contains(node)) { moved.clone() } else { voted.clone() }
+        if voted.has_seen_all_voters(|node| reported_up.contains(node)) { moved.clone() } else { voted.clone() }
     }
 
     /// Returns the scheme for new data. While some members are unvetted, a stripe must be readable from the vetted
     /// ones, even without the node that invited the others.
     #[must_use]
-    pub fn planned(&self) -> Scheme {
-        let club = self.club();
+    pub fn planned_scheme(&self) -> Scheme {
+        let club = self.cluster_plan();
         let best = club.scheme();
         club.vetted_nodes()
             .and_then(|vetted_nodes| Scheme::new(best.k().min(vetted_nodes - 1), best.m()).ok())
             .unwrap_or(best)
     }
 
-    pub(crate) fn set_aged(&self, aged: Aged) {
+    pub(crate) fn set_aged(&self, aged: AgedNodes) {
         let mut state = self.state.lock();
         if state.aged != aged {
             state.aged = aged;
-            state.club = None;
+            state.plan = None;
         }
     }
 
     /// Whether a node is vetted, and so no longer counts as new.
     pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
         let state = self.state.lock();
-        state.aged.vets(&state.table, node)
+        state.aged.is_vetted(&state.table, node)
     }
 
     /// Whether some nodes are unvetted, and the vetted ones are enough to do without them.
@@ -270,7 +270,7 @@ impl Members {
     }
 
     /// Returns the members that are up, without the unvetted ones if the others are enough.
-    pub(crate) fn relied_on(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn trusted_up_nodes(&self) -> BTreeSet<NodeId> {
         let mut up = self.view().up;
         let has_vetted_nodes = self.has_vetted_nodes();
         up.retain(|node| !has_vetted_nodes || self.is_vetted(node));
@@ -279,32 +279,32 @@ impl Members {
 
     /// Whether a node is up, as far as is known.
     #[must_use]
-    pub fn is_up(&self, node: &NodeId) -> bool {
-        self.state.lock().up(node, Instant::now())
+    pub(crate) fn is_up(&self, node: &NodeId) -> bool {
+        self.state.lock().is_up(node, Instant::now())
     }
 
     /// Whether a node is known to be down: the nodes asked cannot reach it, or none of them answers, and it has not
     /// answered this client since. A failed call alone does not count.
     #[must_use]
-    pub fn is_down(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_down(&self, node: &NodeId) -> bool {
         let state = self.state.lock();
         state.is_offline || (!state.reported_up.is_empty() && !state.reported_up.contains(node))
     }
 
     /// Returns why this device is disconnected, unless an exchange of members has succeeded since.
     #[must_use]
-    pub fn cut_off(&self) -> Option<Disconnected> {
-        self.state.lock().cut_off.clone()
+    pub(crate) fn disconnection(&self) -> Option<Disconnected> {
+        self.state.lock().disconnection.clone()
     }
 
     /// Whether the last call to a node failed, however long ago.
-    pub(super) fn is_silent(&self, node: &NodeId) -> bool {
+    pub(super) fn last_call_failed(&self, node: &NodeId) -> bool {
         self.state.lock().away.contains_key(node)
     }
 
     /// Encodes the table for storing on disk. `Members::decode_table` reads it back.
     #[must_use]
-    pub fn table_bytes(&self) -> Vec<u8> {
+    pub(crate) fn table_bytes(&self) -> Vec<u8> {
         self.state.lock().table.to_wire().encode_to_vec()
     }
 
@@ -322,11 +322,11 @@ impl Members {
         if merged.refused > 0 {
             tracing::warn!(refused = merged.refused, "a node sent records that are not genuine");
         }
-        if merged.news > 0 {
+        if merged.added > 0 {
             state.digest = own.digest();
             state.ring = own.ring_after(&state.ring);
             state.table = Arc::new(own);
-            state.club = None;
+            state.plan = None;
         }
     }
 
@@ -340,13 +340,13 @@ impl Members {
             up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| state.table.record(id).is_some()).collect();
         state.reported_up.extend(known);
         state.reported_up.insert(from);
-        state.heard = Some(Instant::now());
+        state.last_exchange = Some(Instant::now());
         state.is_offline = false;
-        state.cut_off = None;
+        state.disconnection = None;
     }
 
     /// Records that a node has answered a call.
-    pub(super) fn answered(&self, node: NodeId) {
+    pub(super) fn record_success(&self, node: NodeId) {
         let mut state = self.state.lock();
         state.away.remove(&node);
         state.is_offline = false;
@@ -356,7 +356,7 @@ impl Members {
     }
 
     /// Records that a node could not be reached, or did not answer.
-    pub(super) fn failed(&self, node: NodeId) {
+    pub(super) fn record_failure(&self, node: NodeId) {
         let mut state = self.state.lock();
         if state.table.record(&node).is_some() {
             state.away.insert(node, Instant::now() + AWAY_PERIOD);
@@ -364,27 +364,27 @@ impl Members {
     }
 
     /// Whether an exchange succeeded moments ago.
-    pub(super) fn fresh(&self) -> bool {
-        self.heard_within(MIN_REFRESH_INTERVAL)
+    pub(super) fn is_fresh(&self) -> bool {
+        self.exchanged_within(MIN_REFRESH_INTERVAL)
     }
 
     /// Whether an exchange succeeded within `age`.
-    pub(super) fn heard_within(&self, age: Duration) -> bool {
-        self.state.lock().heard.is_some_and(|heard| heard.elapsed() < age)
+    pub(super) fn exchanged_within(&self, age: Duration) -> bool {
+        self.state.lock().last_exchange.is_some_and(|heard| heard.elapsed() < age)
     }
 }
 
 /// Lists the members that a session has found absent.
 #[derive(Debug, Clone)]
-pub struct Absentees(Arc<Mutex<MembershipState>>);
+pub struct AbsentMembers(Arc<Mutex<MembershipState>>);
 
-impl Absentees {
+impl AbsentMembers {
     /// Returns their ids and labels. The list is empty while no node answers, since this device may then be at fault.
     #[must_use]
     pub fn list(&self) -> Vec<(NodeId, String)> {
         let state = self.0.lock();
         let now = Instant::now();
-        let is_absent = |node: &NodeId| !state.is_offline && state.ring.contains(node) && !state.up(node, now);
+        let is_absent = |node: &NodeId| !state.is_offline && state.ring.contains(node) && !state.is_up(node, now);
         state.table.names().labels().into_iter().filter(|(node, _)| is_absent(node)).collect()
     }
 }
@@ -403,7 +403,7 @@ impl MembershipState {
         Some(peer)
     }
 
-    fn up(&self, node: &NodeId, now: Instant) -> bool {
+    fn is_up(&self, node: &NodeId, now: Instant) -> bool {
         (self.reported_up.is_empty() || self.reported_up.contains(node))
             && self.away.get(node).is_none_or(|&until| until <= now)
     }
@@ -428,7 +428,7 @@ mod tests {
             let record = MemberRecord {
                 cert,
                 generation: 1,
-                life: 0,
+                start_count: 0,
                 addresses: Vec::new(),
                 capacity: 1 << 30,
                 left: false,
@@ -449,16 +449,16 @@ mod tests {
         assert_eq!(members.view().up.len(), 3, "nobody was heard: all may be up");
         members.record_report(&[id(nodes[0]), id(NodeId([9; 32]))], nodes[1], true);
         assert_eq!(members.view().up, BTreeSet::from([nodes[0], nodes[1]]));
-        members.failed(nodes[0]);
+        members.record_failure(nodes[0]);
         assert!(!members.is_up(&nodes[0]));
-        members.answered(nodes[2]);
+        members.record_success(nodes[2]);
         assert!(members.is_up(&nodes[2]));
         let later = Instant::now() + AWAY_PERIOD;
-        assert!(members.state.lock().up(&nodes[0], later), "said to be up, and the failure is long ago");
+        assert!(members.state.lock().is_up(&nodes[0], later), "said to be up, and the failure is long ago");
         assert!(nodes.iter().all(|node| !members.is_down(node)), "a failure alone is no word of others");
         members.record_report(&[id(nodes[0])], nodes[1], true);
         assert!(members.is_down(&nodes[2]));
-        members.answered(nodes[2]);
+        members.record_success(nodes[2]);
         assert!(!members.is_down(&nodes[2]));
     }
 

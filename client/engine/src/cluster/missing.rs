@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::SHARDS_LIMIT;
-use potluck_proto::verdict::{VAULTS_LIMIT, long_mark, mark};
+use potluck_proto::verdict::{VAULTS_LIMIT, short_id_prefix, vault_prefix};
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ use super::StripeAuditor;
 use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
 
 /// Most stripes in one request for a node's shards.
-pub(crate) const ASKED_AT_ONCE: usize = 128;
+pub(crate) const MAX_STRIPES_PER_REQUEST: usize = 128;
 
 /// How long to wait for nodes that are still counting, and how often to ask them.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +45,7 @@ impl LossSign {
             !set.is_doubtful && set.holders.iter().filter(is_counted).count() < set.needed as usize
         };
         let has_unreadable = |counted: &&wire::VaultCount| counted.sets.iter().any(is_unreadable);
-        let own = count.vaults.iter().find(|counted| counted.vault == long_mark(vault));
+        let own = count.vaults.iter().find(|counted| counted.vault == vault_prefix(vault));
 
         let is_still_counting = count.complete_age_ms.is_none() || count.sources.iter().any(|source| source.is_behind);
         if is_still_counting {
@@ -55,7 +55,7 @@ impl LossSign {
         // In doubt, assume a loss: a short id prefix is enough for a match, and a loss in very many vaults counts for
         // all.
         let damaged = Vec::from_iter(count.vaults.iter().filter(has_unreadable).map(|counted| counted.vault as u32));
-        if damaged.contains(&mark(&vault.0)) || damaged.len() >= VAULTS_LIMIT {
+        if damaged.contains(&short_id_prefix(&vault.0)) || damaged.len() >= VAULTS_LIMIT {
             Self::Reported
         } else if own.is_some() && count.is_whole && !count.lags {
             Self::RuledOut
@@ -86,7 +86,7 @@ impl MissingStripes {
 impl StripeAuditor<'_> {
     /// Whether a vault's head replicas or the leaving nodes report some of its data as unreadable. In a cluster of up
     /// to 15 nodes, that is all nodes. A suspected loss counts too, unless the nodes clear it within some seconds.
-    pub(crate) async fn misses_data(self, vault: VaultId) -> bool {
+    pub(crate) async fn has_lost_data(self, vault: VaultId) -> bool {
         let until = Instant::now() + COUNT_TIMEOUT;
         loop {
             match self.sign_of_loss(vault).await {
@@ -103,8 +103,10 @@ impl StripeAuditor<'_> {
         let replicas = view.head_list(&vault);
         let mut nodes = view.holders();
         nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
-        let answers =
-            join_all(nodes.into_iter().map(|node| self.cluster.calls.ask(node, call.clone(), HAVE_TIMEOUT))).await;
+        let answers = join_all(
+            nodes.into_iter().map(|node| self.cluster.calls.call_unless_silent(node, call.clone(), HAVE_TIMEOUT)),
+        )
+        .await;
         let signs = answers.into_iter().filter_map(|answer| match answer {
             Ok((reply::Kind::Status(status), _)) => Some(LossSign::of(&status.count?, &vault)),
             _ => None,
@@ -113,12 +115,12 @@ impl StripeAuditor<'_> {
     }
 
     /// Asks all members which of these stripes are unreadable. Unlike a hold, this takes nothing out of the trash.
-    pub(crate) async fn missing_among(self, stripes: &[StripeId]) -> MissingStripes {
+    pub(crate) async fn find_missing(self, stripes: &[StripeId]) -> MissingStripes {
         self.missing_without(stripes, BTreeSet::new()).await
     }
 
     /// Like `find_missing`, but does not wait for nodes that are known to be away. They count as silent.
-    pub(crate) async fn missing_among_present(self, stripes: &[StripeId]) -> MissingStripes {
+    pub(crate) async fn find_missing_on_reachable(self, stripes: &[StripeId]) -> MissingStripes {
         let away = self.cluster.members().view().holders().into_iter().filter(|node| self.cluster.is_away(node));
         self.missing_without(stripes, away.collect()).await
     }
@@ -142,7 +144,7 @@ impl StripeAuditor<'_> {
     /// Finds the unreadable stripes without asking the `silent` nodes.
     async fn missing_without(self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
         let mut missing = MissingStripes { silent, ..Default::default() };
-        for batch in stripes.chunks(ASKED_AT_ONCE) {
+        for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
             let mut found = vec![(BTreeSet::new(), 0); batch.len()];
             for (_, holdings) in self.holdings_of_members(batch, &mut missing.silent).await {
                 for ((shards, needed), holding) in found.iter_mut().zip(holdings) {
@@ -177,10 +179,10 @@ mod tests {
 
     #[test]
     fn a_finished_count_reports_a_loss_or_rules_it_out() {
-        assert_eq!(LossSign::of(&count_of(long_mark(&VAULT), 2), &VAULT), LossSign::Reported);
-        assert_eq!(LossSign::of(&count_of(long_mark(&VAULT), 1), &VAULT), LossSign::RuledOut);
+        assert_eq!(LossSign::of(&count_of(vault_prefix(&VAULT), 2), &VAULT), LossSign::Reported);
+        assert_eq!(LossSign::of(&count_of(vault_prefix(&VAULT), 1), &VAULT), LossSign::RuledOut);
 
-        let mut interrupted_upload = count_of(long_mark(&VAULT), 2);
+        let mut interrupted_upload = count_of(vault_prefix(&VAULT), 2);
         interrupted_upload.vaults[0].sets[0].is_doubtful = true;
         assert_eq!(LossSign::of(&interrupted_upload, &VAULT), LossSign::RuledOut);
     }
@@ -188,10 +190,10 @@ mod tests {
     #[test]
     fn a_node_that_is_still_counting_hides_no_loss() {
         for (needed, expected) in [(2, LossSign::Suspected), (1, LossSign::Unknown)] {
-            let never_finished = wire::Count { complete_age_ms: None, ..count_of(long_mark(&VAULT), needed) };
+            let never_finished = wire::Count { complete_age_ms: None, ..count_of(vault_prefix(&VAULT), needed) };
             assert_eq!(LossSign::of(&never_finished, &VAULT), expected);
 
-            let mut outdated = count_of(long_mark(&VAULT), needed);
+            let mut outdated = count_of(vault_prefix(&VAULT), needed);
             outdated.sources[1].is_behind = true;
             assert_eq!(LossSign::of(&outdated, &VAULT), expected);
         }
@@ -199,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_count_that_may_lack_stripes_rules_nothing_out() {
-        let healthy = count_of(long_mark(&VAULT), 1);
+        let healthy = count_of(vault_prefix(&VAULT), 1);
         let lagging = wire::Count { lags: true, ..healthy.clone() };
         let incomplete = wire::Count { is_whole: false, ..healthy };
         for count in [lagging, incomplete, count_of(1, 1), count_of(1, 2), wire::Count::default()] {
@@ -209,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_loss_in_a_similar_vault_or_in_very_many_counts_as_reported() {
-        let similar = count_of(long_mark(&VAULT) ^ (1 << 63), 2);
+        let similar = count_of(vault_prefix(&VAULT) ^ (1 << 63), 2);
         assert_eq!(LossSign::of(&similar, &VAULT), LossSign::Reported);
 
         let vaults = (0..VAULTS_LIMIT as u64).flat_map(|vault| count_of(vault, 2).vaults).collect();

@@ -17,8 +17,8 @@ use potluck_proto::sync::Mutex;
 
 use super::Cluster;
 use super::error::ReadError;
-use super::proving::Proved;
-use crate::copy::{CopyError, CopyFolder, Sources, Trust};
+use super::proving::StripeAudit;
+use crate::copy::{BlockTrust, CopyError, CopyFolder, FolderSources};
 
 /// Timeout for reading a stripe from a disk. After it, all further reads go to the nodes, if there are any.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,39 +33,42 @@ const MIN_COPIED_BYTES: u32 = 1 << 20;
 /// The local folders that a client reads from and writes to.
 #[derive(Default)]
 pub(super) struct LocalSources {
-    sources: Mutex<Vec<Arc<Sources>>>,
+    sources: Mutex<Vec<Arc<FolderSources>>>,
     /// The sources that replace the cluster. Set only if there are no nodes.
-    exclusive: OnceLock<Arc<Sources>>,
+    exclusive: OnceLock<Arc<FolderSources>>,
     /// The copies that get new stripes. Locked for each write, so that a disk that hangs blocks only one thread.
     copy_paths: tokio::sync::Mutex<Vec<PathBuf>>,
 }
 
 impl Cluster {
     /// Tries these folders before the nodes in all later reads.
-    pub(crate) fn read_from(&self, sources: Sources) {
+    pub(crate) fn add_local_sources(&self, sources: FolderSources) {
         self.local_sources.sources.lock().push(Arc::new(sources));
     }
 
     /// Reads everything from these folders, including the heads. The member table must have no nodes.
-    pub(crate) fn read_only_from(&self, sources: Arc<Sources>) {
+    pub(crate) fn use_only_local_sources(&self, sources: Arc<FolderSources>) {
         let sources = self.local_sources.exclusive.get_or_init(|| sources);
         self.local_sources.sources.lock().push(sources.clone());
     }
 
     /// Whether local folders replace the whole cluster.
-    pub(crate) fn is_folders(&self) -> bool {
+    pub(crate) fn is_local_only(&self) -> bool {
         self.local_sources.exclusive.get().is_some()
     }
 
     /// Sets the copies that get each large stripe that is put, while their disks are present.
-    pub(crate) fn feed(&self, copies: Vec<PathBuf>) {
+    pub(crate) fn set_copies(&self, copies: Vec<PathBuf>) {
         if let Ok(mut copy_paths) = self.local_sources.copy_paths.try_lock() {
             *copy_paths = copies;
         }
     }
 
     /// Asks the sources in order on a blocking thread, and returns the first answer.
-    async fn ask_sources<T: Send + 'static>(&self, ask: impl Fn(&Sources) -> Option<T> + Send + 'static) -> Option<T> {
+    async fn ask_sources<T: Send + 'static>(
+        &self,
+        ask: impl Fn(&FolderSources) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
         let sources = self.local_sources.sources.lock().clone();
         if sources.is_empty() {
             return None;
@@ -73,7 +76,7 @@ impl Cluster {
         let asked = self.executor.run(move || sources.iter().find_map(|sources| ask(sources)));
         let Ok(answer) = tokio::time::timeout(READ_TIMEOUT, asked).await else {
             tracing::warn!("a disk that is read with --from does not answer");
-            if !self.is_folders() {
+            if !self.is_local_only() {
                 self.local_sources.sources.lock().clear();
             }
             return None;
@@ -83,7 +86,7 @@ impl Cluster {
 
     /// Turns `None` into an error if there are no nodes to ask instead.
     fn require_if_offline<T>(&self, stripe: StripeId, found: Option<T>) -> Result<Option<T>, ReadError> {
-        if found.is_none() && self.is_folders() { Err(ReadError::NotFound { stripe, asked: 0 }) } else { Ok(found) }
+        if found.is_none() && self.is_local_only() { Err(ReadError::NotFound { stripe, asked: 0 }) } else { Ok(found) }
     }
 
     pub(super) async fn local_header(&self, stripe: StripeId) -> Result<Option<SignedHeader>, ReadError> {
@@ -98,9 +101,9 @@ impl Cluster {
         range: Range<u64>,
         verifies: bool,
     ) -> Result<Option<Vec<Bytes>>, ReadError> {
-        let first = if verifies { Trust::Verified } else { Trust::Unrefuted };
-        let trust_levels = [Some(first), self.is_folders().then_some(Trust::Any)];
-        let read = move |sources: &Sources| {
+        let first = if verifies { BlockTrust::Verified } else { BlockTrust::NotKnownDamaged };
+        let trust_levels = [Some(first), self.is_local_only().then_some(BlockTrust::Any)];
+        let read = move |sources: &FolderSources| {
             trust_levels.iter().flatten().find_map(|it| sources.read(&stripe, range.clone(), *it))
         };
         self.require_if_offline(stripe, self.ask_sources(read).await)
@@ -113,7 +116,7 @@ impl Cluster {
         for head in &all {
             maximal.offer(head.clone());
         }
-        all.retain(|head| head.is_guests() && !maximal.contains(&head.id()));
+        all.retain(|head| head.is_from_guest() && !maximal.contains(&head.id()));
         all.sort_by_key(|head| (head.vector.clone(), head.id()));
         all.dedup();
         Some((maximal.iter().cloned().collect(), all))
@@ -126,14 +129,14 @@ impl Cluster {
     }
 
     /// Audits stripes in the sources. Nothing repairs a folder, so a stripe that can be read there counts as whole.
-    pub(super) async fn audit_local(&self, stripes: &[StripeId]) -> BTreeMap<StripeId, Proved> {
+    pub(super) async fn audit_local(&self, stripes: &[StripeId]) -> BTreeMap<StripeId, StripeAudit> {
         let mut all = BTreeMap::new();
         for &stripe in stripes {
             let proved = self.ask_sources(move |sources| sources.shards(&stripe)).await.map(|(header, shards)| {
                 let scheme = header.scheme;
                 let is_readable = shards.len() >= header.scheme.k();
                 let shards = if is_readable { BTreeSet::from_iter(0..scheme.n()) } else { BTreeSet::from_iter(shards) };
-                Proved { scheme: Some(scheme), shards, failed: Vec::new() }
+                StripeAudit { scheme: Some(scheme), shards, failed: Vec::new() }
             });
             all.insert(stripe, proved.unwrap_or_default());
         }
@@ -141,7 +144,7 @@ impl Cluster {
     }
 
     /// Writes a stripe that the nodes have stored to the copies. If that fails, a copy fetches it at its next update.
-    pub(crate) async fn give_to_copies(&self, header: &SignedHeader, shards: &[Bytes]) {
+    pub(crate) async fn write_to_copies(&self, header: &SignedHeader, shards: &[Bytes]) {
         if header.data_len < MIN_COPIED_BYTES {
             return;
         }
@@ -150,8 +153,8 @@ impl Cluster {
             let at = path.clone();
             let header = header.clone();
             let data = shards[..header.scheme.k()].to_vec();
-            let store = move || CopyFolder::marked(&at, header.vault)?.store(&header, &data);
-            match tokio::time::timeout(COPY_TIMEOUT, self.executor.apart(1).run(store)).await {
+            let store = move || CopyFolder::open_by_marker(&at, header.vault)?.store(&header, &data);
+            match tokio::time::timeout(COPY_TIMEOUT, self.executor.with_own_threads(1).run(store)).await {
                 Ok(Ok(Ok(()) | Err(CopyError::Absent(_))) | Err(_)) => {}
                 Ok(Ok(Err(error))) => tracing::debug!(%error, "a copy has not taken a stripe"),
                 Err(_) => {

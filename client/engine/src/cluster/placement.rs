@@ -22,7 +22,7 @@ const SLOW_FACTOR: u32 = 2;
 
 /// How a node failed to take its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum PutFailure {
     /// The node is up and may accept the shard later.
     Busy,
     /// The node is unreachable or timed out. It is retried only if the put would otherwise fail.
@@ -33,7 +33,7 @@ pub(super) enum Failure {
 
 /// The result of a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PutOutcome {
     /// Every shard is on a node of its own.
     Whole,
     /// Enough shards are stored, and no node is left for the rest.
@@ -48,7 +48,7 @@ enum CandidateState {
     Untried,
     Sending { index: usize, since: Instant, slow: bool, gone: bool },
     Stored { index: usize },
-    Waiting { index: usize, until: Instant, failure: Failure },
+    Waiting { index: usize, until: Instant, failure: PutFailure },
     Excluded,
 }
 
@@ -151,7 +151,8 @@ impl Placement {
         let n = self.scheme.n();
         let progress = self.progress(index);
         // If most nodes are slow, our own uplink is the cause, and sending more would make it worse.
-        if progress == ShardProgress::OnTrack || (progress == ShardProgress::Slow && 2 * self.taken().len() < n) {
+        if progress == ShardProgress::OnTrack || (progress == ShardProgress::Slow && 2 * self.stored_shards().len() < n)
+        {
             return None;
         }
         let usable = |candidate: &Candidate| candidate.ready && candidate.state == CandidateState::Untried;
@@ -162,7 +163,11 @@ impl Placement {
             return Some(n + spare);
         }
         // The slow node may still succeed, and nodes that have failed are no better.
-        if progress == ShardProgress::Slow { None } else { self.retry(index, now, |failure| failure == Failure::Busy) }
+        if progress == ShardProgress::Slow {
+            None
+        } else {
+            self.retry(index, now, |failure| failure == PutFailure::Busy)
+        }
     }
 
     /// A failed or absent node for shard `index`. These cost time, so they are used only when too few others remain.
@@ -175,7 +180,7 @@ impl Placement {
     }
 
     /// A node to retry with shard `index`. Prefers the one tried with it before, which may already have it.
-    fn retry(&self, index: usize, now: Instant, which: impl Fn(Failure) -> bool) -> Option<usize> {
+    fn retry(&self, index: usize, now: Instant, which: impl Fn(PutFailure) -> bool) -> Option<usize> {
         let waiting = |candidate: &Candidate| match candidate.state {
             CandidateState::Waiting { index, until, failure } if until <= now && which(failure) => Some(index),
             _ => None,
@@ -200,7 +205,7 @@ impl Placement {
     }
 
     /// Records that a node has its shard on disk.
-    pub(super) fn took(&mut self, node: NodeId, now: Instant) {
+    pub(super) fn on_stored(&mut self, node: NodeId, now: Instant) {
         if let Some(candidate) = self.find(node)
             && let CandidateState::Sending { index, since, .. } = candidate.state
         {
@@ -210,7 +215,7 @@ impl Placement {
     }
 
     /// Records that a node has proved a shard that a helper delivered.
-    pub(super) fn proved(&mut self, index: usize, node: NodeId) {
+    pub(super) fn on_proved(&mut self, index: usize, node: NodeId) {
         if let Some(candidate) = self.find(node) {
             candidate.state = CandidateState::Stored { index };
         }
@@ -224,7 +229,7 @@ impl Placement {
 
     /// Marks pending nodes as slow, which allows a hedge. A node is slow if it is silent, or takes longer than both
     /// `usual` and the others. `silence` is [`Endpoint::silence`](potluck_net::Endpoint::silence).
-    pub(super) fn look(&mut self, now: Instant, usual: Duration, silence: impl Fn(&NodeId) -> Duration) {
+    pub(super) fn mark_slow_nodes(&mut self, now: Instant, usual: Duration, silence: impl Fn(&NodeId) -> Duration) {
         let usual = usual.max(self.longest * SLOW_FACTOR);
         for candidate in &mut self.candidates {
             if let CandidateState::Sending { since, slow, gone, .. } = &mut candidate.state {
@@ -242,10 +247,10 @@ impl Placement {
     }
 
     /// Records that a node did not accept its shard. `retry` is the earliest time to ask it again.
-    pub(super) fn failed(&mut self, node: NodeId, failure: Failure, retry: Instant) {
+    pub(super) fn on_failed(&mut self, node: NodeId, failure: PutFailure, retry: Instant) {
         let Some(candidate) = self.find(node) else { return };
         let CandidateState::Sending { index, .. } = candidate.state else { return };
-        candidate.state = if failure == Failure::Refused || candidate.tries >= MAX_ATTEMPTS {
+        candidate.state = if failure == PutFailure::Refused || candidate.tries >= MAX_ATTEMPTS {
             CandidateState::Excluded
         } else {
             CandidateState::Waiting { index, until: retry, failure }
@@ -258,20 +263,20 @@ impl Placement {
 
     /// Returns when the next retry becomes due. A retry that is due by `now` has no shard to take until a reply
     /// arrives.
-    pub(super) fn wake(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_retry(&self, now: Instant) -> Option<Instant> {
         self.retries().filter(|due| *due > now).min()
     }
 
     fn retries(&self) -> impl Iterator<Item = Instant> {
         let has_too_few = self.has_too_few();
         self.candidates.iter().filter_map(move |candidate| match candidate.state {
-            CandidateState::Waiting { until, failure, .. } if has_too_few || failure == Failure::Busy => Some(until),
+            CandidateState::Waiting { until, failure, .. } if has_too_few || failure == PutFailure::Busy => Some(until),
             _ => None,
         })
     }
 
     /// The stored shards and their nodes, by index. If two nodes stored a shard, names the first in the walk.
-    pub(super) fn taken(&self) -> Vec<(usize, NodeId)> {
+    pub(super) fn stored_shards(&self) -> Vec<(usize, NodeId)> {
         let mut taken = std::collections::BTreeMap::new();
         for candidate in &self.candidates {
             if let CandidateState::Stored { index } = candidate.state {
@@ -282,24 +287,24 @@ impl Placement {
     }
 
     /// The result, once [`Placement::next`] returns nothing; `None` while the put continues.
-    pub(super) fn verdict(&self) -> Option<Verdict> {
-        if self.taken().len() == self.scheme.n() {
-            return Some(Verdict::Whole);
+    pub(super) fn outcome(&self) -> Option<PutOutcome> {
+        if self.stored_shards().len() == self.scheme.n() {
+            return Some(PutOutcome::Whole);
         }
         let sending = |candidate: &Candidate| matches!(candidate.state, CandidateState::Sending { gone: false, .. });
         if self.candidates.iter().any(sending) || self.retries().next().is_some() {
             return None;
         }
         // Wait for nodes that seem down only if the put would otherwise fail.
-        Some(self.final_verdict()).filter(|verdict| *verdict != Verdict::TooFew || self.sending().next().is_none())
+        Some(self.final_outcome()).filter(|verdict| *verdict != PutOutcome::TooFew || self.sending().next().is_none())
     }
 
     /// The result if the put stops now.
-    pub(super) fn final_verdict(&self) -> Verdict {
-        match self.taken().len() {
-            taken if taken == self.scheme.n() => Verdict::Whole,
-            taken if taken >= self.scheme.degraded_minimum() => Verdict::Degraded,
-            _ => Verdict::TooFew,
+    pub(super) fn final_outcome(&self) -> PutOutcome {
+        match self.stored_shards().len() {
+            taken if taken == self.scheme.n() => PutOutcome::Whole,
+            taken if taken >= self.scheme.degraded_minimum() => PutOutcome::Degraded,
+            _ => PutOutcome::TooFew,
         }
     }
 }
@@ -332,10 +337,10 @@ mod tests {
         let now = Instant::now();
         let mut put = placement("2+2", &[true; 6]);
         assert_eq!(all(&mut put, now), (0..4).map(|index| (index, node(index))).collect::<Vec<_>>());
-        (0..3).for_each(|number| put.took(node(number), now));
-        assert_eq!(put.verdict(), None);
-        put.took(node(3), now);
-        assert_eq!(put.verdict(), Some(Verdict::Whole));
+        (0..3).for_each(|number| put.on_stored(node(number), now));
+        assert_eq!(put.outcome(), None);
+        put.on_stored(node(3), now);
+        assert_eq!(put.outcome(), Some(PutOutcome::Whole));
     }
 
     #[tokio::test]
@@ -343,17 +348,17 @@ mod tests {
         let now = Instant::now();
         let mut put = placement("2+2", &[true, false, true, true, true, true, true, true]);
         assert_eq!(all(&mut put, now), [(0, node(0)), (1, node(4)), (2, node(2)), (3, node(3))]);
-        put.failed(node(2), Failure::Refused, now);
+        put.on_failed(node(2), PutFailure::Refused, now);
         assert_eq!(all(&mut put, now), [(2, node(5))]);
-        put.failed(node(3), Failure::Away, now);
+        put.on_failed(node(3), PutFailure::Away, now);
         assert_eq!(all(&mut put, now), [(3, node(6))]);
-        put.look(now + USUAL, USUAL, |_| Duration::ZERO);
+        put.mark_slow_nodes(now + USUAL, USUAL, |_| Duration::ZERO);
         assert_eq!(all(&mut put, now), [], "nobody was quicker yet");
-        [4, 5].into_iter().for_each(|number| put.took(node(number), now));
+        [4, 5].into_iter().for_each(|number| put.on_stored(node(number), now));
         assert_eq!(all(&mut put, now), [(0, node(7))]);
-        [0, 6, 7].into_iter().for_each(|number| put.took(node(number), now));
-        assert_eq!(put.verdict(), Some(Verdict::Whole));
-        assert_eq!(put.taken(), [(0, node(0)), (1, node(4)), (2, node(5)), (3, node(6))]);
+        [0, 6, 7].into_iter().for_each(|number| put.on_stored(node(number), now));
+        assert_eq!(put.outcome(), Some(PutOutcome::Whole));
+        assert_eq!(put.stored_shards(), [(0, node(0)), (1, node(4)), (2, node(5)), (3, node(6))]);
     }
 
     #[tokio::test]
@@ -365,22 +370,22 @@ mod tests {
         let quiet = |silence, who: &'static [usize]| {
             move |asked: &NodeId| if who.iter().any(|who| node(*who) == *asked) { silence } else { Duration::ZERO }
         };
-        put.look(now, USUAL, quiet(SUSPECT_AFTER, &[1]));
-        assert_eq!((all(&mut put, now), put.verdict()), (vec![], None), "it may be this side that hears nothing");
-        [0, 2, 3].into_iter().for_each(|number| put.took(node(number), now));
-        assert_eq!((all(&mut put, now), put.verdict()), (vec![(1, node(4))], None));
-        put.look(now, USUAL, quiet(SUSPECT_AFTER, &[1, 4]));
-        assert_eq!((all(&mut put, now), put.verdict()), (vec![], None), "they may be busy");
-        put.look(now, USUAL, quiet(GIVE_UP_AFTER, &[1, 4]));
-        assert_eq!((put.sending().count(), put.verdict()), (2, Some(Verdict::Degraded)));
-        put.look(now, USUAL, all_heard);
-        assert_eq!((put.sending().count(), put.verdict()), (2, None), "they are heard again");
+        put.mark_slow_nodes(now, USUAL, quiet(SUSPECT_AFTER, &[1]));
+        assert_eq!((all(&mut put, now), put.outcome()), (vec![], None), "it may be this side that hears nothing");
+        [0, 2, 3].into_iter().for_each(|number| put.on_stored(node(number), now));
+        assert_eq!((all(&mut put, now), put.outcome()), (vec![(1, node(4))], None));
+        put.mark_slow_nodes(now, USUAL, quiet(SUSPECT_AFTER, &[1, 4]));
+        assert_eq!((all(&mut put, now), put.outcome()), (vec![], None), "they may be busy");
+        put.mark_slow_nodes(now, USUAL, quiet(GIVE_UP_AFTER, &[1, 4]));
+        assert_eq!((put.sending().count(), put.outcome()), (2, Some(PutOutcome::Degraded)));
+        put.mark_slow_nodes(now, USUAL, all_heard);
+        assert_eq!((put.sending().count(), put.outcome()), (2, None), "they are heard again");
         // With too few shards stored, the put waits for every node.
         let mut put = placement("2+2", &[true; 4]);
         all(&mut put, now);
-        [0, 2].into_iter().for_each(|number| put.took(node(number), now));
-        put.look(now, USUAL, quiet(GIVE_UP_AFTER, &[1, 3]));
-        assert_eq!((all(&mut put, now), put.verdict()), (vec![], None));
+        [0, 2].into_iter().for_each(|number| put.on_stored(node(number), now));
+        put.mark_slow_nodes(now, USUAL, quiet(GIVE_UP_AFTER, &[1, 3]));
+        assert_eq!((all(&mut put, now), put.outcome()), (vec![], None));
     }
 
     #[tokio::test]
@@ -389,11 +394,11 @@ mod tests {
         let minute = Duration::from_secs(60);
         let mut put = placement("2+2", &[true; 5]);
         all(&mut put, now);
-        [0, 1].into_iter().for_each(|number| put.took(node(number), now + minute));
-        put.look(now + minute * 3 / 2, USUAL, |_| Duration::ZERO);
+        [0, 1].into_iter().for_each(|number| put.on_stored(node(number), now + minute));
+        put.mark_slow_nodes(now + minute * 3 / 2, USUAL, |_| Duration::ZERO);
         assert_eq!(all(&mut put, now), []);
-        put.took(node(2), now + minute * 3 / 2);
-        put.look(now + minute * 3, USUAL, |_| Duration::ZERO);
+        put.on_stored(node(2), now + minute * 3 / 2);
+        put.mark_slow_nodes(now + minute * 3, USUAL, |_| Duration::ZERO);
         assert_eq!(all(&mut put, now), [(3, node(4))]);
     }
 
@@ -402,9 +407,9 @@ mod tests {
         let now = Instant::now();
         let mut put = placement("2+2", &[true, false, true, true, false]);
         assert_eq!(all(&mut put, now), [(0, node(0)), (2, node(2)), (3, node(3))]);
-        [0, 2, 3].into_iter().for_each(|number| put.took(node(number), now));
+        [0, 2, 3].into_iter().for_each(|number| put.on_stored(node(number), now));
         assert_eq!(put.next(now), None);
-        assert_eq!(put.verdict(), Some(Verdict::Degraded));
+        assert_eq!(put.outcome(), Some(PutOutcome::Degraded));
     }
 
     #[tokio::test]
@@ -412,15 +417,15 @@ mod tests {
         let now = Instant::now();
         let mut put = placement("2+2", &[true, false, true, false]);
         assert_eq!(all(&mut put, now), [(0, node(0)), (2, node(2)), (1, node(1))]);
-        [0, 2].into_iter().for_each(|number| put.took(node(number), now));
-        put.failed(node(1), Failure::Refused, now);
+        [0, 2].into_iter().for_each(|number| put.on_stored(node(number), now));
+        put.on_failed(node(1), PutFailure::Refused, now);
         assert_eq!(all(&mut put, now), [(1, node(3))]);
-        put.failed(node(3), Failure::Away, now + Duration::from_secs(1));
-        assert_eq!((put.next(now), put.verdict()), (None, None));
-        let later = put.wake(now).unwrap();
+        put.on_failed(node(3), PutFailure::Away, now + Duration::from_secs(1));
+        assert_eq!((put.next(now), put.outcome()), (None, None));
+        let later = put.next_retry(now).unwrap();
         assert_eq!(put.next(later), Some((1, node(3))));
-        put.failed(node(3), Failure::Refused, later);
-        assert_eq!(put.verdict(), Some(Verdict::TooFew));
+        put.on_failed(node(3), PutFailure::Refused, later);
+        assert_eq!(put.outcome(), Some(PutOutcome::TooFew));
     }
 
     #[tokio::test]
@@ -428,13 +433,13 @@ mod tests {
         let now = Instant::now();
         let mut put = placement("1+2", &[true; 3]);
         all(&mut put, now);
-        put.took(node(0), now);
-        put.failed(node(1), Failure::Busy, now + Duration::from_secs(1));
-        put.failed(node(2), Failure::Away, now + Duration::from_secs(1));
-        let later = put.wake(now).unwrap();
+        put.on_stored(node(0), now);
+        put.on_failed(node(1), PutFailure::Busy, now + Duration::from_secs(1));
+        put.on_failed(node(2), PutFailure::Away, now + Duration::from_secs(1));
+        let later = put.next_retry(now).unwrap();
         assert_eq!(all(&mut put, later), [(1, node(1))]);
-        put.took(node(1), now);
-        assert_eq!((put.next(later), put.verdict()), (None, Some(Verdict::Degraded)));
+        put.on_stored(node(1), now);
+        assert_eq!((put.next(later), put.outcome()), (None, Some(PutOutcome::Degraded)));
     }
 
     #[tokio::test]
@@ -442,9 +447,9 @@ mod tests {
         let now = Instant::now();
         let mut put = placement("1+1", &[true; 3]);
         all(&mut put, now);
-        put.failed(node(1), Failure::Busy, now + USUAL);
+        put.on_failed(node(1), PutFailure::Busy, now + USUAL);
         assert_eq!(all(&mut put, now), [(1, node(2))]);
-        assert_eq!((put.next(now + USUAL), put.wake(now + USUAL), put.verdict()), (None, None, None));
+        assert_eq!((put.next(now + USUAL), put.next_retry(now + USUAL), put.outcome()), (None, None, None));
     }
 
     proptest! {
@@ -465,28 +470,28 @@ mod tests {
                 steps += 1;
                 prop_assert!(steps < 500);
                 sending.extend(all(&mut put, now).into_iter().map(|(_, node)| node));
-                if let Some(verdict) = put.verdict() {
+                if let Some(verdict) = put.outcome() {
                     break verdict;
                 }
                 match sending.pop() {
                     Some(sender) => match outcomes.next() {
-                        Some(0 | 1) => put.took(sender, now),
-                        Some(2) => put.failed(sender, Failure::Refused, now),
-                        Some(3) => put.failed(sender, Failure::Busy, now + Duration::from_secs(1)),
+                        Some(0 | 1) => put.on_stored(sender, now),
+                        Some(2) => put.on_failed(sender, PutFailure::Refused, now),
+                        Some(3) => put.on_failed(sender, PutFailure::Busy, now + Duration::from_secs(1)),
                         _ => {
-                            put.look(now + USUAL, USUAL, |node| GIVE_UP_AFTER * u32::from(node.0[0] % 2));
+                            put.mark_slow_nodes(now + USUAL, USUAL, |node| GIVE_UP_AFTER * u32::from(node.0[0] % 2));
                             sending.extend(all(&mut put, now).into_iter().map(|(_, node)| node));
-                            put.failed(sender, Failure::Away, now + Duration::from_secs(1));
+                            put.on_failed(sender, PutFailure::Away, now + Duration::from_secs(1));
                         }
                     },
-                    None => now = put.wake(now).unwrap(),
+                    None => now = put.next_retry(now).unwrap(),
                 }
             };
-            let taken = put.taken();
+            let taken = put.stored_shards();
             let nodes: BTreeSet<_> = taken.iter().map(|(_, node)| *node).collect();
             prop_assert_eq!(nodes.len(), taken.len());
-            prop_assert_eq!(verdict, put.final_verdict());
-            prop_assert!(taken.len() >= scheme.degraded_minimum() || put.final_verdict() == Verdict::TooFew);
+            prop_assert_eq!(verdict, put.final_outcome());
+            prop_assert!(taken.len() >= scheme.degraded_minimum() || put.final_outcome() == PutOutcome::TooFew);
         }
     }
 }

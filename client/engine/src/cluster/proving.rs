@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::proof::proves;
+use potluck_proto::proof::verify_proof;
 use potluck_proto::stripe::{SHARDS_LIMIT, Scheme, SignedHeader};
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
@@ -22,33 +22,38 @@ const MAX_CONCURRENT_PROOFS: usize = 64;
 
 /// The result of auditing a stripe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Proved {
+pub(crate) struct StripeAudit {
     /// The stripe's scheme; `None` if no reachable node knows it.
-    pub scheme: Option<Scheme>,
+    pub(crate) scheme: Option<Scheme>,
     /// Distinct shards that passed a random challenge.
-    pub shards: BTreeSet<usize>,
+    pub(crate) shards: BTreeSet<usize>,
     /// Claimed shards that failed their challenge. The node is asked to check the shard, and others rebuild it.
-    pub failed: Vec<(NodeId, usize)>,
+    pub(crate) failed: Vec<(NodeId, usize)>,
 }
 
 impl StripeAuditor<'_> {
     /// Has all reachable nodes prove their shards of up to [`wire::HAVE_LIMIT`] stripes. A random KiB of each shard is
     /// verified against the header's hashes. Nodes that do not answer are added to `silent`.
-    pub async fn prove(self, stripes: &[StripeId], silent: &mut BTreeSet<NodeId>) -> BTreeMap<StripeId, Proved> {
+    pub(crate) async fn prove(
+        self,
+        stripes: &[StripeId],
+        silent: &mut BTreeSet<NodeId>,
+    ) -> BTreeMap<StripeId, StripeAudit> {
         self.prove_held(stripes, None, silent).await
     }
 
     /// Like [`Self::prove`]. Given a live set, counts only shards that nodes now protect from it.
-    pub async fn prove_held(
+    pub(crate) async fn prove_held(
         self,
         stripes: &[StripeId],
         outlives: Option<u64>,
         silent: &mut BTreeSet<NodeId>,
-    ) -> BTreeMap<StripeId, Proved> {
-        if self.cluster.is_folders() {
+    ) -> BTreeMap<StripeId, StripeAudit> {
+        if self.cluster.is_local_only() {
             return self.cluster.audit_local(stripes).await;
         }
-        let mut proved: BTreeMap<StripeId, Proved> = stripes.iter().map(|id| (*id, Proved::default())).collect();
+        let mut proved: BTreeMap<StripeId, StripeAudit> =
+            stripes.iter().map(|id| (*id, StripeAudit::default())).collect();
         let nodes = self.cluster.members().view().holders();
         let replies: Vec<(NodeId, Option<Vec<wire::Holding>>)> = stream::iter(nodes)
             .map(|node| async move { (node, self.cluster.reader().holdings_of(node, stripes, outlives).await) })
@@ -102,9 +107,9 @@ impl StripeAuditor<'_> {
         let offset = self.cluster.calls.with_rng(|rng| rng.random_range(0..len));
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let call = request::Kind::ProveShard(wire::ProveShard { stripe, index: index as u32, offset });
-        let deadline = self.cluster.calls.patience(&node, HAVE_TIMEOUT);
+        let deadline = self.cluster.calls.timeout_for(&node, HAVE_TIMEOUT);
         let is_intact = match self.cluster.calls.call(node, call, Bytes::new(), deadline).await {
-            Ok((reply::Kind::ProveShard(proof), _)) => proves(root, len, offset, &proof.chunk, &proof.siblings),
+            Ok((reply::Kind::ProveShard(proof), _)) => verify_proof(root, len, offset, &proof.chunk, &proof.siblings),
             Ok(_) => false,
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => false,
             Err(_) => return None,

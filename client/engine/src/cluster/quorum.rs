@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::head::{Causality, HeadSet, SignedHead};
 use potluck_proto::id::{HeadId, NodeId};
 use potluck_proto::quorum::head_faults;
-use potluck_proto::replica::{Heard, Owed, ReplicaList};
+use potluck_proto::replica::{ReplicaAnswer, ReplicaList, RequiredList};
 use potluck_proto::wire::{self, Code};
 
 /// One replica's answer.
 #[derive(Debug, Clone)]
-pub(super) enum Answer {
+pub(super) enum ReplicaReply {
     /// The replica reported its heads.
-    Told {
+    Heads {
         /// The replica's list, and whether it is settled.
-        heard: Heard,
+        heard: ReplicaAnswer,
         /// The genuine heads that it holds.
         heads: Vec<SignedHead>,
         /// Heads of revoked devices. They count only if enough replicas hold them to have acknowledged them. Otherwise
@@ -28,13 +28,13 @@ pub(super) enum Answer {
     },
     Refused(wire::Error),
     /// The replica was not reached.
-    Away,
+    Unreachable,
 }
 
 /// A reply that reported heads, with its sender.
 struct HeadReport<'a> {
     node: NodeId,
-    status: &'a Heard,
+    status: &'a ReplicaAnswer,
     heads: &'a [SignedHead],
     accepted: bool,
 }
@@ -42,12 +42,12 @@ struct HeadReport<'a> {
 #[derive(Debug, Clone)]
 pub(super) struct QuorumTally {
     list: ReplicaList,
-    answers: BTreeMap<NodeId, Answer>,
+    answers: BTreeMap<NodeId, ReplicaReply>,
 }
 
 /// The result of a write.
 #[derive(Debug, Clone)]
-pub(super) enum WriteVerdict {
+pub(super) enum WriteOutcome {
     /// A quorum of every relevant list has the head.
     Acknowledged {
         /// Replicas of the list that have it.
@@ -60,7 +60,7 @@ pub(super) enum WriteVerdict {
     /// So many replicas refuse that a quorum is impossible.
     Refused(wire::Error),
     /// Too few have it.
-    Missing,
+    Undecided,
 }
 
 impl QuorumTally {
@@ -73,18 +73,18 @@ impl QuorumTally {
     }
 
     /// Records a reply. Heads of revoked devices become valid once enough replicas have reported them.
-    pub(super) fn take(&mut self, node: NodeId, answer: Answer) {
+    pub(super) fn record(&mut self, node: NodeId, answer: ReplicaReply) {
         self.answers.insert(node, answer);
         let mut holders: BTreeMap<HeadId, BTreeSet<NodeId>> = BTreeMap::new();
         for (node, answer) in &self.answers {
-            if let Answer::Told { heads, revoked, .. } = answer {
+            if let ReplicaReply::Heads { heads, revoked, .. } = answer {
                 for head in heads.iter().chain(revoked) {
                     holders.entry(head.id()).or_default().insert(*node);
                 }
             }
         }
         for answer in self.answers.values_mut() {
-            if let Answer::Told { heads, revoked, .. } = answer {
+            if let ReplicaReply::Heads { heads, revoked, .. } = answer {
                 heads.extend(revoked.extract_if(.., |head| self.list.may_have_acknowledged(&holders[&head.id()])));
             }
         }
@@ -93,10 +93,10 @@ impl QuorumTally {
     /// Returns the replies that reported heads.
     fn reports(&self) -> impl Iterator<Item = HeadReport<'_>> {
         self.answers.iter().filter_map(|(node, answer)| match answer {
-            Answer::Told { heard, heads, accepted, .. } => {
+            ReplicaReply::Heads { heard, heads, accepted, .. } => {
                 Some(HeadReport { node: *node, status: heard, heads, accepted: *accepted })
             }
-            Answer::Refused(_) | Answer::Away => None,
+            ReplicaReply::Refused(_) | ReplicaReply::Unreachable => None,
         })
     }
 
@@ -107,7 +107,7 @@ impl QuorumTally {
 
     /// Replicas of the list that have not reported their heads.
     pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
-        let reports = |node: &NodeId| matches!(self.answers.get(node), Some(Answer::Told { .. }));
+        let reports = |node: &NodeId| matches!(self.answers.get(node), Some(ReplicaReply::Heads { .. }));
         self.list.members().filter(move |node| !reports(node))
     }
 
@@ -133,9 +133,10 @@ impl QuorumTally {
     }
 
     /// Whether more replicas than could be lying report a loss that none of `heads` accepts.
-    pub(super) fn behind(&self, heads: &HeadSet) -> bool {
+    pub(super) fn is_behind(&self, heads: &HeadSet) -> bool {
         let accepted = heads.losses();
-        let reports_loss = |answer: &Answer| matches!(answer, Answer::Told { heard, .. } if heard.loss > accepted);
+        let reports_loss =
+            |answer: &ReplicaReply| matches!(answer, ReplicaReply::Heads { heard, .. } if heard.loss > accepted);
         let reporting = self.answers.iter().filter(|(node, answer)| self.list.contains(node) && reports_loss(answer));
         reporting.count() > head_faults(self.list.len())
     }
@@ -143,10 +144,10 @@ impl QuorumTally {
     /// Returns a replica that has another list, so that the caller can exchange member tables with it.
     pub(super) fn other_list(&self) -> Option<NodeId> {
         let id = self.list.id();
-        let differs = |answer: &Answer| match answer {
-            Answer::Told { heard, .. } => heard.list != id,
-            Answer::Refused(error) => error.code() == Code::StaleList,
-            Answer::Away => false,
+        let differs = |answer: &ReplicaReply| match answer {
+            ReplicaReply::Heads { heard, .. } => heard.list != id,
+            ReplicaReply::Refused(error) => error.code() == Code::StaleList,
+            ReplicaReply::Unreachable => false,
         };
         self.answers.iter().find(|(_, answer)| differs(answer)).map(|(node, _)| *node)
     }
@@ -184,9 +185,9 @@ impl QuorumTally {
     }
 
     /// Earlier lists that also need a quorum, because an accepting replica has not caught up with them yet.
-    fn past_lists(&self) -> BTreeSet<Owed<'_>> {
+    fn past_lists(&self) -> BTreeSet<RequiredList<'_>> {
         let unsettled = self.reports().filter(|report| report.accepted && !report.status.settled);
-        unsettled.flat_map(|report| Owed::all(&report.status.past)).collect()
+        unsettled.flat_map(|report| RequiredList::all(&report.status.past)).collect()
     }
 
     /// Nodes of earlier lists that were not asked yet.
@@ -196,32 +197,34 @@ impl QuorumTally {
     }
 
     /// Evaluates the replies so far to a write of `head`.
-    pub(super) fn written(&self, head: &SignedHead) -> WriteVerdict {
+    pub(super) fn write_outcome(&self, head: &SignedHead) -> WriteOutcome {
         let acceptors = self.acceptors();
-        let has_quorum =
-            |owed: Owed<'_>| owed.list.members().filter(|node| acceptors.contains(node)).count() >= owed.quorum();
+        let has_quorum = |owed: RequiredList<'_>| {
+            owed.list.members().filter(|node| acceptors.contains(node)).count() >= owed.quorum()
+        };
         let settled = self.settled_reports().filter(|report| report.accepted).count() >= self.list.quorum();
         if self.accepted() >= self.list.quorum() && (settled || self.past_lists().into_iter().all(has_quorum)) {
-            return WriteVerdict::Acknowledged { replicas: self.accepted(), settled };
+            return WriteOutcome::Acknowledged { replicas: self.accepted(), settled };
         }
 
         let newer = |other: &SignedHead| head.compare(other) == Causality::Before;
         if self.reports().any(|report| report.heads.iter().any(newer)) {
-            return WriteVerdict::Dominated;
+            return WriteOutcome::Dominated;
         }
 
         // A refusal needs more replicas than could be lying, and so many that the rest are not a quorum.
-        let final_refusal = |answer: &&Answer| matches!(answer, Answer::Refused(error) if is_final(error.code()));
+        let final_refusal =
+            |answer: &&ReplicaReply| matches!(answer, ReplicaReply::Refused(error) if is_final(error.code()));
         let refusals = self.answers.iter().filter(|(node, _)| self.list.contains(node)).map(|(_, answer)| answer);
-        let refusals: Vec<&Answer> = refusals.filter(final_refusal).collect();
+        let refusals: Vec<&ReplicaReply> = refusals.filter(final_refusal).collect();
         let replicas = self.list.len();
         if refusals.len() > head_faults(replicas)
             && replicas - refusals.len() < self.list.quorum()
-            && let Some(Answer::Refused(error)) = refusals.first()
+            && let Some(ReplicaReply::Refused(error)) = refusals.first()
         {
-            return WriteVerdict::Refused(error.clone());
+            return WriteOutcome::Refused(error.clone());
         }
-        WriteVerdict::Missing
+        WriteOutcome::Undecided
     }
 }
 
@@ -253,11 +256,12 @@ mod model;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use potluck_proto::cert::{DeviceCert, Rights};
-    use potluck_proto::head::{Head, LOSSES, VersionVector};
+    use potluck_proto::head::{ACCEPTED_LOSSES_SLOT, Head, VersionVector};
     use potluck_proto::id::{ClusterId, Digest};
     use potluck_proto::key::SecretKey;
+
+    use super::*;
 
     pub(super) fn node(number: u8) -> NodeId {
         NodeId([number; 32])
@@ -279,9 +283,9 @@ mod tests {
         ReplicaList::new((0..5).map(node))
     }
 
-    fn reports(list: &ReplicaList, settled: bool, accepted: bool, heads: &[SignedHead]) -> Answer {
-        let heard = Heard { list: list.id(), settled, past: Vec::new(), loss: 0, forgotten: false };
-        Answer::Told { heard, heads: heads.to_vec(), revoked: Vec::new(), accepted }
+    fn reports(list: &ReplicaList, settled: bool, accepted: bool, heads: &[SignedHead]) -> ReplicaReply {
+        let heard = ReplicaAnswer { list: list.id(), settled, past: Vec::new(), loss: 0, forgotten: false };
+        ReplicaReply::Heads { heard, heads: heads.to_vec(), revoked: Vec::new(), accepted }
     }
 
     #[test]
@@ -289,9 +293,9 @@ mod tests {
         let list = ReplicaList::new((0..7).map(node));
         let mut tally = QuorumTally::new(list.clone());
         let mut reports = |number: u8, counters: &[u64]| {
-            let heard = Heard { list: list.id(), settled: true, past: Vec::new(), loss: 0, forgotten: false };
+            let heard = ReplicaAnswer { list: list.id(), settled: true, past: Vec::new(), loss: 0, forgotten: false };
             let revoked = counters.iter().map(|counter| head(*counter)).collect();
-            tally.take(node(number), Answer::Told { heard, heads: Vec::new(), revoked, accepted: false });
+            tally.record(node(number), ReplicaReply::Heads { heard, heads: Vec::new(), revoked, accepted: false });
             let mut heads = HeadSet::default();
             tally.heads_into(&mut heads);
             heads.iter().map(SignedHead::id).collect::<Vec<_>>()
@@ -306,36 +310,39 @@ mod tests {
     #[test]
     fn only_settled_answers_under_the_same_list_make_a_read() {
         let mut tally = QuorumTally::new(five());
-        tally.take(node(0), reports(&five(), true, false, &[head(1)]));
-        tally.take(node(1), reports(&five(), true, false, &[]));
-        tally.take(node(2), reports(&five(), false, false, &[]));
-        tally.take(node(9), reports(&five(), true, false, &[]));
+        tally.record(node(0), reports(&five(), true, false, &[head(1)]));
+        tally.record(node(1), reports(&five(), true, false, &[]));
+        tally.record(node(2), reports(&five(), false, false, &[]));
+        tally.record(node(9), reports(&five(), true, false, &[]));
         assert!(!tally.has_quorum(), "one is unsettled, one is no replica");
         assert_eq!(tally.other_list(), None);
-        tally.take(node(3), reports(&ReplicaList::new([node(3)]), true, false, &[]));
+        tally.record(node(3), reports(&ReplicaList::new([node(3)]), true, false, &[]));
         assert!(!tally.has_quorum());
         assert_eq!(tally.other_list(), Some(node(3)));
-        tally.take(node(4), reports(&five(), true, false, &[head(1)]));
+        tally.record(node(4), reports(&five(), true, false, &[head(1)]));
         assert!(tally.has_quorum());
         assert!(!tally.quorum_holds(&head(1).id()), "two of five");
-        tally.take(node(2), reports(&five(), false, false, &[head(1)]));
+        tally.record(node(2), reports(&five(), false, false, &[head(1)]));
         assert!(tally.quorum_holds(&head(1).id()));
     }
 
     #[test]
     fn a_write_needs_a_quorum_and_those_of_the_lists_that_unsettled_takers_name() {
         let mut tally = QuorumTally::new(five());
-        (0..2).for_each(|number| tally.take(node(number), reports(&five(), true, true, &[head(1)])));
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing));
+        (0..2).for_each(|number| tally.record(node(number), reports(&five(), true, true, &[head(1)])));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided));
         let past = ReplicaList::new((4..7).map(node));
-        let heard = Heard { list: five().id(), settled: false, past: vec![past], loss: 0, forgotten: false };
-        tally.take(node(4), Answer::Told { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing), "one of the three of the earlier list");
+        let heard = ReplicaAnswer { list: five().id(), settled: false, past: vec![past], loss: 0, forgotten: false };
+        tally.record(node(4), ReplicaReply::Heads { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
+        assert!(
+            matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided),
+            "one of the three of the earlier list"
+        );
         assert_eq!(tally.more_to_ask(), BTreeSet::from([node(5), node(6)]));
-        tally.take(node(5), reports(&five(), true, true, &[head(1)]));
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 3, settled: false }));
-        tally.take(node(2), reports(&five(), true, true, &[head(1)]));
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 4, settled: true }));
+        tally.record(node(5), reports(&five(), true, true, &[head(1)]));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Acknowledged { replicas: 3, settled: false }));
+        tally.record(node(2), reports(&five(), true, true, &[head(1)]));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Acknowledged { replicas: 4, settled: true }));
     }
 
     #[test]
@@ -343,34 +350,38 @@ mod tests {
         let mut tally = QuorumTally::new(five());
         let past = vec![five(); potluck_proto::replica::PAST_LIMIT];
         for number in 0..5 {
-            assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing), "after {number} answers");
-            let heard = Heard { list: five().id(), settled: false, past: past.clone(), loss: 0, forgotten: false };
-            tally.take(node(number), Answer::Told { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
+            assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided), "after {number} answers");
+            let heard =
+                ReplicaAnswer { list: five().id(), settled: false, past: past.clone(), loss: 0, forgotten: false };
+            tally.record(
+                node(number),
+                ReplicaReply::Heads { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true },
+            );
         }
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 5, settled: false }));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Acknowledged { replicas: 5, settled: false }));
     }
 
     #[test]
     fn a_newer_head_dominates_but_a_bare_no_does_not() {
         let mut tally = QuorumTally::new(five());
-        tally.take(node(0), reports(&five(), true, false, &[]));
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing));
-        tally.take(node(1), reports(&five(), true, false, &[head(2)]));
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Dominated));
+        tally.record(node(0), reports(&five(), true, false, &[]));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided));
+        tally.record(node(1), reports(&five(), true, false, &[head(2)]));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Dominated));
     }
 
     #[test]
     fn a_vault_is_behind_until_a_head_accepts_that() {
         let mut tally = QuorumTally::new(five());
-        let heard = Heard { list: five().id(), settled: true, past: Vec::new(), loss: 2, forgotten: false };
-        tally.take(node(0), Answer::Told { heard, heads: Vec::new(), revoked: Vec::new(), accepted: false });
-        tally.take(node(1), reports(&five(), true, false, &[head(1)]));
+        let heard = ReplicaAnswer { list: five().id(), settled: true, past: Vec::new(), loss: 2, forgotten: false };
+        tally.record(node(0), ReplicaReply::Heads { heard, heads: Vec::new(), revoked: Vec::new(), accepted: false });
+        tally.record(node(1), reports(&five(), true, false, &[head(1)]));
         let behind = |accepted: u64| {
             let mut vector = VersionVector::default();
-            vector.set(LOSSES, accepted);
+            vector.set(ACCEPTED_LOSSES_SLOT, accepted);
             let mut heads = HeadSet::default();
             heads.offer(Head { vector, ..(*head(1)).clone() }.sign(&SecretKey::from_seed(&[2; 32])));
-            tally.behind(&heads)
+            tally.is_behind(&heads)
         };
         assert_eq!([1, 2, 3].map(behind), [true, false, false]);
     }
@@ -378,11 +389,11 @@ mod tests {
     #[test]
     fn refusals_end_a_write_only_when_no_quorum_is_left() {
         let mut tally = QuorumTally::new(five());
-        let no = |code| Answer::Refused(wire::Error::new(code, "no"));
-        (0..2).for_each(|number| tally.take(node(number), no(Code::Revoked)));
-        tally.take(node(2), no(Code::Overloaded));
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing));
-        tally.take(node(3), no(Code::Revoked));
-        assert!(matches!(tally.written(&head(1)), WriteVerdict::Refused(error) if error.code() == Code::Revoked));
+        let no = |code| ReplicaReply::Refused(wire::Error::new(code, "no"));
+        (0..2).for_each(|number| tally.record(node(number), no(Code::Revoked)));
+        tally.record(node(2), no(Code::Overloaded));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided));
+        tally.record(node(3), no(Code::Revoked));
+        assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Refused(error) if error.code() == Code::Revoked));
     }
 }

@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::schedule::LineEstimate;
+use potluck_proto::schedule::LinkEstimate;
 
 pub(super) use self::choice::Distance;
 use self::holders::HolderSearch;
 pub(super) use self::holders::SearchScope;
+pub(super) use self::rows::{DataSegment, StripeLayout};
 use self::rows::{ROW_LEN, Row, ShardSlice, overlap, rows_of};
-pub(super) use self::rows::{Segment, StripeLayout};
 use crate::lru::Lru;
 
 /// Most bytes of cached rows that no read waits for. This exceeds a stripe, whose last read needs the rows of its
@@ -38,7 +38,7 @@ pub(super) const SHORT_READ_BYTES: u64 = 4 * ROW_LEN;
 
 /// Identifies a read. Reads are served in the order of their tickets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ticket {
+pub(super) struct ReadTicket {
     /// The session's count of delivered bytes at which the caller will need the read.
     needed_at: u64,
     number: u64,
@@ -63,14 +63,14 @@ pub(super) struct ConnectionInfo {
     pub(super) distance: Distance,
     pub(super) round_trip: Option<Duration>,
     /// The longest time that the node usually takes for a short answer.
-    pub(super) patience: Duration,
+    pub(super) usual_latency: Duration,
     /// The node leaves packets unanswered.
     pub(super) is_silent: bool,
 }
 
 /// How a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum FetchFailure {
     /// The node is unreachable, or has not answered in time.
     Away,
     /// The node has answered, but not with the shard.
@@ -111,11 +111,11 @@ pub(super) struct TooFewShards {
 /// What the driver has to do next. The ticket of a fetch or a search is that of a read that needs it.
 #[derive(Debug)]
 pub(super) enum ReadAction {
-    Fetch(CallId, Ticket, ShardRequest),
+    Fetch(CallId, ReadTicket, ShardRequest),
     /// Ask the nodes in this scope which shards they hold.
-    Search(CallId, Ticket, SearchScope),
+    Search(CallId, ReadTicket, SearchScope),
     Cancel(CallId),
-    Finish(Ticket, Result<Vec<Segment>, TooFewShards>),
+    Finish(ReadTicket, Result<Vec<DataSegment>, TooFewShards>),
 }
 
 #[derive(Debug)]
@@ -146,13 +146,13 @@ struct ActiveStripe {
 
 impl ActiveStripe {
     /// Whether all rows of a read can be decoded.
-    fn gives(&self, read: &PendingRead) -> bool {
+    fn can_serve(&self, read: &PendingRead) -> bool {
         let k = self.layout.scheme.k();
-        read.parts.iter().all(|(index, part)| self.rows.range(rows_of(part)).all(|(_, row)| row.gives(*index, k)))
+        read.parts.iter().all(|(index, part)| self.rows.range(rows_of(part)).all(|(_, row)| row.can_serve(*index, k)))
     }
 
     /// Returns the bytes of a read for which `can_serve` holds.
-    fn segments(&self, read: &PendingRead) -> Vec<Segment> {
+    fn segments(&self, read: &PendingRead) -> Vec<DataSegment> {
         let mut segments = Vec::new();
         for (index, part) in &read.parts {
             let mut at = part.start;
@@ -191,7 +191,7 @@ impl ActiveStripe {
     /// Stops expecting a request's blocks, so that the next plan may ask another holder.
     fn stop_counting_on(&mut self, request: &ShardRequest) {
         for (_, row) in self.rows.range_mut(rows_of(&request.range)) {
-            row.coming &= !(1 << request.index);
+            row.in_flight &= !(1 << request.index);
         }
     }
 }
@@ -199,12 +199,12 @@ impl ActiveStripe {
 /// All waiting reads, and the calls made for them. The callers' read-ahead windows bound the number of reads.
 #[derive(Debug)]
 pub(super) struct ReadSchedule {
-    reads: BTreeMap<Ticket, PendingRead>,
+    reads: BTreeMap<ReadTicket, PendingRead>,
     stripes: BTreeMap<StripeId, ActiveStripe>,
     requests: BTreeMap<CallId, SentRequest>,
     searches: BTreeMap<CallId, StripeId>,
     /// The estimated link of each holder. The member table bounds their number.
-    lines: BTreeMap<NodeId, LineEstimate>,
+    links: BTreeMap<NodeId, LinkEstimate>,
     /// Rows that no read waits for, by stripe and row number.
     row_cache: Lru<(StripeId, u64), Row>,
     /// Most bytes fetched per second, and the time up to which that allowance is spent.
@@ -224,7 +224,7 @@ impl ReadSchedule {
             stripes: BTreeMap::new(),
             requests: BTreeMap::new(),
             searches: BTreeMap::new(),
-            lines: BTreeMap::new(),
+            links: BTreeMap::new(),
             row_cache: Lru::new(ROW_CACHE_BYTES),
             download_limit: download_limit.map(|limit| limit.max(1)),
             spent_until: Duration::ZERO,
@@ -246,12 +246,12 @@ impl ReadSchedule {
 
     /// Returns a position in the queue, for a caller that will consume `lead` other bytes before it needs this read. An
     /// urgent read thus overtakes the read-ahead of others, but cannot starve it.
-    pub(super) fn ticket(&mut self, lead: u64) -> Ticket {
-        Ticket { needed_at: self.delivered.saturating_add(lead), number: self.next_number() }
+    pub(super) fn ticket(&mut self, lead: u64) -> ReadTicket {
+        ReadTicket { needed_at: self.delivered.saturating_add(lead), number: self.next_number() }
     }
 
     /// Adds a read. Returns its result if all rows are cached. Otherwise the caller must add holders next.
-    pub(super) fn add(&mut self, ticket: Ticket, wanted: &WantedRange) -> Option<Vec<Segment>> {
+    pub(super) fn add(&mut self, ticket: ReadTicket, wanted: &WantedRange) -> Option<Vec<DataSegment>> {
         let read = PendingRead {
             stripe: wanted.stripe,
             parts: wanted.layout.parts(&wanted.range),
@@ -269,7 +269,7 @@ impl ReadSchedule {
                 stripe.rows.entry(number).or_insert_with(cached).wanted.push(*index);
             }
         }
-        let segments = stripe.gives(&read).then(|| stripe.segments(&read));
+        let segments = stripe.can_serve(&read).then(|| stripe.segments(&read));
         match segments {
             Some(_) => self.release(&read, true),
             None => _ = self.reads.insert(ticket, read),
@@ -278,7 +278,7 @@ impl ReadSchedule {
     }
 
     /// Adds possible holders of a stripe that is being read, each with the index of its shard.
-    pub(super) fn suggest(&mut self, stripe: &StripeId, holders: impl IntoIterator<Item = (usize, NodeId)>) {
+    pub(super) fn add_holders(&mut self, stripe: &StripeId, holders: impl IntoIterator<Item = (usize, NodeId)>) {
         let Some(stripe) = self.stripes.get_mut(stripe) else { return };
         for (index, node) in holders.into_iter().filter(|(index, _)| *index < stripe.layout.scheme.n()) {
             stripe.holders.add(index, node);
@@ -286,7 +286,11 @@ impl ReadSchedule {
     }
 
     /// Adds holders of damaged shards, which are asked only if the others are too few.
-    pub(super) fn suggest_damaged(&mut self, stripe: &StripeId, holders: impl IntoIterator<Item = (usize, NodeId)>) {
+    pub(super) fn add_damaged_holders(
+        &mut self,
+        stripe: &StripeId,
+        holders: impl IntoIterator<Item = (usize, NodeId)>,
+    ) {
         let Some(stripe) = self.stripes.get_mut(stripe) else { return };
         for (index, node) in holders {
             stripe.holders.add_damaged(index, node);
@@ -301,7 +305,7 @@ impl ReadSchedule {
     }
 
     /// Drops a read whose caller has gone.
-    pub(super) fn withdraw(&mut self, ticket: Ticket) {
+    pub(super) fn withdraw(&mut self, ticket: ReadTicket) {
         if let Some(read) = self.reads.remove(&ticket) {
             self.release(&read, false);
         }
@@ -318,11 +322,11 @@ impl ReadSchedule {
 
     /// Estimates how long a node would take to send one more block.
     pub(super) fn block_delay(&self, node: &NodeId, now: Duration) -> Duration {
-        self.lines.get(node).copied().unwrap_or_default().delivers_in(ROW_LEN, now)
+        self.links.get(node).copied().unwrap_or_default().delivery_time(ROW_LEN, now)
     }
 
     /// Records the reply to a request, or its failure.
-    pub(super) fn answered(&mut self, call: CallId, answer: Result<ShardReply, Failure>, now: Duration) {
+    pub(super) fn on_reply(&mut self, call: CallId, answer: Result<ShardReply, FetchFailure>, now: Duration) {
         let Some(request) = self.end_request(call, answer.is_ok(), now) else { return };
         let Some(stripe) = self.stripes.get_mut(&request.stripe) else { return };
         match answer {
@@ -330,10 +334,10 @@ impl ReadSchedule {
                 stripe.store_reply(&request, &answer);
                 self.finish_reads(request.stripe);
             }
-            Err(Failure::Refused) => stripe.holders.refused(request.index, request.node),
-            Err(Failure::Away) => {
+            Err(FetchFailure::Refused) => stripe.holders.on_refused(request.index, request.node),
+            Err(FetchFailure::Away) => {
                 for stripe in self.stripes.values_mut() {
-                    stripe.holders.went_away(request.node);
+                    stripe.holders.on_unreachable(request.node);
                 }
             }
         }
@@ -347,11 +351,11 @@ impl ReadSchedule {
 
     fn end_request(&mut self, call: CallId, has_delivered: bool, now: Duration) -> Option<ShardRequest> {
         let SentRequest { request, late_at } = self.requests.remove(&call)?;
-        let link = self.lines.entry(request.node).or_default();
+        let link = self.links.entry(request.node).or_default();
         if has_delivered {
-            link.delivered(request.bytes(), now);
+            link.on_delivered(request.bytes(), now);
         } else {
-            link.abandoned(request.bytes(), now);
+            link.on_abandoned(request.bytes(), now);
         }
         if late_at.is_some()
             && let Some(stripe) = self.stripes.get_mut(&request.stripe)
@@ -363,7 +367,7 @@ impl ReadSchedule {
 
     fn finish_reads(&mut self, id: StripeId) {
         let stripe = &self.stripes[&id];
-        let complete = self.reads.extract_if(.., |_, read| read.stripe == id && stripe.gives(read));
+        let complete = self.reads.extract_if(.., |_, read| read.stripe == id && stripe.can_serve(read));
         for (ticket, read) in Vec::from_iter(complete) {
             self.actions.push(ReadAction::Finish(ticket, Ok(self.stripes[&id].segments(&read))));
             self.release(&read, true);
@@ -385,8 +389,8 @@ impl ReadSchedule {
             });
             for (number, mut row) in unwanted {
                 let has_unread_data = !stripe.is_local && row.served < stripe.layout.data_in(number);
-                if row.here != 0 && (bytes <= SHORT_READ_BYTES || has_unread_data) {
-                    row.coming = 0;
+                if row.received != 0 && (bytes <= SHORT_READ_BYTES || has_unread_data) {
+                    row.in_flight = 0;
                     // Repair may have replaced those blocks before the next read.
                     row.damaged.clear();
                     let cost = row.detach(&stripe.layout.span(&(number..number + 1))) + ROW_OVERHEAD;

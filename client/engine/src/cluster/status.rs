@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use potluck_net::CallError;
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::member::{MemberRecord, Standing};
-use potluck_proto::shares::{Account, BOOKS_READ, Disks, Shares};
+use potluck_proto::member::{MemberRecord, MemberStatus};
+use potluck_proto::shares::{MAX_USAGE_REPORTS, MemberAccount, Shares, UsableSpace};
 use potluck_proto::wire::{self, reply, request};
 
 use super::StatusClient;
@@ -33,7 +33,7 @@ pub struct NodeStatus {
     /// Its newest record.
     pub record: MemberRecord,
     /// Its membership status.
-    pub standing: Standing,
+    pub standing: MemberStatus,
     /// Its answer; `None` for former members, which are not asked.
     pub answer: Option<Result<wire::StatusReply, CallError>>,
 }
@@ -60,21 +60,25 @@ impl StatusClient<'_> {
 
     async fn gather_status(self, retries_silent: bool) -> Vec<NodeStatus> {
         let view = self.cluster.members().view();
-        let known: Vec<(NodeId, MemberRecord, Standing)> = (view.table.records())
-            .filter_map(|record| Some((record.node(), (**record).clone(), view.table.standing(&record.node())?)))
+        let known: Vec<(NodeId, MemberRecord, MemberStatus)> = (view.table.records())
+            .filter_map(|record| Some((record.node(), (**record).clone(), view.table.status(&record.node())?)))
             .collect();
         let members: BTreeSet<Bytes> = known
             .iter()
-            .filter(|(_, _, standing)| *standing == Standing::Member)
+            .filter(|(_, _, standing)| *standing == MemberStatus::Member)
             .map(|(node, ..)| node.0.to_vec().into())
             .collect();
         let mut all: Vec<NodeStatus> = stream::iter(known)
             .map(|(node, record, standing)| async move {
                 let answer = match standing {
-                    Standing::Member => {
-                        Some(self.cluster.calls.ask(node, STATUS_REQUEST, CALL_TIMEOUT).await.and_then(parse_status))
-                    }
-                    Standing::Left | Standing::Lost | Standing::Evicted => None,
+                    MemberStatus::Member => Some(
+                        self.cluster
+                            .calls
+                            .call_unless_silent(node, STATUS_REQUEST, CALL_TIMEOUT)
+                            .await
+                            .and_then(parse_status),
+                    ),
+                    MemberStatus::Left | MemberStatus::Lost | MemberStatus::Evicted => None,
                 };
                 NodeStatus { node, record, standing, answer }
             })
@@ -111,16 +115,16 @@ impl StatusClient<'_> {
 
     /// Returns the bytes of a vault's shards on all nodes, which its quota limits, or `None` if no node answers. The
     /// bytes on nodes that do not answer are estimated.
-    pub async fn used(self, vault: VaultId) -> Option<u64> {
+    pub async fn used_bytes(self, vault: VaultId) -> Option<u64> {
         let answers = Vec::from_iter(self.ask_usage(vault).await.into_iter().map(|(node, reply)| (node, reply.bytes)));
-        (!answers.is_empty()).then(|| self.disks().sum(&answers))
+        (!answers.is_empty()).then(|| self.disks().estimate_total(&answers))
     }
 
     /// Returns the account that a vault is charged to. Returns `None` if shares are off, or if no node sends a usage
     /// report.
-    pub(crate) async fn account(self, vault: VaultId) -> Option<Account> {
+    pub(crate) async fn account(self, vault: VaultId) -> Option<MemberAccount> {
         let answers = self.ask_usage(vault).await;
-        let books = answers.iter().filter_map(|(node, reply)| Some((*node, reply.books.as_ref()?)));
+        let books = answers.iter().filter_map(|(node, reply)| Some((*node, reply.usage_report.as_ref()?)));
         Shares::of(&self.cluster.members().view().table, &self.disks(), books).of_vault(&vault).cloned()
     }
 
@@ -128,11 +132,13 @@ impl StatusClient<'_> {
     async fn ask_usage(self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
         let view = self.cluster.members().view();
-        let walk = view.ring.walk(vault.as_bytes(), usize::MAX, usize::MAX);
+        let walk = view.ring.preference_list(vault.as_bytes(), usize::MAX, usize::MAX);
         let leaving = view.up.iter().copied().filter(|node| !view.ring.contains(node));
-        let nodes = Vec::from_iter(walk.iter().filter(|node| view.up.contains(node)).chain(leaving).take(BOOKS_READ));
+        let nodes =
+            Vec::from_iter(walk.iter().filter(|node| view.up.contains(node)).chain(leaving).take(MAX_USAGE_REPORTS));
         let answers =
-            join_all(nodes.iter().map(|node| self.cluster.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
+            join_all(nodes.iter().map(|node| self.cluster.calls.call_unless_silent(*node, call.clone(), CALL_TIMEOUT)))
+                .await;
         let uses = nodes.into_iter().zip(answers).filter_map(|(node, answer)| match answer {
             Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply)),
             _ => None,
@@ -140,8 +146,8 @@ impl StatusClient<'_> {
         uses.collect()
     }
 
-    fn disks(self) -> Disks {
-        self.cluster.members().club().disks()
+    fn disks(self) -> UsableSpace {
+        self.cluster.members().cluster_plan().disks()
     }
 }
 

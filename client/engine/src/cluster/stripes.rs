@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use potluck_net::{CallError, frame_time};
+use potluck_net::{CallError, frame_timeout};
 use potluck_proto::human;
 use potluck_proto::id::NodeId;
-use potluck_proto::scheme::{self, TooSmall};
+use potluck_proto::scheme::{self, ClusterTooSmall};
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code, reply, request};
@@ -20,9 +20,9 @@ use tokio::time::Instant;
 
 use super::StripeWriter;
 use super::calls::{POLL_INTERVAL, SUSPECT_AFTER};
-use super::helpers::{Departure, Flow};
-use super::members::View;
-use super::placement::{Failure, Placement, Verdict, prefer_vetted};
+use super::helpers::{SentTo, UploadContext};
+use super::members::ClusterView;
+use super::placement::{Placement, PutFailure, PutOutcome, prefer_vetted};
 
 /// After this time plus the transfer time, a node counts as slow and another is asked too.
 const HEDGE_DELAY: Duration = Duration::from_secs(5);
@@ -53,9 +53,9 @@ const HOLDERS_ALERTED: usize = 2;
 
 /// The result of a successful put.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Placed {
+pub struct StripePlacement {
     /// The acknowledged shards and their nodes. Indices and nodes are both distinct.
-    pub nodes: Vec<(usize, NodeId)>,
+    pub(crate) nodes: Vec<(usize, NodeId)>,
     /// How many of these nodes may be lost without losing the stripe, until repair has made it whole.
     pub losses_survived: usize,
     /// Fewer than n nodes accepted a shard.
@@ -67,7 +67,7 @@ pub struct Placed {
 pub enum PutError {
     /// The cluster has fewer nodes than the scheme has shards.
     #[error(transparent)]
-    TooSmall(#[from] TooSmall),
+    TooSmall(#[from] ClusterTooSmall),
     /// Too few nodes accepted a shard even for a degraded put.
     #[error("{}", too_few(*needed, *reachable, *scheme, refusal.as_ref()))]
     TooFew {
@@ -103,7 +103,10 @@ fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wir
         Code::Condemned => "; others refuse, as another device has just pruned that block".into(),
         _ => format!("; others refuse: {}", error.message),
     });
-    format!("{} took the data, {scheme} needs at least {needed}{why}", human::many(reachable as u64, "node", "nodes"))
+    format!(
+        "{} took the data, {scheme} needs at least {needed}{why}",
+        human::pluralize(reachable as u64, "node", "nodes")
+    )
 }
 
 /// What wakes a put that is in progress.
@@ -116,7 +119,7 @@ enum PutEvent {
 impl<'c> StripeWriter<'c> {
     /// Whether any put is in progress.
     pub fn is_putting(self) -> bool {
-        self.cluster.calls.puts.is_used()
+        self.cluster.calls.put_budget.is_used()
     }
 
     /// Returns a zone whose failure alone would make a stripe unreadable, among the stripes that this client has put.
@@ -130,8 +133,8 @@ impl<'c> StripeWriter<'c> {
         header: &SignedHeader,
         shards: Vec<Bytes>,
         live_set: u64,
-    ) -> Result<Placed, PutError> {
-        self.put(header, shards, live_set, false, Flow::ALONE).await
+    ) -> Result<StripePlacement, PutError> {
+        self.put(header, shards, live_set, false, UploadContext::SINGLE).await
     }
 
     /// Like `put_stripe`. Set `enrolls` if the writer commits through this client: the nodes then need not count the
@@ -142,19 +145,19 @@ impl<'c> StripeWriter<'c> {
         shards: Vec<Bytes>,
         live_set: u64,
         enrolls: bool,
-        flow: Flow<'_>,
-    ) -> Result<Placed, PutError> {
+        flow: UploadContext<'_>,
+    ) -> Result<StripePlacement, PutError> {
         let scheme = header.scheme;
         check_shards(header, &shards)?;
         let bytes: usize = shards.iter().map(Bytes::len).sum();
-        let _reservation = self.cluster.calls.puts.take(bytes).await;
+        let _reservation = self.cluster.calls.put_budget.reserve(bytes).await;
         let mut view = self.cluster.members().view();
-        let placed = self.cluster.members().club().placed_as(scheme);
+        let placed = self.cluster.members().cluster_plan().placed_as(scheme);
         if ready(&view).count() < placed.n() {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
             view = self.cluster.refresh().await.unwrap_or(view);
         }
-        scheme::fits(placed, view.ring.len())?;
+        scheme::check_cluster_size(placed, view.ring.len())?;
 
         let mut walk = candidates(&view, header);
         if self.cluster.members().has_vetted_nodes() {
@@ -180,14 +183,14 @@ impl<'c> StripeWriter<'c> {
                 let call = wire::PutShard { index: index as u32, ..call.clone() };
                 sends.push(self.put_shard(node, call, &shards[index], &last_progress));
             }
-            if let Some(verdict) = placement.verdict() {
+            if let Some(verdict) = placement.outcome() {
                 break verdict;
             }
             let timeout_at = *last_progress.lock() + time_limit;
             // Wake at the moment when a silent node is due to be replaced.
             let waits = placement.sending().map(|node| SUSPECT_AFTER.saturating_sub(self.cluster.calls.silence(&node)));
             let look = waits.filter(|wait| !wait.is_zero()).fold(POLL_INTERVAL, Duration::min);
-            let wake = placement.wake(now).unwrap_or(timeout_at).min(timeout_at).min(Instant::now() + look);
+            let wake = placement.next_retry(now).unwrap_or(timeout_at).min(timeout_at).min(Instant::now() + look);
             let event = tokio::select! {
                 biased;
                 Some((node, answer)) = sends.next() => PutEvent::Answer(node, answer),
@@ -195,51 +198,51 @@ impl<'c> StripeWriter<'c> {
             };
             match event {
                 PutEvent::Answer(node, Ok(())) => {
-                    placement.took(node, Instant::now());
+                    placement.on_stored(node, Instant::now());
                     if let Some(scheduled) = &scheduled {
-                        scheduled.follow(&placement);
+                        scheduled.update_progress(&placement);
                     }
-                    if 2 * placement.taken().len() > scheme.n() {
-                        (flow.left)(Departure::ToHolders);
+                    if 2 * placement.stored_shards().len() > scheme.n() {
+                        (flow.on_sent)(SentTo::Holders);
                     }
                 }
                 PutEvent::Answer(node, Err(error)) => {
                     tracing::debug!(stripe = %header.id().short(), node = %node.short(), %error, "a shard was not taken");
                     let pause = self.cluster.calls.jitter(RETRY_PAUSE * placement.tries(node).max(1));
                     let failure = failure_of(&error);
-                    placement.failed(node, failure, Instant::now() + pause);
-                    if failure != Failure::Refused {
+                    placement.on_failed(node, failure, Instant::now() + pause);
+                    if failure != PutFailure::Refused {
                         away.insert(node);
                     }
                     refusals.count(error);
                 }
                 PutEvent::Poll => {}
-                PutEvent::TimedOut => break placement.final_verdict(),
+                PutEvent::TimedOut => break placement.final_outcome(),
             }
-            placement.look(Instant::now(), usual, |node| self.cluster.calls.silence(node));
+            placement.mark_slow_nodes(Instant::now(), usual, |node| self.cluster.calls.silence(node));
         };
         drop((sends, scheduled));
 
         // Avoid the silent nodes for a while. Repair will bring them their shards.
-        for node in placement.sending().filter(|node| self.cluster.calls.is_unreached(node)) {
-            self.cluster.members().failed(node);
+        for node in placement.sending().filter(|node| self.cluster.calls.seems_unreachable(node)) {
+            self.cluster.members().record_failure(node);
         }
         self.refresh_if_home_is_away(&view, header);
-        let nodes = placement.taken();
-        if verdict == Verdict::Degraded && nodes.len() < placed.n() {
+        let nodes = placement.stored_shards();
+        if verdict == PutOutcome::Degraded && nodes.len() < placed.n() {
             self.alert_holders(&view, header, &nodes);
         }
         self.cache_holders(header, &nodes);
         match verdict {
-            Verdict::Whole | Verdict::Degraded => {
+            PutOutcome::Whole | PutOutcome::Degraded => {
                 let losses_survived = nodes.len() - scheme.k();
                 if let Some(zone) = vital_zone(&view, &nodes, losses_survived) {
                     self.cluster.vital_zone.get_or_init(|| zone.into());
                 }
-                self.acknowledged(header, live_set, losses_survived).await;
-                Ok(Placed { nodes, losses_survived, degraded: verdict == Verdict::Degraded })
+                self.queue_enrollment(header, live_set, losses_survived).await;
+                Ok(StripePlacement { nodes, losses_survived, degraded: verdict == PutOutcome::Degraded })
             }
-            Verdict::TooFew => Err(PutError::TooFew {
+            PutOutcome::TooFew => Err(PutError::TooFew {
                 needed: scheme.degraded_minimum(),
                 reachable: nodes.len(),
                 away: away.iter().filter(|node| nodes.iter().all(|(_, holder)| holder != *node)).count(),
@@ -250,7 +253,7 @@ impl<'c> StripeWriter<'c> {
     }
 
     fn cache_holders(self, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
-        self.cluster.cache.note(&header.id(), |known| {
+        self.cluster.cache.update(&header.id(), |known| {
             known.header = Some(header.clone());
             for (index, node) in nodes {
                 known.holders.entry(*index).or_default().insert(*node);
@@ -259,9 +262,9 @@ impl<'c> StripeWriter<'c> {
     }
 
     /// Refreshes old liveness reports in the background if a home is away. It may be back, or known to be down.
-    fn refresh_if_home_is_away(self, view: &View, header: &SignedHeader) {
-        let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
-        if self.cluster.members().heard_within(MAX_LIVENESS_AGE)
+    fn refresh_if_home_is_away(self, view: &ClusterView, header: &SignedHeader) {
+        let homes = view.ring.stripe_preference_list(&header.id(), header.scheme).take(header.scheme.n());
+        if self.cluster.members().exchanged_within(MAX_LIVENESS_AGE)
             || homes.iter().all(|node| self.cluster.members().is_up(node))
         {
             return;
@@ -273,12 +276,12 @@ impl<'c> StripeWriter<'c> {
     }
 
     /// Notifies the first holders, which do the repair, that no absent node has the missing shards.
-    fn alert_holders(self, view: &View, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
+    fn alert_holders(self, view: &ClusterView, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
         let stripe = header.id();
-        let walk = view.ring.walk_stripe(&stripe, header.scheme);
+        let walk = view.ring.stripe_preference_list(&stripe, header.scheme);
         for node in walk.iter().filter(|node| nodes.iter().any(|(_, holder)| holder == node)).take(HOLDERS_ALERTED) {
             let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
-            self.cluster.calls.report(node, request::Kind::Alert(alert), STORE_TIMEOUT);
+            self.cluster.calls.send_in_background(node, request::Kind::Alert(alert), STORE_TIMEOUT);
         }
     }
 
@@ -290,15 +293,15 @@ impl<'c> StripeWriter<'c> {
         shard: &Bytes,
         last_progress: &Mutex<Instant>,
     ) -> (NodeId, Result<(), CallError>) {
-        let deadline = STORE_TIMEOUT + frame_time(shard.len());
+        let deadline = STORE_TIMEOUT + frame_timeout(shard.len());
         let answer = loop {
-            let slot = self.cluster.calls.uplink.turn(shard.len() as u64, || note(last_progress)).await;
+            let slot = self.cluster.calls.uplink.acquire(shard.len() as u64, || note(last_progress)).await;
             note(last_progress);
             let request = request::Kind::PutShard(call.clone());
             tokio::select! {
                 biased;
                 answer = self.cluster.calls.call(node, request, shard.clone(), deadline) => break answer,
-                () = slot.crowded(|| self.cluster.calls.delivered()) => {
+                () = slot.wait_until_overloaded(|| self.cluster.calls.delivered()) => {
                     tracing::debug!(node = %node.short(), index = call.index, "the uplink is too slow for all shards at once");
                 }
             }
@@ -314,7 +317,7 @@ impl<'c> StripeWriter<'c> {
 
 /// Finds a zone with more of these holders than their stripe can lose. With no `spare` shard there is none, since any
 /// single node is then the greater risk.
-fn vital_zone<'a>(view: &'a View, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
+fn vital_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
     let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
     zones().find(|zone| spare > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare)
 }
@@ -335,19 +338,19 @@ fn check_shards(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError>
 }
 
 /// Returns the ring's nodes that are up and accept shards.
-fn ready(view: &View) -> impl Iterator<Item = &NodeId> {
+fn ready(view: &ClusterView) -> impl Iterator<Item = &NodeId> {
     view.ring.nodes().iter().filter(|node| is_ready(view, node))
 }
 
-fn is_ready(view: &View, node: &NodeId) -> bool {
+fn is_ready(view: &ClusterView, node: &NodeId) -> bool {
     view.up.contains(node) && view.table.takes_shards(node)
 }
 
 /// Lists the nodes that a put may use, each with whether it is ready: the homes, then the nodes that would be homes
 /// without the absent ones. The list is bounded even on a large ring.
-fn candidates(view: &View, header: &SignedHeader) -> Vec<(NodeId, bool)> {
+fn candidates(view: &ClusterView, header: &SignedHeader) -> Vec<(NodeId, bool)> {
     let n = header.scheme.n();
-    let walk = view.ring.walk_stripe(&header.id(), header.scheme);
+    let walk = view.ring.stripe_preference_list(&header.id(), header.scheme);
     let homes = walk.take(n);
     let present = view.ring.present(|node| is_ready(view, node));
     let is_other = |node: &NodeId| !homes.contains(node);
@@ -358,18 +361,18 @@ fn candidates(view: &View, header: &SignedHeader) -> Vec<(NodeId, bool)> {
     homes.chain(fallback_nodes.map(|node| (node, true))).chain(away.map(|node| (node, false))).collect()
 }
 
-fn failure_of(error: &CallError) -> Failure {
+fn failure_of(error: &CallError) -> PutFailure {
     match error {
         CallError::Refused(refusal) => match refusal.code() {
-            Code::Overloaded => Failure::Busy,
-            Code::Stopping => Failure::Away,
-            _ => Failure::Refused,
+            Code::Overloaded => PutFailure::Busy,
+            Code::Stopping => PutFailure::Away,
+            _ => PutFailure::Refused,
         },
         CallError::Unreachable { .. } | CallError::Deadline | CallError::WrongPeer { .. } | CallError::Closed(_) => {
-            Failure::Away
+            PutFailure::Away
         }
         CallError::Unaccepted(_) | CallError::BadReply(_) | CallError::BadRequest(_) | CallError::Stopped(_) => {
-            Failure::Refused
+            PutFailure::Refused
         }
     }
 }

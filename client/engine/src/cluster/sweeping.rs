@@ -10,16 +10,16 @@ use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::wire::{self, reply, request};
 
 use super::StripeAuditor;
-use super::missing::ASKED_AT_ONCE;
+use super::missing::MAX_STRIPES_PER_REQUEST;
 
 /// Timeout for a node's progress report.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl StripeAuditor<'_> {
     /// Counts the stripes that only the vault's grace period keeps, according to at least half of their holders.
-    pub(crate) async fn count_waiting(self, stripes: &[StripeId]) -> u64 {
+    pub(crate) async fn count_in_grace_period(self, stripes: &[StripeId]) -> u64 {
         let mut count = 0;
-        for batch in stripes.chunks(ASKED_AT_ONCE) {
+        for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
             let stripes = batch.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
             let call = wire::HaveShards { stripes, hold: None };
             let mut votes = vec![(0, 0); batch.len()];
@@ -37,7 +37,7 @@ impl StripeAuditor<'_> {
     }
 
     /// Announces a live set to all reachable nodes and returns their progress.
-    pub async fn follow_live_set(self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+    pub(crate) async fn follow_live_set(self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
         let call = wire::FollowLiveSet { vault: Bytes::copy_from_slice(vault.as_bytes()), live_set };
         let replies = self.cluster.ask_holders(request::Kind::FollowLiveSet(call), CALL_TIMEOUT).await;
         let progress =

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use potluck_net::frame_time;
+use potluck_net::frame_timeout;
 use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -72,7 +72,7 @@ impl InFlight {
 
     /// Whether a shard of `bytes` arrives in time while sharing the uplink with `before` bytes.
     fn fits(&self, before: u64, bytes: u64) -> bool {
-        let time = frame_time(bytes as usize) * TIMEOUT_PERCENT / 100;
+        let time = frame_timeout(bytes as usize) * TIMEOUT_PERCENT / 100;
         before == 0 || self.rate.is_none_or(|rate| (before + bytes) as f64 <= rate * time.as_secs_f64())
     }
 
@@ -109,7 +109,7 @@ pub(super) struct Uplink {
 
 impl Uplink {
     /// Waits until a shard of `bytes` may be sent, calling `on_wait` periodically.
-    pub(super) async fn turn(&self, bytes: u64, mut on_wait: impl FnMut()) -> UplinkSlot<'_> {
+    pub(super) async fn acquire(&self, bytes: u64, mut on_wait: impl FnMut()) -> UplinkSlot<'_> {
         let mut queue_head = std::pin::pin!(self.queue_head[usize::from(bytes > SMALL_SHARD)].lock());
         let _queue_head = loop {
             match timeout(POLL_INTERVAL, &mut queue_head).await {
@@ -143,7 +143,7 @@ pub(super) struct UplinkSlot<'a> {
 
 impl UplinkSlot<'_> {
     /// Returns once this shard should be cancelled. `delivered` returns the total of bytes delivered so far.
-    pub(super) async fn crowded(&self, delivered: impl Fn() -> u64) {
+    pub(super) async fn wait_until_overloaded(&self, delivered: impl Fn() -> u64) {
         loop {
             sleep(POLL_INTERVAL).await;
             let delivered = delivered();

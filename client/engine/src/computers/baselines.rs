@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::coverage::Coverage;
-use super::{CURRENT_MS, VANISHED_MS};
+use super::{CURRENT_BACKUP_AGE_MS, DELETED_FILE_RETENTION_MS};
 use crate::session::{ListedSnapshot, Reader, SessionError};
 use crate::vault::attributes::{ExcludedNames, Provenance};
 use crate::vault::path::{self, is_within};
@@ -28,10 +28,10 @@ pub(super) fn has_folder(listed: &ListedSnapshot, folder: &[u8]) -> bool {
 ///
 /// That is the last backup of the whole folder. If that one is missing or not current, the user has widened the
 /// selection, and the current backups of the folder's subfolders come first.
-pub(super) fn by_paths(earlier: &[&ListedSnapshot], folder: &[u8]) -> Vec<usize> {
+pub(super) fn baselines_by_paths(earlier: &[&ListedSnapshot], folder: &[u8]) -> Vec<usize> {
     let whole = earlier.iter().rposition(|listed| has_folder(listed, folder));
     let last_ms = earlier.last().map_or(0, |last| last.snapshot.time_ms);
-    let is_current = |index: &usize| earlier[*index].snapshot.time_ms.saturating_add(CURRENT_MS) >= last_ms;
+    let is_current = |index: &usize| earlier[*index].snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS) >= last_ms;
     let mut found = Vec::new();
     if !whole.as_ref().is_some_and(is_current) {
         let mut seen = BTreeSet::new();
@@ -74,7 +74,7 @@ pub(super) async fn reopened_folders(
 
 /// Returns the indexes of the last `earlier` backups from before the exclusions that have ended in the `reopened`
 /// folders. `coverage` is that of the new backup.
-pub(super) async fn before_exclusions(
+pub(super) async fn baselines_before_exclusions(
     earlier: &[&ListedSnapshot],
     reader: impl Fn(&ListedSnapshot) -> Reader,
     reopened: &[ReopenedFolder],
@@ -85,7 +85,9 @@ pub(super) async fn before_exclusions(
     for folder in reopened {
         let mut searched = folder.excluded.clone();
         for (index, listed) in earlier.iter().enumerate().rev().filter(|(_, it)| has_folder(it, &folder.key)) {
-            if found.len() == MAX_EXTRA_BASELINES || listed.snapshot.time_ms.saturating_add(VANISHED_MS) < last_ms {
+            if found.len() == MAX_EXTRA_BASELINES
+                || listed.snapshot.time_ms.saturating_add(DELETED_FILE_RETENTION_MS) < last_ms
+            {
                 break;
             }
             let reader = reader(listed);
@@ -137,7 +139,7 @@ mod tests {
             let snapshot = Snapshot { paths, time_ms: day * DAY_MS, ..Snapshot::default() };
             ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
         }));
-        by_paths(&Vec::from_iter(&listed), folder.as_bytes())
+        baselines_by_paths(&Vec::from_iter(&listed), folder.as_bytes())
     }
 
     #[test]

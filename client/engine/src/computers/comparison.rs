@@ -11,12 +11,12 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::time_units::DAY_MS;
 
 use super::coverage::{Coverage, any_covers};
-use crate::known_paths::{comes_and_goes, is_precious};
-use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};
+use crate::known_paths::{is_expendable, is_precious};
+use crate::loss_rule::{LossCounts, MIN_LOST_FILES, RewrittenPictures, is_ignored};
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::attributes::Attributes;
-use crate::vault::content::{Piece, Pieces};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::content::{FilePart, FileParts};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::path;
 use crate::vault::tree::Difference;
@@ -29,10 +29,10 @@ const MAX_CHANGED_FILES: usize = 500_000;
 const DORMANT_MS: u64 = 30 * DAY_MS;
 
 async fn chunk_ids(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
-    let mut pieces = Pieces::whole(entry);
+    let mut pieces = FileParts::whole(entry);
     let mut ids = HashSet::new();
     for _ in 0..MAX_COMPARED_CHUNKS {
-        let Some(Piece::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? else { break };
+        let Some(FilePart::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? else { break };
         ids.insert(chunk.id);
     }
     Ok(ids)
@@ -53,8 +53,12 @@ impl BackupPair {
     ///
     /// A file is rewritten if at most half of its chunks remain, so any change of a small file counts. So does any
     /// change of a photo, video, document or dormant file, because ransomware often encrypts only a part of each file.
-    pub(crate) async fn has_vanished(&self, session: &Session, difference: &Difference) -> Result<bool, SessionError> {
-        let Some(old) = difference.left.as_ref().filter(|old| old.kind != Kind::Dir) else { return Ok(false) };
+    pub(crate) async fn is_deleted_or_rewritten(
+        &self,
+        session: &Session,
+        difference: &Difference,
+    ) -> Result<bool, SessionError> {
+        let Some(old) = difference.left.as_ref().filter(|old| old.kind != EntryKind::Dir) else { return Ok(false) };
         let Some(new) = &difference.right else { return Ok(true) };
         if session.snapshot_list().same_content(old, new) {
             return Ok(false);
@@ -96,14 +100,14 @@ pub(super) struct LossScope<'a> {
 }
 
 /// The files for which a backup has only an outdated version, because there was no space for the current one.
-pub(super) struct StandIns {
+pub(super) struct OutdatedVersions {
     keys: HashSet<Bytes>,
     made_ms: u64,
 }
 
-impl StandIns {
+impl OutdatedVersions {
     pub(super) fn of(gaps: &Gaps, made_ms: u64) -> Self {
-        let named = gaps.all().iter().filter(|gap| gap.kind == GapKind::Room && gap.stand_ins > 0);
+        let named = gaps.all().iter().filter(|gap| gap.kind == GapKind::Room && gap.earlier_versions > 0);
         Self { keys: named.flat_map(|gap| path::file(&gap.path)).collect(), made_ms }
     }
 
@@ -127,7 +131,7 @@ struct LostFile {
 }
 
 impl LostFile {
-    fn count_in(&self, loss: &mut Loss) {
+    fn count_in(&self, loss: &mut LossCounts) {
         loss.files += 1;
         loss.precious += u64::from(self.is_precious);
         loss.settled += u64::from(self.is_settled);
@@ -142,7 +146,7 @@ impl LostFile {
 pub(super) async fn large_loss(
     session: &Session,
     pair: &BackupPair,
-    stand_ins: &StandIns,
+    stand_ins: &OutdatedVersions,
     scope: LossScope<'_>,
 ) -> Result<u64, SessionError> {
     let BackupPair { previous, older, newer, .. } = pair;
@@ -164,7 +168,8 @@ pub(super) async fn large_loss(
             continue;
         }
         let is_new = |new: &&Entry| {
-            new.kind != Kind::Dir && left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
+            new.kind != EntryKind::Dir
+                && left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
         };
         if let Some(new) = right.as_ref().filter(is_new).filter(|_| new_contents.len() < MAX_CHANGED_FILES) {
             *new_contents.entry(content(new)).or_default() += 1;
@@ -177,7 +182,7 @@ pub(super) async fn large_loss(
         if is_in_use
             || (right.is_none() && !scope.coverage.covers(key).await?)
             || any_covers(scope.between, key).await?
-            || !pair.has_vanished(session, &difference).await?
+            || !pair.is_deleted_or_rewritten(session, &difference).await?
         {
             continue;
         }
@@ -204,14 +209,14 @@ pub(super) async fn large_loss(
         }
     }
     if let Some(previous) = previous
-        && rewritten_twice.len() as u64 >= FEW
-        && Box::pin(rewritten_before.are_tagged(previous, older)).await?
+        && rewritten_twice.len() as u64 >= MIN_LOST_FILES
+        && Box::pin(rewritten_before.have_only_new_tags(previous, older)).await?
     {
         lost.append(&mut rewritten_twice);
     }
 
     // Count each folder's loss twice: with the pictures that may only have new tags, and without them.
-    let mut losses = vec![[Loss::default(); 2]; folders.len()];
+    let mut losses = vec![[LossCounts::default(); 2]; folders.len()];
     for file in lost {
         // A file whose content has appeared under another name was moved.
         if let Some(count @ 1..) = new_contents.get_mut(&file.content) {
@@ -235,9 +240,9 @@ pub(super) async fn large_loss(
         while former_files <= 4 * loss.files
             && let Some((key, entry)) = scan.next().await?
         {
-            former_files += u64::from(entry.kind != Kind::Dir && !comes_and_goes(&key, &folder));
+            former_files += u64::from(entry.kind != EntryKind::Dir && !is_expendable(&key, &folder));
         }
-        if loss.is_large(former_files) && Box::pin(pictures.are_tagged(older, newer)).await? {
+        if loss.is_large(former_files) && Box::pin(pictures.have_only_new_tags(older, newer)).await? {
             loss = without_pictures;
         }
         files += if loss.is_large(former_files) { loss.files } else { 0 };
@@ -262,18 +267,18 @@ pub(super) async fn large_loss_in_move(
     let mut scan = older.scan(old_key.clone());
     while let Some((key, entry)) = scan.next().await?.filter(|_| unseen.len() < MAX_CHANGED_FILES) {
         let moved_key = [&new_key, &key[old_key.len()..]].concat();
-        if entry.kind != Kind::Dir && !comes_and_goes(&key, &old_key) && coverage.covers(&moved_key).await? {
+        if entry.kind != EntryKind::Dir && !is_expendable(&key, &old_key) && coverage.covers(&moved_key).await? {
             unseen.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));
         }
     }
     let former_files = unseen.len() as u64;
     let mut scan = newer.scan(new_key.clone());
     while let Some((key, entry)) = scan.next().await? {
-        if !comes_and_goes(&key, &new_key) {
+        if !is_expendable(&key, &new_key) {
             unseen.remove(&content_hash(session, &entry));
         }
     }
     let precious = unseen.values().filter(|is_precious| **is_precious).count() as u64;
-    let loss = Loss { files: unseen.len() as u64, precious, ..Loss::default() };
+    let loss = LossCounts { files: unseen.len() as u64, precious, ..LossCounts::default() };
     Ok(if loss.is_large(former_files) { loss.files } else { 0 })
 }

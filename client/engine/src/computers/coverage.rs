@@ -25,7 +25,7 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Creates the coverage of a snapshot, which `reader` must read.
     pub(crate) fn of(snapshot: &Snapshot, reader: Reader) -> Self {
-        if snapshot.is_of_present_files() {
+        if snapshot.is_of_live_files() {
             return Self::of_live_files(reader);
         }
         let roots = if snapshot.complete { snapshot.paths.clone() } else { Vec::new() };

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use potluck_proto::encoding::Encoder;
 use potluck_proto::id::DeviceId;
 
-use super::wish::Wish;
+use super::wish::RetentionPreference;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
-use crate::vault::entry::Kind;
-use crate::vault::setup::{Setup, Trail, selection_id};
+use crate::vault::entry::EntryKind;
+use crate::vault::setup::{BackupTimes, ComputerSetup, selection_id};
 
 /// The maximum number of entries that are searched for a snapshot's first folder.
 const MAX_SEARCHED_ENTRIES: usize = 256;
@@ -43,7 +43,7 @@ pub(crate) fn lineage_of(listed: &ListedSnapshot) -> String {
 /// Returns whether a quoted string in the profile ends in this path's last name. Records of version 0.4.0 have no
 /// better hint at the paths that they were made for. A false "no" is safe: the backups of that path are then merely
 /// kept.
-fn profile_mentions(setup: &Setup, path: &[u8]) -> bool {
+fn profile_mentions(setup: &ComputerSetup, path: &[u8]) -> bool {
     let name = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
     let profile = setup.profile.as_deref().unwrap_or_default();
     profile.split(&*name).skip(1).any(|rest| rest.trim_start_matches(['/', '\\']).starts_with(['"', '\'']))
@@ -52,7 +52,7 @@ fn profile_mentions(setup: &Setup, path: &[u8]) -> bool {
 /// What a scheduled backup records about its computer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackupFacts {
-    pub(crate) wish: Wish,
+    pub(crate) retention: RetentionPreference,
     /// Whether its agent may prune. Version 0.4.0 did not record this.
     pub(crate) prunes: Option<bool>,
 }
@@ -66,53 +66,55 @@ impl BackupFacts {
     ) -> Result<Option<Self>, SessionError> {
         let snapshot = &listed.snapshot;
         // A manual or retagged backup can inherit the record, so check that it was made for these paths and tags.
-        let setup = setup_in(session, state, listed).await?.filter(|setup| match &setup.selection {
+        let setup = read_setup(session, state, listed).await?.filter(|setup| match &setup.selection {
             Some(id) => *id == selection_id(&snapshot.paths, &snapshot.tags),
             None => snapshot.tags.is_empty() && snapshot.paths.iter().all(|path| profile_mentions(setup, path)),
         });
-        Ok(setup.map(|setup| Self { wish: Wish::of(&setup), prunes: setup.prunes }))
+        Ok(setup.map(|setup| Self { retention: RetentionPreference::of(&setup), prunes: setup.prunes }))
     }
 }
 
 /// Reads a snapshot's setup record, which is attached to its first folder.
-pub(crate) async fn setup_in(
+pub(crate) async fn read_setup(
     session: &Session,
     state: &State,
     listed: &ListedSnapshot,
-) -> Result<Option<Setup>, SessionError> {
+) -> Result<Option<ComputerSetup>, SessionError> {
     let reader = session.reader(&state.at(&listed.snapshot)).with_catalog();
     let mut scan = reader.scan(Bytes::new());
     for _ in 0..MAX_SEARCHED_ENTRIES {
         let Some((_, entry)) = scan.next().await? else { break };
-        if entry.kind == Kind::Dir {
-            return Ok(Setup::of(&entry));
+        if entry.kind == EntryKind::Dir {
+            return Ok(ComputerSetup::of(&entry));
         }
     }
     Ok(None)
 }
 
 /// A backup that has a computer's signature, but comes from a clone or from an abandoned state of that computer.
-pub(crate) struct Stranger<'a> {
+pub(crate) struct DivergedBackup<'a> {
     pub(crate) listed: &'a ListedSnapshot,
     /// The times of the recent backups of whatever made it.
-    pub(crate) trail: Trail,
+    pub(crate) trail: BackupTimes,
 }
 
 /// Returns the recent backups by these devices whose trails have diverged from the `own` one, the newest first.
-pub(crate) async fn strangers<'a>(
+pub(crate) async fn diverged_backups<'a>(
     session: &Session,
     state: &State,
     snapshots: &'a [ListedSnapshot],
     devices: &BTreeSet<DeviceId>,
-    own: &Trail,
-) -> Vec<Stranger<'a>> {
+    own: &BackupTimes,
+) -> Vec<DivergedBackup<'a>> {
     let is_unknown =
         |it: &&ListedSnapshot| own.lacks(it.snapshot.time_ms) && signer_of(it).is_some_and(|by| devices.contains(&by));
-    let unknown = Vec::from_iter(snapshots.iter().rev().filter(is_unknown).take(Trail::LIMIT));
+    let unknown = Vec::from_iter(snapshots.iter().rev().filter(is_unknown).take(BackupTimes::LIMIT));
     let mut strangers = Vec::new();
     for listed in unknown {
-        match setup_in(session, state, listed).await {
-            Ok(Some(Setup { trail, .. })) if trail.has_parted_from(own) => strangers.push(Stranger { listed, trail }),
+        match read_setup(session, state, listed).await {
+            Ok(Some(ComputerSetup { trail, .. })) if trail.has_diverged_from(own) => {
+                strangers.push(DivergedBackup { listed, trail })
+            }
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot tell whether a backup is of a copy of its computer"),
         }

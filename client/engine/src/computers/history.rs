@@ -12,13 +12,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
-use super::facts::{setup_in, signer_of};
-use super::notes::Notes;
+use super::facts::{read_setup, signer_of};
+use super::notes::ComputerNotes;
 use super::path_map::PathMap;
-use super::{ComputerRecord, Service, list_by};
+use super::{ComputerRecord, ComputerStatus, list_with_notes};
 use crate::os::{names, simulated};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
-use crate::vault::setup::Setup;
+use crate::vault::setup::ComputerSetup;
 
 /// For each computer, the last backups of this many sets of paths are searched for its setup record.
 const MAX_SEARCHED_PATH_SETS: usize = 8;
@@ -34,11 +34,11 @@ pub struct RecoveredPaths {
 #[derive(Debug)]
 pub struct SnapshotOrigin {
     /// The number of the history.
-    pub history: usize,
+    pub(crate) history: usize,
     /// The host name of the history's newest backup.
     pub name: String,
     /// The history is that of the computer that this code runs on.
-    pub is_this: bool,
+    pub(crate) is_this: bool,
     /// The history is of another computer, whose home folder has another path than the one here.
     pub(crate) has_foreign_home: bool,
     /// Applied in order, these map the snapshot's keys to those of the history's current computer.
@@ -48,13 +48,13 @@ pub struct SnapshotOrigin {
 impl SnapshotOrigin {
     /// Returns the key that a file of the snapshot has on the history's current computer.
     #[must_use]
-    pub fn current_key(&self, stored: &Bytes) -> Bytes {
+    pub(crate) fn current_key(&self, stored: &Bytes) -> Bytes {
         self.maps.iter().fold(stored.clone(), |key, map| map.apply(&key))
     }
 
     /// The inverse of [`SnapshotOrigin::current_key`]. Returns `None` if no key of the snapshot maps to `current`.
     #[must_use]
-    pub fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
+    pub(crate) fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
         self.maps.iter().rev().try_fold(current.clone(), |key, map| map.invert(&key))
     }
 }
@@ -101,20 +101,20 @@ impl Generation {
 }
 
 /// The histories of a vault's computers.
-pub struct Histories(Vec<(Generation, Arc<SnapshotOrigin>)>);
+pub(crate) struct Histories(Vec<(Generation, Arc<SnapshotOrigin>)>);
 
 impl Histories {
     /// Builds the histories. `snapshots` must be those of `state`, sorted by time. Unreadable setup records are
     /// ignored.
-    pub async fn read(
+    pub(crate) async fn read(
         session: &Session,
         state: &State,
         snapshots: &[ListedSnapshot],
         recovered: Option<&RecoveredPaths>,
     ) -> Result<Self, SessionError> {
         let mut generations = Vec::<Generation>::new();
-        let notes = Notes::readable(session, state).await?;
-        for record in Box::pin(list_by(session, state, snapshots, &notes)).await? {
+        let notes = ComputerNotes::readable(session, state).await?;
+        for record in Box::pin(list_with_notes(session, state, snapshots, &notes)).await? {
             let setup = last_setup(session, state, snapshots, &record).await;
             let named = setup.iter().flat_map(|setup| setup.devices.iter().take(2)).flat_map(|id| id.parse());
             let mut new = Generation {
@@ -134,7 +134,7 @@ impl Histories {
             generations.push(new);
         }
 
-        for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_present_files()) {
+        for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_live_files()) {
             let index = generations.iter().position(|it| it.has_made(listed)).unwrap_or_else(|| {
                 generations.push(Generation::default());
                 generations.len() - 1
@@ -169,7 +169,7 @@ impl Histories {
         }
 
         let own = histories.values().flatten().find(|it| it.is_this);
-        let own_home = own.and_then(|it| it.home.clone()).unwrap_or_else(home_here);
+        let own_home = own.and_then(|it| it.home.clone()).unwrap_or_else(local_home_folder);
         let mut all = Vec::new();
         for (history, mut members) in histories {
             members.sort_by_key(|it| (it.is_this, it.last_ms()));
@@ -197,8 +197,8 @@ impl Histories {
     /// Returns a snapshot's origin, or `None` for a snapshot of the live files. A forgotten snapshot by an unknown key
     /// is assigned by its host name.
     #[must_use]
-    pub fn origin_of(&self, listed: &ListedSnapshot) -> Option<Arc<SnapshotOrigin>> {
-        if listed.snapshot.is_of_present_files() {
+    pub(crate) fn origin_of(&self, listed: &ListedSnapshot) -> Option<Arc<SnapshotOrigin>> {
+        if listed.snapshot.is_of_live_files() {
             return None;
         }
         let host = &listed.snapshot.host;
@@ -212,19 +212,19 @@ impl Histories {
     }
 }
 
-fn successor_of(computer: &ComputerRecord, notes: &Notes) -> Option<DeviceId> {
-    match computer.service {
-        Service::Active => None,
-        Service::Replaced { by } => Some(by),
+fn successor_of(computer: &ComputerRecord, notes: &ComputerNotes) -> Option<DeviceId> {
+    match computer.status {
+        ComputerStatus::Active => None,
+        ComputerStatus::Replaced { by } => Some(by),
         // A successor that was later lost itself has been revoked, but still continues the history.
-        Service::Retired | Service::Revoked => {
+        ComputerStatus::Retired | ComputerStatus::Revoked => {
             notes.successors(&computer.devices).into_iter().max_by_key(|(_, since_ms)| *since_ms).map(|(by, _)| by)
         }
     }
 }
 
 /// Returns the user's home folder, as a snapshot stores it. It is empty if unknown.
-pub(crate) fn home_here() -> String {
+pub(crate) fn local_home_folder() -> String {
     match std::env::home_dir() {
         Some(home) if !simulated::is_on() => {
             String::from_utf8_lossy(&names::stored(&potluck_sys::os::canonical(&home).unwrap_or(home))).into_owned()
@@ -239,16 +239,16 @@ async fn last_setup(
     state: &State,
     snapshots: &[ListedSnapshot],
     computer: &ComputerRecord,
-) -> Option<Setup> {
+) -> Option<ComputerSetup> {
     let mut seen = BTreeSet::new();
-    let own = snapshots.iter().rev().filter(|it| computer.has_signed(it) && !it.snapshot.is_of_present_files());
+    let own = snapshots.iter().rev().filter(|it| computer.has_signed(it) && !it.snapshot.is_of_live_files());
     let newest = Vec::from_iter(own.filter(|it| seen.insert(&it.snapshot.paths)).take(MAX_SEARCHED_PATH_SETS));
     for listed in newest {
-        if let Ok(Some(setup)) = setup_in(session, state, listed).await {
+        if let Ok(Some(setup)) = read_setup(session, state, listed).await {
             return Some(if listed.by.is_none() || session.snapshot_list().owns(listed) {
                 setup
             } else {
-                Setup::default()
+                ComputerSetup::default()
             });
         }
     }

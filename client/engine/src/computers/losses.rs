@@ -9,12 +9,12 @@ use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 use potluck_proto::time_units::DAY_MS;
 
-use super::VANISHED_MS;
-use super::baselines::{before_exclusions, by_paths, has_folder, reopened_folders};
-use super::comparison::{BackupPair, LossScope, StandIns, large_loss, large_loss_in_move};
+use super::DELETED_FILE_RETENTION_MS;
+use super::baselines::{baselines_before_exclusions, baselines_by_paths, has_folder, reopened_folders};
+use super::comparison::{BackupPair, LossScope, OutdatedVersions, large_loss, large_loss_in_move};
 use super::coverage::Coverage;
-use super::facts::{lineage_of, setup_in, signer_of};
-use super::notes::{LargeLoss, Notes};
+use super::facts::{lineage_of, read_setup, signer_of};
+use super::notes::{ComputerNotes, LargeLoss};
 use crate::human;
 use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
 use crate::vault::path;
@@ -23,13 +23,13 @@ use crate::vault::path;
 const MAX_COMPARED_BACKUPS: usize = 30;
 
 /// Formats the total number of lost files as the start of a sentence, for example "3 files were".
-pub(crate) fn were<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> String {
+pub(crate) fn files_were<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> String {
     let files = losses.into_iter().map(|loss| loss.files).fold(0, u64::saturating_add);
-    potluck_proto::human::many(files, "file was", "files were")
+    potluck_proto::human::pluralize(files, "file was", "files were")
 }
 
 /// The description of a large loss for the user.
-pub(crate) struct LossNews {
+pub(crate) struct LossDescription {
     pub(crate) found_ms: u64,
     /// What was lost, as a part of a sentence.
     pub(crate) text: String,
@@ -39,13 +39,13 @@ pub(crate) struct LossNews {
 
 impl LargeLoss {
     /// Describes the last of one computer's losses, if it was found within this many days.
-    pub(crate) fn describe(losses: &[Self], days: u64, now_ms: u64) -> Option<LossNews> {
+    pub(crate) fn describe(losses: &[Self], days: u64, now_ms: u64) -> Option<LossDescription> {
         let recent = losses.iter().filter(|it| now_ms.abs_diff(it.found_ms) < days * DAY_MS);
         let found_ms = recent.clone().map(|it| it.found_ms).max()?;
         // One run may have compared several backups.
         let (last, earlier): (Vec<_>, Vec<_>) = recent.partition(|it| it.found_ms == found_ms);
         let first = *last.iter().min_by_key(|it| it.before_ms)?;
-        let text = format!("{} deleted or rewritten since {}", were(last), human::date(first.before_ms));
+        let text = format!("{} deleted or rewritten since {}", files_were(last), human::date(first.before_ms));
         let mut advice =
             String::from("If that was not meant, put them back from that day's backup. It stays for at least 90 days.");
         if let Some(id) = first.before.as_deref().map(human::short) {
@@ -54,12 +54,12 @@ impl LargeLoss {
         // After an earlier loss, that backup may itself contain files that ransomware has encrypted.
         if let Some(oldest) = earlier.iter().copied().min_by_key(|it| it.before_ms) {
             let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short(id))).unwrap_or_default();
-            let files = were(earlier);
+            let files = files_were(earlier);
             let date = human::date(oldest.before_ms);
             advice +=
                 &format!(" Earlier, {files} deleted or rewritten too. The last backup before that is of {date}{id}.");
         }
-        Some(LossNews { found_ms, text, advice })
+        Some(LossDescription { found_ms, text, advice })
     }
 
     pub(crate) fn is_among(&self, known: &[Self]) -> bool {
@@ -71,7 +71,7 @@ impl LargeLoss {
 ///
 /// It takes the losses that are noted in the vault, and also compares the last 30 readable backups itself. Each loss
 /// refers to a snapshot in `snapshots`, which must be sorted by time.
-pub async fn recent_losses(
+pub(crate) async fn recent_losses(
     session: &Session,
     state: &State,
     snapshots: &[ListedSnapshot],
@@ -80,15 +80,15 @@ pub async fn recent_losses(
     let now_ms = session.now_ms();
     let backups = complete_backups(snapshots, devices, now_ms);
     let last_ms = backups.last().map_or(0, |last| last.snapshot.made_ms(now_ms));
-    let mut losses = Notes::readable(session, state).await?.losses(devices);
+    let mut losses = ComputerNotes::readable(session, state).await?.losses(devices);
     losses.retain_mut(|loss| {
         loss.before = backups.iter().rfind(|listed| loss.follows(listed)).map(|listed| listed.id.clone());
-        loss.before.is_some() && loss.is_promised(last_ms)
+        loss.before.is_some() && loss.is_protected(last_ms)
     });
 
     for at in backups.len().saturating_sub(MAX_COMPARED_BACKUPS)..backups.len() {
         let made_ms = backups[at].snapshot.made_ms(now_ms);
-        if last_ms.saturating_sub(made_ms) >= VANISHED_MS {
+        if last_ms.saturating_sub(made_ms) >= DELETED_FILE_RETENTION_MS {
             continue;
         }
         let mut found = match Box::pin(losses_of(session, state, &backups[..at], backups[at], made_ms)).await {
@@ -113,7 +113,7 @@ pub(crate) fn complete_backups<'a>(
 ) -> Vec<&'a ListedSnapshot> {
     let signed = snapshots.iter().filter(|it| signer_of(it).is_some_and(|signer| devices.contains(&signer)));
     let complete =
-        signed.filter(|it| it.snapshot.complete && !it.snapshot.is_of_present_files() && !it.snapshot.is_ahead(now_ms));
+        signed.filter(|it| it.snapshot.complete && !it.snapshot.is_of_live_files() && !it.snapshot.is_ahead(now_ms));
     fullest_versions(&Vec::from_iter(complete))
 }
 
@@ -143,7 +143,7 @@ pub(crate) async fn losses_of(
     // Group the folders that have the same baselines.
     let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
     for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/") && !moves.contains_key(*path)) {
-        groups.entry(by_paths(earlier, folder)).or_default().push(folder.clone());
+        groups.entry(baselines_by_paths(earlier, folder)).or_default().push(folder.clone());
     }
     let state = state.with_catalog();
     let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
@@ -163,14 +163,16 @@ pub(crate) async fn losses_of(
     for (mut baselines, folders) in groups {
         let Some(&last) = baselines.first() else { continue };
         let reopened = reopened_folders(&reader(earlier[last]), &reader(new), &folders).await?;
-        baselines.extend(before_exclusions(&earlier[..last], reader, &reopened, &mut coverage).await?);
+        baselines.extend(baselines_before_exclusions(&earlier[..last], reader, &reopened, &mut coverage).await?);
         baselines.sort_by_key(|index| std::cmp::Reverse(*index));
         baselines.dedup();
         let mut between = Vec::new();
         for index in baselines {
             let older = earlier[index];
-            let stand_ins =
-                StandIns::of(&session.snapshot_list().gaps(&state, &older.snapshot).await, older.snapshot.time_ms);
+            let stand_ins = OutdatedVersions::of(
+                &session.snapshot_list().gaps(&state, &older.snapshot).await,
+                older.snapshot.time_ms,
+            );
             for (previous, folders) in by_previous_backup(&earlier[..index], older, &folders) {
                 let pair = BackupPair {
                     previous: previous.map(|index| reader(earlier[index])),
@@ -218,8 +220,8 @@ async fn moved_folders(
     last: &ListedSnapshot,
     new: &ListedSnapshot,
 ) -> Result<BTreeMap<Bytes, Bytes>, SessionError> {
-    let before = setup_in(session, state, last).await?.unwrap_or_default().disks;
-    let now = setup_in(session, state, new).await?.unwrap_or_default().disks;
+    let before = read_setup(session, state, last).await?.unwrap_or_default().disks;
+    let now = read_setup(session, state, new).await?.unwrap_or_default().disks;
     let arrived =
         now.iter().filter(|(path, _)| !before.contains_key(*path) && new.snapshot.paths.iter().any(|it| it == *path));
     let with_former = arrived.filter_map(|(path, disk)| {

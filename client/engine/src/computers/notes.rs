@@ -11,11 +11,11 @@ use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 use serde::{Deserialize, Serialize};
 
-use super::VANISHED_MS;
-use super::wish::Wish;
+use super::DELETED_FILE_RETENTION_MS;
+use super::wish::RetentionPreference;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
-use crate::vault::entry::{Content, Entry, Kind};
-use crate::vault::tree::Change;
+use crate::vault::entry::{Content, Entry, EntryKind};
+use crate::vault::tree::TreeChange;
 
 /// Key prefix in the snapshot tree.
 const FOLDER: &str = "computer/";
@@ -23,7 +23,7 @@ const FOLDER: &str = "computer/";
 /// One statement about a computer. Times are in milliseconds since 1970, and devices are named by their ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Note {
+pub enum ComputerNote {
     /// Its host name.
     Name(String),
     /// Its device for nightly backups.
@@ -53,7 +53,8 @@ pub enum Note {
 /// The settings of an agent that may prune.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentRule {
-    pub(crate) wish: Wish,
+    #[serde(rename = "wish")]
+    pub(crate) retention: RetentionPreference,
     /// It also makes backups.
     pub(crate) backs_up: bool,
 }
@@ -62,9 +63,9 @@ pub struct AgentRule {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LargeLoss {
     /// When it was found.
-    pub found_ms: u64,
+    pub(crate) found_ms: u64,
     /// The time of the snapshot that still has the files.
-    pub before_ms: u64,
+    pub(crate) before_ms: u64,
     /// That snapshot's id. Older versions did not note it.
     #[serde(default)]
     pub before: Option<String>,
@@ -74,8 +75,8 @@ pub struct LargeLoss {
 
 impl LargeLoss {
     /// Returns whether the snapshot from before the loss is still protected from retention.
-    pub(crate) fn is_promised(&self, now_ms: u64) -> bool {
-        now_ms < self.found_ms.saturating_add(VANISHED_MS)
+    pub(crate) fn is_protected(&self, now_ms: u64) -> bool {
+        now_ms < self.found_ms.saturating_add(DELETED_FILE_RETENTION_MS)
     }
 
     /// Returns whether this is the snapshot from before the loss. Retagging changes a snapshot's id, but not its time.
@@ -84,7 +85,7 @@ impl LargeLoss {
     }
 }
 
-impl Note {
+impl ComputerNote {
     /// Decodes the note in an entry. Returns `None` if this version does not know its kind.
     #[must_use]
     pub fn of(entry: &Entry) -> Option<Self> {
@@ -101,25 +102,25 @@ impl Note {
 #[derive(Debug)]
 struct DeviceNote {
     about: DeviceId,
-    note: Note,
+    note: ComputerNote,
 }
 
 impl DeviceNote {
     fn of(key: &[u8], entry: &Entry) -> Option<Self> {
         let (device, _) = std::str::from_utf8(key).ok()?.strip_prefix(FOLDER)?.split_once('/')?;
-        Some(Self { about: device.parse().ok()?, note: Note::of(entry)? })
+        Some(Self { about: device.parse().ok()?, note: ComputerNote::of(entry)? })
     }
 }
 
 /// The notes of one state of the vault, with any changes that are not committed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Notes {
+pub(crate) struct ComputerNotes {
     by_key: BTreeMap<Bytes, DeviceNote>,
     /// The keys that are already committed.
     stored: BTreeSet<Bytes>,
 }
 
-impl Notes {
+impl ComputerNotes {
     /// Reads all notes. It fails if any may be missing, because each of them may protect a snapshot.
     pub(crate) async fn read(session: &Session, state: &State) -> Result<Self, SessionError> {
         Self::list(session, state, false).await
@@ -138,7 +139,7 @@ impl Notes {
     }
 
     /// Applies `pick` to the notes about these devices, and collects its results.
-    fn picked<'a, T>(&'a self, devices: &BTreeSet<DeviceId>, pick: impl Fn(&'a Note) -> Option<T>) -> Vec<T> {
+    fn picked<'a, T>(&'a self, devices: &BTreeSet<DeviceId>, pick: impl Fn(&'a ComputerNote) -> Option<T>) -> Vec<T> {
         self.by_key.values().filter(|it| devices.contains(&it.about)).filter_map(|it| pick(&it.note)).collect()
     }
 
@@ -149,20 +150,21 @@ impl Notes {
 
     /// Returns the devices of each computer that has noted its agent's settings.
     pub(crate) fn computers(&self) -> Vec<BTreeSet<DeviceId>> {
-        let nightly = |note: &Note| if let Note::Nightly(id) = note { id.parse::<DeviceId>().ok() } else { None };
-        let owners = self.by_key.values().filter(|it| matches!(it.note, Note::Rule(_))).map(|it| it.about);
+        let nightly =
+            |note: &ComputerNote| if let ComputerNote::Nightly(id) = note { id.parse::<DeviceId>().ok() } else { None };
+        let owners = self.by_key.values().filter(|it| matches!(it.note, ComputerNote::Rule(_))).map(|it| it.about);
         owners.map(|owner| self.picked(&[owner].into(), nightly).into_iter().chain([owner]).collect()).collect()
     }
 
     pub(super) fn name(&self, devices: &BTreeSet<DeviceId>) -> Option<&str> {
-        self.picked(devices, |note| if let Note::Name(name) = note { Some(name.as_str()) } else { None }).pop()
+        self.picked(devices, |note| if let ComputerNote::Name(name) = note { Some(name.as_str()) } else { None }).pop()
     }
 
     /// Returns the agent's settings. Concurrent notes are merged so that the most data is kept.
     pub(super) fn rule(&self, devices: &BTreeSet<DeviceId>) -> Option<AgentRule> {
-        let rules = self.picked(devices, |note| if let Note::Rule(rule) = note { Some(*rule) } else { None });
+        let rules = self.picked(devices, |note| if let ComputerNote::Rule(rule) = note { Some(*rule) } else { None });
         rules.into_iter().reduce(|one, other| AgentRule {
-            wish: one.wish.longer(other.wish),
+            retention: one.retention.longer(other.retention),
             backs_up: one.backs_up || other.backs_up,
         })
     }
@@ -170,7 +172,7 @@ impl Notes {
     /// Returns the id of each series, with its end if it has one.
     pub(crate) fn series(&self, devices: &BTreeSet<DeviceId>) -> BTreeMap<String, Option<u64>> {
         let noted = self.picked(devices, |note| match note {
-            Note::Series { id, until_ms } => Some((id.clone(), *until_ms)),
+            ComputerNote::Series { id, until_ms } => Some((id.clone(), *until_ms)),
             _ => None,
         });
         let mut series = BTreeMap::<_, Option<u64>>::new();
@@ -184,7 +186,8 @@ impl Notes {
     /// Returns the large losses, oldest first. One that two computers have found counts once, with the longer
     /// protection.
     pub(crate) fn losses(&self, devices: &BTreeSet<DeviceId>) -> Vec<LargeLoss> {
-        let mut losses = self.picked(devices, |note| if let Note::Loss(it) = note { Some(it.clone()) } else { None });
+        let mut losses =
+            self.picked(devices, |note| if let ComputerNote::Loss(it) = note { Some(it.clone()) } else { None });
         losses.sort_by_key(|loss| (loss.before_ms, std::cmp::Reverse(loss.found_ms)));
         losses.dedup_by_key(|loss| loss.before_ms);
         losses
@@ -193,7 +196,7 @@ impl Notes {
     /// Returns the noted successors, each with the time at which it took over.
     pub(super) fn successors(&self, devices: &BTreeSet<DeviceId>) -> Vec<(DeviceId, u64)> {
         self.picked(devices, |note| match note {
-            Note::Successor { device, since_ms } => Some((device.parse().ok()?, *since_ms)),
+            ComputerNote::Successor { device, since_ms } => Some((device.parse().ok()?, *since_ms)),
             _ => None,
         })
     }
@@ -208,28 +211,32 @@ impl Notes {
     }
 
     pub(crate) fn announced_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
-        self.picked(devices, |note| if let Note::Announced(ms) = note { Some(*ms) } else { None }).into_iter().max()
+        self.picked(devices, |note| if let ComputerNote::Announced(ms) = note { Some(*ms) } else { None })
+            .into_iter()
+            .max()
     }
 
-    pub(crate) fn add(&mut self, about: DeviceId, note: Note) {
+    pub(crate) fn add(&mut self, about: DeviceId, note: ComputerNote) {
         let key = format!("{FOLDER}{about}/{}", &blake3::hash(&note.text()).to_hex()[..16]);
         self.by_key.insert(key.into(), DeviceNote { about, note });
     }
 
     /// Adds a note, and removes the device's other notes of that kind.
-    pub(crate) fn set(&mut self, about: DeviceId, note: Note) {
+    pub(crate) fn set(&mut self, about: DeviceId, note: ComputerNote) {
         self.remove(|device, other| device == about && discriminant(other) == discriminant(&note));
         self.add(about, note);
     }
 
-    pub(crate) fn remove(&mut self, should_remove: impl Fn(DeviceId, &Note) -> bool) {
+    pub(crate) fn remove(&mut self, should_remove: impl Fn(DeviceId, &ComputerNote) -> bool) {
         self.by_key.retain(|_, it| !should_remove(it.about, &it.note));
     }
 
-    fn changes(&self) -> Vec<Change> {
+    fn changes(&self) -> Vec<TreeChange> {
         let removed = self.stored.iter().filter(|key| !self.by_key.contains_key(*key)).map(|key| (key.clone(), None));
         let added = self.by_key.iter().filter(|(key, _)| !self.stored.contains(*key));
-        removed.chain(added.map(|(key, it)| (key.clone(), Some(Entry::inline(Kind::File, it.note.text()))))).collect()
+        removed
+            .chain(added.map(|(key, it)| (key.clone(), Some(Entry::inline(EntryKind::File, it.note.text())))))
+            .collect()
     }
 
     /// Commits the changes, if there are any.
@@ -248,12 +255,18 @@ impl Notes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::computers::{Consent, Keep, plain_name};
+    use crate::computers::{RetentionConsent, RetentionPeriods, sanitize_host_name};
 
     const DEVICE: DeviceId = DeviceId([4; 32]);
 
-    fn rule(thinning: Consent, days: u16, weeks: u16) -> Note {
-        Note::Rule(AgentRule { wish: Wish { thinning, keep: Keep { days, weeks, ..Keep::default() } }, backs_up: true })
+    fn rule(consent: RetentionConsent, days: u16, weeks: u16) -> ComputerNote {
+        ComputerNote::Rule(AgentRule {
+            retention: RetentionPreference {
+                consent,
+                keep: RetentionPeriods { days, weeks, ..RetentionPeriods::default() },
+            },
+            backs_up: true,
+        })
     }
 
     /// Golden: FORMAT.md, "Computers".
@@ -271,10 +284,10 @@ mod tests {
             r#"{"successor":{"device":"05","since_ms":3}}"#,
             r#"{"announced":4}"#,
         ] {
-            let entry = Entry::inline(Kind::File, text);
+            let entry = Entry::inline(EntryKind::File, text);
             let key = format!("computer/{DEVICE}/{}", &blake3::hash(text.as_bytes()).to_hex()[..16]);
             let filed = DeviceNote::of(key.as_bytes(), &entry).unwrap();
-            let mut notes = Notes::default();
+            let mut notes = ComputerNotes::default();
             notes.add(filed.about, filed.note);
             assert_eq!(notes.changes(), [(Bytes::from(key), Some(entry))]);
         }
@@ -283,22 +296,24 @@ mod tests {
     #[test]
     fn the_longest_notes_fit_into_an_entry() {
         let loss = LargeLoss { found_ms: u64::MAX, before_ms: u64::MAX, before: Some("f".repeat(64)), files: u64::MAX };
-        let names = ["\"", "\u{1}"].map(|letter| Note::Name(plain_name(&letter.repeat(255))));
-        for note in names.into_iter().chain([Note::Loss(loss), rule(Consent::Refused, u16::MAX, u16::MAX)]) {
-            Entry::inline(Kind::File, note.text()).check().unwrap();
+        let names = ["\"", "\u{1}"].map(|letter| ComputerNote::Name(sanitize_host_name(&letter.repeat(255))));
+        for note in
+            names.into_iter().chain([ComputerNote::Loss(loss), rule(RetentionConsent::Refused, u16::MAX, u16::MAX)])
+        {
+            Entry::inline(EntryKind::File, note.text()).check().unwrap();
         }
     }
 
     #[test]
     fn of_concurrent_notes_the_one_that_keeps_more_wins() {
-        let mut notes = Notes::default();
-        let series = [Some(9), None, Some(5)].map(|until_ms| Note::Series { id: "a".into(), until_ms });
-        let rules = [rule(Consent::Given, 30, 1), rule(Consent::Unsaid, 2, 8)];
-        for note in series.into_iter().chain(rules).chain([1, 2].map(Note::Announced)) {
+        let mut notes = ComputerNotes::default();
+        let series = [Some(9), None, Some(5)].map(|until_ms| ComputerNote::Series { id: "a".into(), until_ms });
+        let rules = [rule(RetentionConsent::Given, 30, 1), rule(RetentionConsent::Undecided, 2, 8)];
+        for note in series.into_iter().chain(rules).chain([1, 2].map(ComputerNote::Announced)) {
             notes.add(DEVICE, note);
         }
         let devices = [DEVICE].into();
-        assert_eq!(notes.rule(&devices).map(Note::Rule), Some(rule(Consent::Unsaid, 30, 8)));
+        assert_eq!(notes.rule(&devices).map(ComputerNote::Rule), Some(rule(RetentionConsent::Undecided, 30, 8)));
         assert_eq!(notes.series(&devices)["a"], Some(5));
         assert_eq!(notes.announced_ms(&devices), Some(2));
     }

@@ -19,7 +19,7 @@ pub(crate) struct PathMap(pub(crate) Vec<PathMove>);
 
 /// Replaces the prefix `from` of a key with `to`. Returns `None` if the key is not at or below `from`.
 fn replace_prefix(key: &[u8], from: &[u8], to: &[u8]) -> Option<Bytes> {
-    let rest = path::behind(key, from)?;
+    let rest = path::strip_ancestor(key, from)?;
     let folder = path::dir(to).ok()?;
     if rest.is_empty() && !key.is_empty() {
         return path::file(to).ok();

@@ -4,27 +4,27 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::local::choices::Choices;
-use crate::vault::setup::Setup;
+use crate::local::choices::UserChoices;
+use crate::vault::setup::ComputerSetup;
 
 /// How many daily, weekly, monthly and yearly snapshots are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[expect(missing_docs, reason = "each counts what it is named for")]
-pub struct Keep {
+pub struct RetentionPeriods {
     pub days: u16,
     pub weeks: u16,
     pub months: u16,
     pub years: u16,
 }
 
-impl Default for Keep {
+impl Default for RetentionPeriods {
     fn default() -> Self {
         Self { days: 7, weeks: 4, months: 12, years: 999 }
     }
 }
 
-impl Keep {
+impl RetentionPeriods {
     /// Returns the periods that keep everything that either of the two keeps.
     #[must_use]
     pub fn longer(self, other: Self) -> Self {
@@ -40,33 +40,35 @@ impl Keep {
 /// Whether the user has agreed to automatic retention on one computer. The variant that keeps most sorts first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Consent {
+pub(crate) enum RetentionConsent {
     /// `--thin off` was given, or the profile forgets by a rule of its own.
     Refused,
     /// Retention is off, but only by default.
     #[default]
-    Unsaid,
+    #[serde(rename = "unsaid")]
+    Undecided,
     /// Retention is on.
     Given,
 }
 
-impl Consent {
-    pub(crate) fn of(thins: bool, choices: &Choices) -> Self {
+impl RetentionConsent {
+    pub(crate) fn of(thins: bool, choices: &UserChoices) -> Self {
         match (thins, choices.keeps_all) {
             (true, _) => Self::Given,
             (false, true) => Self::Refused,
-            (false, false) => Self::Unsaid,
+            (false, false) => Self::Undecided,
         }
     }
 }
 
 /// Whether retention is applied to a computer's backups, and with which periods.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
+pub struct RetentionPreference {
     /// Whether retention is applied.
-    pub thinning: Consent,
+    #[serde(rename = "thinning")]
+    pub(crate) consent: RetentionConsent,
     /// Which snapshots are kept if it is.
-    pub keep: Keep,
+    pub(crate) keep: RetentionPeriods,
 }
 
 /// The keys of `agent.toml` that matter here. A newer program on another computer may have added others.
@@ -74,30 +76,32 @@ pub struct Wish {
 #[serde(default)]
 struct RetentionSettings {
     thin: bool,
-    keep: Keep,
+    keep: RetentionPeriods,
 }
 
-impl Wish {
+impl RetentionPreference {
     /// Reads the preference from a computer's setup record. Settings that cannot be parsed keep everything.
     #[must_use]
-    pub fn of(setup: &Setup) -> Self {
+    pub fn of(setup: &ComputerSetup) -> Self {
         let settings = toml::from_str::<RetentionSettings>(setup.agent.as_deref().unwrap_or_default());
-        let choices = serde_json::from_str::<Choices>(setup.choices.as_deref().unwrap_or("{}"));
+        let choices = serde_json::from_str::<UserChoices>(setup.choices.as_deref().unwrap_or("{}"));
         let (Ok(settings), Ok(choices)) = (settings, choices) else {
-            return Self { thinning: Consent::Refused, ..Self::default() };
+            return Self { consent: RetentionConsent::Refused, ..Self::default() };
         };
         let has_own_rule =
             |profile: &str| profile.parse::<toml::Table>().ok().is_none_or(|it| it.contains_key("forget"));
-        let thinning = match Consent::of(settings.thin, &choices) {
-            Consent::Unsaid if setup.profile.as_deref().is_some_and(has_own_rule) => Consent::Refused,
-            thinning => thinning,
+        let consent = match RetentionConsent::of(settings.thin, &choices) {
+            RetentionConsent::Undecided if setup.profile.as_deref().is_some_and(has_own_rule) => {
+                RetentionConsent::Refused
+            }
+            consent => consent,
         };
-        Self { thinning, keep: settings.keep }
+        Self { consent, keep: settings.keep }
     }
 
     /// Returns the preference that keeps everything that either of the two keeps.
     pub(crate) fn longer(self, other: Self) -> Self {
-        Self { thinning: self.thinning.min(other.thinning), keep: self.keep.longer(other.keep) }
+        Self { consent: self.consent.min(other.consent), keep: self.keep.longer(other.keep) }
     }
 }
 
@@ -108,15 +112,22 @@ mod tests {
     #[test]
     fn only_a_choice_or_a_rule_that_is_not_understood_refuses() {
         let wish = |agent: &str, choices: &str| {
-            Wish::of(&Setup { agent: Some(agent.into()), choices: Some(choices.into()), ..Setup::default() })
+            RetentionPreference::of(&ComputerSetup {
+                agent: Some(agent.into()),
+                choices: Some(choices.into()),
+                ..ComputerSetup::default()
+            })
         };
-        assert_eq!(Wish::of(&Setup::default()), Wish::default());
-        assert_eq!(wish("thin = false", "{}").thinning, Consent::Unsaid);
-        assert_eq!(wish("thin = false", r#"{"keeps_all":true}"#).thinning, Consent::Refused);
-        assert_eq!(wish("thin = true\n[keep]\nhours = 3", "{}").thinning, Consent::Refused);
-        let forgets = Setup { profile: Some("[forget]\nkeep-monthly = 60".into()), ..Setup::default() };
-        assert_eq!(Wish::of(&forgets).thinning, Consent::Refused);
-        let keep = Keep { days: 30, ..Keep::default() };
-        assert_eq!(wish("thin = true\nlater = 1\n[keep]\ndays = 30", "{}"), Wish { thinning: Consent::Given, keep });
+        assert_eq!(RetentionPreference::of(&ComputerSetup::default()), RetentionPreference::default());
+        assert_eq!(wish("thin = false", "{}").consent, RetentionConsent::Undecided);
+        assert_eq!(wish("thin = false", r#"{"keeps_all":true}"#).consent, RetentionConsent::Refused);
+        assert_eq!(wish("thin = true\n[keep]\nhours = 3", "{}").consent, RetentionConsent::Refused);
+        let forgets = ComputerSetup { profile: Some("[forget]\nkeep-monthly = 60".into()), ..ComputerSetup::default() };
+        assert_eq!(RetentionPreference::of(&forgets).consent, RetentionConsent::Refused);
+        let keep = RetentionPeriods { days: 30, ..RetentionPeriods::default() };
+        assert_eq!(
+            wish("thin = true\nlater = 1\n[keep]\ndays = 30", "{}"),
+            RetentionPreference { consent: RetentionConsent::Given, keep }
+        );
     }
 }

@@ -43,7 +43,7 @@ pub enum CopyError {
          'potluck check' tells whether any data is lost",
         self.cause()
     )]
-    Lacking(u64),
+    StripesUnavailable(u64),
     #[error("{}. {NOTHING_LOST}", self.cause())]
     Uncertain(String),
     #[error(
@@ -55,13 +55,13 @@ pub enum CopyError {
         "the vault has given up lost data, which the copy may still have. So it was not changed. Get your files with \
          'potluck restore --from {0} --words FILE'. Then 'potluck copy {0} --accept-loss' lets it follow again"
     )]
-    GivenUp(String),
+    LossAccepted(String),
     #[error("the cluster lacks a state that they have")]
     Behind,
     #[error("{}. {NOTHING_LOST}", self.cause())]
-    Hangs(PathBuf),
+    DiskUnresponsive(PathBuf),
     #[error("a disk with one of these folders does not answer")]
-    Silent,
+    SourceUnresponsive,
 }
 
 impl CopyError {
@@ -84,9 +84,9 @@ impl CopyError {
                     human::size(*bytes)
                 )
             }
-            Self::Lacking(blocks) => format!("{} cannot be fetched now", human::count(*blocks, "block")),
+            Self::StripesUnavailable(blocks) => format!("{} cannot be fetched now", human::count(*blocks, "block")),
             Self::Uncertain(why) => format!("the vault's newest state is not certain ({why})"),
-            Self::Hangs(path) => format!("the disk with {} does not answer", human::path(path)),
+            Self::DiskUnresponsive(path) => format!("the disk with {} does not answer", human::path(path)),
             other => other.to_string(),
         }
     }
@@ -97,12 +97,15 @@ impl CopyError {
         match self {
             Self::Absent(_) | Self::NoState => ExitCode::Missing,
             Self::NotEmpty(_) | Self::OtherVault(_) => ExitCode::Usage,
-            Self::Unknown(_) | Self::Ahead(_) | Self::GivenUp(_) | Self::Behind => ExitCode::Damaged,
+            Self::Unknown(_) | Self::Ahead(_) | Self::LossAccepted(_) | Self::Behind => ExitCode::Damaged,
             Self::Busy(_) => ExitCode::Busy,
-            Self::Full(_) | Self::TooSmall(..) | Self::Freed(_) | Self::Io(..) | Self::Hangs(_) | Self::Silent => {
-                ExitCode::Fault
-            }
-            Self::Lacking(_) | Self::Uncertain(_) => ExitCode::Unavailable,
+            Self::Full(_)
+            | Self::TooSmall(..)
+            | Self::Freed(_)
+            | Self::Io(..)
+            | Self::DiskUnresponsive(_)
+            | Self::SourceUnresponsive => ExitCode::Fault,
+            Self::StripesUnavailable(_) | Self::Uncertain(_) => ExitCode::Unavailable,
         }
     }
 }

@@ -16,7 +16,7 @@ use potluck_proto::text::Text;
 use potluck_sys::durable;
 
 use super::error::CopyError;
-use super::state::Saved;
+use super::state::CopyState;
 use crate::os::FileAt;
 
 const MARKER_FILE: &str = "potluck-copy";
@@ -104,7 +104,7 @@ impl CopyFolder {
     }
 
     /// Opens a copy by reading only its marker, which is quicker than `open`. Fails unless the marker names `vault`.
-    pub(crate) fn marked(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+    pub(crate) fn open_by_marker(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
         if read_marker(path)? != Some(vault) {
             return Err(CopyError::OtherVault(path.into()));
         }
@@ -119,7 +119,7 @@ impl CopyFolder {
     }
 
     /// Returns the disk id. A copy without one is first given `now_ms` as its id.
-    pub fn identify(&self, now_ms: u64) -> Result<u64, CopyError> {
+    pub fn ensure_disk_id(&self, now_ms: u64) -> Result<u64, CopyError> {
         if let Some(id) = Self::disk_id(&self.path) {
             return Ok(id);
         }
@@ -129,7 +129,7 @@ impl CopyFolder {
     }
 
     /// Opens the copy at `path`, and fails unless it belongs to `vault`.
-    pub fn of(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+    pub fn open_for(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
         let copy = Self::open(path)?;
         if copy.vault != vault {
             return Err(CopyError::OtherVault(path.into()));
@@ -138,8 +138,8 @@ impl CopyFolder {
     }
 
     /// Opens a vault's copy, or creates one in a new or empty folder. The parent folder must exist.
-    pub fn begin(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
-        match Self::of(path, vault) {
+    pub fn open_or_create(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+        match Self::open_for(path, vault) {
             Err(CopyError::Absent(_)) => create_folder(path)?,
             copy => return copy,
         }
@@ -147,7 +147,7 @@ impl CopyFolder {
             return Err(CopyError::NotEmpty(path.into()));
         }
         durable::sync_name(path).map_err(CopyError::at(path))?;
-        durable::publish(&path.join(MARKER_FILE), marker_text(vault).as_bytes()).map_err(CopyError::at(path))?;
+        durable::replace_public(&path.join(MARKER_FILE), marker_text(vault).as_bytes()).map_err(CopyError::at(path))?;
         Ok(Self { path: path.into(), vault })
     }
 
@@ -164,7 +164,7 @@ impl CopyFolder {
     }
 
     /// Locks the copy against other updates until the result is dropped, and cleans up after an interrupted update.
-    pub(crate) fn take(&self) -> Result<File, CopyError> {
+    pub(crate) fn lock_for_update(&self) -> Result<File, CopyError> {
         let open = File::options().create(true).truncate(false).write(true).open(self.path.join(LOCK_FILE));
         let lock = open.map_err(CopyError::at(&self.path))?;
         match lock.try_lock() {
@@ -183,7 +183,7 @@ impl CopyFolder {
     }
 
     /// Writes the marker, README.txt and read.py, unless they are up to date.
-    pub(crate) fn write_guides(&self) -> Result<(), CopyError> {
+    pub(crate) fn write_help_files(&self) -> Result<(), CopyError> {
         let marker = marker_text(self.vault);
         for (name, text) in [(MARKER_FILE, &marker[..])].into_iter().chain(HELP_FILES) {
             let path = self.path.join(name);
@@ -192,7 +192,7 @@ impl CopyFolder {
                 metadata.len() == text.len() as u64 && fs::read(&path).is_ok_and(|bytes| bytes == text)
             });
             if !is_current {
-                durable::publish(&path, text).map_err(CopyError::at(&self.path))?;
+                durable::replace_public(&path, text).map_err(CopyError::at(&self.path))?;
             }
         }
         Ok(())
@@ -204,22 +204,22 @@ impl CopyFolder {
         Ok(list_names(&blocks)?.into_iter().filter(is_ours).map(|name| blocks.join(name)).collect())
     }
 
-    pub(super) fn file_of(&self, stripe: &StripeId) -> PathBuf {
+    pub(super) fn stripe_path(&self, stripe: &StripeId) -> PathBuf {
         self.path.join(BLOCKS).join(format!("{:02x}", stripe.0[0])).join(stripe.to_string())
     }
 
-    pub(super) fn partial_mark(&self, stripe: &StripeId) -> PathBuf {
-        self.file_of(stripe).with_extension(PARTIAL_EXTENSION)
+    pub(super) fn partial_marker_path(&self, stripe: &StripeId) -> PathBuf {
+        self.stripe_path(stripe).with_extension(PARTIAL_EXTENSION)
     }
 
     /// Returns the stripes for which the copy has a file.
     pub(crate) fn stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
-        self.list(Self::file_of)
+        self.list(Self::stripe_path)
     }
 
     /// Returns the stripes whose files lack some blocks, because the cluster had lost them.
     pub(crate) fn partial_stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
-        self.list(Self::partial_mark)
+        self.list(Self::partial_marker_path)
     }
 
     fn list(&self, path_of: fn(&Self, &StripeId) -> PathBuf) -> Result<BTreeSet<StripeId>, CopyError> {
@@ -242,7 +242,7 @@ impl CopyFolder {
     /// Stores the remains of a lost stripe: verified `blocks`, each with its offset in the data. Other ranges keep the
     /// contents of an earlier file, or are zeros. If the result is the whole stripe, it is stored as complete.
     pub(crate) fn store_partial(&self, header: &SignedHeader, blocks: &[(u64, Bytes)]) -> Result<(), CopyError> {
-        let file = self.file_of(&header.id());
+        let file = self.stripe_path(&header.id());
         let mut data = match fs::read(&file) {
             Ok(bytes) => bytes.get(size_of::<u32>() + header.bytes().len()..).unwrap_or_default().to_vec(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -253,31 +253,31 @@ impl CopyFolder {
         for (offset, block) in blocks {
             data[*offset as usize..][..block.len()].copy_from_slice(block);
         }
-        if Self::is_sound(header, &data) {
+        if Self::is_intact(header, &data) {
             return self.store(header, &[data.into()]);
         }
         create_folder(&file.with_file_name(""))?;
-        durable::publish(&self.partial_mark(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
+        durable::replace_public(&self.partial_marker_path(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
         self.write(header, &[data.into()])
     }
 
     fn write(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
-        let file = self.file_of(&header.id());
+        let file = self.stripe_path(&header.id());
         let length = (header.bytes().len() as u32).to_le_bytes();
         create_folder(&file.with_file_name(""))?;
         let bytes = Vec::from_iter([&length[..], header.bytes()].into_iter().chain(parts.iter().map(|it| &it[..])));
-        durable::publish(&file, &bytes.concat()).map_err(CopyError::at(&self.path))
+        durable::replace_public(&file, &bytes.concat()).map_err(CopyError::at(&self.path))
     }
 
     /// Removes the marker that flags a stripe as partial, if there is one.
     fn remove_partial_marker(&self, stripe: &StripeId) -> Result<(), CopyError> {
-        let marker = self.partial_mark(stripe);
+        let marker = self.partial_marker_path(stripe);
         if marker.exists() { remove(&marker) } else { Ok(()) }
     }
 
     /// Opens a stripe's file. Returns it with the stripe's header and the offset of the first shard.
-    pub(super) fn front(&self, stripe: &StripeId) -> io::Result<(File, SignedHeader, u64)> {
-        let file = File::open(self.file_of(stripe))?;
+    pub(super) fn open_stripe(&self, stripe: &StripeId) -> io::Result<(File, SignedHeader, u64)> {
+        let file = File::open(self.stripe_path(stripe))?;
         let mut length = [0; 4];
         file.read_exact_at(&mut length, 0)?;
         let mut header = vec![0; u32::from_le_bytes(length).min(HEADER_LIMIT) as usize];
@@ -288,14 +288,14 @@ impl CopyFolder {
 
     /// Reads a stripe's header and data shards. Returns `None` if the file is missing or damaged.
     pub(crate) fn load(&self, stripe: &StripeId) -> Option<(SignedHeader, Bytes)> {
-        let (file, header, start) = self.front(stripe).ok()?;
+        let (file, header, start) = self.open_stripe(stripe).ok()?;
         let mut data = vec![0; header.scheme.k() * header.shard_len as usize];
         file.read_exact_at(&mut data, start).ok()?;
-        Self::is_sound(&header, &data).then(|| (header, data.into()))
+        Self::is_intact(&header, &data).then(|| (header, data.into()))
     }
 
     /// Returns whether `data` matches the hashes of the data shards in `header`.
-    pub(crate) fn is_sound(header: &SignedHeader, data: &[u8]) -> bool {
+    pub(crate) fn is_intact(header: &SignedHeader, data: &[u8]) -> bool {
         data.chunks(header.shard_len as usize).map(Digest::of).eq(header.shards.iter().copied().take(header.scheme.k()))
     }
 
@@ -310,11 +310,11 @@ impl CopyFolder {
     }
 
     /// Reads the state with this time. Returns `None` if it is damaged or unreadable.
-    fn state(&self, time_ms: u64) -> Result<Option<Saved>, CopyError> {
+    fn state(&self, time_ms: u64) -> Result<Option<CopyState>, CopyError> {
         let path = self.state_path(time_ms);
         let mut bytes = Vec::new();
         let read = File::open(&path).and_then(|file| file.take(STATE_LIMIT).read_to_end(&mut bytes));
-        match read.map(|_| Saved::decode(&bytes)) {
+        match read.map(|_| CopyState::decode(&bytes)) {
             Ok(Ok(saved)) => Ok(Some(saved).filter(|it| it.time_ms == time_ms)),
             Ok(Err(potluck_proto::encoding::DecodeError::Version { .. })) => Err(CopyError::Unknown(path)),
             Ok(Err(_)) | Err(_) => Ok(None),
@@ -322,7 +322,7 @@ impl CopyFolder {
     }
 
     /// Returns the last intact state that is no later than `until_ms`.
-    pub(crate) fn last_state(&self, until_ms: u64) -> Result<Option<Saved>, CopyError> {
+    pub(crate) fn last_state(&self, until_ms: u64) -> Result<Option<CopyState>, CopyError> {
         self.times()?.range(..=until_ms).rev().find_map(|time_ms| self.state(*time_ms).transpose()).transpose()
     }
 
@@ -332,19 +332,19 @@ impl CopyFolder {
     }
 
     /// Returns the intact states, oldest first, without their leftovers.
-    pub(crate) fn states(&self) -> Vec<Saved> {
+    pub(crate) fn states(&self) -> Vec<CopyState> {
         let states = self.times().into_iter().flatten().filter_map(|time_ms| self.state(time_ms).ok()?);
-        states.map(|saved| Saved { leftovers: Default::default(), ..saved }).collect()
+        states.map(|saved| CopyState { leftovers: Default::default(), ..saved }).collect()
     }
 
     /// Makes all stripes durable, and then this state.
-    pub(crate) fn commit(&self, state: &Saved) -> Result<(), CopyError> {
+    pub(crate) fn commit(&self, state: &CopyState) -> Result<(), CopyError> {
         // A backup beside this update may have renamed a stripe without syncing yet.
         let folders = self.block_folders()?.into_iter().chain([self.path.join(BLOCKS), self.path.clone()]);
         for folder in folders {
             sync(&folder)?;
         }
-        durable::publish(&self.state_path(state.time_ms), &state.encode()).map_err(CopyError::at(&self.path))
+        durable::replace_public(&self.state_path(state.time_ms), &state.encode()).map_err(CopyError::at(&self.path))
     }
 
     /// Deletes the states that had been superseded by `time_ms`, and then the `unneeded` stripes that only those states
@@ -353,7 +353,7 @@ impl CopyFolder {
         let (Some(first), Some(last)) = (self.last_state(time_ms)?, self.last_state(u64::MAX)?) else {
             return Ok(Vec::new());
         };
-        if first.holds_leftovers_back() || last.holds_leftovers_back() {
+        if first.blocks_expiry() || last.blocks_expiry() {
             return Ok(Vec::new());
         }
 
@@ -371,19 +371,19 @@ impl CopyFolder {
     }
 
     /// Returns how many of the `wanted` bytes would not fit on the disk even if these stripes were deleted.
-    pub(crate) fn lacking_without<'a>(
+    pub(crate) fn shortfall_without<'a>(
         &self,
         wanted: u64,
         stripes: impl Iterator<Item = &'a StripeId>,
     ) -> Result<u64, CopyError> {
         let free = potluck_sys::os::disk_space(&self.path).map_err(CopyError::at(&self.path))?.free;
-        let sizes = stripes.flat_map(|stripe| self.file_of(stripe).metadata()).map(|file| file.len());
+        let sizes = stripes.flat_map(|stripe| self.stripe_path(stripe).metadata()).map(|file| file.len());
         Ok(wanted.saturating_sub(free.saturating_add(sizes.sum())))
     }
 
     /// Deletes a stripe, even if the last state needs it.
     pub(crate) fn discard(&self, stripe: &StripeId) -> Result<(), CopyError> {
-        remove(&self.file_of(stripe))?;
+        remove(&self.stripe_path(stripe))?;
         self.remove_partial_marker(stripe)
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
-use potluck_proto::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN, block_count, widen};
+use potluck_proto::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN, block_count, widen_to_blocks};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::codec::Codec;
 use potluck_proto::head::SignedHead;
@@ -19,11 +19,11 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
 use super::error::CopyError;
 use super::folder::CopyFolder;
-use super::state::of_vault;
+use super::state::vault_entries;
 use crate::lru::Lru;
 use crate::os::FileAt;
 
@@ -31,15 +31,15 @@ use crate::os::FileAt;
 const MAX_CACHED_STRIPES: usize = 1024;
 const POOL_LIMIT: usize = 32 << 20;
 
-static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
 /// How strictly a read checks the blocks that it uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum BlockTrust {
     /// Uses only blocks that match their hash. Verification reads the whole shard once.
     Verified,
     /// Uses all blocks except those that an earlier verification found damaged.
-    Unrefuted,
+    NotKnownDamaged,
     /// Also uses blocks that fail verification, where a row cannot be obtained otherwise.
     Any,
 }
@@ -78,7 +78,8 @@ impl StoredShard {
         let tree = tree.and_then(|bytes| BlockTree::from_bytes(&bytes, len).ok()).filter(|tree| tree.root() == root);
         let is_intact = |row: u64| {
             let Some(tree) = &tree else { return false };
-            self.read(&widen(row * BLOCK_LEN as u64, 1, len)).is_some_and(|block| tree.check_block(row, &block).is_ok())
+            self.read(&widen_to_blocks(row * BLOCK_LEN as u64, 1, len))
+                .is_some_and(|block| tree.check_block(row, &block).is_ok())
         };
         (0..block_count(len)).filter(|row| !is_intact(*row)).collect()
     }
@@ -91,7 +92,7 @@ struct LocalStripe {
 }
 
 /// The local folders from which a vault can be read.
-pub struct Sources {
+pub struct FolderSources {
     vault: VaultId,
     copies: Vec<CopyFolder>,
     segment_shards: HashMap<StripeId, Vec<SegmentShard>>,
@@ -111,13 +112,13 @@ fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
 
 impl LocalStripe {
     /// Reads a range of shard `index` from the first instance that is usable there.
-    fn part(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+    fn part(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
         let rows = range.start / BLOCK_LEN as u64..range.end.div_ceil(BLOCK_LEN as u64);
         self.shards.iter().filter(|shard| shard.index == index).find_map(|shard| {
             let damaged = match trust {
-                Trust::Verified => Some(shard.damaged_rows.get_or_init(|| shard.find_damaged_rows(&self.header))),
-                Trust::Unrefuted => shard.damaged_rows.get(),
-                Trust::Any => None,
+                BlockTrust::Verified => Some(shard.damaged_rows.get_or_init(|| shard.find_damaged_rows(&self.header))),
+                BlockTrust::NotKnownDamaged => shard.damaged_rows.get(),
+                BlockTrust::Any => None,
             };
             let is_usable = damaged.is_none_or(|damaged| damaged.range(rows.clone()).next().is_none());
             if is_usable { shard.read(range) } else { None }
@@ -125,18 +126,18 @@ impl LocalStripe {
     }
 
     /// Reads a range of a data shard directly, or else rebuilds it from k other shards.
-    fn read_or_rebuild(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+    fn read_or_rebuild(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
         self.part(index, range, trust).or_else(|| self.rebuild_range(index, range, trust))
     }
 
     /// Like `read_or_rebuild`, but row by row, for a range whose rows are intact in different shards.
-    fn read_by_rows(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
+    fn read_by_rows(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Vec<Bytes>> {
         let mut parts = Vec::new();
         let mut at = range.start;
         while at < range.end {
             let row = at..range.end.min((at + 1).next_multiple_of(BLOCK_LEN as u64));
             parts.push(
-                self.read_or_rebuild(index, &row, Trust::Verified)
+                self.read_or_rebuild(index, &row, BlockTrust::Verified)
                     .or_else(|| self.read_or_rebuild(index, &row, trust))?,
             );
             at = row.end;
@@ -144,7 +145,7 @@ impl LocalStripe {
         Some(parts)
     }
 
-    fn rebuild_range(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+    fn rebuild_range(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
         let scheme = self.header.scheme;
         let others = (0..self.header.scheme.n()).filter(|other| *other != index);
         let others = others.filter_map(|other| Some((other, self.part(other, range, trust)?)));
@@ -154,7 +155,7 @@ impl LocalStripe {
     }
 }
 
-impl Sources {
+impl FolderSources {
     /// Creates an empty set of sources for `vault`.
     #[must_use]
     pub fn new(vault: VaultId) -> Self {
@@ -195,7 +196,7 @@ impl Sources {
     }
 
     fn add_table(&mut self, table: &wire::Table) {
-        let more = of_vault(table, self.vault);
+        let more = vault_entries(table, self.vault);
         self.table.vaults.extend(more.vaults);
         self.table.vault_policies.extend(more.vault_policies);
         self.table.revocations.extend(more.revocations);
@@ -224,7 +225,7 @@ impl Sources {
     }
 
     /// Selects each copy's heads from its last state up to `time_ms`. Later revocations still apply.
-    pub(crate) fn go_to(&self, time_ms: u64) -> Result<(), CopyError> {
+    pub(crate) fn select_time(&self, time_ms: u64) -> Result<(), CopyError> {
         let heads = self.copies.iter().map(|copy| Ok(copy.last_state(time_ms)?.unwrap_or_default().heads));
         *self.copy_heads.lock() = heads.collect::<Result<_, CopyError>>()?;
         Ok(())
@@ -233,8 +234,9 @@ impl Sources {
     /// Returns whether the folders appear to have a stripe with at least `bytes` bytes. For a copy it checks only the
     /// file's length, because opening every file would take minutes on a spinning disk.
     pub(crate) fn has(&self, stripe: &StripeId, bytes: u64) -> bool {
-        let is_long_enough = |copy: &CopyFolder| copy.file_of(stripe).metadata().is_ok_and(|file| file.len() > bytes);
-        self.copies.iter().any(|copy| is_long_enough(copy) && !copy.partial_mark(stripe).exists())
+        let is_long_enough =
+            |copy: &CopyFolder| copy.stripe_path(stripe).metadata().is_ok_and(|file| file.len() > bytes);
+        self.copies.iter().any(|copy| is_long_enough(copy) && !copy.partial_marker_path(stripe).exists())
             || self.shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
     }
 
@@ -263,8 +265,8 @@ impl Sources {
             shards.push(StoredShard { index, file: file.clone(), start, tree, damaged_rows: OnceLock::new() });
         };
         for copy in &self.copies {
-            let Ok((_, header, start)) = copy.front(id) else { continue };
-            let file = Arc::from(copy.file_of(id));
+            let Ok((_, header, start)) = copy.open_stripe(id) else { continue };
+            let file = Arc::from(copy.stripe_path(id));
             let len = u64::from(header.shard_len);
             for index in 0..header.scheme.k() {
                 add(index, &file, start + index as u64 * len, None);
@@ -289,13 +291,13 @@ impl Sources {
     pub(crate) fn shards(&self, stripe: &StripeId) -> Option<(SignedHeader, Vec<usize>)> {
         let stripe = self.find(stripe)?;
         let end = u64::from(stripe.header.shard_len);
-        let shards =
-            (0..stripe.header.scheme.n()).filter(|index| stripe.part(*index, &(end - 1..end), Trust::Any).is_some());
+        let shards = (0..stripe.header.scheme.n())
+            .filter(|index| stripe.part(*index, &(end - 1..end), BlockTrust::Any).is_some());
         Some((stripe.header.clone(), shards.collect()))
     }
 
     /// Reads a range of a stripe's data, as a sequence of buffers.
-    pub(crate) fn read(&self, stripe: &StripeId, range: Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
+    pub(crate) fn read(&self, stripe: &StripeId, range: Range<u64>, trust: BlockTrust) -> Option<Vec<Bytes>> {
         let stripe = self.find(stripe).filter(|stripe| range.end <= u64::from(stripe.header.data_len))?;
         let mut parts = Vec::new();
         let mut at = range.start;
@@ -303,7 +305,7 @@ impl Sources {
             let (index, offset) = stripe.header.locate(at);
             let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - at);
             // Unverified blocks are the last resort, so each row has to try without them first.
-            let whole = if trust == Trust::Any { None } else { stripe.read_or_rebuild(index, &part, trust) };
+            let whole = if trust == BlockTrust::Any { None } else { stripe.read_or_rebuild(index, &part, trust) };
             match whole {
                 Some(bytes) => parts.push(bytes),
                 None => parts.extend(stripe.read_by_rows(index, &part, trust)?),

@@ -30,7 +30,7 @@ fn prefix(StripeId(id): &StripeId) -> StripeIdPrefix {
 
 /// One state of a copy.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Saved {
+pub struct CopyState {
     /// When it was written, in milliseconds since 1970. It is later than that of the state before.
     pub(crate) time_ms: u64,
     /// The heads that no other head supersedes, and the former heads of guests.
@@ -42,7 +42,7 @@ pub struct Saved {
 }
 
 /// Returns the member table entries that a reader of `vault` needs. They reveal nothing about the members.
-pub(crate) fn of_vault(table: &wire::Table, vault: VaultId) -> wire::Table {
+pub(crate) fn vault_entries(table: &wire::Table, vault: VaultId) -> wire::Table {
     let own_entries = |entries: &[Bytes], owner: fn(&[u8]) -> Result<VaultId, DecodeError>| {
         entries.iter().filter(|entry| owner(entry).is_ok_and(|owner| owner == vault)).cloned().collect()
     };
@@ -54,7 +54,7 @@ pub(crate) fn of_vault(table: &wire::Table, vault: VaultId) -> wire::Table {
     }
 }
 
-impl Saved {
+impl CopyState {
     pub(super) fn vault(&self) -> Option<VaultId> {
         Some(VaultCert::decode(self.table.vaults.first()?).ok()?.vault())
     }
@@ -84,7 +84,7 @@ impl Saved {
     }
 
     /// Returns whether this state lacks lost data that earlier states may have, so that nothing may expire.
-    pub(super) fn holds_leftovers_back(&self) -> bool {
+    pub(super) fn blocks_expiry(&self) -> bool {
         self.leftovers.values().any(|ms| *ms == NEVER)
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct KnownDisks(pub(crate) BTreeMap<PathBuf, FolderOnDisk>);
 
 impl MountedDisks {
     /// Returns whether a folder is missing, or is empty like an unused mount point. An unresponsive one is neither.
-    pub(crate) fn lacks(&self, folder: &Path) -> bool {
+    pub(crate) fn is_missing_or_empty(&self, folder: &Path) -> bool {
         self.hung_target(folder).is_none()
             && (!folder.exists() || folder.read_dir().is_ok_and(|mut names| names.next().is_none()))
     }
@@ -30,12 +30,13 @@ impl MountedDisks {
 impl KnownDisks {
     /// Records the disk that a folder lies on now, unless the vault's `own` folder is on the same one. If disks
     /// `take_turns` at this folder, the earlier ones are remembered too.
-    pub(crate) fn note(&mut self, folder: &Path, own: &Path, take_turns: bool, mounted: &MountedDisks) {
+    pub(crate) fn record(&mut self, folder: &Path, own: &Path, take_turns: bool, mounted: &MountedDisks) {
         let Some(mount_point) = mounted.separate_mount(folder, own) else { return };
         let id = mounted.identity_at(&mount_point);
         // Test this first, to avoid waking a sleeping disk.
-        let is_known = self.0.get(folder).is_some_and(|it| it.ids.first() == id.as_ref() && it.stand_in.is_none());
-        if is_known || mounted.lacks(folder) {
+        let is_known =
+            self.0.get(folder).is_some_and(|it| it.ids.first() == id.as_ref() && it.predecessor_snapshot.is_none());
+        if is_known || mounted.is_missing_or_empty(folder) {
             return;
         }
         let previous = self.0.remove(folder).unwrap_or_default();
@@ -45,7 +46,7 @@ impl KnownDisks {
             inside: folder.strip_prefix(&mount_point).unwrap_or(folder).into(),
             ids: id.clone().into_iter().chain(others).take(MAX_ROTATING_DISKS).collect(),
             is_external: mounted.kind_at(&mount_point) != Some(DiskKind::Fixed),
-            stand_in: None,
+            predecessor_snapshot: None,
         };
         self.0.insert(folder.into(), disk);
     }
@@ -58,7 +59,7 @@ impl KnownDisks {
 
     /// Returns the new path of a folder whose disk is mounted elsewhere. `is_displaced` means that an unknown disk is
     /// at its old path.
-    pub(crate) fn moved(&self, folder: &Path, is_displaced: bool, mounted: &MountedDisks) -> Option<PathBuf> {
+    pub(crate) fn find_moved(&self, folder: &Path, is_displaced: bool, mounted: &MountedDisks) -> Option<PathBuf> {
         let FolderOnDisk { inside, ids, .. } = self.0.get(folder).filter(|disk| !disk.ids.is_empty())?;
         let is_its_disk = |mount_point: &&PathBuf| mounted.identity_at(mount_point).is_some_and(|id| ids.contains(&id));
         let candidates = mounted
@@ -68,10 +69,10 @@ impl KnownDisks {
         let candidates = Vec::<PathBuf>::from_iter(candidates);
         if candidates.is_empty()
             || candidates.iter().any(|candidate| candidate == folder)
-            || !(is_displaced || mounted.lacks(folder))
+            || !(is_displaced || mounted.is_missing_or_empty(folder))
         {
             return None;
         }
-        candidates.into_iter().find(|candidate| candidate.to_str().is_some() && !mounted.lacks(candidate))
+        candidates.into_iter().find(|candidate| candidate.to_str().is_some() && !mounted.is_missing_or_empty(candidate))
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use potluck_proto::sync::Mutex;
 
-use crate::os::mount_table::ask_server;
+use crate::os::mount_table::wait_for_server;
 
 /// How long a share may take to respond. A NAS needs about half of this to spin up its disks.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ static RECENT_RESPONSES: LazyLock<Mutex<BTreeMap<PathBuf, Instant>>> = LazyLock:
 
 /// Runs a function on a path with a timeout. Returns `None` if it takes too long, and does so immediately while an
 /// earlier call for that path still hangs.
-pub fn ask_within<T: Send + 'static>(
+pub fn access_with_timeout<T: Send + 'static>(
     path: &Path,
     timeout: Duration,
     access: impl FnOnce(&Path) -> T + Send + 'static,
@@ -46,13 +46,13 @@ pub fn ask_within<T: Send + 'static>(
 }
 
 /// Returns whether the server of a mount responds, even if only with an error.
-pub(super) fn answers(mount_point: &Path) -> bool {
+pub(super) fn is_responsive(mount_point: &Path) -> bool {
     RECENT_RESPONSES.lock().retain(|_, at| at.elapsed() < CACHE_TIME);
     let is_fresh = RECENT_RESPONSES.lock().contains_key(mount_point);
     if is_fresh {
         return true;
     }
-    let has_answered = ask_within(mount_point, RESPONSE_TIMEOUT, ask_server).is_some();
+    let has_answered = access_with_timeout(mount_point, RESPONSE_TIMEOUT, wait_for_server).is_some();
     if has_answered {
         RECENT_RESPONSES.lock().insert(mount_point.into(), Instant::now());
     }
@@ -66,8 +66,8 @@ mod tests {
     #[test]
     fn a_hung_path_is_waited_for_once() {
         let (_keeps_it_waiting, never) = mpsc::channel::<()>();
-        assert_eq!(ask_within(Path::new("/hung"), Duration::ZERO, move |_| never.recv()), None);
-        assert_eq!(ask_within(Path::new("/hung"), RESPONSE_TIMEOUT, |_| 1), None);
-        assert_eq!(ask_within(Path::new("/sound"), RESPONSE_TIMEOUT, |_| 1), Some(1));
+        assert_eq!(access_with_timeout(Path::new("/hung"), Duration::ZERO, move |_| never.recv()), None);
+        assert_eq!(access_with_timeout(Path::new("/hung"), RESPONSE_TIMEOUT, |_| 1), None);
+        assert_eq!(access_with_timeout(Path::new("/sound"), RESPONSE_TIMEOUT, |_| 1), Some(1));
     }
 }

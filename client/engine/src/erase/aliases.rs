@@ -11,7 +11,7 @@ use potluck_sys::os::canonical;
 use crate::archive::paths::without_dots;
 use crate::os::names;
 use crate::session::{Reader, SessionError};
-use crate::vault::entry::{Content, Kind};
+use crate::vault::entry::{Content, EntryKind};
 
 /// The maximum number of links that are followed, as on Linux.
 const LINKS_LIMIT: usize = 40;
@@ -32,7 +32,7 @@ fn follow_first_link(path: &Path) -> Option<PathBuf> {
 
 /// Returns the forms that an absolute path takes as the links above it are followed one by one. The last is the real
 /// one.
-pub(super) fn of(path: &Path) -> Vec<PathBuf> {
+pub(super) fn through_local_links(path: &Path) -> Vec<PathBuf> {
     let mut aliases = Vec::<PathBuf>::new();
     while aliases.len() < LINKS_LIMIT
         && let Some(next) = follow_first_link(aliases.last().map_or(path, PathBuf::as_path))
@@ -51,11 +51,11 @@ pub(super) async fn through_stored_links(backup: &Reader, real: &Path) -> Result
     while aliases.len() < LINKS_LIMIT
         && let Some((key, entry)) = scan.next().await?
     {
-        let (Kind::Symlink, Content::Inline(target)) = (entry.kind, &entry.content) else { continue };
+        let (EntryKind::Symlink, Content::Inline(target)) = (entry.kind, &entry.content) else { continue };
         let Some(link) = names::local(&key) else { continue };
         let target = without_dots(&link.with_file_name("").join(names::to_safe_name(target)));
         if let Ok(rest) = real.strip_prefix(target)
-            && of(&link.join(rest)).last().is_some_and(|last| last == real)
+            && through_local_links(&link.join(rest)).last().is_some_and(|last| last == real)
         {
             aliases.push(link.join(rest));
         }
@@ -79,8 +79,11 @@ mod tests {
         symlink("data", top.join("home")).unwrap();
         symlink("../usb/papers", top.join("data/papers")).unwrap();
         symlink("loop", top.join("loop")).unwrap();
-        assert_eq!(of(&top.join("home/papers/a")), [top.join("data/papers/a"), top.join("usb/papers/a")]);
-        assert!(of(&top.join("home")).is_empty());
-        assert!(of(&top.join("loop/a")).is_empty());
+        assert_eq!(
+            through_local_links(&top.join("home/papers/a")),
+            [top.join("data/papers/a"), top.join("usb/papers/a")]
+        );
+        assert!(through_local_links(&top.join("home")).is_empty());
+        assert!(through_local_links(&top.join("loop/a")).is_empty());
     }
 }

@@ -9,10 +9,10 @@ use std::collections::{BTreeSet, HashSet};
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
-use super::rewriting::Target;
+use super::rewriting::EraseTarget;
 use crate::file_group::FileGroup;
 use crate::session::{Reader, Session, SessionError};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// The maximum number of contents that are remembered, in about 70 MB. Further ones stay in other computers' snapshots.
 pub(super) const CONTENTS_LIMIT: usize = 1_000_000;
@@ -23,7 +23,7 @@ pub(super) struct ErasedContents(HashSet<Digest>);
 
 /// The files at the path in another computer's snapshot, divided into those that are erased and those that stay.
 #[derive(Default)]
-pub(super) struct Division {
+pub(super) struct ErasedAndKept {
     pub(super) erased: Vec<Bytes>,
     pub(super) erased_bytes: u64,
     /// The number of files that stay.
@@ -38,10 +38,15 @@ fn fingerprint(session: &Session, key: &[u8], entry: &Entry) -> Digest {
 
 impl ErasedContents {
     /// Adds the files that a tree has at the erased path.
-    pub(super) async fn add(&mut self, session: &Session, target: &Target, tree: &Reader) -> Result<(), SessionError> {
+    pub(super) async fn add(
+        &mut self,
+        session: &Session,
+        target: &EraseTarget,
+        tree: &Reader,
+    ) -> Result<(), SessionError> {
         target
             .each_entry(tree, |key, entry| {
-                if entry.kind != Kind::Dir && self.0.len() < CONTENTS_LIMIT {
+                if entry.kind != EntryKind::Dir && self.0.len() < CONTENTS_LIMIT {
                     self.0.insert(fingerprint(session, key, entry));
                 }
             })
@@ -52,15 +57,15 @@ impl ErasedContents {
     pub(super) async fn divide(
         &self,
         session: &Session,
-        target: &Target,
+        target: &EraseTarget,
         tree: &Reader,
-    ) -> Result<Division, SessionError> {
-        let mut division = Division::default();
+    ) -> Result<ErasedAndKept, SessionError> {
+        let mut division = ErasedAndKept::default();
         let mut shared = Vec::new();
         let mut kept_groups = BTreeSet::new();
         target
             .each_entry(tree, |key, entry| {
-                if entry.kind == Kind::Dir {
+                if entry.kind == EntryKind::Dir {
                     return;
                 }
                 if self.0.contains(&fingerprint(session, key, entry)) {
@@ -74,7 +79,7 @@ impl ErasedContents {
 
         for (key, size) in shared {
             // A file stays if another member of its group does. That includes members outside the erased path.
-            let stays = |group: FileGroup| kept_groups.contains(&group) || !target.holds(group.root());
+            let stays = |group: FileGroup| kept_groups.contains(&group) || !target.contains(group.root());
             if FileGroup::of(&key).is_some_and(stays) {
                 division.kept += 1;
             } else {

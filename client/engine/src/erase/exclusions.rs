@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use potluck_sys::os::canonical;
 
-use super::rewriting::Target;
+use super::rewriting::EraseTarget;
 use crate::archive::local::is_mount_point;
 use crate::computers::facts::lineage_of;
 use crate::human;
-use crate::local::choices::{Choices, ErasedPath};
+use crate::local::choices::{ErasedPath, UserChoices};
 use crate::local::home::VaultFolder;
 use crate::nightly::{Profile, ProfileError, SelectionLog};
 use crate::os::metadata::lstat;
@@ -42,11 +42,11 @@ fn only_in(one: &Profile, other: &Profile, key: &'static str) -> Result<Vec<Path
 }
 
 /// Saves the `edited` nightly profile, which excludes an erased `path`, after recording what the edit has changed.
-pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result<()> {
+pub fn exclude_erased(session: &Session, path: &[u8], edited: &Profile) -> io::Result<()> {
     let before = Profile::nightly(session.folder()).map_err(io::Error::other)?;
     let excluded = only_in(edited, &before, "exclude-path").map_err(io::Error::other)?;
     let erased = ErasedPath {
-        path: Target::of(path).map_err(io::Error::other)?.name,
+        path: EraseTarget::of(path).map_err(io::Error::other)?.name,
         backup: None,
         dropped: only_in(&before, edited, "paths").map_err(io::Error::other)?,
         erased_ms: Some(session.now_ms()),
@@ -54,7 +54,7 @@ pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result
         excluded,
     };
     if !erased.dropped.is_empty() || !erased.excluded.is_empty() {
-        Choices::change(session.folder(), |choices| {
+        UserChoices::change(session.folder(), |choices| {
             choices.erased.drain(..choices.erased.len().saturating_sub(MAX_ERASED_PATHS - 1));
             choices.erased.push(erased);
         })?;
@@ -63,8 +63,8 @@ pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result
 }
 
 /// Records the newest backup from which a path was erased. If that backup has the path again, the erasure was undone.
-pub(super) fn note_erased(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
-    Choices::change(session.folder(), |choices| {
+pub(super) fn record_erased_backup(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
+    UserChoices::change(session.folder(), |choices| {
         for erased in choices.erased.iter_mut().filter(|it| it.path == path) {
             erased.backup.get_or_insert_with(|| lineage_of(newest));
         }
@@ -94,7 +94,7 @@ fn is_deleted(erased: &ErasedPath, folders: &[PathBuf], gaps: &[Gap]) -> bool {
 
 /// Ends the exclusions of the erased paths that are `chosen`, and returns their former records.
 fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> io::Result<Vec<ErasedPath>> {
-    let mut ended = Choices::of(vault).erased;
+    let mut ended = UserChoices::of(vault).erased;
     ended.retain(|erased| !erased.excluded.is_empty() && chosen(erased));
     if ended.is_empty() {
         return Ok(Vec::new());
@@ -108,7 +108,7 @@ fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> 
         profile.save()
     };
     edit_profile().map_err(io::Error::other)?;
-    Choices::change(vault, |choices| {
+    UserChoices::change(vault, |choices| {
         for erased in choices.erased.iter_mut().filter(|erased| ended.contains(erased)) {
             erased.excluded.clear();
         }
@@ -121,7 +121,7 @@ fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> 
 /// Ends the exclusions of the erased paths that have been deleted, and returns those paths. Call it after a complete
 /// nightly backup, with all of its `gaps`.
 pub fn end_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>> {
-    if Choices::of(vault).erased.is_empty() {
+    if UserChoices::of(vault).erased.is_empty() {
         return Ok(Vec::new());
     }
     let mut folders = Profile::nightly(vault).and_then(|profile| profile.folders()).map_err(io::Error::other)?;
@@ -152,7 +152,7 @@ async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Res
 
 /// Reverts the changes that an erasure has made to the nightly profile.
 fn revert_profile(session: &Session, erased: &ErasedPath) -> Result<(), ProfileError> {
-    let mut profile = Profile::nightly(&session.folder().owners_or_own())?;
+    let mut profile = Profile::nightly(&session.folder().shared_folder())?;
     let mut folders = profile.paths("paths")?;
     // If the user has turned the nightly backup off, do not turn it on again.
     if !profile.backup()?.has_files() {
@@ -169,7 +169,7 @@ fn revert_profile(session: &Session, erased: &ErasedPath) -> Result<(), ProfileE
 
 /// Ends the exclusions of the paths whose erasure was undone. Returns a sentence for the user about each.
 pub async fn end_undone(session: &Session) -> Result<Vec<String>, TaskError> {
-    let all = Choices::of(session.folder()).erased;
+    let all = UserChoices::of(session.folder()).erased;
     let mut messages = Vec::new();
     if all.is_empty() {
         return Ok(messages);
@@ -178,7 +178,7 @@ pub async fn end_undone(session: &Session) -> Result<Vec<String>, TaskError> {
     for erased in all {
         if is_undone(session, &state, &erased).await? {
             revert_profile(session, &erased).map_err(io::Error::other)?;
-            Choices::change(session.folder(), |choices| choices.erased.retain(|other| *other != erased))?;
+            UserChoices::change(session.folder(), |choices| choices.erased.retain(|other| *other != erased))?;
             let name = human::name(erased.path.as_bytes());
             messages.push(format!("The erasure of {name} was undone, so the nightly backup has it again."));
         }

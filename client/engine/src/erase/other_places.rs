@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use super::ErasePreview;
 use super::contents::CONTENTS_LIMIT;
-use super::rewriting::Target;
+use super::rewriting::EraseTarget;
 use crate::computers::facts::series_of;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::snapshot::Snapshot;
 
 /// The maximum number of paths that are returned.
@@ -19,7 +19,7 @@ const MAX_PATHS: usize = 20;
 
 /// The other paths that have the contents of an erased file.
 #[derive(Debug, Default)]
-pub struct OtherPlaces {
+pub struct DuplicatePaths {
     /// The paths, in the form that a snapshot stores.
     pub paths: BTreeSet<Vec<u8>>,
     /// False if there may be more, because the search has reached a limit.
@@ -36,7 +36,7 @@ async fn each_file(
         let before = session.reader(&pair[0]);
         let mut differences = before.differences(&session.reader(&pair[1]));
         while let Some(difference) = differences.next().await? {
-            if let Some(file) = difference.right.filter(|entry| entry.kind == Kind::File && entry.size > 0) {
+            if let Some(file) = difference.right.filter(|entry| entry.kind == EntryKind::File && entry.size > 0) {
                 visit(&difference.key, &file);
             }
         }
@@ -46,11 +46,11 @@ async fn each_file(
 
 /// Searches for the contents that the `targets` have in the trees of the `preview`.
 pub(super) async fn find(
-    targets: &[&Target],
+    targets: &[&EraseTarget],
     preview: &ErasePreview,
     session: &Session,
     state: &State,
-) -> Result<OtherPlaces, SessionError> {
+) -> Result<DuplicatePaths, SessionError> {
     let state = state.with_catalog();
     let trees_of = |mut snapshots: Vec<ListedSnapshot>, with_live_files: bool| {
         snapshots.sort_by_cached_key(series_of);
@@ -62,20 +62,16 @@ pub(super) async fn find(
         trees
     };
 
-    let is_erased = |key: &[u8]| targets.iter().any(|target| target.holds(key));
+    let is_erased = |key: &[u8]| targets.iter().any(|target| target.contains(key));
     let mut contents = HashSet::new();
-    each_file(
-        session,
-        &trees_of(preview.entirely_erased().cloned().collect(), preview.in_present_files),
-        |key, file| {
-            if is_erased(key) && contents.len() < CONTENTS_LIMIT {
-                contents.insert(session.snapshot_list().content_id(file));
-            }
-        },
-    )
+    each_file(session, &trees_of(preview.entirely_erased().cloned().collect(), preview.in_live_files), |key, file| {
+        if is_erased(key) && contents.len() < CONTENTS_LIMIT {
+            contents.insert(session.snapshot_list().content_id(file));
+        }
+    })
     .await?;
 
-    let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS_LIMIT };
+    let mut found = DuplicatePaths { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS_LIMIT };
     each_file(session, &trees_of(session.snapshots(&state).await?, true), |key, file| {
         if !is_erased(key) && contents.contains(&session.snapshot_list().content_id(file)) {
             found.paths.insert([b"/", &key[..]].concat());

@@ -5,20 +5,20 @@
 
 use bytes::Bytes;
 
-use crate::archive::databases::{self, HEADER};
+use crate::archive::databases::{self, SQLITE_HEADER};
 use crate::computers::facts::signer_of;
 use crate::computers::own_devices;
 use crate::file_group::COMPANION_SUFFIXES;
-use crate::session::{Draft, ListedSnapshot, Reader, SessionError, Writer};
-use crate::vault::entry::{Entry, HALF_SENT_PREFIX, Kind};
+use crate::session::{ListedSnapshot, Reader, SessionError, SnapshotDraft, Writer};
+use crate::vault::entry::{Entry, EntryKind, HALF_SENT_PREFIX};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 use crate::vault::path;
-use crate::vault::setup::Setup;
+use crate::vault::setup::ComputerSetup;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Scan;
 
 /// The path to erase. It may be a file in one snapshot and a folder in another.
-pub(super) struct Target {
+pub(super) struct EraseTarget {
     /// Its key as a file.
     file: Bytes,
     /// Its key as a folder, with a trailing slash.
@@ -29,13 +29,13 @@ pub(super) struct Target {
 
 /// How much of the path is removed from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
+pub(super) enum EraseExtent {
     All,
     /// Only the files whose contents the erasing computer has had there too.
     SharedContents,
 }
 
-impl Target {
+impl EraseTarget {
     pub(super) fn of(path: &[u8]) -> Result<Self, SessionError> {
         let file = path::file(path)?;
         Ok(Self { folder: path::dir_of(&file), name: format!("/{}", String::from_utf8_lossy(&file)), file })
@@ -50,7 +50,7 @@ impl Target {
         [b"/", &self.file[..]].concat()
     }
 
-    pub(super) fn holds(&self, key: &[u8]) -> bool {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
         key == self.file || key.starts_with(&self.folder)
     }
 
@@ -58,19 +58,22 @@ impl Target {
     pub(super) async fn bytes_in(&self, reader: &Reader) -> Result<Option<u64>, SessionError> {
         Ok(match reader.lookup(&self.file).await? {
             Some((_, entry)) => Some(entry.size.saturating_add(reader.size_below(&self.folder).await?)),
-            None => first_folder(reader, None).await?.filter(|(_, it)| Gaps::names(it, &self.name)).map(|_| 0),
+            None => first_folder(reader, None).await?.filter(|(_, it)| Gaps::mentions(it, &self.name)).map(|_| 0),
         })
     }
 
     pub(super) async fn is_link_in(&self, reader: &Reader) -> Result<bool, SessionError> {
-        Ok(reader.get(&self.file).await?.is_some_and(|entry| entry.kind == Kind::Symlink))
+        Ok(reader.get(&self.file).await?.is_some_and(|entry| entry.kind == EntryKind::Symlink))
     }
 
     /// Returns whether the path is a SQLite database. Its journals contain its newest rows, and must be erased too.
     pub(super) async fn is_database_in(&self, reader: &Reader) -> Result<bool, SessionError> {
-        let file = reader.get(&self.file).await?.filter(|it| it.kind == Kind::File && databases::may_be_one(it.size));
+        let file = reader
+            .get(&self.file)
+            .await?
+            .filter(|it| it.kind == EntryKind::File && databases::may_be_database(it.size));
         let Some(file) = file else { return Ok(false) };
-        Ok(reader.open(file).read_at(0, HEADER.len()).await? == HEADER)
+        Ok(reader.open(file).read_at(0, SQLITE_HEADER.len()).await? == SQLITE_HEADER)
     }
 
     /// Visits all entries of a tree at and below the path, and a database's journals.
@@ -81,7 +84,7 @@ impl Target {
     ) -> Result<(), SessionError> {
         let mut files = vec![self.file.clone()];
         if self.is_database_in(reader).await? {
-            files.extend(COMPANION_SUFFIXES.map(|suffix| databases::key_of(&self.file, suffix)));
+            files.extend(COMPANION_SUFFIXES.map(|suffix| databases::key_with_suffix(&self.file, suffix)));
         }
         for key in files {
             if let Some(entry) = reader.get(&key).await? {
@@ -98,7 +101,7 @@ impl Target {
     /// Returns whether a snapshot is a backup of nothing but this path.
     pub(super) fn is_all_of(&self, snapshot: &Snapshot) -> bool {
         let is_erased = |named: &Bytes| path::dir(named).is_ok_and(|key| key.starts_with(&self.folder));
-        !snapshot.paths.is_empty() && !snapshot.is_of_present_files() && snapshot.paths.iter().all(is_erased)
+        !snapshot.paths.is_empty() && !snapshot.is_of_live_files() && snapshot.paths.iter().all(is_erased)
     }
 
     /// Rewrites a snapshot without the whole path, or without `only` these files in it. Returns the new snapshot's id.
@@ -113,28 +116,28 @@ impl Target {
     ) -> Result<Option<String>, SessionError> {
         let mut header = old.snapshot.clone();
         if only.is_none() && self.is_all_of(&header) {
-            return writer.forget([old.key.clone()]).await.map(|()| None);
+            return writer.forget_snapshots([old.key.clone()]).await.map(|()| None);
         }
 
-        let mut draft = Draft::after(Some(&header));
+        let mut draft = SnapshotDraft::based_on(Some(&header));
         for key in only.unwrap_or_default() {
-            writer.draw(&mut draft, key.clone(), None).await?;
+            writer.set_in_draft(&mut draft, key.clone(), None).await?;
         }
         if only.is_none() && self.is_database_in(reader).await? {
             for suffix in COMPANION_SUFFIXES {
-                writer.draw(&mut draft, databases::key_of(&self.file, suffix), None).await?;
+                writer.set_in_draft(&mut draft, databases::key_with_suffix(&self.file, suffix), None).await?;
             }
         }
         if only.is_none() && reader.get(&self.file).await?.is_some() {
-            writer.draw(&mut draft, self.file.clone(), None).await?;
+            writer.set_in_draft(&mut draft, self.file.clone(), None).await?;
         }
         let removed_folder = only.is_none().then_some(&self.folder);
         // The entry of a partial upload has no file name, so any of them may belong to the path.
         for prefix in removed_folder.cloned().into_iter().chain([HALF_SENT_PREFIX.into()]) {
             let mut scan = Scan::new(reader.keys(), &header.files, prefix);
             while let Some((key, entry)) = scan.next(reader).await? {
-                if entry.kind == Kind::HALF_SENT || removed_folder.is_some_and(|folder| key.starts_with(folder)) {
-                    writer.draw(&mut draft, key, None).await?;
+                if entry.kind == EntryKind::HALF_SENT || removed_folder.is_some_and(|folder| key.starts_with(folder)) {
+                    writer.set_in_draft(&mut draft, key, None).await?;
                 }
             }
         }
@@ -144,17 +147,17 @@ impl Target {
         let first_folders = first_folder(reader, None).await?.zip(first_folder(reader, removed_folder).await?);
         if let Some(((old_key, old_first), (key, mut first))) = first_folders {
             if key != old_key
-                && let Some(record) = Setup::record_in(&old_first)
+                && let Some(record) = ComputerSetup::record_in(&old_first)
             {
-                Setup::give(record.clone(), &mut first);
+                ComputerSetup::write_to(record.clone(), &mut first);
             }
             let recorded = Gaps::of(&old_first, header.time_ms);
             let above = [b"/", path::parent(&self.file).strip_suffix(b"/").unwrap_or_default()].concat();
             let is_foreign = signer_of(old).is_some_and(|signer| !own_devices(writer.session()).contains(&signer));
             let erased_gap =
-                (is_foreign && !header.is_of_present_files()).then(|| Gap::new(GapKind::Erased, &above, 0, false));
-            if erased_gap.is_some() || recorded.is_some() || Gaps::names(&first, &self.name) {
-                let all = recorded.unwrap_or_else(|| Gaps::unnamed(header.left_out));
+                (is_foreign && !header.is_of_live_files()).then(|| Gap::new(GapKind::Erased, &above, 0, false));
+            if erased_gap.is_some() || recorded.is_some() || Gaps::mentions(&first, &self.name) {
+                let all = recorded.unwrap_or_else(|| Gaps::from_count(header.left_out));
                 let gaps = Gaps::from_iter(
                     all.all()
                         .iter()
@@ -163,11 +166,11 @@ impl Target {
                         .chain(erased_gap),
                 );
                 header.left_out = gaps.open().map(|gap| gap.count).fold(0, u64::saturating_add);
-                gaps.give(&mut first, header.time_ms);
+                gaps.write_to(&mut first, header.time_ms);
             }
-            writer.draw(&mut draft, key, Some(first)).await?;
+            writer.set_in_draft(&mut draft, key, Some(first)).await?;
         }
-        Ok(Some(writer.keep_as(old.by, &mut draft, header.clipped(), Some(old.key.clone())).await?.id))
+        Ok(Some(writer.save_snapshot_as(old.by, &mut draft, header.clipped(), Some(old.key.clone())).await?.id))
     }
 }
 
@@ -175,7 +178,7 @@ impl Target {
 async fn first_folder(reader: &Reader, without: Option<&Bytes>) -> Result<Option<(Bytes, Entry)>, SessionError> {
     let mut scan = reader.scan(Bytes::new());
     while let Some((key, entry)) = scan.next().await? {
-        if entry.kind == Kind::Dir && without.is_none_or(|folder| !key.starts_with(folder)) {
+        if entry.kind == EntryKind::Dir && without.is_none_or(|folder| !key.starts_with(folder)) {
             return Ok(Some((key, entry)));
         }
     }

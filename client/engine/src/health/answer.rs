@@ -4,11 +4,11 @@
 //! The nodes give a *verdict* on the stored data. A *concern* is a problem that they cannot see, such as an overdue
 //! backup. Concerns can make the answer worse, but never better.
 
-use potluck_proto::verdict::{Answer, Verdict};
+use potluck_proto::verdict::{SafetyAnswer, Verdict};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::facts::{Guarded, Reports, Status};
+use super::facts::{HealthStatus, NodeReports, TheftProtection};
 use super::policy::{Effect, ProblemKind};
 use super::problem::Problem;
 use crate::exit::ExitCode;
@@ -26,10 +26,10 @@ pub struct Concern {
 
 /// Returns the index of the worst concern, if it overrides the verdict on the `stored` data. A loss turns any verdict
 /// into No. Other concerns only override a Yes, because any other verdict is worse or may hide something worse.
-fn overriding_concern(stored: Answer, problems: &[Problem]) -> Option<usize> {
+fn overriding_concern(stored: SafetyAnswer, problems: &[Problem]) -> Option<usize> {
     let worst = problems.iter().position(|problem| problem.kind.policy().concern.is_some())?;
-    let is_new_loss = problems[worst].effect == Effect::No && stored != Answer::No;
-    (is_new_loss || stored == Answer::Yes).then_some(worst)
+    let is_new_loss = problems[worst].effect == Effect::No && stored != SafetyAnswer::No;
+    (is_new_loss || stored == SafetyAnswer::Yes).then_some(worst)
 }
 
 /// Combines the verdict on the stored data with the concerns.
@@ -38,20 +38,20 @@ fn verdict(stored: Verdict, problems: &[Problem]) -> Verdict {
     let advice = Some(worst.guidance());
     match worst.effect {
         Effect::No => Verdict {
-            answer: Answer::No,
+            answer: SafetyAnswer::No,
             text: format!("No: {}.", worst.text),
             advice,
             may_fail: None,
             counting: false,
         },
-        _ => Verdict { answer: Answer::Careful, text: format!("Careful: {}.", worst.text), advice, ..stored },
+        _ => Verdict { answer: SafetyAnswer::Careful, text: format!("Careful: {}.", worst.text), advice, ..stored },
     }
 }
 
-impl Status {
+impl HealthStatus {
     /// Returns the concerns, worst first.
     #[must_use]
-    pub fn concerns(&self) -> Vec<Concern> {
+    pub(crate) fn concerns(&self) -> Vec<Concern> {
         let concern = |problem: Problem| {
             Some(Concern { kind: problem.kind.policy().concern?, advice: problem.guidance(), text: problem.text })
         };
@@ -64,17 +64,18 @@ impl Status {
         verdict(self.answer_on_stored(), &self.problems())
     }
 
-    /// Returns the index of the problem that [`Status::answer`] names.
+    /// Returns the index of the problem that [`HealthStatus::answer`] names.
     #[must_use]
-    pub fn leading(&self, problems: &[Problem]) -> Option<usize> {
+    pub fn leading_problem(&self, problems: &[Problem]) -> Option<usize> {
         let is_on_stored =
             |problem: &Problem| matches!(problem.kind, ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown);
         overriding_concern(self.answer_on_stored().answer, problems).or_else(|| problems.iter().position(is_on_stored))
     }
 
-    /// Returns the worse of [`Status::answer`] and the verdict on the whole cluster. The exit code is based on this.
+    /// Returns the worse of [`HealthStatus::answer`] and the verdict on the whole cluster. The exit code is based on
+    /// this.
     #[must_use]
-    pub fn verdict(&self) -> Verdict {
+    pub(crate) fn verdict(&self) -> Verdict {
         verdict(self.verdict_on_stored(), &self.problems())
     }
 
@@ -83,23 +84,23 @@ impl Status {
     pub fn exit(&self, failure: Option<ExitCode>) -> ExitCode {
         let verdict = self.verdict();
         match (verdict.answer, failure) {
-            (Answer::Unknown, Some(code)) => code,
-            (Answer::Unknown, None) if self.rolled_back => ExitCode::Damaged,
-            (Answer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
+            (SafetyAnswer::Unknown, Some(code)) => code,
+            (SafetyAnswer::Unknown, None) if self.rolled_back => ExitCode::Damaged,
+            (SafetyAnswer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
             _ => ExitCode::of_verdict(&verdict),
         }
     }
 }
 
-impl Guarded {
+impl TheftProtection {
     /// Returns the concern about theft, if the search has found signs of one.
     #[must_use]
     pub fn concern(&self) -> Option<Concern> {
-        Status { guard: Some(self.clone()), ..Status::default() }.concerns().pop()
+        HealthStatus { guard: Some(self.clone()), ..HealthStatus::default() }.concerns().pop()
     }
 }
 
-impl Serialize for Status {
+impl Serialize for HealthStatus {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let reports = self.reports.as_ref();
         json!({
@@ -110,7 +111,7 @@ impl Serialize for Status {
             "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
             "omitted_folders": self.local.omitted_folders,
             "computer": self.computer.as_ref().map(|problem| json!({ "backed_up_ms": problem.backed_up_ms, "restores_only": problem.restores_only })),
-            "club": self.club,
+            "club": self.members,
             "own_node_absence": self.own_absence,
             "new_machines": self.newcomers,
             "deleted_snapshots": self.forgotten,
@@ -122,10 +123,10 @@ impl Serialize for Status {
             "changed_ms": self.changed_ms(),
             "machines": reports.map(|reports| reports.machines().collect::<Value>()),
             "room": {
-                "cluster_bytes": reports.map(Reports::room),
-                "quota_bytes": self.room_by_quota(),
+                "cluster_bytes": reports.map(NodeReports::room),
+                "quota_bytes": self.free_quota(),
                 "reclaimable": self.reclaimable,
-                "limit": reports.and_then(Reports::room_limit),
+                "limit": reports.and_then(NodeReports::room_limit),
             },
             "share": self.account(),
             "shares": reports.map(|reports| &reports.shares),

@@ -60,13 +60,13 @@ impl Dismissals {
 #[cfg(test)]
 mod tests {
     use super::super::policy::ProblemKind::{Failed, Room, Shrunk};
-    use super::super::problem::Witness;
+    use super::super::problem::FactSource;
     use super::*;
 
     #[test]
     fn new_events_and_ongoing_problems_reappear_and_failures_cannot_be_dismissed() {
         let left = |dismissals: &Dismissals, loss, now_ms| {
-            let new = |kind| Problem::new(kind, String::new(), Witness::Computer, 0, None);
+            let new = |kind| Problem::new(kind, String::new(), FactSource::Computer, 0, None);
             let mut all = Vec::from([Failed, Room, Shrunk].map(new));
             all[2].event(loss);
             dismissals.apply(&mut all, now_ms);

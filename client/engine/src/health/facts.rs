@@ -18,20 +18,20 @@ mod waits;
 use std::time::Duration;
 
 use potluck_proto::id::{Digest, VaultId};
-use potluck_proto::shares::Account;
-use potluck_proto::verdict::{Advice, Answer, Overview, State, Verdict};
+use potluck_proto::shares::MemberAccount;
+use potluck_proto::verdict::{ClusterOverview, MemberState, SafetyAnswer, Verdict, VerdictAdvice};
 use tokio::time::Instant;
 
-pub use self::backups::Backups;
-pub(super) use self::club::Member;
-pub(super) use self::computer::BY_HAND_MS;
-pub use self::computer::Computer;
-pub use self::guard::Guarded;
+pub use self::backups::LatestBackups;
+pub(super) use self::club::MemberOverview;
+pub use self::computer::ComputerBackups;
+pub(super) use self::computer::MANUAL_BACKUP_VALIDITY_MS;
+pub use self::guard::TheftProtection;
 pub use self::local::{LocalFacts, ScheduledBackup};
-pub(super) use self::newcomers::Newcomer;
-use self::outlook::ClubOutlook;
-pub use self::reports::Reports;
-use self::room_loss::RoomLoss;
+pub(super) use self::newcomers::NewNode;
+use self::outlook::ClusterOutlook;
+pub use self::reports::NodeReports;
+use self::room_loss::CapacityDrop;
 use crate::archive::readable_snapshots;
 use crate::computers::ComputerRecord;
 use crate::local::catalog::fault::CatalogFault;
@@ -39,10 +39,10 @@ use crate::local::home::VaultFolder;
 use crate::local::recovery;
 use crate::message::capital;
 use crate::session::{Freshness, ListedSnapshot, Quota, Session, SessionError};
-use crate::tasks::housekeeping::Chores;
+use crate::tasks::housekeeping::MaintenanceState;
 use crate::tasks::prune::reclaimable::ReclaimableSpace;
 use crate::tasks::{Observer, TaskError, waiting};
-use crate::volume::conflicts::{NotedConflict, open_conflicts};
+use crate::volume::conflicts::{SavedConflict, open_conflicts};
 use crate::{computers, human, session};
 
 /// The timeout for reading the vault's state and its list of snapshots.
@@ -62,21 +62,21 @@ const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
 /// The facts that a health check is based on. Start with `from_local_facts`, fill in what only the caller knows, and
 /// then call `gather`.
 #[derive(Default)]
-pub struct Status {
+pub struct HealthStatus {
     /// The vault's folder; `None` if the check is for a node, which has no vault.
     pub vault: Option<VaultFolder>,
     /// The nodes' reports; `None` if the cluster is unreachable.
-    pub reports: Option<Reports>,
+    pub reports: Option<NodeReports>,
     /// The latest backups of all computers; `None` if the vault cannot be read.
-    pub backups: Option<Backups>,
+    pub backups: Option<LatestBackups>,
     /// This computer's own backups. `None` if the vault cannot be read.
-    pub computer: Option<Computer>,
+    pub computer: Option<ComputerBackups>,
     /// The number of snapshots that were forgotten recently, if that is known.
     pub forgotten: Option<u64>,
     /// The space that deleted data occupies. It is only estimated if the free space is less than the vault's size.
     pub reclaimable: Option<ReclaimableSpace>,
     /// The vault's protection against theft; `None` until the vault is open.
-    pub guard: Option<Guarded>,
+    pub guard: Option<TheftProtection>,
     /// The profiles that are scheduled on this computer.
     pub scheduled: Vec<ScheduledBackup>,
     /// Changes that were made in a mount cannot be uploaded.
@@ -84,13 +84,13 @@ pub struct Status {
     /// The agent should be running a gateway, but the gateway is not listening.
     pub is_gateway_down: bool,
     /// The agent applies retention to the snapshots. Set this before calling `gather`.
-    pub is_thinned: bool,
+    pub applies_retention: bool,
     /// A longer timeout for the search for signs of theft, if no user is waiting. Set this before calling `gather`.
-    pub patience: Option<Duration>,
+    pub theft_search_timeout: Option<Duration>,
     /// The state of the agent's maintenance.
-    pub chores: Chores,
-    /// Descriptions of unfinished work on this computer or in this vault. See [`Status::unfinished_work`].
-    pub waits: Vec<String>,
+    pub(crate) maintenance: MaintenanceState,
+    /// Descriptions of unfinished work on this computer or in this vault. See [`HealthStatus::unfinished_work`].
+    pub pending_work: Vec<String>,
     /// Why this computer's own node is down. It replaces the general advice about nodes that are down.
     pub own_absence: Option<String>,
     /// The time of the check, in milliseconds since 1970.
@@ -104,12 +104,12 @@ pub struct Status {
     pub(super) catalog_fault: Option<CatalogFault>,
     pub(super) rolled_back: bool,
     /// Why the printed recovery sheet is out of date.
-    pub(super) sheet_doubt: Option<String>,
-    pub(super) club: Vec<Member>,
-    pub(super) newcomers: Vec<Newcomer>,
-    pub(super) outlook: ClubOutlook,
-    pub(super) room_loss: Option<RoomLoss>,
-    pub(super) conflicts: Vec<NotedConflict>,
+    pub(super) outdated_sheet: Option<String>,
+    pub(super) members: Vec<MemberOverview>,
+    pub(super) newcomers: Vec<NewNode>,
+    pub(super) outlook: ClusterOutlook,
+    pub(super) capacity_drop: Option<CapacityDrop>,
+    pub(super) conflicts: Vec<SavedConflict>,
 }
 
 /// What is wrong with the vault as a whole.
@@ -128,44 +128,44 @@ pub(super) enum StateFault {
     Ended { kept_until_ms: u64 },
 }
 
-impl Status {
+impl HealthStatus {
     /// Creates a status that has only the local facts.
     #[must_use]
-    pub fn at_home(local: LocalFacts, now_ms: u64) -> Self {
-        let chores = local.journal.as_ref().map(|journal| journal.chores.clone()).unwrap_or_default();
-        Self { chores, now_ms, local, ..Self::default() }
+    pub fn from_local_facts(local: LocalFacts, now_ms: u64) -> Self {
+        let maintenance = local.journal.as_ref().map(|journal| journal.chores.clone()).unwrap_or_default();
+        Self { maintenance, now_ms, local, ..Self::default() }
     }
 
     /// Queries the nodes and reads the session's vault. After an error, the facts gathered so far remain.
-    pub async fn ask(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
+    pub async fn gather(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
         self.vault = Some(session.folder().clone());
         self.now_ms = session.now_ms();
         self.faults.extend(session.ended().map(|ended| StateFault::Ended { kept_until_ms: ended.kept_until_ms() }));
-        self.local.recovery = recovery::recovery_standing(session.folder());
+        self.local.recovery = recovery::recovery_status(session.folder());
 
-        let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.capacity().quota());
+        let (reports, quota) = tokio::join!(NodeReports::query(observer, session), session.capacity().quota());
         self.id = Some(session.vault_id());
         self.quota = quota;
-        self.newcomers = Newcomer::all(session);
-        let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
+        self.newcomers = NewNode::all(session);
+        let ClusterOverview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
         let deadline = match verdict.answer {
-            Answer::Careful if stripes.silent > 0 => AT_RISK_READ_TIMEOUT,
-            Answer::No | Answer::Unknown if stripes.silent > 0 && !verdict.counting => OUTAGE_READ_TIMEOUT,
+            SafetyAnswer::Careful if stripes.silent > 0 => AT_RISK_READ_TIMEOUT,
+            SafetyAnswer::No | SafetyAnswer::Unknown if stripes.silent > 0 && !verdict.counting => OUTAGE_READ_TIMEOUT,
             _ => READ_TIMEOUT,
         };
 
         let begun = Instant::now();
         let read = tokio::time::timeout(deadline, self.read_vault(session, observer));
         let read = waiting(observer, "the vault's newest state", read).await;
-        let mut guard = Guarded::of(session);
-        let patience = self.patience.unwrap_or(deadline.min(guard::DEADLINE));
+        let mut guard = TheftProtection::of(session);
+        let patience = self.theft_search_timeout.unwrap_or(deadline.min(guard::SEARCH_TIMEOUT));
         if let Ok(Ok(state)) = &read {
             let last = self
                 .last_backup()
                 .map(|listed| &listed.snapshot)
-                .filter(|last| last.complete && !last.is_of_present_files());
+                .filter(|last| last.complete && !last.is_of_live_files());
             let last_backups = session.maintenance().exchange_last_backups(last.map(|last| last.made_ms(self.now_ms)));
-            let reclaimable = reclaimable_if_short(session, state, self.room());
+            let reclaimable = reclaimable_if_short(session, state, self.free_space());
             let (last_backups, reclaimable, ..) = tokio::join!(
                 last_backups,
                 reclaimable,
@@ -173,7 +173,7 @@ impl Status {
                 guard.search(session, state, patience)
             );
             self.reclaimable = reclaimable;
-            self.club = self
+            self.members = self
                 .reports
                 .iter()
                 .flat_map(|reports| club::members(session, &reports.overview, last_backups.clone()))
@@ -189,16 +189,16 @@ impl Status {
         self.catalog_fault = session.catalog_fault().await;
 
         if begun.elapsed() >= MAX_REPORT_AGE {
-            self.reports = Reports::through_vault(observer, session).await.ok();
+            self.reports = NodeReports::query(observer, session).await.ok();
         }
         if let Some(reports) = &self.reports {
             self.outlook =
-                ClubOutlook::of(reports, &session.cluster().members().table(), session.vault_id(), session.now_ms());
-            self.room_loss = RoomLoss::find(session, reports);
+                ClusterOutlook::of(reports, &session.cluster().members().table(), session.vault_id(), session.now_ms());
+            self.capacity_drop = CapacityDrop::find(session, reports);
         }
-        self.sheet_doubt = session::outdated_sheet(session);
-        self.waits.extend(session.scheme_choice().coding_doubt());
-        Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
+        self.outdated_sheet = session::outdated_sheet(session);
+        self.pending_work.extend(session.scheme_choice().weak_scheme_warning());
+        Ok(read.map_err(|_| TaskError::TimedOut(deadline))?.map(drop)?)
     }
 
     /// Reads the vault's newest state, and derives the facts about its backups and faults.
@@ -207,18 +207,23 @@ impl Status {
         let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
         if all_answer && matches!(state, Err(SessionError::Read(_))) {
             self.faults.extend(
-                session.history().lost_state().await?.filter(|lost| lost.away == 0).map(|_| StateFault::StateLost),
+                session
+                    .history()
+                    .lost_state()
+                    .await?
+                    .filter(|lost| lost.absent_nodes == 0)
+                    .map(|_| StateFault::StateLost),
             );
         }
         let mut state = state?;
         state.rollback = state.rollback.or(nightly_rollback);
         self.rolled_back = state.rollback.is_some();
-        self.waits.extend(staleness(&state));
+        self.pending_work.extend(staleness(&state));
         if state.behind {
             self.faults.push(StateFault::Behind);
         }
         if state.lacks_commits() {
-            let are_lost = session.maintenance().lost_commits(&state).await?.are_final();
+            let are_lost = session.maintenance().lost_commits(&state).await?.appear_permanent();
             self.faults.push(if are_lost { StateFault::CommitsLost } else { StateFault::CommitsUnread });
         }
 
@@ -227,15 +232,15 @@ impl Status {
             none if none.is_empty() => session.snapshots(&state).await?,
             listed => listed,
         };
-        let backups = Backups::among(&listed, |listed| session.snapshot_list().owns(listed), session.now_ms());
-        self.waits.extend(backups.unfinished());
-        let prune_advice = backups::time_to_prune(&listed, session.access().guard().epoch > 0);
-        if prune_advice.is_some() && session.may_remove().is_ok() && !self.is_thinned {
-            self.waits.extend(prune_advice);
+        let backups = LatestBackups::among(&listed, |listed| session.snapshot_list().owns(listed), session.now_ms());
+        self.pending_work.extend(backups.unfinished());
+        let prune_advice = backups::prune_advice(&listed, session.access().lock_status().epoch > 0);
+        if prune_advice.is_some() && session.may_remove().is_ok() && !self.applies_retention {
+            self.pending_work.extend(prune_advice);
         }
         self.computers = computers::list(session, &state, &listed).await?;
         self.conflicts = open_conflicts(session.folder(), &session.reader(&state)).await;
-        self.computer = Some(Computer::among(session, &state, &listed).await);
+        self.computer = Some(ComputerBackups::among(session, &state, &listed).await);
         self.backups = Some(backups);
         Ok(state)
     }
@@ -267,10 +272,10 @@ impl Status {
     #[must_use]
     pub fn new_machines(&self) -> Option<String> {
         let new = Vec::from_iter(self.newcomers.iter().filter(|node| !node.vetted));
-        (!new.is_empty()).then(|| format!("{}. {}", Newcomer::names(&new), Newcomer::advice(&new)))
+        (!new.is_empty()).then(|| format!("{}. {}", NewNode::names(&new), NewNode::advice(&new)))
     }
 
-    /// Returns the nodes' verdict on this vault: [`Status::answer`] without the concerns.
+    /// Returns the nodes' verdict on this vault: [`HealthStatus::answer`] without the concerns.
     #[must_use]
     pub fn answer_on_stored(&self) -> Verdict {
         match self.reports.as_ref().and_then(|reports| reports.own.as_ref()) {
@@ -279,34 +284,36 @@ impl Status {
         }
     }
 
-    /// Returns the nodes' verdict on the whole cluster: [`Status::verdict`] without the concerns.
+    /// Returns the nodes' verdict on the whole cluster: [`HealthStatus::verdict`] without the concerns.
     #[must_use]
     pub fn verdict_on_stored(&self) -> Verdict {
         let mut verdict = self.for_this_member(self.reports.as_ref().map(|reports| &reports.overview.verdict));
         let own = self.reports.as_ref().and_then(|reports| reports.own.as_ref());
-        if matches!(verdict.answer, Answer::No | Answer::Careful) && self.for_this_member(own).answer == Answer::Yes {
+        if matches!(verdict.answer, SafetyAnswer::No | SafetyAnswer::Careful)
+            && self.for_this_member(own).answer == SafetyAnswer::Yes
+        {
             verdict.text += " Your own vault is not affected.";
         }
         verdict
     }
 
-    /// Returns the reason for [`Status::answer_on_stored`] and the advice, as worded for the web UI.
-    pub(super) fn plain_on_stored(&self) -> (String, Option<&Advice>) {
+    /// Returns the reason for [`HealthStatus::answer_on_stored`] and the advice, as worded for the web UI.
+    pub(super) fn ui_text_on_stored(&self) -> (String, Option<&VerdictAdvice>) {
         match self.reports.as_ref().and_then(|reports| reports.worded.as_ref()).map(|worded| &worded.on_page) {
             None => ("No machine of your club answers. Check this computer's connection.".into(), None),
-            Some(wording) if wording.answer == Answer::Yes && self.is_unread() => {
+            Some(wording) if wording.answer == SafetyAnswer::Yes && self.is_unread() => {
                 ("The machines miss nothing, but the list of your backups cannot be read now.".into(), None)
             }
             Some(wording) => (capital(&wording.reason), wording.advice.as_ref()),
         }
     }
 
-    /// Returns the text of [`Status::answer_on_stored`], without the leading "Yes" if that is unqualified.
+    /// Returns the text of [`HealthStatus::answer_on_stored`], without the leading "Yes" if that is unqualified.
     #[must_use]
     pub fn line_on_stored(&self) -> String {
         let stored = self.answer_on_stored();
         match self.reports.as_ref().and_then(|reports| reports.worded.as_ref()).map(|worded| &worded.at_terminal) {
-            Some(wording) if stored.answer == Answer::Yes && !wording.is_qualified => wording.reason.clone(),
+            Some(wording) if stored.answer == SafetyAnswer::Yes && !wording.is_qualified => wording.reason.clone(),
             _ => stored.text,
         }
     }
@@ -321,63 +328,64 @@ impl Status {
         let why = match verdict.cloned().zip(self.reports.as_ref()) {
             None => "the cluster cannot be asked from here",
             // The nodes may not notice the loss of data whose holders are all gone.
-            Some((verdict, _)) if verdict.answer == Answer::Yes && self.is_unread() => {
+            Some((verdict, _)) if verdict.answer == SafetyAnswer::Yes && self.is_unread() => {
                 "the machines miss nothing, but this vault's newest state cannot be read"
             }
             Some((mut verdict, reports)) => {
                 let is_only_own_away = self.own_absence.is_some() && reports.overview.stripes.silent == 1;
-                if is_only_own_away && verdict.answer == Answer::Unknown {
+                if is_only_own_away && verdict.answer == SafetyAnswer::Unknown {
                     verdict.advice = None;
                 }
                 return verdict;
             }
         };
         let text = format!("Not known: {why}.");
-        Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
+        Verdict { answer: SafetyAnswer::Unknown, text, advice: None, may_fail: None, counting: false }
     }
 
     /// Describes work that is pending but is not a problem, such as a running repair.
     #[must_use]
     pub fn unfinished_work(&self) -> Vec<String> {
         let overview = self.reports.as_ref().map(|reports| &reports.overview);
-        let mut all = self.waits.clone();
-        all.extend(overview.into_iter().flat_map(|overview| waits::of_cluster(&overview.stripes)));
+        let mut all = self.pending_work.clone();
+        all.extend(overview.into_iter().flat_map(|overview| waits::cluster_work(&overview.stripes)));
         if self.own_absence.is_none() {
-            all.extend(overview.and_then(waits::of_absence));
-            all.extend(overview.and_then(waits::of_split));
+            all.extend(overview.and_then(waits::offline_node_advice));
+            all.extend(overview.and_then(waits::partition_advice));
         }
         all
     }
 
     /// Returns the current time. If this computer's clock was found to be wrong, it is the time of the nodes' clocks.
-    pub(super) fn true_ms(&self) -> u64 {
-        self.chores.true_ms.unwrap_or(self.now_ms)
+    pub(super) fn corrected_now_ms(&self) -> u64 {
+        self.maintenance.corrected_time_ms.unwrap_or(self.now_ms)
     }
 
     /// Estimates how many bytes of files can still be stored.
-    pub(super) fn room(&self) -> Option<u64> {
-        Some(self.reports.as_ref()?.room().min(self.room_by_quota().unwrap_or(u64::MAX)))
+    pub(super) fn free_space(&self) -> Option<u64> {
+        Some(self.reports.as_ref()?.room().min(self.free_quota().unwrap_or(u64::MAX)))
     }
 
     /// Whether any node is down, or the cluster is unreachable.
     #[must_use]
     pub fn may_miss_a_node(&self) -> bool {
         // A computer that has left by force has no agent, and its node is lost on purpose.
-        let is_missed = |state| state == State::Away || (state == State::Lost && self.local.journal.is_some());
-        let is_away = |reports: &Reports| reports.overview.members.iter().any(|member| is_missed(member.state));
+        let is_missed =
+            |state| state == MemberState::Away || (state == MemberState::Lost && self.local.journal.is_some());
+        let is_away = |reports: &NodeReports| reports.overview.members.iter().any(|member| is_missed(member.state));
         self.reports.as_ref().is_none_or(|reports| reports.overview.stripes.silent > 0 || is_away(reports))
     }
 
     /// Returns the space that this vault's member contributes and uses, if the cluster enforces shares.
     #[must_use]
-    pub fn account(&self) -> Option<&Account> {
+    pub fn account(&self) -> Option<&MemberAccount> {
         self.reports.as_ref()?.shares.of_vault(&self.id?)
     }
 
     /// Estimates how many more bytes of files the share or quota allows, if there is one.
     #[must_use]
-    pub fn room_by_quota(&self) -> Option<u64> {
-        Some(self.quota?.room(self.reports.as_ref()?.scheme))
+    pub fn free_quota(&self) -> Option<u64> {
+        Some(self.quota?.free_bytes(self.reports.as_ref()?.scheme))
     }
 
     /// Returns the labels of the member's nodes that publish their addresses on the DHT.
@@ -405,7 +413,7 @@ async fn reclaimable_if_short(
     room: Option<u64>,
 ) -> Option<ReclaimableSpace> {
     let scheme = session.scheme();
-    let stored = session.capacity().on_nodes().await? / scheme.n() as u64 * scheme.k() as u64;
+    let stored = session.capacity().used_on_nodes().await? / scheme.n() as u64 * scheme.k() as u64;
     if room? >= stored {
         return None;
     }
@@ -414,7 +422,7 @@ async fn reclaimable_if_short(
 
 /// Returns a warning for each reason why a state may not be the vault's newest.
 #[must_use]
-pub fn doubts(state: &session::State) -> Vec<String> {
+pub fn staleness_warnings(state: &session::State) -> Vec<String> {
     let mut doubts = staleness(state);
     if state.behind {
         let what = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are \

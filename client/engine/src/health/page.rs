@@ -2,19 +2,19 @@
 //! that the UI's scripts contain no rules and parse no sentences.
 
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::{Answer, Cure, long_mark};
+use potluck_proto::verdict::{SafetyAnswer, VerdictRemedy, vault_prefix};
 use serde::Serialize;
 
-use super::facts::Status;
+use super::facts::HealthStatus;
 use super::policy::ProblemKind;
 use crate::message::{Remedy, RemedyStep};
 
 /// The web UI's additions to the JSON of a status.
 #[derive(Debug, Serialize)]
-pub struct PageStatus {
+pub struct WebUiStatus {
     headline: Headline,
     under_way: Option<LongRunningWork>,
-    room: Option<FileRoom>,
+    room: Option<SpaceUsage>,
     /// The short IDs of the member's evicted nodes. The UI uses them to complete a step of its guide after a theft.
     evicted: Vec<String>,
 }
@@ -22,7 +22,7 @@ pub struct PageStatus {
 /// The answer to "are my files safe?".
 #[derive(Debug, Serialize)]
 struct Headline {
-    answer: Answer,
+    answer: SafetyAnswer,
     reason: String,
     advice: String,
     remedy: Option<RemedyStep>,
@@ -40,7 +40,7 @@ enum LongRunningWork {
 
 /// A member's used and free space, in bytes of files (without parity).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct FileRoom {
+pub struct SpaceUsage {
     /// The space that the backups use, if shares or a quota account for it.
     pub used: Option<u64>,
     /// The free space that is guaranteed, whatever the other members do.
@@ -54,11 +54,11 @@ fn files_in(shards: u64, scheme: Scheme) -> u64 {
     shards / scheme.n() as u64 * scheme.k() as u64
 }
 
-impl Status {
+impl HealthStatus {
     /// Returns the member's used and free space, or `None` if the cluster is unreachable.
     #[must_use]
-    pub fn file_room(&self) -> Option<FileRoom> {
-        let left = self.room()?;
+    pub fn space_usage(&self) -> Option<SpaceUsage> {
+        let left = self.free_space()?;
         let reports = self.reports.as_ref()?;
         let files = |shards: u64| files_in(shards, reports.scheme);
         let taken = self.quota.map(|quota| quota.used).or(self.account().map(|account| account.taken_bytes));
@@ -66,36 +66,36 @@ impl Status {
         let used = taken.map(|taken| files(taken).max(self.stored_bytes()));
         let share = self.account().and_then(|account| account.share_bytes);
         let sure = share.map_or(left, |share| files(share).saturating_sub(used.unwrap_or(0)).min(left));
-        Some(FileRoom { used, sure, borrowed: left - sure })
+        Some(SpaceUsage { used, sure, borrowed: left - sure })
     }
 
     /// Returns the size of the vault's stripes without parity, as the median of the nodes' counts.
     fn stored_bytes(&self) -> u64 {
         let (Some(reports), Some(vault)) = (&self.reports, &self.id) else { return 0 };
         let counts = reports.replies().filter_map(|(_, reply)| reply.count.as_ref());
-        let own = counts.filter_map(|count| count.vaults.iter().find(|counted| counted.vault == long_mark(vault)));
+        let own = counts.filter_map(|count| count.vaults.iter().find(|counted| counted.vault == vault_prefix(vault)));
         let mut sums = Vec::from_iter(own.map(|own| own.sets.iter().map(|set| set.bytes).fold(0, u64::saturating_add)));
         sums.sort_unstable();
         sums.get(sums.len() / 2).copied().unwrap_or(0)
     }
 
-    /// Returns the web UI's additions. The indexes of problems refer to [`Status::problems`].
+    /// Returns the web UI's additions. The indexes of problems refer to [`HealthStatus::problems`].
     #[must_use]
-    pub fn for_page(&self) -> PageStatus {
+    pub fn for_web_ui(&self) -> WebUiStatus {
         let headline = self.headline();
         // Progress must never hide a loss.
-        let under_way = if headline.answer == Answer::No { None } else { self.long_work() };
-        PageStatus {
+        let under_way = if headline.answer == SafetyAnswer::No { None } else { self.long_work() };
+        WebUiStatus {
             under_way,
             headline,
-            room: self.file_room(),
+            room: self.space_usage(),
             evicted: self.outlook.evicted.iter().map(|node| node.short()).collect(),
         }
     }
 
     fn headline(&self) -> Headline {
         let problems = self.problems();
-        let leading = self.leading(&problems);
+        let leading = self.leading_problem(&problems);
         let answer = self.answer().answer;
         let concern = leading.map(|at| &problems[at]).filter(|problem| problem.kind.policy().concern.is_some());
         if let Some(concern) = concern {
@@ -103,11 +103,11 @@ impl Status {
             let advice = concern.summary[1].clone();
             return Headline { answer, reason, advice, remedy: concern.step.clone(), problem: leading };
         }
-        let (reason, advice) = self.plain_on_stored();
-        let remedy = match advice.and_then(|advice| advice.cure) {
-            Some(Cure::Invite) => Remedy::Invite,
-            Some(Cure::OpenPort) => Remedy::SetAddress,
-            Some(Cure::GiveSpace) => Remedy::GiveSpace,
+        let (reason, advice) = self.ui_text_on_stored();
+        let remedy = match advice.and_then(|advice| advice.remedy) {
+            Some(VerdictRemedy::Invite) => Remedy::Invite,
+            Some(VerdictRemedy::OpenPort) => Remedy::SetAddress,
+            Some(VerdictRemedy::GiveSpace) => Remedy::GiveSpace,
             _ => Remedy::ByHand,
         };
         let advice = advice.map(|advice| advice.text.clone()).unwrap_or_default();

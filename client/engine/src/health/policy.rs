@@ -5,14 +5,14 @@ use potluck_proto::notice::Urgency;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
 
-use crate::nightly::Cause;
+use crate::nightly::NotificationCause;
 
 /// A scheduled backup is overdue after this time, which allows a computer to sleep through one night. The alert
 /// `PotluckBackupOverdue` uses the same time.
 pub(super) const OVERDUE_MS: u64 = 2 * DAY_MS;
 
 /// The notification delay for a problem that offline nodes may explain. Until then, they are assumed to be asleep.
-pub(super) const ABSENCE_MS: u64 = 4 * DAY_MS;
+pub(super) const OFFLINE_NOTIFICATION_DELAY_MS: u64 = 4 * DAY_MS;
 
 /// The best possible answer to "is the data safe?" while a problem lasts. `None` leaves the answer unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -31,19 +31,19 @@ pub struct Policy {
     /// The kind's name for scripts.
     pub name: &'static str,
     /// How it affects the answer.
-    pub effect: Effect,
+    pub(crate) effect: Effect,
     /// How long it must have lasted before a notification is sent.
-    pub wait_ms: u64,
+    pub(crate) wait_ms: u64,
     /// The interval at which the notification is repeated.
     pub reminder_ms: u64,
     /// The notification's priority.
     pub urgency: Urgency,
     /// Whether the agent's ping to a monitoring service reports a failure once `wait_ms` has passed.
-    pub fails_ping: bool,
+    pub(crate) fails_ping: bool,
     /// The topic of its notification. Problems with the same cause share one notification.
-    pub cause: Cause,
+    pub(crate) cause: NotificationCause,
     /// Its name in the `concerns` of a status. The nodes' own verdicts, and kinds without an effect, have none.
-    pub concern: Option<&'static str>,
+    pub(crate) concern: Option<&'static str>,
 }
 
 macro_rules! table {
@@ -71,7 +71,7 @@ macro_rules! table {
                         reminder_ms: DAY_MS.saturating_mul($days),
                         urgency: Urgency::$urgency,
                         fails_ping: $fails_ping,
-                        cause: Cause::$cause,
+                        cause: NotificationCause::$cause,
                         concern: $concern,
                     },)*
                 }
@@ -154,7 +154,7 @@ table! {
 impl ProblemKind {
     /// Whether this is a minor problem. It may come and go without a new notification before its reminder is due, and
     /// it does not delay the notification "all is well again".
-    pub(super) fn is_lesser(self) -> bool {
+    pub(super) fn is_minor(self) -> bool {
         self.policy().effect == Effect::None
             || matches!(self, Self::Full | Self::LeftOut | Self::Stopped | Self::Replaced)
     }

@@ -3,9 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::policy::{ABSENCE_MS, Effect, ProblemKind};
+use super::policy::{Effect, OFFLINE_NOTIFICATION_DELAY_MS, ProblemKind};
 use crate::message::{Remedy, RemedyStep, capital};
-use crate::nightly::Cause;
+use crate::nightly::NotificationCause;
 
 /// Something that is wrong, or that a member should know. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -15,11 +15,11 @@ pub struct Problem {
     /// The profile, computer, copy or member that it is about. Empty for this computer and its vault.
     pub subject: String,
     /// When it began or, if that is unknown, when it was first seen.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
     /// What is wrong, as a clause for the terminal.
-    pub text: String,
+    pub(crate) text: String,
     /// Further explanation for the terminal, in full sentences.
-    pub advice: String,
+    pub(crate) advice: String,
     /// The headline and the advice for the web UI, in full sentences.
     pub(super) summary: [String; 2],
     /// The token that dismisses it, if it can be dismissed.
@@ -35,9 +35,9 @@ pub struct Problem {
     /// How it affects the answer to "is the data safe?".
     pub effect: Effect,
     /// The topic of its notification.
-    pub cause: Cause,
+    pub(crate) cause: NotificationCause,
     /// How long it must have lasted before that notification is sent.
-    pub wait_ms: u64,
+    pub(crate) wait_ms: u64,
     /// Increases with each new occurrence, which triggers a new notification. It is 0 for an ongoing condition.
     #[serde(skip)]
     pub(super) event: u64,
@@ -45,13 +45,13 @@ pub struct Problem {
     #[serde(skip)]
     text_without_paths: Option<String>,
     #[serde(skip)]
-    pub(super) witness: Witness,
+    pub(super) source: FactSource,
 }
 
 /// Where the facts behind a problem come from. Only a check that has reached that source can resolve the problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Witness {
+pub(super) enum FactSource {
     Computer,
     Nodes,
     Vault,
@@ -60,7 +60,7 @@ pub(super) enum Witness {
 }
 
 impl Problem {
-    pub(super) fn new(kind: ProblemKind, text: String, witness: Witness, since_ms: u64, vault: Option<&str>) -> Self {
+    pub(super) fn new(kind: ProblemKind, text: String, source: FactSource, since_ms: u64, vault: Option<&str>) -> Self {
         let policy = kind.policy();
         Self {
             kind,
@@ -78,7 +78,7 @@ impl Problem {
             wait_ms: policy.wait_ms,
             event: 0,
             text_without_paths: None,
-            witness,
+            source,
         }
     }
 
@@ -103,19 +103,19 @@ impl Problem {
     }
 
     /// Sets the web UI's headline, instead of the kind's generic one.
-    pub(super) fn plainly(&mut self, sentence: impl Into<String>) -> &mut Self {
+    pub(super) fn ui_headline(&mut self, sentence: impl Into<String>) -> &mut Self {
         self.summary[0] = sentence.into();
         self
     }
 
     /// Sets the web UI's advice, instead of the kind's generic one.
-    pub(super) fn then(&mut self, sentences: impl Into<String>) -> &mut Self {
+    pub(super) fn ui_advice(&mut self, sentences: impl Into<String>) -> &mut Self {
         self.summary[1] = sentences.into();
         self
     }
 
     /// Replaces the label of the remedy that has been offered.
-    pub(super) fn labelled(&mut self, label: impl Into<String>) -> &mut Self {
+    pub(super) fn remedy_label(&mut self, label: impl Into<String>) -> &mut Self {
         if let Some(step) = &mut self.step {
             step.label = label.into();
         }
@@ -129,15 +129,15 @@ impl Problem {
     }
 
     /// Sets the text for notifications, which must not contain a file name.
-    pub(super) fn discreetly(&mut self, sentences: impl Into<String>) -> &mut Self {
+    pub(super) fn notification_text(&mut self, sentences: impl Into<String>) -> &mut Self {
         self.text_without_paths = Some(sentences.into());
         self
     }
 
     /// Lengthens the notification delay if nodes are down, since they may only be asleep.
-    pub(super) fn by_absence(&mut self, are_some_away: bool) -> &mut Self {
+    pub(super) fn delay_if_nodes_down(&mut self, are_some_away: bool) -> &mut Self {
         if are_some_away {
-            self.wait_ms = ABSENCE_MS;
+            self.wait_ms = OFFLINE_NOTIFICATION_DELAY_MS;
         }
         self
     }
@@ -163,7 +163,7 @@ impl Problem {
 
     /// Returns the headline and the advice for the web UI.
     #[must_use]
-    pub fn plain(&self) -> String {
+    pub fn ui_text(&self) -> String {
         self.summary.join(" ").trim_end().into()
     }
 
@@ -175,7 +175,7 @@ impl Problem {
     }
 
     /// Returns the text for a notification: full sentences without any file name.
-    pub(super) fn notice(&self) -> String {
+    pub(super) fn notification(&self) -> String {
         match &self.text_without_paths {
             Some(text) => capital(&format!("{text} 'potluck open' says more.")),
             None => capital(&self.line()),

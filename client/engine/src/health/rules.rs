@@ -13,50 +13,50 @@ use std::time::Duration;
 
 use potluck_proto::time_units::DAY_MS;
 
-use super::facts::Status;
+use super::facts::HealthStatus;
 use super::policy::{OVERDUE_MS, ProblemKind};
-use super::problem::{Problem, Witness};
+use super::problem::{FactSource, Problem};
 use crate::human;
 use crate::local::home::{DEFAULT_VAULT, VaultFolder};
 use crate::message::Remedy;
 
-type Rule = fn(&Status, &mut ProblemList<'_>);
+type Rule = fn(&HealthStatus, &mut ProblemList<'_>);
 
 /// The rules in the order in which they run, each with the source of the facts that it reads.
-const RULES: [(Witness, Rule); 26] = [
-    (Witness::Computer, backups::scheduled),
-    (Witness::Computer, backups::gaps),
-    (Witness::Computer, backups::remarks),
-    (Witness::Computer, backups::mounts),
-    (Witness::Computer, backups::other_writers),
-    (Witness::Computer, computers::succession),
-    (Witness::Computer, computers::recovered),
-    (Witness::Computer, upkeep::chores),
-    (Witness::Computer, reminders::own),
-    (Witness::Nodes, stored::verdict),
-    (Witness::Nodes, club::own_node),
-    (Witness::Vault, stored::state),
-    (Witness::Vault, stored::room),
-    (Witness::Vault, computers::all),
-    (Witness::Vault, computers::unsaved),
-    (Witness::Vault, backups::new_folders),
-    (Witness::Vault, backups::conflicts),
-    (Witness::Vault, reminders::club),
-    (Witness::Vault, club::redundancy),
-    (Witness::Vault, club::own_disks),
-    (Witness::Vault, club::machines),
-    (Witness::Vault, club::thefts),
-    (Witness::Vault, club::absences),
-    (Witness::Vault, club::room_loss),
-    (Witness::Vault, club::members),
-    (Witness::History, stored::theft),
+const RULES: [(FactSource, Rule); 26] = [
+    (FactSource::Computer, backups::scheduled),
+    (FactSource::Computer, backups::gaps),
+    (FactSource::Computer, backups::remarks),
+    (FactSource::Computer, backups::mounts),
+    (FactSource::Computer, backups::other_writers),
+    (FactSource::Computer, computers::succession),
+    (FactSource::Computer, computers::recovered),
+    (FactSource::Computer, upkeep::maintenance_steps),
+    (FactSource::Computer, reminders::own_reminders),
+    (FactSource::Nodes, stored::verdict),
+    (FactSource::Nodes, club::own_node),
+    (FactSource::Vault, stored::state),
+    (FactSource::Vault, stored::low_space),
+    (FactSource::Vault, computers::all),
+    (FactSource::Vault, computers::unsaved),
+    (FactSource::Vault, backups::new_folders),
+    (FactSource::Vault, backups::conflicts),
+    (FactSource::Vault, reminders::cluster_news),
+    (FactSource::Vault, club::redundancy),
+    (FactSource::Vault, club::own_disks),
+    (FactSource::Vault, club::nodes),
+    (FactSource::Vault, club::thefts),
+    (FactSource::Vault, club::absences),
+    (FactSource::Vault, club::capacity_drop),
+    (FactSource::Vault, club::members),
+    (FactSource::History, stored::theft),
 ];
 
-impl Status {
+impl HealthStatus {
     /// Returns all problems, worst first.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
-        let mut list = ProblemList { facts: self, witness: Witness::Computer, problems: Vec::new() };
+        let mut list = ProblemList { facts: self, witness: FactSource::Computer, problems: Vec::new() };
         for (witness, rule) in RULES {
             list.witness = witness;
             rule(self, &mut list);
@@ -67,18 +67,18 @@ impl Status {
             let is_of_vault = |kind| kind <= ProblemKind::Emptied && kind != ProblemKind::Unknown;
             // The new computer receives an altered file as it is, and cannot detect the alteration.
             list.problems.retain(|problem| is_of_vault(problem.kind) || problem.kind == ProblemKind::Altered);
-            list.witness = Witness::Computer;
+            list.witness = FactSource::Computer;
             list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
-                .plainly(format!("{} has replaced this computer.", human::name(retired.successor.as_bytes())))
+                .ui_headline(format!("{} has replaced this computer.", human::name(retired.successor.as_bytes())))
                 .since(retired.since_ms)
                 .advise("What you change here is not backed up. If this computer gives space, let the new one give space first.")
                 .offer(Remedy::Leave);
         }
 
-        if self.outlook.governs {
+        if self.outlook.is_operator {
             for problem in &mut list.problems {
                 if matches!(problem.remedy, Remedy::ChooseScheme { .. }) {
-                    problem.labelled("Choose safety or room");
+                    problem.remedy_label("Choose safety or room");
                 }
             }
         }
@@ -90,9 +90,9 @@ impl Status {
 
 /// The problems that the rules have found so far.
 struct ProblemList<'a> {
-    facts: &'a Status,
+    facts: &'a HealthStatus,
     /// The fact source of the running rule.
-    witness: Witness,
+    witness: FactSource,
     problems: Vec<Problem>,
 }
 

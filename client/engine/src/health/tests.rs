@@ -6,25 +6,25 @@ mod year;
 use potluck_proto::cert::MemberCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{MemberRecord, MemberTable, Standing};
-use potluck_proto::notice::Channel;
+use potluck_proto::member::{MemberRecord, MemberStatus, MemberTable};
+use potluck_proto::notice::NotificationChannel;
 use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
-use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
-use potluck_proto::wire::{Short, StatusReply};
+use potluck_proto::verdict::{MissingQuorum, SafetyAnswer, Verdict};
+use potluck_proto::wire::{Shortfall, StatusReply};
 use serde_json::{Value, json};
 
-use super::facts::outlook::{AbsentMachine, DepartedMember, DhtChoice, FailingDisk, SmallDisk, StolenMachine};
-use super::facts::room_loss::{RoomLoss, RoomLossCause};
-use super::facts::{Member, Newcomer, StateFault};
+use super::facts::outlook::{DepartedMember, DhtChoice, FailingDisk, OfflineNode, SmallDisk, StolenNode};
+use super::facts::room_loss::{CapacityDrop, CapacityDropCause};
+use super::facts::{MemberOverview, NewNode, StateFault};
 use super::{ProblemKind as Kind, *};
 use crate::cluster::NodeStatus;
 use crate::computers::ComputerRecord;
 use crate::local::catalog::fault::CatalogFault;
-use crate::local::recovery::RecoveryStanding;
-use crate::nightly::{Journal, Record, StepKind, StuckStep};
+use crate::local::recovery::RecoveryStatus;
+use crate::nightly::{AgentJournal, ProfileRecord, StepKind, StuckStep};
 use crate::session::Quota;
 use crate::tasks::deletions::LargeDeletion;
 
@@ -42,16 +42,16 @@ fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
 }
 
-fn record(succeeded_ms: u64, why: Option<&str>) -> Record {
+fn record(succeeded_ms: u64, why: Option<&str>) -> ProfileRecord {
     let failure = why.map(|why| read(json!({ "ended_ms": NOW, "why": why })));
-    Record { profile: "/secret.toml".into(), since_ms: 1, succeeded_ms: Some(succeeded_ms), failure }
+    ProfileRecord { profile: "/secret.toml".into(), since_ms: 1, succeeded_ms: Some(succeeded_ms), failure }
 }
 
 /// Returns a status in which every fact source has answered, and nothing is wrong.
-fn healthy() -> Status {
+fn healthy() -> HealthStatus {
     let table = MemberTable::new(ClusterId([1; 32]));
-    let mut reports = Reports::new(&table, &table.ring(), Vec::new(), Scheme::new(1, 1).unwrap(), None);
-    reports.overview.verdict = Verdict { answer: Answer::Yes, ..Verdict::pending("the nodes say so") };
+    let mut reports = NodeReports::new(&table, &table.ring(), Vec::new(), Scheme::new(1, 1).unwrap(), None);
+    reports.overview.verdict = Verdict { answer: SafetyAnswer::Yes, ..Verdict::pending("the nodes say so") };
     reports.room.bytes = 1 << 40;
     let own = ComputerRecord {
         is_this: true,
@@ -66,15 +66,15 @@ fn healthy() -> Status {
         record: Some(record(NOW, None)),
         ..Default::default()
     };
-    Status {
+    HealthStatus {
         reports: Some(reports),
-        backups: Some(Backups::default()),
-        computer: Some(Computer { backed_up_ms: Some(NOW), ..Computer::default() }),
-        guard: Some(Guarded { searched: true, ..Guarded::default() }),
+        backups: Some(LatestBackups::default()),
+        computer: Some(ComputerBackups { backed_up_ms: Some(NOW), ..ComputerBackups::default() }),
+        guard: Some(TheftProtection { searched: true, ..TheftProtection::default() }),
         computers: vec![ComputerRecord { name: NAME.into(), is_this: false, ..own.clone() }, own],
         scheduled: vec![job],
-        ..Status::at_home(
-            LocalFacts { journal: Some(Journal::default()), version: "0.5.0".into(), ..Default::default() },
+        ..HealthStatus::from_local_facts(
+            LocalFacts { journal: Some(AgentJournal::default()), version: "0.5.0".into(), ..Default::default() },
             NOW,
         )
     }
@@ -86,11 +86,11 @@ fn deletion_of(snapshots: u64) -> LargeDeletion {
     deletion
 }
 
-fn absent_for(days: u64) -> AbsentMachine {
-    AbsentMachine { node: NodeId([3; 32]), label: format!("{NAME:?}"), name: shown(), away_ms: days * DAY_MS }
+fn absent_for(days: u64) -> OfflineNode {
+    OfflineNode { node: NodeId([3; 32]), label: format!("{NAME:?}"), name: shown(), away_ms: days * DAY_MS }
 }
 
-fn troubled(kind: Kind) -> Status {
+fn troubled(kind: Kind) -> HealthStatus {
     let mut facts = healthy();
     let reports = facts.reports.as_mut().unwrap();
     let computer = facts.computer.as_mut().unwrap();
@@ -102,10 +102,10 @@ fn troubled(kind: Kind) -> Status {
         read(json!([{ "kind": kind, "path": "/secret", "count": 1, "bytes": 0, "stand_ins": 0, "accepted": false }]))
     };
     match kind {
-        Kind::No => reports.overview.verdict.answer = Answer::No,
+        Kind::No => reports.overview.verdict.answer = SafetyAnswer::No,
         Kind::Lost => facts.faults.push(StateFault::CommitsLost),
-        Kind::Careful => reports.overview.verdict.answer = Answer::Careful,
-        Kind::Unknown => reports.overview.verdict.answer = Answer::Unknown,
+        Kind::Careful => reports.overview.verdict.answer = SafetyAnswer::Careful,
+        Kind::Unknown => reports.overview.verdict.answer = SafetyAnswer::Unknown,
         Kind::Unread => facts.faults.push(StateFault::CommitsUnread),
         Kind::Ended => facts.faults.push(StateFault::Ended { kept_until_ms: NOW }),
         Kind::Theft => guard.misled_since_ms = Some(NOW),
@@ -114,35 +114,35 @@ fn troubled(kind: Kind) -> Status {
             facts.conflicts.push(read(json!({ "path": name, "copy": copy, "key": [], "found_ms": NOW })));
         }
         Kind::Emptied => facts.faults.push(StateFault::Emptied),
-        Kind::Damaged => facts.chores.damaged = Some(1),
+        Kind::Damaged => facts.maintenance.damaged_sample_seed = Some(1),
         Kind::Replaced => local.lineage.retired = read(json!({ "successor": NAME, "since_ms": NOW })),
         Kind::Failing => job.record = Some(record(LAST_WEEK, Some("cannot read /secret"))),
         Kind::Overdue => job.record = Some(record(LAST_WEEK, None)),
         Kind::Stopped => facts.computers[0].backed_up_ms = Some(LAST_WEEK),
-        Kind::Failed => job.flaw = Some("/secret.toml has a slip".into()),
+        Kind::Failed => job.profile_error = Some("/secret.toml has a slip".into()),
         Kind::Postponed => job.record = Some(record(NOW, Some("too few machines answered"))),
-        Kind::Settings => local.settings_flaw = Some("/secret/agent.toml has a slip".into()),
+        Kind::Settings => local.settings_error = Some("/secret/agent.toml has a slip".into()),
         Kind::Choices => local.lost_decisions.push(("/secret".into(), "which copies it should update")),
         Kind::Disk => computer.gaps = gap("disk"),
         Kind::Full => computer.gaps = gap("room"),
         Kind::Rotten => computer.gaps = gap("damaged"),
         Kind::LeftOut => computer.gaps = gap("link"),
         Kind::Twin => local.lineage.twin = read(json!({ "host": NAME, "since_ms": NOW, "last_ms": NOW })),
-        Kind::Recovery => local.is_shutting_out = true,
+        Kind::Recovery => local.is_revoking_lost_computer = true,
         Kind::Staged => facts.is_staging_stuck = true,
         Kind::Gateway => facts.is_gateway_down = true,
         Kind::Timer => job.lacks_agent = true,
-        Kind::Unsaved => local.recovery = Some(RecoveryStanding::default()),
+        Kind::Unsaved => local.recovery = Some(RecoveryStatus::default()),
         Kind::Quorum => reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: vec![NodeId([3; 32])] }),
-        Kind::Clock => facts.chores.true_ms = Some(LAST_WEEK),
+        Kind::Clock => facts.maintenance.corrected_time_ms = Some(LAST_WEEK),
         Kind::Upkeep => local.journal.as_mut().unwrap().stuck.push(StuckStep {
             step: StepKind::Prune,
             why: "It has failed.".into(),
             has_met_damage: false,
             since_ms: NOW,
         }),
-        Kind::Stalled => facts.chores.begin(LAST_WEEK),
-        Kind::Stolen => facts.outlook.stolen.push(StolenMachine { node: NodeId([3; 32]), label, name }),
+        Kind::Stalled => facts.maintenance.begin(LAST_WEEK),
+        Kind::Stolen => facts.outlook.stolen.push(StolenNode { node: NodeId([3; 32]), label, name }),
         Kind::Deleted => guard.large_deletions.push(deletion_of(30)),
         Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
         Kind::Recovered => {
@@ -156,48 +156,54 @@ fn troubled(kind: Kind) -> Status {
         Kind::Dht => facts.outlook.dht_choices.push(DhtChoice { label, name, publishes: true }),
         Kind::NodeSpace => facts.outlook.small_disks.push(SmallDisk { label, name, holds_bytes: 1 }),
         Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),
-        Kind::Thinning => facts.chores.crowded_ms = Some(NOW),
-        Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": NAME, "found_ms": NOW }] })),
+        Kind::Thinning => facts.maintenance.low_space_since_ms = Some(NOW),
+        Kind::Adopted => facts.maintenance = read(json!({ "adoptions": [{ "name": NAME, "found_ms": NOW }] })),
         Kind::Unpruned => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
         Kind::Catalog => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
         Kind::Mount => local.omitted_mounts.push("/secret".into()),
         Kind::Behind => facts.faults.push(StateFault::Behind),
-        Kind::Absent => facts.outlook.absent.push(absent_for(7)),
+        Kind::Absent => facts.outlook.offline.push(absent_for(7)),
         Kind::LessRoom => {
-            facts.room_loss = Some(RoomLoss { before: 2, now: 1, since_ms: NOW, cause: RoomLossCause::Disks })
+            facts.capacity_drop =
+                Some(CapacityDrop { before: 2, now: 1, since_ms: NOW, cause: CapacityDropCause::Disks })
         }
-        Kind::Spaceless => facts.outlook.gives_nothing = true,
-        Kind::Unrepaired => {
-            reports.overview.stripes.short.push(Short { reason: Reason::TooFewNodes.into(), ..Short::default() })
-        }
+        Kind::Spaceless => facts.outlook.has_no_node = true,
+        Kind::Unrepaired => reports
+            .overview
+            .stripes
+            .shortfalls
+            .push(Shortfall { reason: Reason::TooFewNodes.into(), ..Shortfall::default() }),
         Kind::Inviter => facts.outlook.lacks_inviter = true,
         Kind::Scheme => facts.outlook.misses_goal = true,
         Kind::Departed => {
             facts.outlook.departed.push(DepartedMember { name: NAME.into(), vault: VaultId([2; 32]), taken_bytes: 1 })
         }
         Kind::Outdated => facts.outlook.outdated.push("attic".into()),
-        Kind::Sheet => facts.sheet_doubt = Some("the sheet is old".into()),
-        Kind::Friend => {
-            facts.club.push(Member { name, tells_club: true, last_backup_ms: Some(LAST_WEEK), ..Member::default() })
-        }
-        Kind::Joined => facts.newcomers.push(Newcomer { plain_name: name, seen_ms: NOW, ..Newcomer::default() }),
-        Kind::Words => local.words_checked_ms = Some(1),
+        Kind::Sheet => facts.outdated_sheet = Some("the sheet is old".into()),
+        Kind::Friend => facts.members.push(MemberOverview {
+            name,
+            tells_club: true,
+            last_backup_ms: Some(LAST_WEEK),
+            ..MemberOverview::default()
+        }),
+        Kind::Joined => facts.newcomers.push(NewNode { plain_name: name, seen_ms: NOW, ..NewNode::default() }),
+        Kind::Words => local.phrase_checked_ms = Some(1),
         Kind::Copy => local.copies = read(json!({ "/secret": { "updated_ms": 1 } })),
-        Kind::Version => local.members_versions = vec!["potluck 9.0.0".into(); 2],
+        Kind::Version => local.node_versions = vec!["potluck 9.0.0".into(); 2],
     }
     facts
 }
 
-fn check(state: &mut Told, facts: &Status, hours: u64) -> Vec<Letter> {
-    state.judge(Findings::of(facts), &[Channel::Mail], "desk", NOW + hours * HOUR_MS);
+fn check(state: &mut NotificationState, facts: &HealthStatus, hours: u64) -> Vec<PendingNotification> {
+    state.process_check(HealthFindings::of(facts), &[NotificationChannel::Mail], "desk", NOW + hours * HOUR_MS);
     std::mem::take(&mut state.outbox)
 }
 
-fn causes(letters: Vec<Letter>) -> Vec<String> {
+fn causes(letters: Vec<PendingNotification>) -> Vec<String> {
     letters.into_iter().map(|letter| letter.notice.cause).collect()
 }
 
-fn metrics(state: &Told) -> String {
+fn metrics(state: &NotificationState) -> String {
     let mut gauges = Gauges::new("", label("vault", "v"));
     state.add_metrics(&mut gauges);
     gauges.into_text()
@@ -218,10 +224,10 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
 
         // A failure is reported immediately, together with the fact that the backup is overdue.
         let wait = if kind == Kind::Failing { 0 } else { policy.wait_ms / HOUR_MS };
-        let mut state = Told::default();
+        let mut state = NotificationState::default();
         assert!((0..wait).all(|hours| check(&mut state, &facts, hours).is_empty()));
         let [letter] = &check(&mut state, &facts, wait)[..] else { panic!("not one notice") };
-        assert_eq!(letter.notice.cause, policy.cause.words().0);
+        assert_eq!(letter.notice.cause, policy.cause.name_and_title().0);
         assert_eq!(letter.urgency, Some(policy.urgency));
         assert!(!letter.notice.text.contains("secret"), "{letter:?}");
         assert_eq!(state.fails_ping(), policy.fails_ping);
@@ -230,11 +236,11 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
 
         let reminder = wait + policy.reminder_ms / HOUR_MS;
         assert!(check(&mut state, &facts, reminder - 1).is_empty());
-        facts.chores.true_ms = facts.chores.true_ms.map(|ms| ms + policy.reminder_ms);
+        facts.maintenance.corrected_time_ms = facts.maintenance.corrected_time_ms.map(|ms| ms + policy.reminder_ms);
         assert_eq!(check(&mut state, &facts, reminder).len(), 1);
         assert_eq!(
             causes(check(&mut state, &healthy(), reminder)),
-            Vec::from_iter((!kind.is_lesser()).then_some("well"))
+            Vec::from_iter((!kind.is_minor()).then_some("well"))
         );
         assert!(!state.fails_ping() && !metrics(&state).contains("} 1"));
     }
@@ -253,7 +259,7 @@ fn the_manual_has_the_table() {
             wait_ms / HOUR_MS,
             reminder_ms / DAY_MS,
             if fails_ping { "fails" } else { "-" },
-            cause.words().0,
+            cause.name_and_title().0,
             concern.unwrap_or("-")
         );
         assert!(rows[at].starts_with(&format!("| `{name}` |")), "{name}");
@@ -263,8 +269,8 @@ fn the_manual_has_the_table() {
 
 #[test]
 fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
-    let asks = |mut facts: Status, days| {
-        facts.outlook.absent.push(absent_for(days));
+    let asks = |mut facts: HealthStatus, days| {
+        facts.outlook.offline.push(absent_for(days));
         facts.problems().iter().any(|problem| problem.kind == Kind::Absent)
     };
     assert!(!asks(healthy(), 6) && asks(healthy(), 7));
@@ -279,33 +285,33 @@ fn a_new_folder_without_a_backup_prevents_a_yes_and_is_not_named_in_notification
     let mut facts = healthy();
     facts.computer.as_mut().unwrap().unsaved_folders.push("/secret".into());
     assert_eq!(facts.answer().text, "Careful: the newly selected folder has no backup yet: /secret.");
-    assert!(!facts.problems()[0].notice().contains("secret"));
+    assert!(!facts.problems()[0].notification().contains("secret"));
 }
 
 #[test]
 fn a_problem_improves_no_answer() {
-    for (kind, answer) in [(Kind::No, Answer::No), (Kind::Unknown, Answer::Unknown)] {
-        let mut facts = Status { is_gateway_down: true, ..troubled(kind) };
+    for (kind, answer) in [(Kind::No, SafetyAnswer::No), (Kind::Unknown, SafetyAnswer::Unknown)] {
+        let mut facts = HealthStatus { is_gateway_down: true, ..troubled(kind) };
         assert_eq!(facts.answer().answer, answer);
         facts.faults.push(StateFault::StateLost);
-        assert_eq!(facts.answer().answer, Answer::No);
+        assert_eq!(facts.answer().answer, SafetyAnswer::No);
     }
 }
 
 #[test]
 fn a_second_problem_of_one_cause_is_also_reported() {
-    let mut state = Told::default();
+    let mut state = NotificationState::default();
     let mut facts = troubled(Kind::Upkeep);
     check(&mut state, &facts, 0);
-    facts.chores.damaged = Some(1);
+    facts.maintenance.damaged_sample_seed = Some(1);
     assert!(check(&mut state, &facts, 1)[0].notice.text.contains("damaged"));
 }
 
 #[test]
 fn an_older_agents_notification_is_not_repeated_and_only_a_survey_resolves_it() {
     let open = json!({ "no": { "text": "No.", "seen_ms": NOW, "lasted_ms": 0, "is_ripe": true } });
-    let mut state: Told = read(json!({ "open": open, "last": { "no": [NOW, 0] }, "owes_relief": true }));
-    let unasked = Status::at_home(LocalFacts::default(), NOW);
+    let mut state: NotificationState = read(json!({ "open": open, "last": { "no": [NOW, 0] }, "owes_relief": true }));
+    let unasked = HealthStatus::from_local_facts(LocalFacts::default(), NOW);
     for facts in [&unasked, &troubled(Kind::No), &unasked] {
         assert!(check(&mut state, facts, 1).is_empty());
     }
@@ -315,7 +321,7 @@ fn an_older_agents_notification_is_not_repeated_and_only_a_survey_resolves_it() 
 #[test]
 fn a_backup_is_overdue_after_two_days_and_is_named_once() {
     let kinds = |now_ms| {
-        let mut facts = Status { now_ms, ..healthy() };
+        let mut facts = HealthStatus { now_ms, ..healthy() };
         facts.computers.retain(|computer| computer.is_this);
         Vec::from_iter(facts.problems().iter().map(|problem| problem.kind))
     };
@@ -327,7 +333,7 @@ fn a_backup_is_overdue_after_two_days_and_is_named_once() {
 fn a_newer_version_is_reported_once_two_nodes_run_it() {
     let text = |members: &[&str]| {
         let mut facts = healthy();
-        facts.local.members_versions = members.iter().map(|it| format!("potluck {it}")).collect();
+        facts.local.node_versions = members.iter().map(|it| format!("potluck {it}")).collect();
         facts.problems().pop().map(|problem| problem.text)
     };
     assert_eq!(text(&["0.5.0", "9.0.0", "0.3.0"]), None);
@@ -350,11 +356,11 @@ fn a_name_stays_text_in_a_command() {
 
 #[test]
 fn a_clock_that_jumps_there_and_back_brings_no_reminder() {
-    let mut state = Told::default();
+    let mut state = NotificationState::default();
     let mut facts = troubled(Kind::Shrunk);
     assert_eq!(causes(check(&mut state, &facts, 0)), ["shrunk"]);
     for (true_ms, hours) in [(Some(NOW + HOUR_MS), 2400), (None, 2)] {
-        facts.chores.true_ms = true_ms;
+        facts.maintenance.corrected_time_ms = true_ms;
         assert!(!causes(check(&mut state, &facts, hours)).contains(&"shrunk".into()));
     }
 }
@@ -367,7 +373,7 @@ fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
         let record = MemberRecord {
             cert: MemberCert::issue(&key, node, "", 0, 0),
             generation: 1,
-            life: 1,
+            start_count: 1,
             addresses: Vec::new(),
             capacity: 1 << 40,
             left: false,
@@ -377,7 +383,7 @@ fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
             software: String::new(),
         };
         let answer = Some(Ok(StatusReply { full, ..Default::default() }));
-        NodeStatus { node, record, standing: Standing::Member, answer }
+        NodeStatus { node, record, standing: MemberStatus::Member, answer }
     };
     for (is_full, kinds) in [(false, vec![]), (true, vec![Kind::Room])] {
         let mut facts = healthy();

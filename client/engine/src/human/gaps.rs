@@ -47,7 +47,7 @@ impl Gap {
     /// Describes the gap's cause, and what the backup contains instead. It does not name the path.
     #[must_use]
     pub fn text(&self) -> String {
-        let instead = match (self.kind, self.stand_ins) {
+        let instead = match (self.kind, self.earlier_versions) {
             (GapKind::Link | GapKind::Erased | GapKind::Attributes | GapKind::Unrecovered | GapKind::Unknown, _) => {
                 String::new()
             }

@@ -24,7 +24,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
 use self::fault::CatalogFault;
-use self::sealing::Sealing;
+use self::sealing::RecordCipher;
 use super::disk_cache::mark_as_cache;
 use crate::os::files::space;
 use crate::vault::keys::VaultKeys;
@@ -63,7 +63,7 @@ const MIN_FREE_BYTES: u64 = 128 << 20;
 /// A vault's catalog on this computer. The database is opened or created on first use. All calls block.
 pub(crate) struct Catalog {
     folder: PathBuf,
-    sealing: Sealing,
+    sealing: RecordCipher,
     open: OnceLock<Option<Database>>,
     first_fault: OnceLock<CatalogFault>,
     was_reset: AtomicBool,
@@ -86,7 +86,7 @@ impl Catalog {
     pub(crate) fn new(folder: PathBuf, keys: &VaultKeys) -> Self {
         Self {
             folder,
-            sealing: Sealing::new(&keys.content, &[]),
+            sealing: RecordCipher::new(&keys.content, &[]),
             open: OnceLock::new(),
             first_fault: OnceLock::new(),
             was_reset: false.into(),
@@ -95,7 +95,7 @@ impl Catalog {
     }
 
     /// Disables the catalog, for a session that reads its vault from a local disk anyway.
-    pub(crate) fn do_without(&self) {
+    pub(crate) fn disable(&self) {
         self.open.get_or_init(|| None);
     }
 

@@ -20,7 +20,7 @@ const MAX_ERASED_IN_SETUP: usize = 16;
 /// A member's choices for one vault on this computer. Its nightly device shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Choices {
+pub struct UserChoices {
     /// Gaps of this kind at or below this path are accepted permanently.
     pub accepted: BTreeSet<(GapKind, String)>,
     /// This computer only restores or mounts, and needs no backup.
@@ -28,13 +28,15 @@ pub struct Choices {
     /// The folders of the live files in which a program rotates its own backups. Each ends in a slash.
     pub rotating: BTreeSet<String>,
     /// Whether the other members are notified when this vault's backups stop. `None` if that was not chosen here.
-    pub tells_club: Option<bool>,
+    #[serde(rename = "tells_club")]
+    pub notifies_members: Option<bool>,
     /// `--thin off` was given here, so no other computer applies retention to this one's backups either.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_all: bool,
     /// The nightly backups wait until the cluster has a second node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub awaits_friend: bool,
+    #[serde(rename = "awaits_friend")]
+    pub awaits_second_node: bool,
     /// The erasures that have changed the nightly profile.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub erased: Vec<ErasedPath>,
@@ -59,7 +61,7 @@ pub struct ErasedPath {
     pub(crate) mount_point: Option<PathBuf>,
 }
 
-impl StateFile for Choices {
+impl StateFile for UserChoices {
     const NAME: &str = "choices.json";
     const IS_DECISION: bool = true;
 
@@ -68,7 +70,7 @@ impl StateFile for Choices {
     }
 }
 
-impl Choices {
+impl UserChoices {
     /// Loads a vault's choices. If the file is damaged, nothing is accepted, and no other computer may apply retention
     /// to this one's backups.
     #[must_use]
@@ -94,7 +96,7 @@ impl Choices {
 
     /// Marks a gap as accepted if a choice covers it. The gap then takes the accepted path, so that many gaps can share
     /// one entry.
-    pub(crate) fn judge(&self, mut gap: Gap) -> Gap {
+    pub(crate) fn apply_to_gap(&self, mut gap: Gap) -> Gap {
         let accepted = self.accepted.iter().find(|(kind, path)| *kind == gap.kind && is_within(&gap.path, path));
         if let Some((_, path)) = accepted {
             gap.accepted = true;
@@ -106,11 +108,11 @@ impl Choices {
     /// Returns a snapshot's gaps, with those marked that the user has accepted since.
     #[must_use]
     pub fn apply(&self, gaps: &Gaps) -> Gaps {
-        gaps.all().iter().map(|gap| self.judge(gap.clone())).collect()
+        gaps.all().iter().map(|gap| self.apply_to_gap(gap.clone())).collect()
     }
 
     /// Returns whether a key of the live files lies in a rotating folder.
-    pub(crate) fn rotates(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_in_rotating_folder(&self, key: &[u8]) -> bool {
         self.rotating.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
     }
 }

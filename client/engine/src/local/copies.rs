@@ -22,11 +22,11 @@ const MAX_OTHER_DISKS: usize = 16;
 /// The status of one copy. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct KeptCopy {
+pub struct CopyStatus {
     /// When its last complete update began.
     pub updated_ms: Option<u64>,
     /// When it was registered, or when the last incomplete update ended.
-    pub tried_ms: u64,
+    pub(crate) tried_ms: u64,
     /// Why the last update failed, if it did.
     pub failure: Option<String>,
     /// When damaged files were last found in it.
@@ -36,12 +36,12 @@ pub struct KeptCopy {
     /// The id of the disk that was last seen at its path. The fields above describe that disk.
     pub disk: Option<u64>,
     /// The status of the other disks that take turns at the same path.
-    pub other_disks: Vec<KeptCopy>,
+    pub other_disks: Vec<CopyStatus>,
     /// Where its disk was mounted, if that is known to be a different disk from the computer's own.
     mount_point: Option<PathBuf>,
 }
 
-impl KeptCopy {
+impl CopyStatus {
     /// The age at which the user is reminded to plug the disk in.
     pub const OLD_MS: u64 = 30 * DAY_MS;
 
@@ -85,32 +85,32 @@ impl KeptCopy {
 /// A vault's copies, by their absolute paths. Its nightly device shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Copies {
+pub struct RegisteredCopies {
     /// The status of each copy.
-    pub all: BTreeMap<PathBuf, KeptCopy>,
+    pub all: BTreeMap<PathBuf, CopyStatus>,
 }
 
-impl StateFile for Copies {
+impl StateFile for RegisteredCopies {
     const NAME: &str = "copies.json";
     const IS_DECISION: bool = true;
 }
 
-impl Copies {
+impl RegisteredCopies {
     /// Loads a vault's copies. A damaged file yields none, which `status` reports.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
         vault.read_state().unwrap_or_default()
     }
 
-    fn change<T>(vault: &VaultFolder, change: impl FnOnce(&mut BTreeMap<PathBuf, KeptCopy>) -> T) -> io::Result<T> {
-        durable::make_folder(vault.of_computer())?;
+    fn change<T>(vault: &VaultFolder, change: impl FnOnce(&mut BTreeMap<PathBuf, CopyStatus>) -> T) -> io::Result<T> {
+        durable::make_folder(vault.shared_dir())?;
         vault.change_state(|copies: &mut Self| change(&mut copies.all))
     }
 
     /// Registers a copy, unless it is registered already.
-    pub fn choose(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
+    pub fn register(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
         Self::change(vault, |all| {
-            all.entry(path.into()).or_insert(KeptCopy { tried_ms: now_ms, ..KeptCopy::default() });
+            all.entry(path.into()).or_insert(CopyStatus { tried_ms: now_ms, ..CopyStatus::default() });
         })
     }
 
@@ -120,7 +120,7 @@ impl Copies {
         let is_alike = |own: &PathBuf| own.iter().rev().take(2).eq(path.iter().rev().take(2));
         Self::change(vault, |all| {
             if !all.keys().any(|own| own == path || (is_alike(own) && own.exists() && !path.exists())) {
-                all.insert(path.into(), KeptCopy { updated_ms, tried_ms: now_ms, ..KeptCopy::default() });
+                all.insert(path.into(), CopyStatus { updated_ms, tried_ms: now_ms, ..CopyStatus::default() });
             }
         })
     }
@@ -131,10 +131,10 @@ impl Copies {
     }
 
     /// Records which disk is at a copy's path now.
-    pub fn note_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
-        let own = potluck_sys::os::canonical(vault.of_computer())?;
+    pub fn record_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
+        let own = potluck_sys::os::canonical(vault.shared_dir())?;
         let mounted = MountedDisks::now();
-        disks::change_known_disks(vault, |known| known.note(path, &own, true, &mounted))?;
+        disks::change_known_disks(vault, |known| known.record(path, &own, true, &mounted))?;
         Self::change(vault, |all| {
             let Some(status) = all.get_mut(path) else { return };
             status.switch_to_disk(disk, now_ms);
@@ -145,16 +145,16 @@ impl Copies {
     /// Updates the path of each copy whose disk is now mounted elsewhere.
     pub fn follow_disks(vault: &VaultFolder) -> io::Result<()> {
         for old in Self::of(vault).all.keys() {
-            let moved = disks::known_disks(vault).moved(old, false, &MountedDisks::now());
+            let moved = disks::known_disks(vault).find_moved(old, false, &MountedDisks::now());
             let Some(new) = moved.filter(|new| !Self::of(vault).all.contains_key(new)) else { continue };
-            disks::note_moved_folder(vault, old, &new)?;
+            disks::record_moved_folder(vault, old, &new)?;
             Self::change(vault, |all| all.remove(old).map(|status| all.insert(new, status)))?;
         }
         Ok(())
     }
 
     /// Records that a copy no longer has a complete state.
-    pub(crate) fn note_incomplete(vault: &VaultFolder, path: &Path) -> io::Result<()> {
+    pub(crate) fn record_incomplete(vault: &VaultFolder, path: &Path) -> io::Result<()> {
         Self::change(vault, |all| {
             if let Some(status) = all.get_mut(path) {
                 status.updated_ms = None;
@@ -163,7 +163,7 @@ impl Copies {
     }
 
     /// Records that an update has found damage.
-    pub fn note_damage(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
+    pub fn record_damage(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
         Self::change(vault, |all| {
             if let Some(status) = all.get_mut(path) {
                 status.damaged_ms = Some(now_ms);
@@ -172,7 +172,7 @@ impl Copies {
     }
 
     /// Records the outcome of an update: when it began and how many stripes were lost, or why it failed and when.
-    pub fn note(vault: &VaultFolder, path: &Path, ended: Result<(u64, u64), (String, u64)>) -> io::Result<()> {
+    pub fn record_update(vault: &VaultFolder, path: &Path, ended: Result<(u64, u64), (String, u64)>) -> io::Result<()> {
         Self::change(vault, |all| match (all.get_mut(path), ended) {
             (Some(status), Ok((begun_ms, lost))) => {
                 status.updated_ms = Some(begun_ms);

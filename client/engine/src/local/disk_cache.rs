@@ -19,15 +19,15 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_sys::buffers::{PAGE, Pool};
+use potluck_sys::buffers::{BufferPool, PAGE};
 use potluck_sys::executor::Executor;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 pub(crate) use self::eviction::Eviction;
-use self::files::{Files, Item, Wait};
-pub(crate) use self::files::{Route, last_limit, mark_as_cache};
-use crate::vault::pages::Pages;
+use self::files::{BatchItem, CacheFiles, WaitMode};
+pub(crate) use self::files::{WriteMode, last_limit, mark_as_cache};
+use crate::vault::pages::PageCipher;
 use crate::vault::seal::PLAIN_LIMIT;
 
 /// The range that stands for a whole plaintext.
@@ -66,50 +66,50 @@ struct QueuedWrite {
 
 enum CacheWrite {
     /// Write these plaintexts.
-    All(Vec<(Pages, Bytes)>, Route),
+    All(Vec<(PageCipher, Bytes)>, WriteMode),
     /// Write only the plaintexts that are not cached yet.
-    IfAbsent(Vec<(Pages, Bytes)>, Route),
+    IfAbsent(Vec<(PageCipher, Bytes)>, WriteMode),
     /// Run a write to another cache on the same disk.
     Other(Box<dyn FnOnce() + Send>),
 }
 
 /// An open disk cache, with its writer thread.
 pub(crate) struct DiskCache {
-    files: Arc<Files>,
+    files: Arc<CacheFiles>,
     readers: Executor,
     /// Set when a read has exceeded its head start, and cleared when any read ends.
     stuck: Arc<AtomicBool>,
     queue: mpsc::Sender<QueuedWrite>,
     /// The queue's free capacity, in bytes.
-    room: Arc<Semaphore>,
+    queue_capacity: Arc<Semaphore>,
 }
 
 impl DiskCache {
     /// Opens or makes a cache of at most `bytes` in `folder`.
     pub(crate) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
-        let files = Arc::new(Files::open(folder, bytes)?);
+        let files = Arc::new(CacheFiles::open(folder, bytes)?);
         let (queue, queued) = mpsc::channel();
         let written = files.clone();
         std::thread::Builder::new().name("cache".into()).spawn(move || write(&written, &queued))?;
-        let room = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
-        Ok(Self { files, readers: Executor::threads(MAX_READER_THREADS), stuck: Arc::default(), queue, room })
+        let queue_capacity = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
+        Ok(Self { files, readers: Executor::threads(MAX_READER_THREADS), stuck: Arc::default(), queue, queue_capacity })
     }
 
     /// Queues verified plaintexts, unless the disk is too far behind.
-    pub(crate) fn keep(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+    pub(crate) fn keep(&self, plains: impl IntoIterator<Item = (PageCipher, Bytes)>, route: WriteMode) {
         self.queue_batches(plains, |batch| CacheWrite::All(batch, route));
     }
 
     /// Like `keep`, but skips plaintexts that are cached already, so that a retried upload does not evict everything
     /// else.
-    pub(crate) fn keep_once(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+    pub(crate) fn keep_once(&self, plains: impl IntoIterator<Item = (PageCipher, Bytes)>, route: WriteMode) {
         self.queue_batches(plains, |batch| CacheWrite::IfAbsent(batch, route));
     }
 
     fn queue_batches(
         &self,
-        plains: impl IntoIterator<Item = (Pages, Bytes)>,
-        write: impl Fn(Vec<(Pages, Bytes)>) -> CacheWrite,
+        plains: impl IntoIterator<Item = (PageCipher, Bytes)>,
+        write: impl Fn(Vec<(PageCipher, Bytes)>) -> CacheWrite,
     ) {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -132,21 +132,21 @@ impl DiskCache {
     }
 
     fn enqueue(&self, write: CacheWrite, cost: usize) {
-        if let Ok(permit) = self.room.clone().try_acquire_many_owned(cost as u32) {
+        if let Ok(permit) = self.queue_capacity.clone().try_acquire_many_owned(cost as u32) {
             // The writer lives as long as the queue.
             let _ = self.queue.send(QueuedWrite { write, _permit: permit });
         }
     }
 
     /// Waits briefly until the queue is written.
-    pub(crate) async fn settle(&self) {
-        let _ = timeout(FLUSH_TIMEOUT, self.room.acquire_many(QUEUE_BYTES)).await;
+    pub(crate) async fn flush(&self) {
+        let _ = timeout(FLUSH_TIMEOUT, self.queue_capacity.acquire_many(QUEUE_BYTES)).await;
     }
 
     /// Returns whether the plaintext is probably cached, by reading its first page, which is the first to be
     /// overwritten. If that page is not in memory, asks the kernel to load all pages.
-    pub(crate) async fn prefetch(&self, pages: Pages) -> bool {
-        let found = self.read_waiting(pages, 0..1, Wait::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
+    pub(crate) async fn prefetch(&self, pages: PageCipher) -> bool {
+        let found = self.read_waiting(pages, 0..1, WaitMode::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
         found.is_ok_and(|bytes| !bytes.is_empty())
     }
 
@@ -154,21 +154,21 @@ impl DiskCache {
     /// its first poll if the kernel has the pages in memory.
     pub(crate) async fn read_or<E>(
         &self,
-        pages: Pages,
+        pages: PageCipher,
         range: Range<usize>,
         fetch: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
-        self.read_waiting(pages, range, Wait::Yes, fetch).await
+        self.read_waiting(pages, range, WaitMode::Yes, fetch).await
     }
 
     async fn read_waiting<E>(
         &self,
-        pages: Pages,
+        pages: PageCipher,
         range: Range<usize>,
-        wait: Wait,
+        wait: WaitMode,
         fetch: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
-        match read(&self.files, &pages, &range, Wait::No) {
+        match read(&self.files, &pages, &range, WaitMode::No) {
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => fetch.await,
             Err(_) => {
@@ -223,24 +223,24 @@ async fn race<E>(
 }
 
 /// Reads and decrypts a range of a cached plaintext. Returns `None` on a miss.
-fn read(files: &Files, pages: &Pages, range: &Range<usize>, wait: Wait) -> io::Result<Option<Bytes>> {
+fn read(files: &CacheFiles, pages: &PageCipher, range: &Range<usize>, wait: WaitMode) -> io::Result<Option<Bytes>> {
     let found = files.find(pages.label, wait)?.filter(|(_, len)| *len <= PLAIN_LIMIT);
     let Some((offset, len)) = found else { return Ok(None) };
     let range = range.start..range.end.min(len);
-    let span = Pages::span(len, &range);
+    let span = PageCipher::span(len, &range);
     let mut sealed = vec![0; span.len()];
     files.read(&mut sealed, offset.saturating_add(span.start as u64), wait)?;
     let opened = pages.open(len, &range, &sealed);
     // Prefetch only after a page has decrypted, because the index still lists plaintexts that have been overwritten.
-    if opened.is_some() && wait == Wait::AndPrefetch {
-        files.prefetch(offset, Pages::sealed_len(len));
+    if opened.is_some() && wait == WaitMode::AndPrefetch {
+        files.prefetch(offset, PageCipher::sealed_len(len));
     }
     Ok(opened)
 }
 
 /// The writer thread: processes the queue until the cache is dropped.
-fn write(files: &Files, queue: &mpsc::Receiver<QueuedWrite>) {
-    let buffers = Pool::for_disk(2 * MAX_BATCH_BYTES);
+fn write(files: &CacheFiles, queue: &mpsc::Receiver<QueuedWrite>) {
+    let buffers = BufferPool::for_disk(2 * MAX_BATCH_BYTES);
     let mut failing = false;
     loop {
         let done = match queue.recv_timeout(SHRINK_INTERVAL) {
@@ -248,14 +248,14 @@ fn write(files: &Files, queue: &mpsc::Receiver<QueuedWrite>) {
                 write_batch(files, &buffers, plains, route)
             }
             Ok(QueuedWrite { write: CacheWrite::IfAbsent(mut plains, route), _permit }) => {
-                plains.retain(|(pages, _)| !matches!(read(files, pages, &(0..1), Wait::Yes), Ok(Some(_))));
+                plains.retain(|(pages, _)| !matches!(read(files, pages, &(0..1), WaitMode::Yes), Ok(Some(_))));
                 if plains.is_empty() { Ok(()) } else { write_batch(files, &buffers, plains, route) }
             }
             Ok(QueuedWrite { write: CacheWrite::Other(write), _permit }) => {
                 write();
                 continue;
             }
-            Err(RecvTimeoutError::Timeout) => files.fit().map(drop),
+            Err(RecvTimeoutError::Timeout) => files.shrink_to_fit().map(drop),
             Err(RecvTimeoutError::Disconnected) => return,
         };
         if !failing && let Err(error) = &done {
@@ -265,13 +265,18 @@ fn write(files: &Files, queue: &mpsc::Receiver<QueuedWrite>) {
     }
 }
 
-fn write_batch(files: &Files, buffers: &Pool, plains: Vec<(Pages, Bytes)>, route: Route) -> io::Result<()> {
-    let len: usize = plains.iter().map(|(_, plain)| Pages::sealed_len(plain.len())).sum();
-    let mut sealed = buffers.take(if route == Route::Direct { len.next_multiple_of(PAGE) } else { len });
+fn write_batch(
+    files: &CacheFiles,
+    buffers: &BufferPool,
+    plains: Vec<(PageCipher, Bytes)>,
+    route: WriteMode,
+) -> io::Result<()> {
+    let len: usize = plains.iter().map(|(_, plain)| PageCipher::sealed_len(plain.len())).sum();
+    let mut sealed = buffers.take(if route == WriteMode::Direct { len.next_multiple_of(PAGE) } else { len });
     let mut items = Vec::new();
     let mut at = 0;
     for (pages, plain) in plains {
-        items.push(Item { label: pages.label, len: plain.len() as u32, at });
+        items.push(BatchItem { label: pages.label, len: plain.len() as u32, at });
         at += pages.seal(&plain, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
     }
     sealed[at..].fill(0);

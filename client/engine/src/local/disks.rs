@@ -20,12 +20,12 @@ pub(crate) fn known_disks(folder: &VaultFolder) -> KnownDisks {
 /// Returns the paths in or around `folders` whose files cannot be judged now: folders whose disk is unplugged or
 /// swapped, and mounts that hang. Blocks for a minute for each newly hanging mount.
 #[must_use]
-pub fn out_of_reach(folder: &VaultFolder, folders: &[PathBuf]) -> Vec<PathBuf> {
+pub fn unavailable_paths(folder: &VaultFolder, folders: &[PathBuf]) -> Vec<PathBuf> {
     let mounted = MountedDisks::now();
     let known = known_disks(folder);
     let own = potluck_sys::os::canonical(folder.path()).unwrap_or_else(|_| folder.path().into());
     let unplugged = folders.iter().filter(|folder| known.is_on_other_disk(folder, &own, &mounted));
-    unplugged.cloned().chain(mounted.hung(folders)).collect()
+    unplugged.cloned().chain(mounted.unresponsive_mounts(folders)).collect()
 }
 
 pub(crate) fn change_known_disks(folder: &VaultFolder, change: impl FnOnce(&mut KnownDisks)) -> io::Result<()> {
@@ -34,6 +34,6 @@ pub(crate) fn change_known_disks(folder: &VaultFolder, change: impl FnOnce(&mut 
 
 /// Records that a folder's disk is now mounted at `new`. The `old` path stays known until the next nightly run, so a
 /// crash in between loses nothing.
-pub(crate) fn note_moved_folder(folder: &VaultFolder, old: &Path, new: &Path) -> io::Result<()> {
+pub(crate) fn record_moved_folder(folder: &VaultFolder, old: &Path, new: &Path) -> io::Result<()> {
     change_known_disks(folder, |KnownDisks(all)| all.extend(all.get(old).map(|disk| (new.into(), disk.clone()))))
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
 use super::state_file::StateFile;
-use crate::vault::snapshot::Identity;
+use crate::vault::snapshot::SnapshotIdentity;
 
 /// How long a replaced snapshot is remembered. No alarm looks further back.
 const REMEMBERED_MS: u64 = 400 * DAY_MS;
@@ -27,7 +27,7 @@ pub(crate) struct Erasures {
     replaced_ms: BTreeMap<String, u64>,
 }
 
-fn identity_hash((time_ms, host, root): &Identity) -> String {
+fn identity_hash((time_ms, host, root): &SnapshotIdentity) -> String {
     Digest::of(&[&time_ms.to_le_bytes()[..], host.as_bytes(), &root.map_or([0; 32], |id| id.0)].concat()).to_string()
 }
 
@@ -45,12 +45,12 @@ impl Erasures {
         vault.change_state(change)
     }
 
-    pub(crate) fn add_replaced(&mut self, snapshots: impl Iterator<Item = Identity>, now_ms: u64) {
+    pub(crate) fn add_replaced(&mut self, snapshots: impl Iterator<Item = SnapshotIdentity>, now_ms: u64) {
         self.replaced_ms.retain(|_, ms| now_ms.abs_diff(*ms) < REMEMBERED_MS);
         self.replaced_ms.extend(snapshots.map(|identity| (identity_hash(&identity), now_ms)));
     }
 
-    pub(crate) fn has_replaced(&self, snapshot: &Identity) -> bool {
+    pub(crate) fn has_replaced(&self, snapshot: &SnapshotIdentity) -> bool {
         self.replaced_ms.contains_key(&identity_hash(snapshot))
     }
 }

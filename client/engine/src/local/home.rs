@@ -17,13 +17,13 @@ use potluck_proto::id::{ClusterId, DeviceId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::planner::strength;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
+use potluck_proto::text::{Text, TextError, bare, excerpt, expand_home, format_parse_error, same_name};
 use potluck_proto::wire;
 use potluck_sys::durable;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::chunks::Owner;
+use super::catalog::chunks::IndexOwner;
 use crate::os::{FileAt, FileMetadata};
 use crate::vault::sheet::SheetNode;
 
@@ -37,7 +37,7 @@ pub const DEFAULT_VAULT: &str = "default";
 pub const MOVED: &str = "moved";
 
 /// Longest name of a vault, in bytes.
-pub const NAME_LIMIT: usize = 64;
+pub(crate) const NAME_LIMIT: usize = 64;
 
 const PROFILE: &str = "profile.toml";
 const KEYFILE: &str = "device.key";
@@ -64,7 +64,7 @@ const GENERATION_MAGIC: &[u8; 8] = b"potgener";
 pub const STAGING: &str = "staging";
 
 /// The folders that mounts fill with data of the vault itself.
-pub const OF_MOUNTS: [&str; 2] = [STAGING, "cache"];
+pub const MOUNT_DATA_FOLDERS: [&str; 2] = [STAGING, "cache"];
 
 /// Longest profile, in bytes.
 const PROFILE_LIMIT: u64 = 1 << 20;
@@ -100,7 +100,7 @@ pub enum HomeError {
     Several(Vec<String>),
     /// A vault with this name already exists.
     #[error("there is a vault {0:?} on this machine already: choose another with --name")]
-    Taken(String),
+    AlreadyExists(String),
     /// All writer seats are taken. A guest has only one.
     #[error("another process is writing to vault {0:?}: wait for it to end")]
     Busy(String),
@@ -131,7 +131,7 @@ fn advice(path: &Path, source: &io::Error) -> String {
 }
 
 /// Returns whether an error means that the disk is full or its quota is exceeded.
-pub fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -148,7 +148,7 @@ fn root_owned_advice(path: &Path, error: &io::Error) -> String {
 
 /// Expands a leading `~` or `$HOME`, unless the literal path exists.
 pub fn expanded(path: PathBuf) -> PathBuf {
-    let expanded = in_home(&path, std::env::home_dir().as_deref());
+    let expanded = expand_home(&path, std::env::home_dir().as_deref());
     // Earlier versions created a folder named `~` by mistake, and it may hold the keys. Paths that need no expansion
     // are not accessed, because their disk may hang.
     if expanded == path || (path.components().count() > 1 && path.exists()) { path } else { expanded }
@@ -210,7 +210,7 @@ impl Home {
         if !valid_name(name) {
             return Err(HomeError::Name(excerpt(name)));
         }
-        Ok(VaultFolder { name: name.into(), path: self.0.join(name), frugal: false })
+        Ok(VaultFolder { name: name.into(), path: self.0.join(name), tolerate_full_disk: false })
     }
 
     /// Returns the folder of the named vault, which must be set up. Without a name, picks the only vault or
@@ -263,13 +263,13 @@ pub struct VaultSettings {
     pub scheme: Option<Scheme>,
     /// The scheme choice that this device last recorded or found in the vault; empty if a new one is not recorded yet.
     #[serde(rename = "noted_scheme", default, skip_serializing_if = "Option::is_none")]
-    pub noted: Option<String>,
+    pub(crate) noted: Option<String>,
     /// The weakest scheme of the vault's data that this device is aware of.
     #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
     pub coded: Option<Scheme>,
     /// The nodes on the recovery sheet that this device last showed.
     #[serde(rename = "sheet_nodes", default, with = "text_list", skip_serializing_if = "Vec::is_empty")]
-    pub sheet: Vec<SheetNode>,
+    pub(crate) sheet: Vec<SheetNode>,
 }
 
 /// Serializes a value as a string.
@@ -333,23 +333,23 @@ mod text_option {
 
 /// A device's entry in version vectors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Counter {
+pub(crate) struct WriterCounter {
     /// The number that identifies the writer in version vectors.
-    pub number: u64,
+    pub(crate) number: u64,
     /// The last counter value that the writer may have sent.
-    pub counter: u64,
+    pub(crate) counter: u64,
     /// Whether every head that was sent has been acknowledged, so that none is in flight or stranded on too few
     /// replicas.
-    pub clean: bool,
+    pub(crate) clean: bool,
 }
 
 /// The newest state that this device has seen. It is used to detect a rollback of the vault.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen {
+pub(crate) struct SeenState {
     /// Its version vector.
-    pub vector: VersionVector,
+    pub(crate) vector: VersionVector,
     /// When it was committed, milliseconds since 1970, by its writer's clock.
-    pub committed_ms: u64,
+    pub(crate) committed_ms: u64,
 }
 
 /// The local folder of one vault.
@@ -358,23 +358,23 @@ pub struct VaultFolder {
     name: String,
     path: PathBuf,
     /// Whether commits continue while the disk is full, without saving all state files.
-    frugal: bool,
+    tolerate_full_disk: bool,
 }
 
 /// The most concurrent writers per vault on this computer. Each acts like a separate device.
-pub(crate) const SEATS: usize = 8;
+pub(crate) const MAX_WRITER_SEATS: usize = 8;
 
 /// A writer's exclusive slot, with its own counter.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct WriterSeat {
     folder: VaultFolder,
     number: usize,
     _lock: File,
 }
 
-impl Seat {
+impl WriterSeat {
     /// Returns the saved counter, or `None` if it is missing or damaged. The writer then picks a new number.
-    pub(crate) fn counter(&self) -> Result<Option<Counter>, HomeError> {
+    pub(crate) fn counter(&self) -> Result<Option<WriterCounter>, HomeError> {
         Ok(self
             .folder
             .read(&seat_file_name(COUNTER, self.number))?
@@ -382,7 +382,7 @@ impl Seat {
     }
 
     /// Saves the counter. It is durable when this returns.
-    pub(crate) fn set_counter(&self, counter: &Counter) -> Result<(), HomeError> {
+    pub(crate) fn set_counter(&self, counter: &WriterCounter) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
         let file = seat_file_name(COUNTER, self.number);
@@ -402,9 +402,9 @@ impl Seat {
         }
     }
 
-    /// See [`VaultFolder::forget_chunks`].
-    pub(crate) fn forget_chunks(&self) -> Result<(), HomeError> {
-        self.folder.forget_chunks()
+    /// See [`VaultFolder::reset_chunk_index`].
+    pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
+        self.folder.reset_chunk_index()
     }
 }
 
@@ -434,8 +434,8 @@ impl VaultFolder {
 
     /// Returns the same folder for a session that must commit even if the disk is full, because only committing frees
     /// space.
-    pub fn frugal(self) -> Self {
-        Self { frugal: true, ..self }
+    pub fn tolerate_full_disk(self) -> Self {
+        Self { tolerate_full_disk: true, ..self }
     }
 
     pub(crate) fn make(&self) -> Result<(), HomeError> {
@@ -463,7 +463,8 @@ impl VaultFolder {
             read => read.map_err(|error| damaged(self, PROFILE, error)),
         }?;
         let text = text.as_str().map_err(|error| damaged(self, PROFILE, error))?;
-        let why = |error: toml::de::Error| complaint(text, error.span().map(|span| span.start), error.message());
+        let why =
+            |error: toml::de::Error| format_parse_error(text, error.span().map(|span| span.start), error.message());
         toml::from_str(text).map_err(|error| damaged(self, PROFILE, why(error)))
     }
 
@@ -497,7 +498,7 @@ impl VaultFolder {
     /// Takes over the keys and certificates of another folder of the same vault, and removes that folder. The device
     /// certificate is replaced last, so an interrupted call can be repeated.
     pub(crate) fn take_device(&self, other: &Self) -> Result<(), HomeError> {
-        let counters = (0..SEATS).map(|number| seat_file_name(COUNTER, number));
+        let counters = (0..MAX_WRITER_SEATS).map(|number| seat_file_name(COUNTER, number));
         for file in counters.chain([KEYFILE, VAULT_CERT, DEVICE_CERT].map(Into::into)) {
             match (other.read(&file)?, self.path.join(&file)) {
                 (Some(bytes), _) => self.replace(&file, &bytes)?,
@@ -534,11 +535,11 @@ impl VaultFolder {
 
     /// Returns the recorded scheme with the largest k. It becomes the weakest when the cluster shrinks.
     pub(crate) fn widest_coded(&self) -> Option<Scheme> {
-        serde_json::from_slice::<String>(&self.owners_or_own().read(WIDEST).ok()??).ok()?.parse().ok()
+        serde_json::from_slice::<String>(&self.shared_folder().read(WIDEST).ok()??).ok()?.parse().ok()
     }
 
     pub(crate) fn set_widest_coded(&self, scheme: Scheme) -> Result<(), HomeError> {
-        self.owners_or_own().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
+        self.shared_folder().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
     }
 
     /// Returns the cached member table merged with the nightly device's, because an owner's table may be years old.
@@ -585,7 +586,7 @@ impl VaultFolder {
     }
 
     /// Returns whether the cached member table was confirmed within `age`.
-    pub(crate) fn knows_members_since(&self, age: Duration) -> bool {
+    pub(crate) fn has_members_newer_than(&self, age: Duration) -> bool {
         let saved = fs::metadata(self.path.join(MEMBERS)).and_then(|saved| saved.modified());
         saved.is_ok_and(|at| at.elapsed().is_ok_and(|since| since < age))
     }
@@ -596,7 +597,7 @@ impl VaultFolder {
     }
 
     /// Locks the `seen` file against other local processes, which also update it. Dropping the file unlocks it.
-    pub(crate) fn seen_turn(&self) -> Result<File, HomeError> {
+    pub(crate) fn lock_seen(&self) -> Result<File, HomeError> {
         let path = self.path.join(SEEN_LOCK);
         let file = durable::open(&path).map_err(io_at(&path))?;
         file.lock().map_err(io_at(&path))?;
@@ -617,29 +618,33 @@ impl VaultFolder {
 
     /// Returns the newest state seen. Damage is an error, because it could hide the rollback that this file guards
     /// against.
-    pub(crate) fn seen(&self) -> Result<Seen, HomeError> {
-        let Some(bytes) = self.read(SEEN)? else { return Ok(Seen::default()) };
+    pub(crate) fn seen(&self) -> Result<SeenState, HomeError> {
+        let Some(bytes) = self.read(SEEN)? else { return Ok(SeenState::default()) };
         decode_checked(&bytes, decode_seen).map_err(|error| damaged(self, SEEN, error))
     }
 
     /// Returns the owner's folder if this is the folder of its nightly device, and otherwise this folder.
-    pub(crate) fn owners_or_own(&self) -> Self {
-        Self { path: self.of_computer().into(), ..self.clone() }
+    pub(crate) fn shared_folder(&self) -> Self {
+        Self { path: self.shared_dir().into(), ..self.clone() }
     }
 
     /// Returns the directory of the files that this computer's devices of the vault share.
-    pub(crate) fn of_computer(&self) -> &Path {
+    pub(crate) fn shared_dir(&self) -> &Path {
         owner_folder(self).unwrap_or(&self.path)
     }
 
     /// Returns the catalog's directory. A nightly device shares its owner's.
     pub(crate) fn catalog(&self) -> PathBuf {
-        self.of_computer().join(CATALOG)
+        self.shared_dir().join(CATALOG)
     }
 
     /// Returns the identity of this device's chunk index. If it has none yet, `random` supplies a new generation.
-    pub(crate) fn index_owner(&self, device: DeviceId, random: impl FnOnce() -> [u8; 32]) -> Result<Owner, HomeError> {
-        let _lock = self.seen_turn()?;
+    pub(crate) fn index_owner(
+        &self,
+        device: DeviceId,
+        random: impl FnOnce() -> [u8; 32],
+    ) -> Result<IndexOwner, HomeError> {
+        let _lock = self.lock_seen()?;
         let path = self.path.join(CHUNKS);
         let mut saved = [[0; 8]; 5];
         let read = File::open(&path).and_then(|file| file.read_exact_at(saved.as_flattened_mut(), 0));
@@ -647,17 +652,17 @@ impl VaultFolder {
         if read.is_ok() && saved[0] == *GENERATION_MAGIC {
             generation.copy_from_slice(saved[1..].as_flattened());
         } else {
-            self.forget_chunks()?;
+            self.reset_chunk_index()?;
             generation = random();
             self.replace(CHUNKS, &[&GENERATION_MAGIC[..], &generation].concat())?;
         }
-        Ok(Owner { device, is_nightly: owner_folder(self).is_some(), generation })
+        Ok(IndexOwner { device, is_nightly: owner_folder(self).is_some(), generation })
     }
 
     /// Makes this device's chunk index unreadable, and deletes those of older versions. A writer that has the index
     /// open keeps using it.
-    pub(crate) fn forget_chunks(&self) -> Result<(), HomeError> {
-        for path in (0..SEATS).map(|number| self.path.join(seat_file_name(CHUNKS, number))) {
+    pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
+        for path in (0..MAX_WRITER_SEATS).map(|number| self.path.join(seat_file_name(CHUNKS, number))) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
                 Err(_) => {}
@@ -668,7 +673,7 @@ impl VaultFolder {
         Ok(())
     }
 
-    pub(crate) fn set_seen(&self, seen: &Seen) -> Result<(), HomeError> {
+    pub(crate) fn set_seen(&self, seen: &SeenState) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(seen.committed_ms);
         seen.vector.encode(&mut encoder);
@@ -680,12 +685,12 @@ impl VaultFolder {
     }
 
     /// Takes the first free seat out of `seats`, or fails with [`HomeError::Busy`].
-    pub(crate) fn seat(&self, seats: usize) -> Result<Seat, HomeError> {
+    pub(crate) fn seat(&self, seats: usize) -> Result<WriterSeat, HomeError> {
         for number in 0..seats {
             let path = self.path.join(seat_file_name(LOCK, number));
             let file = durable::open(&path).map_err(io_at(&path))?;
             match file.try_lock() {
-                Ok(()) => return Ok(Seat { folder: self.clone(), number, _lock: file }),
+                Ok(()) => return Ok(WriterSeat { folder: self.clone(), number, _lock: file }),
                 Err(TryLockError::WouldBlock) => {}
                 Err(TryLockError::Error(source)) => return Err(HomeError::Io { path, source }),
             }
@@ -696,7 +701,7 @@ impl VaultFolder {
 
 /// Returns whether the error is a full disk, and the folder is set to tolerate that.
 fn is_tolerated_full_disk(folder: &VaultFolder, error: &HomeError) -> bool {
-    folder.frugal && matches!(error, HomeError::Io { source, .. } if is_full(source))
+    folder.tolerate_full_disk && matches!(error, HomeError::Io { source, .. } if is_full(source))
 }
 
 fn damaged(folder: &VaultFolder, file: &str, why: impl ToString) -> HomeError {
@@ -737,15 +742,15 @@ fn decode_checked<T>(
     Ok(value)
 }
 
-fn decode_counter(decoder: &mut Decoder<'_>) -> Result<Counter, DecodeError> {
+fn decode_counter(decoder: &mut Decoder<'_>) -> Result<WriterCounter, DecodeError> {
     let number = decoder.u64("device number")?;
     let counter = decoder.u64("counter")?;
-    Ok(Counter { number, counter, clean: decoder.u8("clean")? == 1 })
+    Ok(WriterCounter { number, counter, clean: decoder.u8("clean")? == 1 })
 }
 
-fn decode_seen(decoder: &mut Decoder<'_>) -> Result<Seen, DecodeError> {
+fn decode_seen(decoder: &mut Decoder<'_>) -> Result<SeenState, DecodeError> {
     let committed_ms = decoder.u64("committed")?;
-    Ok(Seen { vector: VersionVector::decode(decoder)?, committed_ms })
+    Ok(SeenState { vector: VersionVector::decode(decoder)?, committed_ms })
 }
 
 #[cfg(test)]

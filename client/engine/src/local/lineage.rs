@@ -11,47 +11,47 @@ use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
 use super::state_file::StateFile;
-use crate::vault::setup::Trail;
+use crate::vault::setup::BackupTimes;
 
 /// A twin that has not backed up for this many milliseconds counts as out of use.
 const TWIN_LIFE_MS: u64 = 30 * DAY_MS;
 
 /// Another computer that backs up with this one's key. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Twin {
+pub(crate) struct Twin {
     /// Its host name, which may be the same as this computer's.
-    pub host: String,
+    pub(crate) host: String,
     /// When it was first detected.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
     /// When it last backed up.
-    pub last_ms: u64,
+    pub(crate) last_ms: u64,
 }
 
 /// Records that another computer has replaced this one, and that this one has made its last backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Retired {
+pub struct Retirement {
     /// The other computer's name.
-    pub successor: String,
+    pub(crate) successor: String,
     /// The time of that backup, in milliseconds since 1970.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
 }
 
 /// This computer's relation to others that have had its key or its files. Its nightly device shares the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Lineage {
-    pub(crate) trail: Trail,
+pub struct ComputerLineage {
+    pub(crate) trail: BackupTimes,
     pub(crate) twin: Option<Twin>,
     /// The nightly run does nothing while this is set.
-    pub retired: Option<Retired>,
+    pub retired: Option<Retirement>,
 }
 
-impl StateFile for Lineage {
+impl StateFile for ComputerLineage {
     const NAME: &str = "lineage.json";
     const IS_DECISION: bool = false;
 }
 
-impl Lineage {
+impl ComputerLineage {
     /// Loads a vault's lineage. If the file is missing or damaged, the next backups rebuild it.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
@@ -60,7 +60,7 @@ impl Lineage {
 
     /// Returns the twin, unless it has stopped backing up.
     #[must_use]
-    pub fn twin(&self, now_ms: u64) -> Option<&Twin> {
+    pub(crate) fn twin(&self, now_ms: u64) -> Option<&Twin> {
         self.twin.as_ref().filter(|twin| now_ms.abs_diff(twin.last_ms) < TWIN_LIFE_MS)
     }
 
@@ -69,7 +69,7 @@ impl Lineage {
     }
 
     /// Forgets the twin and the successor. Call this when the computer stops backing up with its former key.
-    pub fn part_with_key(vault: &VaultFolder) -> io::Result<()> {
+    pub fn reset_for_new_key(vault: &VaultFolder) -> io::Result<()> {
         // The trail stays, because it shows a former twin that this computer has continued with another key.
         vault.change_state(|saved: &mut Self| {
             saved.twin = None;

@@ -13,13 +13,13 @@ use crate::vault::gaps::Gaps;
 /// The fields of `recovery.json` that say what is still missing.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct RecoveryStanding {
+pub(crate) struct RecoveryStatus {
     pub(crate) ended_ms: Option<u64>,
     pub(crate) provisional_ms: Option<u64>,
     pub(crate) gaps: Gaps,
     /// Set while the recovery waits for the last backup of the computer that this one replaces.
     pub(crate) handover: Option<serde::de::IgnoredAny>,
-    pub(crate) plan: PlanStanding,
+    pub(crate) plan: RecoveryPlanStatus,
     /// The number of files from a later backup whose paths were already taken. They arrived in an unattended run.
     pub(crate) late_conflicts: u64,
 }
@@ -27,7 +27,7 @@ pub(crate) struct RecoveryStanding {
 /// The fields of the recovery's plan that are needed here.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct PlanStanding {
+pub(crate) struct RecoveryPlanStatus {
     pub(crate) host: String,
     devices: Vec<String>,
     is_stolen: bool,
@@ -43,23 +43,23 @@ pub(crate) struct UnaskedLoss {
 }
 
 pub(crate) fn recovery_file(folder: &VaultFolder) -> PathBuf {
-    folder.of_computer().join("recovery.json")
+    folder.shared_dir().join("recovery.json")
 }
 
 pub(crate) fn shut_out_file(folder: &VaultFolder) -> PathBuf {
-    folder.of_computer().join("recovery.shut-out")
+    folder.shared_dir().join("recovery.shut-out")
 }
 
 /// Returns the recovery's status, or `None` if there has been no recovery. An unreadable file counts as an unfinished
 /// recovery, whose next run reports the error.
-pub(crate) fn recovery_standing(folder: &VaultFolder) -> Option<RecoveryStanding> {
+pub(crate) fn recovery_status(folder: &VaultFolder) -> Option<RecoveryStatus> {
     let bytes = durable::read(&recovery_file(folder)).transpose()?;
     Some(bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
 }
 
 /// Returns the devices of the computer whose files this one has taken over, unless that computer was stolen.
 pub(crate) fn predecessors(folder: &VaultFolder) -> Vec<DeviceId> {
-    let plan = recovery_standing(folder).unwrap_or_default().plan;
+    let plan = recovery_status(folder).unwrap_or_default().plan;
     if plan.is_stolen {
         return Vec::new();
     }
@@ -68,5 +68,5 @@ pub(crate) fn predecessors(folder: &VaultFolder) -> Vec<DeviceId> {
 
 /// Returns the files that the recovery could not restore.
 pub(crate) fn unrecovered(folder: &VaultFolder) -> Gaps {
-    recovery_standing(folder).unwrap_or_default().gaps
+    recovery_status(folder).unwrap_or_default().gaps
 }

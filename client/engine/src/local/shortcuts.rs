@@ -26,12 +26,12 @@ pub(crate) fn shortcuts(folder: &VaultFolder) -> Result<Vec<NodeAddress>, HomeEr
 }
 
 /// Returns the node that runs on this computer, if setup has recorded one.
-pub(crate) fn node_here(folder: &VaultFolder) -> Option<NodeId> {
+pub(crate) fn local_node(folder: &VaultFolder) -> Option<NodeId> {
     shortcuts(folder).ok()?.into_iter().find(is_loopback_address)?.key
 }
 
 /// Saves a node's address, which must include its key, for this device and its nightly device.
-pub fn keep_shortcut(folder: &VaultFolder, new: &NodeAddress) -> Result<(), HomeError> {
+pub fn save_shortcut(folder: &VaultFolder, new: &NodeAddress) -> Result<(), HomeError> {
     let old = shortcuts(folder)?;
     let mut all: Vec<_> = [new].into_iter().chain(old.iter().filter(|old| old.places() != new.places())).collect();
     all.sort_by_key(|entry| !is_loopback_address(entry));

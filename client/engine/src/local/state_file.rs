@@ -42,7 +42,7 @@ impl VaultFolder {
 
     /// Returns the file's path if it is damaged or cannot be read.
     pub(crate) fn unreadable_state<T: StateFile>(&self) -> Option<PathBuf> {
-        self.read_state::<T>().is_none().then(|| self.of_computer().join(T::NAME))
+        self.read_state::<T>().is_none().then(|| self.shared_dir().join(T::NAME))
     }
 
     /// Applies `change` under the lock, and writes the file only if the value has changed. So a damaged file of
@@ -57,7 +57,7 @@ impl VaultFolder {
         let result = change(&mut new);
         if new != old {
             let _lock = lock?;
-            let path = self.of_computer().join(T::NAME);
+            let path = self.shared_dir().join(T::NAME);
             if is_damaged && T::IS_DECISION {
                 fs::copy(&path, path.with_extension("damaged"))?;
             }
@@ -69,12 +69,12 @@ impl VaultFolder {
 
 /// Reads and parses a state file. Returns `None` if it is damaged.
 fn parse_state<T: StateFile>(folder: &VaultFolder) -> io::Result<Option<T>> {
-    let Some(bytes) = durable::read(&folder.of_computer().join(T::NAME))? else { return Ok(Some(T::default())) };
+    let Some(bytes) = durable::read(&folder.shared_dir().join(T::NAME))? else { return Ok(Some(T::default())) };
     Ok(serde_json::from_slice(&bytes).inspect_err(|error| tracing::warn!(%error, "{} is damaged", T::NAME)).ok())
 }
 
 fn lock_states(folder: &VaultFolder) -> io::Result<File> {
-    let file = durable::open(&folder.of_computer().join(LOCK))?;
+    let file = durable::open(&folder.shared_dir().join(LOCK))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match file.try_lock() {
@@ -91,7 +91,7 @@ fn lock_states(folder: &VaultFolder) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::choices::Choices;
+    use crate::local::choices::UserChoices;
     use crate::local::home::Home;
 
     fn vault_in(folder: &tempfile::TempDir) -> VaultFolder {
@@ -106,10 +106,12 @@ mod tests {
         let vault = &vault_in(&folder);
         std::thread::scope(|scope| {
             for number in 0..8 {
-                scope.spawn(move || Choices::change(vault, |it| _ = it.rotating.insert(number.to_string())).unwrap());
+                scope.spawn(move || {
+                    UserChoices::change(vault, |it| _ = it.rotating.insert(number.to_string())).unwrap()
+                });
             }
         });
-        assert_eq!(Choices::of(vault).rotating.len(), 8);
+        assert_eq!(UserChoices::of(vault).rotating.len(), 8);
     }
 
     #[test]
@@ -117,11 +119,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let vault = &vault_in(&folder);
         fs::write(vault.path().join("choices.json"), "{").unwrap();
-        Choices::change(vault, |it| it.accepted.clear()).unwrap();
-        assert!(vault.unreadable_state::<Choices>().is_some() && Choices::of(vault).keeps_all);
-        Choices::change(vault, |it| it.restores_only = true).unwrap();
-        assert_eq!(vault.unreadable_state::<Choices>(), None);
-        assert!(Choices::of(vault).keeps_all);
+        UserChoices::change(vault, |it| it.accepted.clear()).unwrap();
+        assert!(vault.unreadable_state::<UserChoices>().is_some() && UserChoices::of(vault).keeps_all);
+        UserChoices::change(vault, |it| it.restores_only = true).unwrap();
+        assert_eq!(vault.unreadable_state::<UserChoices>(), None);
+        assert!(UserChoices::of(vault).keeps_all);
         assert_eq!(fs::read(vault.path().join("choices.damaged")).unwrap(), b"{");
     }
 }

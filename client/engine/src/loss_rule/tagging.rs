@@ -9,7 +9,7 @@ use potluck_proto::id::Digest;
 
 use crate::known_paths::is_picture;
 use crate::session::{Reader, SessionError, is_loss};
-use crate::vault::content::{Piece, Pieces};
+use crate::vault::content::{FilePart, FileParts};
 use crate::vault::entry::Entry;
 
 /// The number of pictures in the sample.
@@ -48,7 +48,7 @@ impl RewrittenPictures {
     }
 
     /// Returns whether the sample is not empty, and only its tags have changed. This downloads the chunks that differ.
-    pub(crate) async fn are_tagged(&self, older: &Reader, newer: &Reader) -> Result<bool, SessionError> {
+    pub(crate) async fn have_only_new_tags(&self, older: &Reader, newer: &Reader) -> Result<bool, SessionError> {
         for (old, new) in self.sample.values() {
             match is_tagged((older, old), (newer, new)).await {
                 Ok(true) => {}
@@ -64,8 +64,8 @@ impl RewrittenPictures {
 async fn is_tagged(old: (&Reader, &Entry), new: (&Reader, &Entry)) -> Result<bool, SessionError> {
     let mut lists = [Vec::new(), Vec::new()];
     for ((reader, entry), list) in [old, new].into_iter().zip(&mut lists) {
-        let mut pieces = Pieces::whole(entry);
-        while let Some(Piece::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? {
+        let mut pieces = FileParts::whole(entry);
+        while let Some(FilePart::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? {
             list.push((chunk.id, chunk.size));
             if list.len() > MAX_CHUNKS {
                 return Ok(false);

@@ -77,7 +77,7 @@ pub enum Remedy {
 
 /// A remedy, rendered for the terminal and the web UI.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemedyStep {
+pub(crate) struct RemedyStep {
     /// The identifier by which the web UI selects the button's action.
     pub(crate) action: String,
     pub(crate) label: String,

@@ -9,7 +9,7 @@ use crate::vault::gaps::GapKind;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "their titles describe them")]
-pub enum Cause {
+pub enum NotificationCause {
     No,
     Deleted,
     Shrunk,
@@ -34,7 +34,7 @@ pub enum Cause {
     Rotten,
 }
 
-impl Cause {
+impl NotificationCause {
     /// Returns the cause under which a gap in a backup is reported.
     pub(crate) fn of_gap(kind: GapKind) -> Self {
         match kind {
@@ -47,7 +47,7 @@ impl Cause {
 
     /// Returns the name that scripts see, and the title of the notification.
     #[must_use]
-    pub fn words(self) -> (&'static str, &'static str) {
+    pub fn name_and_title(self) -> (&'static str, &'static str) {
         match self {
             Self::No => ("no", "your files are not safe"),
             Self::Deleted => ("deleted", "much was deleted"),

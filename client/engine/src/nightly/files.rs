@@ -24,17 +24,17 @@ pub struct AgentError {
 }
 
 /// Returns a function that turns an error into an `AgentError` about `path`.
-pub(super) fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> AgentError {
+pub(super) fn error_at<E: ToString>(path: &Path) -> impl FnOnce(E) -> AgentError {
     move |why| AgentError { path: path.into(), why: why.to_string() }
 }
 
 /// Reads a text file. Returns `None` if it does not exist.
-pub(super) fn text(path: &Path) -> Result<Option<String>, AgentError> {
+pub(super) fn read_text(path: &Path) -> Result<Option<String>, AgentError> {
     match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         file => {
-            let text = Text::read(file.map_err(at(path))?, FILE_LIMIT).map_err(at(path))?;
-            Ok(Some(text.as_str().map_err(at(path))?.into()))
+            let text = Text::read(file.map_err(error_at(path))?, FILE_LIMIT).map_err(error_at(path))?;
+            Ok(Some(text.as_str().map_err(error_at(path))?.into()))
         }
     }
 }
@@ -47,8 +47,8 @@ pub trait AgentFile: Default + Serialize + DeserializeOwned {
     /// Reads the file. A missing or corrupt one gives the default, because it must not stop the backups.
     fn read(vault: &VaultFolder) -> Self {
         let path = vault.path().join(Self::FILE);
-        let parse = |text: String| serde_json::from_str(&text).map_err(at(&path));
-        let read = text(&path).and_then(|text| text.map(parse).transpose());
+        let parse = |text: String| serde_json::from_str(&text).map_err(error_at(&path));
+        let read = read_text(&path).and_then(|text| text.map(parse).transpose());
         read.inspect_err(|error| tracing::warn!(%error, "the agent begins this file anew"))
             .ok()
             .flatten()
@@ -58,6 +58,6 @@ pub trait AgentFile: Default + Serialize + DeserializeOwned {
     /// Replaces the file atomically.
     fn write(&self, vault: &VaultFolder) -> Result<(), AgentError> {
         let path = vault.path().join(Self::FILE);
-        durable::replace(&path, &serde_json::to_vec(self).map_err(at(&path))?).map_err(at(&path))
+        durable::replace(&path, &serde_json::to_vec(self).map_err(error_at(&path))?).map_err(error_at(&path))
     }
 }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
-use super::{AgentFile, Cause, Done, StepKind};
+use super::{AgentFile, FinishedStep, NotificationCause, StepKind};
 use crate::exit::ExitCode;
-use crate::tasks::housekeeping::Chores;
+use crate::tasks::housekeeping::MaintenanceState;
 use crate::vault::gaps::{GapKind, Gaps};
 
 /// The maximum number of runs in the journal.
@@ -18,7 +18,7 @@ const MAX_RUNS: usize = 50;
 /// What the agent has done for one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Journal {
+pub struct AgentJournal {
     /// When the agent was set up.
     pub since_ms: u64,
     /// When a run last succeeded.
@@ -28,52 +28,52 @@ pub struct Journal {
     /// The number of failed runs since the last success.
     pub failures: u32,
     /// The recent runs, oldest first. Of several consecutive failures of the same kind, only the last is kept.
-    pub runs: Vec<Run>,
+    pub runs: Vec<JournalRun>,
     /// The end times of the successful runs of the last 30 days, at most one for each hour.
     #[serde(default)]
     pub good_ms: Vec<u64>,
     /// Whether any step is stuck. It is only kept for older versions; see `legacy`.
-    pub has_failed_step: bool,
+    pub(crate) has_failed_step: bool,
     /// The state of the maintenance.
-    pub chores: Chores,
+    pub chores: MaintenanceState,
     /// The gaps of the last complete backup: the files that it lacks.
     pub gaps: Gaps,
     /// When the gaps of each cause last grew.
-    pub(crate) grown_ms: BTreeMap<Cause, u64>,
+    pub(crate) grown_ms: BTreeMap<NotificationCause, u64>,
     /// When each kind of remark (a gap that is accepted automatically) last grew.
     pub(crate) remarked_ms: BTreeMap<GapKind, u64>,
     /// The steps, other than the backup, that need the user's help. A step is removed once it succeeds.
-    pub stuck: Vec<StuckStep>,
+    pub(crate) stuck: Vec<StuckStep>,
 }
 
 /// A step that has failed or could not run, for a reason that will not go away by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StuckStep {
+pub(crate) struct StuckStep {
     /// The kind of step.
-    pub step: StepKind,
+    pub(crate) step: StepKind,
     /// The reason, as a sentence without any file name.
-    pub why: String,
+    pub(crate) why: String,
     /// Stored data was damaged.
     #[serde(default)]
-    pub has_met_damage: bool,
+    pub(crate) has_met_damage: bool,
     /// When it first got stuck.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
 }
 
 /// One attempt to back up and to do the maintenance.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Run {
+pub struct JournalRun {
     /// When it began.
     pub begun_ms: u64,
     /// When its backup ended. Until then, it equals `begun_ms`.
     pub ended_ms: u64,
     /// The outcome of its backup.
-    pub outcome: Outcome,
+    pub outcome: RunOutcome,
     /// The number of paths that could not be read.
-    pub left_out: u64,
+    pub(crate) left_out: u64,
     /// Why its backup failed, as a sentence without any file name.
-    pub cause: Option<String>,
+    pub(crate) cause: Option<String>,
     /// Log lines about the run. They may contain file names, so they never go into a notification.
     pub details: Vec<String>,
 }
@@ -81,7 +81,7 @@ pub struct Run {
 /// The outcome of a run's backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
+pub enum RunOutcome {
     /// It is still running, or has crashed.
     #[default]
     Unfinished,
@@ -90,31 +90,34 @@ pub enum Outcome {
     /// No folder is selected.
     Nothing,
     /// It was stopped by a pause, a metered connection, a low battery or a signal.
-    PutOff,
+    #[serde(rename = "put-off")]
+    Postponed,
     /// Too few nodes answered.
-    Unreached,
+    #[serde(rename = "unreached")]
+    NodesUnavailable,
     /// A snapshot was made, but a folder or a disk was missing.
     Partial,
     /// A snapshot was made, but there was no space for some files.
-    Crowded,
+    #[serde(rename = "crowded")]
+    OutOfSpace,
     /// It failed, and needs the user's help.
     Failed,
 }
 
-impl Outcome {
+impl RunOutcome {
     /// Derives the outcome from a profile's steps. Only the backups and the steps that prepare them count.
     #[must_use]
-    pub fn of(done: &[Done]) -> Self {
-        let counts = |done: &&Done| done.step.kind.decides_outcome();
-        let endings = done.iter().filter(counts).map(|done| done.ending).filter(|ending| !ending.went_well());
+    pub(crate) fn of(done: &[FinishedStep]) -> Self {
+        let counts = |done: &&FinishedStep| done.step.kind.decides_outcome();
+        let endings = done.iter().filter(counts).map(|done| done.ending).filter(|ending| !ending.is_success());
         // A lack of space is the mildest failure, so any other one decides.
-        match endings.min_by_key(|ending| ending.lacks_room() && !ending.lacks_root) {
+        match endings.min_by_key(|ending| ending.is_out_of_space() && !ending.lacks_root) {
             None if done.iter().any(|done| counts(&done)) => Self::Done,
-            None => Self::PutOff,
-            Some(ending) if ending.lacks_room() && !ending.lacks_root => Self::Crowded,
+            None => Self::Postponed,
+            Some(ending) if ending.is_out_of_space() && !ending.lacks_root => Self::OutOfSpace,
             Some(ending) if ending.is_finished => Self::Partial,
-            Some(ending) if ending.code == ExitCode::Interrupted => Self::PutOff,
-            Some(ending) if matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy) => Self::Unreached,
+            Some(ending) if ending.code == ExitCode::Interrupted => Self::Postponed,
+            Some(ending) if matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy) => Self::NodesUnavailable,
             Some(_) => Self::Failed,
         }
     }
@@ -122,7 +125,7 @@ impl Outcome {
     /// Whether the backup counts as a success, so that retention may be applied.
     #[must_use]
     pub fn is_good(self) -> bool {
-        matches!(self, Self::Done | Self::Nothing | Self::Crowded)
+        matches!(self, Self::Done | Self::Nothing | Self::OutOfSpace)
     }
 
     /// Returns a sentence for the agent's log.
@@ -132,20 +135,20 @@ impl Outcome {
             Self::Unfinished => "The backup has not finished.",
             Self::Done => "Backed up.",
             Self::Nothing => "No folder is chosen for backups.",
-            Self::PutOff => "The backup was put off.",
-            Self::Unreached => "Too few machines could take the backup.",
+            Self::Postponed => "The backup was put off.",
+            Self::NodesUnavailable => "Too few machines could take the backup.",
             Self::Partial => "A folder or a disk was missing. The rest is backed up.",
-            Self::Crowded => "Some files had no room. The rest is backed up.",
+            Self::OutOfSpace => "Some files had no room. The rest is backed up.",
             Self::Failed => "The backup has failed.",
         }
     }
 }
 
-impl AgentFile for Journal {
+impl AgentFile for AgentJournal {
     const FILE: &str = "agent.journal";
 }
 
-impl Journal {
+impl AgentJournal {
     /// Records that a run begins. It counts as a failure until it ends.
     pub fn begin(&mut self, now_ms: u64) {
         if !(1..=now_ms).contains(&self.since_ms) {
@@ -153,43 +156,43 @@ impl Journal {
         }
         self.failures = self.failures.saturating_add(1);
         self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS - 1));
-        self.runs.push(Run { begun_ms: now_ms, ended_ms: now_ms, ..Run::default() });
+        self.runs.push(JournalRun { begun_ms: now_ms, ended_ms: now_ms, ..JournalRun::default() });
     }
 
     /// Records the outcome of the running backup. Does nothing if that is recorded already.
-    pub fn end(&mut self, outcome: Outcome, left_out: u64, now_ms: u64) {
-        let Some(run) = self.runs.pop_if(|run| run.outcome == Outcome::Unfinished) else { return };
+    pub fn end(&mut self, outcome: RunOutcome, left_out: u64, now_ms: u64) {
+        let Some(run) = self.runs.pop_if(|run| run.outcome == RunOutcome::Unfinished) else { return };
         self.revision += 1;
         if outcome.is_good() {
             self.succeeded_ms = Some(now_ms);
             self.failures = 0;
-        } else if outcome == Outcome::PutOff {
+        } else if outcome == RunOutcome::Postponed {
             self.failures = self.failures.saturating_sub(1);
         }
-        if outcome.is_good() && outcome != Outcome::Nothing {
+        if outcome.is_good() && outcome != RunOutcome::Nothing {
             self.good_ms
                 .retain(|ms| now_ms.abs_diff(*ms) < 31 * DAY_MS && ms / super::HOUR_MS != now_ms / super::HOUR_MS);
             self.good_ms.push(now_ms);
         }
         self.runs.pop_if(|last| last.outcome == outcome && !outcome.is_good());
-        self.runs.push(Run { ended_ms: now_ms, outcome, left_out, ..run });
+        self.runs.push(JournalRun { ended_ms: now_ms, outcome, left_out, ..run });
     }
 
     /// Records the gaps of a completed backup.
-    pub fn note_gaps(&mut self, gaps: Gaps, now_ms: u64) {
+    pub(crate) fn record_gaps(&mut self, gaps: Gaps, now_ms: u64) {
         // The time serves as an event number, so it must increase even if the clock is wrong.
         let renew = |ms: &mut u64| *ms = now_ms.max(ms.saturating_add(1));
         for gap in gaps.grown_since(&self.gaps) {
-            renew(self.grown_ms.entry(Cause::of_gap(gap.kind)).or_default());
+            renew(self.grown_ms.entry(NotificationCause::of_gap(gap.kind)).or_default());
         }
-        for remark in gaps.remarks().grown_since(&self.gaps.remarks()) {
+        for remark in gaps.auto_accepted().grown_since(&self.gaps.auto_accepted()) {
             renew(self.remarked_ms.entry(remark.kind).or_default());
         }
         self.gaps = gaps;
     }
 
     /// Adds log lines to the last run.
-    pub fn detail(&mut self, sentences: impl IntoIterator<Item = String>) {
+    pub fn add_details(&mut self, sentences: impl IntoIterator<Item = String>) {
         self.revision += 1;
         if let Some(run) = self.runs.last_mut() {
             run.details

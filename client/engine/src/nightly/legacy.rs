@@ -2,12 +2,12 @@
 //!
 //! These files are not migrated, because an older agent may still be running and writing them after an upgrade.
 
-use super::journal::{Journal, Outcome};
+use super::journal::{AgentJournal, RunOutcome};
 
 /// The start of the line with the last success in an old metrics file, which had no `profile` label.
 pub(super) const UNLABELLED_SUCCESS_SERIES: &str = "potluck_run_success_time_seconds ";
 
-impl Journal {
+impl AgentJournal {
     /// Whether an older version has recorded that a step failed, without recording which one.
     pub(crate) fn has_unnamed_failure(&self) -> bool {
         self.has_failed_step && self.stuck.is_empty()
@@ -15,7 +15,7 @@ impl Journal {
 
     /// Updates `has_failed_step`, which older versions read instead of `stuck`. An unnamed failure in the `previous`
     /// journal is only cleared by a successful run.
-    pub(super) fn update_failed_step_flag(&mut self, previous: &Self, outcome: Outcome) {
+    pub(super) fn update_failed_step_flag(&mut self, previous: &Self, outcome: RunOutcome) {
         let keeps_unnamed_failure = previous.has_unnamed_failure() && !outcome.is_good();
         self.has_failed_step = keeps_unnamed_failure || !self.stuck.is_empty();
     }

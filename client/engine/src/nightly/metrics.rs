@@ -7,25 +7,31 @@ use std::path::Path;
 use potluck_proto::text::gauges::{Gauges, Labels, label};
 use potluck_sys::durable;
 
-use super::Done;
+use super::FinishedStep;
 use crate::vault::gaps::{Gap, Gaps};
 
 const PREFIX: &str = "potluck_run_";
 const SUCCESS: &str = "success_time_seconds";
 
 /// Replaces the file at `path`, and preserves the time of the last success. `now_s` counts from 1970.
-pub(super) fn write(path: &Path, profile: &str, done: &[Done], gaps: &[Gap], now_s: u64) -> std::io::Result<()> {
+pub(super) fn write(
+    path: &Path,
+    profile: &str,
+    done: &[FinishedStep],
+    gaps: &[Gap],
+    now_s: u64,
+) -> std::io::Result<()> {
     let before = std::fs::read_to_string(path).unwrap_or_default();
     // The collector runs as another user.
-    durable::publish(path, text(&before, profile, done, gaps, now_s).as_bytes())
+    durable::replace_public(path, text(&before, profile, done, gaps, now_s).as_bytes())
 }
 
-fn text(before: &str, profile: &str, done: &[Done], gaps: &[Gap], now_s: u64) -> String {
+fn text(before: &str, profile: &str, done: &[FinishedStep], gaps: &[Gap], now_s: u64) -> String {
     let mut gauges = Gauges::new(PREFIX, label("profile", profile));
     // Another profile's success in the same file does not count.
     let own = [gauges.series(SUCCESS, &Labels::default()) + " ", super::legacy::UNLABELLED_SUCCESS_SERIES.into()];
     let before = before.lines().find_map(|line| own.iter().find_map(|start| line.strip_prefix(start)?.parse().ok()));
-    let success = if done.iter().all(|done| done.ending.went_well()) { Some(now_s) } else { before };
+    let success = if done.iter().all(|done| done.ending.is_success()) { Some(now_s) } else { before };
     gauges.one("end_time_seconds", "When the last run ended, in seconds since 1970", now_s);
     gauges.one(SUCCESS, "When a run last succeeded, in seconds since 1970", success);
     let left_out: u64 = done.iter().map(|done| done.ending.left_out).sum();
@@ -57,12 +63,12 @@ mod tests {
 
     use super::*;
     use crate::ExitCode;
-    use crate::nightly::{Ending, StepId, StepKind};
+    use crate::nightly::{StepId, StepKind, StepResult};
 
-    fn backup(code: u8) -> [Done; 1] {
+    fn backup(code: u8) -> [FinishedStep; 1] {
         let step = StepId { kind: StepKind::Backup, number: 1 };
         let took = Duration::from_millis(1500);
-        [Done { step, ending: Ending::of(ExitCode::of_number(code)), took }]
+        [FinishedStep { step, ending: StepResult::of(ExitCode::of_number(code)), took }]
     }
 
     #[test]

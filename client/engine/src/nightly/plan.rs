@@ -1,7 +1,7 @@
 //! Decides whether each step of a scheduled run (backup, forget, prune and so on) is executed or skipped, given how the
 //! earlier steps have ended. It is a pure function, which `RunReport::plan` calls before each step.
 
-use super::{Done, Outcome, StepKind};
+use super::{FinishedStep, RunOutcome, StepKind};
 use crate::exit::ExitCode;
 
 /// The facts that the decision about a step depends on.
@@ -17,48 +17,48 @@ pub struct StepFacts {
 
 /// Why a step does not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Skip {
+pub enum SkipReason {
     /// The profile's `before` command has failed, so a backup might store stale files.
-    Unprepared,
+    BeforeCommandFailed,
     /// After a failed backup, the old snapshots may be the only copy.
     BackupFailed,
     /// A signal has stopped a step.
     Interrupted,
     /// A backup had no space for some files, so no snapshot is forgotten. A prune still runs, as it may free space.
-    LackedRoom,
+    OutOfSpace,
     /// The step has nothing to do.
     NoWork,
     /// A recovery must finish first. Otherwise a backup without the recovered files would become the latest.
     Recovering,
     /// The step is automatic, and an earlier step has had a problem.
-    Troubled,
+    EarlierStepFailed,
     /// The step needs a passphrase, and the run is unattended. This is the only reason that needs the user's help.
     NeedsPassphrase,
 }
 
 /// Decides whether a step runs after the steps that are `done`. The first matching rule applies.
-pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[Done]) -> Result<(), Skip> {
+pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[FinishedStep]) -> Result<(), SkipReason> {
     use StepKind::{After, Backup, Before, Forget, Housekeeping, Recode, Recover};
     let has_ended_with = |code| done.iter().any(|done| done.ending.code == code);
     let has_failed = |kind| done.iter().any(|done| done.step.kind == kind && !done.ending.is_finished);
     match kind {
-        _ if !facts.has_work => Err(Skip::NoWork),
+        _ if !facts.has_work => Err(SkipReason::NoWork),
         // The profile's `after` command cleans up even after a signal.
-        _ if has_ended_with(ExitCode::Interrupted) && kind != After => Err(Skip::Interrupted),
-        Housekeeping if facts.lacks_key => Err(Skip::NeedsPassphrase),
-        Housekeeping if facts.awaits_files => Err(Skip::Recovering),
-        Housekeeping if has_ended_with(ExitCode::Damaged) || Outcome::of(done) == Outcome::Unreached => {
-            Err(Skip::Troubled)
+        _ if has_ended_with(ExitCode::Interrupted) && kind != After => Err(SkipReason::Interrupted),
+        Housekeeping if facts.lacks_key => Err(SkipReason::NeedsPassphrase),
+        Housekeeping if facts.awaits_files => Err(SkipReason::Recovering),
+        Housekeeping if has_ended_with(ExitCode::Damaged) || RunOutcome::of(done) == RunOutcome::NodesUnavailable => {
+            Err(SkipReason::EarlierStepFailed)
         }
         // After a failed backup, maintenance applies no retention, but its prune may free the space that was lacking.
         Housekeeping => Ok(()),
-        _ if has_failed(Recover) => Err(Skip::Recovering),
+        _ if has_failed(Recover) => Err(SkipReason::Recovering),
         After if has_ended_with(ExitCode::Interrupted) => Ok(()),
-        _ if has_failed(Before) => Err(Skip::Unprepared),
+        _ if has_failed(Before) => Err(SkipReason::BeforeCommandFailed),
         Backup | After => Ok(()),
-        _ if has_failed(Backup) => Err(Skip::BackupFailed),
-        Forget if done.iter().any(|done| done.ending.lacks_room()) => Err(Skip::LackedRoom),
-        Recode if done.iter().any(|done| !done.ending.is_finished) => Err(Skip::Troubled),
+        _ if has_failed(Backup) => Err(SkipReason::BackupFailed),
+        Forget if done.iter().any(|done| done.ending.is_out_of_space()) => Err(SkipReason::OutOfSpace),
+        Recode if done.iter().any(|done| !done.ending.is_finished) => Err(SkipReason::EarlierStepFailed),
         _ => Ok(()),
     }
 }
@@ -67,24 +67,24 @@ pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[Done]) -> Result<
 mod tests {
     use super::StepKind::{After, Backup, Before, Check, Forget, Housekeeping, Prune, Recode, Recover};
     use super::*;
-    use crate::nightly::{Ending, StepId};
+    use crate::nightly::{StepId, StepResult};
 
     #[test]
     fn each_ending_lets_only_the_harmless_steps_follow() {
         let all = [Backup, Forget, Prune, Recode, After, Housekeeping];
-        let crowded = Ending { is_finished: true, ..Ending::of(ExitCode::Fault) };
+        let crowded = StepResult { is_finished: true, ..StepResult::of(ExitCode::Fault) };
         for (kind, ending, expected) in [
-            (Backup, Ending::of(ExitCode::LeftOut), &all[..]),
+            (Backup, StepResult::of(ExitCode::LeftOut), &all[..]),
             (Backup, crowded, &[Backup, Prune, Recode, After, Housekeeping]),
-            (Backup, Ending::of(ExitCode::Missing), &[Backup, After, Housekeeping]),
-            (Backup, Ending::of(ExitCode::Unavailable), &[Backup, After]),
-            (Backup, Ending::of(ExitCode::Interrupted), &[After]),
-            (Before, Ending::of(ExitCode::Fault), &[Housekeeping]),
-            (Before, Ending::of(ExitCode::Interrupted), &[After]),
-            (Recover, Ending::of(ExitCode::Unavailable), &[]),
-            (Check, Ending::of(ExitCode::Damaged), &[Backup, Forget, Prune, After]),
+            (Backup, StepResult::of(ExitCode::Missing), &[Backup, After, Housekeeping]),
+            (Backup, StepResult::of(ExitCode::Unavailable), &[Backup, After]),
+            (Backup, StepResult::of(ExitCode::Interrupted), &[After]),
+            (Before, StepResult::of(ExitCode::Fault), &[Housekeeping]),
+            (Before, StepResult::of(ExitCode::Interrupted), &[After]),
+            (Recover, StepResult::of(ExitCode::Unavailable), &[]),
+            (Check, StepResult::of(ExitCode::Damaged), &[Backup, Forget, Prune, After]),
         ] {
-            let done = [Done { step: StepId { kind, number: 1 }, ending, took: Default::default() }];
+            let done = [FinishedStep { step: StepId { kind, number: 1 }, ending, took: Default::default() }];
             let facts = StepFacts { has_work: true, ..StepFacts::default() };
             let due = Vec::from_iter(all.into_iter().filter(|next| decide(*next, facts, &done).is_ok()));
             assert_eq!(due, expected, "after {done:?}");

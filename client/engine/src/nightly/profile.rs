@@ -12,18 +12,18 @@ use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use potluck_net::SPEED_MIN;
+use potluck_net::MIN_RATE_LIMIT;
 use potluck_proto::human::ByteSize;
-use potluck_proto::text::{Text, complaint, excerpt};
+use potluck_proto::text::{Text, excerpt, format_parse_error};
 use toml::de::DeTable;
 use toml::{Table, Value};
 
-pub use self::section::Section;
+pub use self::section::ProfileSection;
 use super::{StepId, StepKind};
 use crate::human;
 use crate::known_paths::PathKind;
 use crate::local::home::{VaultFolder, expanded};
-use crate::session::Speed;
+use crate::session::RateLimits;
 
 /// The steps that can have a section.
 const SECTIONS: [StepKind; 4] = [StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check];
@@ -101,10 +101,10 @@ impl Profile {
         let table = text
             .parse::<Table>()
             .map_err(|error| profile.invalid(error.span(), &format!("this is not valid TOML: {}", error.message())))?;
-        profile.table = normalize_keys(table).map_err(|key| profile.mistake(None, &key, "is given twice"))?;
+        profile.table = normalize_keys(table).map_err(|key| profile.key_error(None, &key, "is given twice"))?;
         let string = |key: &str| match profile.table.get(key) {
             Some(Value::String(text)) => Ok(Some(text.clone())),
-            Some(_) => Err(profile.mistake(None, key, "must be one quoted string")),
+            Some(_) => Err(profile.key_error(None, key, "must be one quoted string")),
             None => Ok(None),
         };
         Ok(Self {
@@ -123,13 +123,13 @@ impl Profile {
     }
 
     /// Returns the sections in the order in which they run. There is at least one.
-    pub fn sections(&self) -> Result<Vec<Section<'_>>, ProfileError> {
+    pub fn sections(&self) -> Result<Vec<ProfileSection<'_>>, ProfileError> {
         if self.table.contains_key("paths") && !self.table.contains_key("backup") {
-            return Err(self.mistake(None, "paths", "belongs under [backup]"));
+            return Err(self.key_error(None, "paths", "belongs under [backup]"));
         }
         let is_unknown = |key: &&String| !is_heading(key) && items(self.table.get(*key)).iter().any(Value::is_table);
         if let Some(key) = self.table.keys().find(is_unknown) {
-            return Err(self.mistake(None, key, &format!("is none of {HEADINGS}")));
+            return Err(self.key_error(None, key, &format!("is none of {HEADINGS}")));
         }
 
         let mut sections = Vec::new();
@@ -137,8 +137,9 @@ impl Profile {
         for kind in SECTIONS {
             let name = kind.name();
             for (number, value) in (1..).zip(items(self.table.get(name))) {
-                let not_a_table = || self.mistake(None, name, &format!("is a section: write [{name}]"));
-                let section = Section::new(self, StepId { kind, number }, value.as_table().ok_or_else(not_a_table)?);
+                let not_a_table = || self.key_error(None, name, &format!("is a section: write [{name}]"));
+                let section =
+                    ProfileSection::new(self, StepId { kind, number }, value.as_table().ok_or_else(not_a_table)?);
                 size += section.size();
                 if sections.len() == SECTIONS_LIMIT || size > VALUES_LIMIT {
                     let why = "it has too many sections or values: put long lists into files-from or exclude-file";
@@ -151,14 +152,14 @@ impl Profile {
     }
 
     /// Returns the speed limits of the first section. They also apply to the steps that have no section.
-    pub fn speed(&self) -> Result<Speed, ProfileError> {
+    pub fn speed(&self) -> Result<RateLimits, ProfileError> {
         let first = &self.sections()?[0];
         let limit = |key| first.one(key, speed_limit).map(|limit| limit.map(|size| size.0));
-        Ok(Speed { upload: limit("limit-upload")?, download: limit("limit-download")? })
+        Ok(RateLimits { upload: limit("limit-upload")?, download: limit("limit-download")? })
     }
 
     /// Finds a key in the section of this step, or above the sections for `None`.
-    fn written(&self, step: Option<StepId>, key: &str) -> Option<WrittenKey> {
+    fn find_key(&self, step: Option<StepId>, key: &str) -> Option<WrittenKey> {
         let top = DeTable::parse(&self.text).ok()?;
         let mut table = top.get_ref();
         if let Some(StepId { kind, number }) = step {
@@ -170,22 +171,22 @@ impl Profile {
     }
 
     /// Returns an error that names a key and its line.
-    fn mistake(&self, step: Option<StepId>, key: &str, why: &str) -> ProfileError {
-        let written = self.written(step, key).or_else(|| self.written(None, key));
+    fn key_error(&self, step: Option<StepId>, key: &str, why: &str) -> ProfileError {
+        let written = self.find_key(step, key).or_else(|| self.find_key(None, key));
         let within = step.map(|step| format!("in [{}]: ", step.kind.name())).unwrap_or_default();
         self.invalid(written.map(|written_key| written_key.span), &format!("{within}{} {why}", excerpt(key)))
     }
 
     fn invalid(&self, span: Option<Range<usize>>, why: &str) -> ProfileError {
-        ProfileError::Invalid(self.path.clone(), complaint(&self.text, span.map(|span| span.start), why))
+        ProfileError::Invalid(self.path.clone(), format_parse_error(&self.text, span.map(|span| span.start), why))
     }
 }
 
 /// Parses a speed limit in bytes per second.
 pub fn speed_limit(text: &str) -> Result<ByteSize, String> {
     let size = ByteSize::speed(text).map_err(|error| error.to_string())?;
-    if size.0 < SPEED_MIN {
-        return Err(format!("with less than {} a second no node can be reached in time", ByteSize(SPEED_MIN)));
+    if size.0 < MIN_RATE_LIMIT {
+        return Err(format!("with less than {} a second no node can be reached in time", ByteSize(MIN_RATE_LIMIT)));
     }
     Ok(size)
 }

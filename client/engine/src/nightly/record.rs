@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
-use super::files::{self, AgentError, at};
-use super::{Done, StepId, StepKind};
+use super::files::{self, AgentError, error_at};
+use super::{FinishedStep, StepId, StepKind};
 use crate::exit::ExitCode;
 use crate::local::home::VaultFolder;
 use crate::os::NameBytes;
@@ -26,30 +26,30 @@ const INTERRUPTED: &str = "it was interrupted";
 
 /// The results of one profile's backups into one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct ProfileRecord {
     /// The profile's file.
     pub profile: PathBuf,
     /// When it was first known to be scheduled.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
     /// When its backups last succeeded.
     pub succeeded_ms: Option<u64>,
     /// The last run, if it failed.
-    pub failure: Option<Failure>,
+    pub(crate) failure: Option<RunFailure>,
 }
 
 /// A run that has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub(crate) struct RunFailure {
     /// When it ended.
-    pub ended_ms: u64,
+    pub(crate) ended_ms: u64,
     /// The reason, as a clause.
-    pub why: String,
+    pub(crate) why: String,
 }
 
-impl Failure {
+impl RunFailure {
     /// Whether a later run may succeed without the user's help.
     #[must_use]
-    pub fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         [UNREACHED, INTERRUPTED, ExitCode::Busy.meaning()].contains(&self.why.as_str())
     }
 }
@@ -57,14 +57,14 @@ impl Failure {
 /// An event that updates a profile's record.
 #[derive(Clone, Copy)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
-pub enum News<'a> {
+pub enum ProfileEvent<'a> {
     /// The profile's timer has been installed.
     Installed,
     /// The profile has run, and `errors` have ended steps. Only a run that `is_scheduled` creates a new record.
-    Ran { done: &'a [Done], is_scheduled: bool, errors: &'a [(StepId, String)] },
+    Ran { done: &'a [FinishedStep], is_scheduled: bool, errors: &'a [(StepId, String)] },
 }
 
-impl Record {
+impl ProfileRecord {
     /// Reads all records in a device's folder.
     pub fn all(folder: &VaultFolder) -> Vec<Result<Self, AgentError>> {
         let is_record = |name: &[u8]| name.starts_with(PREFIX.as_bytes()) && name.ends_with(SUFFIX.as_bytes());
@@ -76,11 +76,13 @@ impl Record {
     }
 
     fn read(path: &Path) -> Result<Option<Self>, AgentError> {
-        files::text(path)?.map(|text| toml::from_str(&text).map_err(|error| at(path)(error.message()))).transpose()
+        files::read_text(path)?
+            .map(|text| toml::from_str(&text).map_err(|error| error_at(path)(error.message())))
+            .transpose()
     }
 
     fn path(vault: &VaultFolder, profile: &Path) -> Result<PathBuf, AgentError> {
-        let hash = blake3::hash(profile.canonicalize().map_err(at(profile))?.as_os_str().as_bytes());
+        let hash = blake3::hash(profile.canonicalize().map_err(error_at(profile))?.as_os_str().as_bytes());
         Ok(vault.path().join(format!("{PREFIX}{}{SUFFIX}", &hash.to_hex()[..16])))
     }
 
@@ -93,7 +95,7 @@ impl Record {
     /// Deletes a profile's record, because it is no longer scheduled.
     pub fn end(vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
-        fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(at(&path))
+        fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(error_at(&path))
     }
 
     /// Copies a profile's record to the device that backs up from now on, so that overdue backups are still detected.
@@ -109,12 +111,17 @@ impl Record {
     }
 
     fn write(&self, path: &Path) -> Result<(), AgentError> {
-        durable::replace(path, toml::to_string(self).map_err(at(path))?.as_bytes()).map_err(at(path))
+        durable::replace(path, toml::to_string(self).map_err(error_at(path))?.as_bytes()).map_err(error_at(path))
     }
 
     /// Updates a profile's record in each vault of its `backups`. Returns a warning for each failure.
     #[must_use]
-    pub fn update_all(profile: &Path, backups: &[Option<VaultFolder>], event: News<'_>, now_ms: u64) -> Vec<String> {
+    pub fn update_all(
+        profile: &Path,
+        backups: &[Option<VaultFolder>],
+        event: ProfileEvent<'_>,
+        now_ms: u64,
+    ) -> Vec<String> {
         let failures = backups.iter().flatten().filter_map(|vault| {
             let numbers = (1..=backups.len()).filter(|number| backups[number - 1].as_ref() == Some(vault));
             Self::update(vault, profile, event, &Vec::from_iter(numbers), now_ms).err()
@@ -126,25 +133,25 @@ impl Record {
     pub fn update(
         vault: &VaultFolder,
         profile: &Path,
-        event: News<'_>,
+        event: ProfileEvent<'_>,
         backups: &[usize],
         now_ms: u64,
     ) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
         let mut record = match (Self::read(&path), event) {
             (Ok(Some(record)), _) => record,
-            (Ok(None), News::Ran { is_scheduled: false, .. }) => return Ok(()),
+            (Ok(None), ProfileEvent::Ran { is_scheduled: false, .. }) => return Ok(()),
             _ => Self { profile: profile.into(), since_ms: now_ms, succeeded_ms: None, failure: None },
         };
         match event {
             // The timer is found by this spelling of the path.
-            News::Installed => record.profile = profile.into(),
-            News::Ran { done, errors, .. } => {
+            ProfileEvent::Installed => record.profile = profile.into(),
+            ProfileEvent::Ran { done, errors, .. } => {
                 let why = backups.iter().find_map(|number| failure_reason(done, errors, *number));
                 if why.is_none() {
                     record.succeeded_ms = Some(now_ms);
                 }
-                record.failure = why.map(|why| Failure { ended_ms: now_ms, why });
+                record.failure = why.map(|why| RunFailure { ended_ms: now_ms, why });
             }
         }
         record.write(&path)
@@ -152,13 +159,13 @@ impl Record {
 }
 
 /// Returns why the backup step with this number has failed, or `None` if it has succeeded.
-fn failure_reason(done: &[Done], errors: &[(StepId, String)], number: usize) -> Option<String> {
+fn failure_reason(done: &[FinishedStep], errors: &[(StepId, String)], number: usize) -> Option<String> {
     let step = StepId { kind: StepKind::Backup, number };
     let backup = done.iter().find(|done| done.step == step);
     let error = errors.iter().rfind(|(id, _)| *id == step);
     Some(match backup.map(|done| (done.ending, done.ending.code)) {
         // Files without space are reported through the snapshot's gaps.
-        Some((ending, _)) if ending.went_well() || (ending.lacks_room() && !ending.lacks_root) => return None,
+        Some((ending, _)) if ending.is_success() || (ending.is_out_of_space() && !ending.lacks_root) => return None,
         Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
         Some((_, ExitCode::Unavailable)) => UNREACHED.into(),
         None if done.iter().any(|done| done.step.kind == StepKind::Before) => "the command before it failed".into(),

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::plan::{self, Skip, StepFacts};
-use super::schedule::Patience;
+use super::plan::{self, SkipReason, StepFacts};
+use super::schedule::RetryBudget;
 use super::{
-    AgentError, AgentFile, Done, Ending, Journal, News, Outcome, Profile, Record, StepId, StepKind, StuckStep, metrics,
+    AgentError, AgentFile, AgentJournal, FinishedStep, Profile, ProfileEvent, ProfileRecord, RunOutcome, StepId,
+    StepKind, StepResult, StuckStep, metrics,
 };
 use crate::exit::ExitCode;
 use crate::local::home::VaultFolder;
@@ -46,45 +47,45 @@ pub struct RunReport {
     pub cause: Option<&'static str>,
     /// No folder is selected, so the profile has no work.
     pub is_idle: bool,
-    done: Vec<Done>,
+    done: Vec<FinishedStep>,
     /// For each step, why it needs the user's help, or `None` if it does not. The state of an unlisted step is unknown.
     stuck: BTreeMap<StepKind, Option<Obstacle>>,
-    retry_budget: Patience,
+    retry_budget: RetryBudget,
 }
 
 impl RunReport {
     /// Starts a run that may spend a total of `retry` waiting for enough nodes.
     #[must_use]
     pub fn new(retry: Duration) -> Self {
-        Self { retry_budget: Patience::new(retry), ..Self::default() }
+        Self { retry_budget: RetryBudget::new(retry), ..Self::default() }
     }
 
     /// Like `plan`, for a step that is known to have work.
-    pub fn begin(&mut self, kind: StepKind) -> Result<StepId, Skip> {
+    pub fn begin(&mut self, kind: StepKind) -> Result<StepId, SkipReason> {
         self.plan(kind, StepFacts { has_work: true, ..StepFacts::default() })
     }
 
     /// Begins a step, or returns why it is skipped.
-    pub fn plan(&mut self, kind: StepKind, facts: StepFacts) -> Result<StepId, Skip> {
+    pub fn plan(&mut self, kind: StepKind, facts: StepFacts) -> Result<StepId, SkipReason> {
         let decision = plan::decide(kind, facts, &self.done);
         match decision {
             Ok(()) => self.retry_budget.begin_step(),
-            Err(Skip::NoWork) => self.note(kind, ExitCode::Success),
-            Err(Skip::NeedsPassphrase) => _ = self.stuck.insert(kind, Some(Obstacle::NoKey)),
+            Err(SkipReason::NoWork) => self.record_step_health(kind, ExitCode::Success),
+            Err(SkipReason::NeedsPassphrase) => _ = self.stuck.insert(kind, Some(Obstacle::NoKey)),
             Err(_) => {}
         }
         decision.map(|()| StepId { kind, number: 1 + self.done.iter().filter(|done| done.step.kind == kind).count() })
     }
 
     /// Returns how long to wait before the step is retried, or `None` if its result is final.
-    pub fn retry(&mut self, ending: &Ending) -> Option<Duration> {
+    pub fn retry(&mut self, ending: &StepResult) -> Option<Duration> {
         if ending.is_finished { None } else { self.retry_budget.pause_after(ending.code) }
     }
 
     /// Records a step's result. A recode is automatic, so one that lacks nodes is only postponed and does not count.
-    pub fn end(&mut self, done: Done) {
+    pub fn end(&mut self, done: FinishedStep) {
         if !done.step.kind.decides_outcome() {
-            self.note(done.step.kind, done.ending.code);
+            self.record_step_health(done.step.kind, done.ending.code);
         }
         if (done.step.kind, done.ending.code) != (StepKind::Recode, ExitCode::Unavailable) {
             self.done.push(done);
@@ -93,7 +94,7 @@ impl RunReport {
 
     /// Records whether a step needs the user's help. Unlike [`Self::end`], it affects neither the exit code nor the
     /// plan.
-    pub fn note(&mut self, kind: StepKind, code: ExitCode) {
+    pub fn record_step_health(&mut self, kind: StepKind, code: ExitCode) {
         match code {
             ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted => {}
             ExitCode::Success | ExitCode::LeftOut => _ = self.stuck.entry(kind).or_default(),
@@ -103,13 +104,13 @@ impl RunReport {
 
     /// Returns the steps that have run so far.
     #[must_use]
-    pub fn done(&self) -> &[Done] {
+    pub fn done(&self) -> &[FinishedStep] {
         &self.done
     }
 
     /// Whether every step has done its work.
     #[must_use]
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.done.iter().all(|done| done.ending.is_finished)
     }
 
@@ -121,11 +122,11 @@ impl RunReport {
 
     /// Returns the outcome of the backups. If any folder is selected, a success requires a snapshot.
     #[must_use]
-    pub fn outcome(&self) -> Outcome {
+    pub fn outcome(&self) -> RunOutcome {
         let lacks_snapshot = self.made.is_empty() && self.exit() != ExitCode::Interrupted;
-        match Outcome::of(&self.done) {
-            Outcome::Done | Outcome::PutOff if lacks_snapshot && self.is_idle => Outcome::Nothing,
-            Outcome::Done | Outcome::PutOff if lacks_snapshot => Outcome::Failed,
+        match RunOutcome::of(&self.done) {
+            RunOutcome::Done | RunOutcome::Postponed if lacks_snapshot && self.is_idle => RunOutcome::Nothing,
+            RunOutcome::Done | RunOutcome::Postponed if lacks_snapshot => RunOutcome::Failed,
             outcome => outcome,
         }
     }
@@ -139,8 +140,8 @@ impl RunReport {
         is_scheduled: bool,
         now_ms: u64,
     ) -> Vec<String> {
-        let event = News::Ran { done: &self.done, is_scheduled, errors: &self.errors };
-        let mut failures = Record::update_all(&profile.path, backups, event, now_ms);
+        let event = ProfileEvent::Ran { done: &self.done, is_scheduled, errors: &self.errors };
+        let mut failures = ProfileRecord::update_all(&profile.path, backups, event, now_ms);
         if let Some(path) = &profile.metrics
             && let Err(error) = metrics::write(path, &profile.name, &self.done, &self.gaps, now_ms / 1000)
         {
@@ -150,37 +151,37 @@ impl RunReport {
     }
 
     /// Records the outcome of the run that the agent has begun in its journal.
-    pub fn enter_outcome(&self, journal: &mut Journal, now_ms: u64) {
+    pub fn record_outcome(&self, journal: &mut AgentJournal, now_ms: u64) {
         let outcome = self.outcome();
         journal.end(outcome, self.done.iter().map(|done| done.ending.left_out).sum(), now_ms);
-        if outcome == Outcome::Failed
+        if outcome == RunOutcome::Failed
             && let Some(run) = journal.runs.last_mut()
         {
             run.cause = Some(self.cause.unwrap_or(NO_SNAPSHOT).into());
         }
-        self.enter_findings(journal, now_ms);
+        self.record_findings(journal, now_ms);
     }
 
     /// Saves the maintenance state and the runs from the agent's `own` copy of the journal. The other fields are read
     /// from the disk again, because a manual run may have changed them.
-    pub fn write_housekeeping(
+    pub fn save_maintenance(
         vault: &VaultFolder,
-        own: Journal,
+        own: AgentJournal,
         code: ExitCode,
         now_ms: u64,
     ) -> Result<(), AgentError> {
-        let mut journal = Journal { chores: own.chores, runs: own.runs, ..Journal::read(vault) };
+        let mut journal = AgentJournal { chores: own.chores, runs: own.runs, ..AgentJournal::read(vault) };
         let mut report = Self::default();
-        report.note(StepKind::Housekeeping, code);
-        report.enter_findings(&mut journal, now_ms);
+        report.record_step_health(StepKind::Housekeeping, code);
+        report.record_findings(&mut journal, now_ms);
         journal.write(vault)
     }
 
     /// Updates the journal's gaps and stuck steps, and returns whether they have changed.
-    pub fn enter_findings(&self, journal: &mut Journal, now_ms: u64) -> bool {
+    pub fn record_findings(&self, journal: &mut AgentJournal, now_ms: u64) -> bool {
         let old = journal.clone();
-        if self.outcome().is_good() || self.outcome() == Outcome::Partial {
-            journal.note_gaps(self.gaps.iter().cloned().collect(), now_ms);
+        if self.outcome().is_good() || self.outcome() == RunOutcome::Partial {
+            journal.record_gaps(self.gaps.iter().cloned().collect(), now_ms);
         }
 
         for (&step, why) in &self.stuck {
@@ -204,12 +205,12 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let vault = Home::at(home.path().into()).vault("default").unwrap();
         std::fs::create_dir_all(vault.path()).unwrap();
-        let agents = Journal { has_failed_step: true, ..Journal::default() };
+        let agents = AgentJournal { has_failed_step: true, ..AgentJournal::default() };
         let mut journal = agents.clone();
-        assert!(!RunReport::default().enter_findings(&mut journal, 1));
-        assert!(RunReport { is_idle: true, ..RunReport::default() }.enter_findings(&mut journal, 2));
+        assert!(!RunReport::default().record_findings(&mut journal, 1));
+        assert!(RunReport { is_idle: true, ..RunReport::default() }.record_findings(&mut journal, 2));
         journal.write(&vault).unwrap();
-        RunReport::write_housekeeping(&vault, agents, ExitCode::Success, 3).unwrap();
-        assert!(!Journal::read(&vault).has_failed_step);
+        RunReport::save_maintenance(&vault, agents, ExitCode::Success, 3).unwrap();
+        assert!(!AgentJournal::read(&vault).has_failed_step);
     }
 }

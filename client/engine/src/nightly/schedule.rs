@@ -1,8 +1,8 @@
 //! Decides when the agent's next run is due, and what prevents it from starting. It uses the wall clock, so that it
 //! catches up after the computer has slept.
 //!
-//! There are two kinds of retries. The agent starts a new run after a failure ([`Next`]). A run that a system timer has
-//! started has no agent to do that, so it waits and repeats the failed step ([`Patience`]).
+//! There are two kinds of retries. The agent starts a new run after a failure ([`NextRun`]). A run that a system timer
+//! has started has no agent to do that, so it waits and repeats the failed step ([`RetryBudget`]).
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS, MINUTE_MS};
 use serde::{Deserialize, Serialize};
 
-use super::{Journal, Outcome, Settings};
+use super::{AgentJournal, AgentSettings, RunOutcome};
 use crate::exit::ExitCode;
 use crate::os::simulated;
 
@@ -29,14 +29,14 @@ const FIRST_STEP_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The time that a run may still spend waiting for nodes.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct RetryBudget {
     /// The remaining time for all steps together.
     budget: Duration,
     /// The next delay.
     pause: Duration,
 }
 
-impl Patience {
+impl RetryBudget {
     pub(super) fn new(budget: Duration) -> Self {
         Self { budget, pause: FIRST_STEP_RETRY_DELAY }
     }
@@ -60,7 +60,7 @@ impl Patience {
 
 /// The conditions on this computer that affect the schedule.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Circumstances {
+pub struct RunConditions {
     /// The end of a pause, in milliseconds since 1970.
     pub paused_until_ms: u64,
     /// The network connection is metered.
@@ -79,7 +79,7 @@ pub struct Circumstances {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "`text` describes them")]
-pub enum Hold {
+pub enum HoldReason {
     Paused,
     Metered,
     Battery,
@@ -87,7 +87,7 @@ pub enum Hold {
     Recovery,
 }
 
-impl Hold {
+impl HoldReason {
     /// Describes what the agent is waiting for.
     #[must_use]
     pub fn text(self) -> &'static str {
@@ -103,33 +103,39 @@ impl Hold {
 
 /// When the agent runs next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Next {
+pub struct NextRun {
     /// When the next run is due, in milliseconds since 1970. It may be in the past.
     pub due_ms: u64,
     /// The first time at or after `due_ms` that is within the configured hours.
     pub start_ms: u64,
     /// What would prevent a run from starting now.
-    pub hold: Option<Hold>,
+    pub hold: Option<HoldReason>,
 }
 
-impl Next {
+impl NextRun {
     /// Computes the next run as of `now_ms`.
     #[must_use]
-    pub fn at(now_ms: u64, zone: &TimeZone, settings: &Settings, journal: &Journal, conditions: Circumstances) -> Self {
+    pub fn at(
+        now_ms: u64,
+        zone: &TimeZone,
+        settings: &AgentSettings,
+        journal: &AgentJournal,
+        conditions: RunConditions,
+    ) -> Self {
         let is_in_hours = |ms| {
             let minute = ms_of_day(ms, zone) / MINUTE_MS;
             settings.hours.contain(((minute / 60) as u8, (minute % 60) as u8))
         };
         let holds = [
-            (now_ms < conditions.paused_until_ms, Hold::Paused),
-            (conditions.is_metered && !settings.metered, Hold::Metered),
-            (conditions.is_battery_low, Hold::Battery),
-            (!is_in_hours(now_ms) && !conditions.is_recovering, Hold::Hours),
+            (now_ms < conditions.paused_until_ms, HoldReason::Paused),
+            (conditions.is_metered && !settings.metered, HoldReason::Metered),
+            (conditions.is_battery_low, HoldReason::Battery),
+            (!is_in_hours(now_ms) && !conditions.is_recovering, HoldReason::Hours),
         ];
         let hold = holds.into_iter().find_map(|(holds, why)| holds.then_some(why));
 
         let (last_ms, outcome) =
-            journal.runs.last().map_or((journal.since_ms, Outcome::Done), |run| (run.ended_ms, run.outcome));
+            journal.runs.last().map_or((journal.since_ms, RunOutcome::Done), |run| (run.ended_ms, run.outcome));
         let retry = |limit: u64| {
             let delay = (FIRST_RETRY_MS << journal.failures.saturating_sub(1).min(10)).min(limit);
             // The milliseconds serve as jitter, because other members wait for the same machines.
@@ -140,16 +146,18 @@ impl Next {
             _ if conditions.spreadable_ms.is_some_and(is_since_last_run) => now_ms,
             // The clock was set back.
             _ if last_ms > now_ms + MINUTE_MS => now_ms,
-            Outcome::PutOff => last_ms,
-            Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded if conditions.is_recovering => {
+            RunOutcome::Postponed => last_ms,
+            RunOutcome::Done | RunOutcome::Nothing | RunOutcome::Partial | RunOutcome::OutOfSpace
+                if conditions.is_recovering =>
+            {
                 last_ms
             }
             // Each attempt with a missing disk makes a snapshot, so it is not retried before the next scheduled time.
-            Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded => {
+            RunOutcome::Done | RunOutcome::Nothing | RunOutcome::Partial | RunOutcome::OutOfSpace => {
                 slot_after(last_ms, zone, settings)
             }
-            Outcome::Unreached => retry(MAX_UNREACHED_RETRY_MS),
-            Outcome::Failed | Outcome::Unfinished => {
+            RunOutcome::NodesUnavailable => retry(MAX_UNREACHED_RETRY_MS),
+            RunOutcome::Failed | RunOutcome::Unfinished => {
                 retry(MAX_FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings))
             }
         };
@@ -170,7 +178,7 @@ fn ms_of_day(ms: u64, zone: &TimeZone) -> u64 {
 }
 
 /// Returns the first scheduled time that is at least a twelfth of the interval after `last_ms`.
-fn slot_after(last_ms: u64, zone: &TimeZone, Settings { every, time, .. }: &Settings) -> u64 {
+fn slot_after(last_ms: u64, zone: &TimeZone, AgentSettings { every, time, .. }: &AgentSettings) -> u64 {
     let every = (every.as_millis() as u64).clamp(HOUR_MS, DAY_MS);
     let from = last_ms + every / 12;
     let anchor = u64::from(time.0) * HOUR_MS + u64::from(time.1) * MINUTE_MS;
@@ -185,21 +193,22 @@ mod tests {
     #[test]
     fn a_changed_selection_brings_one_run_forward_but_ends_no_hold() {
         let changed_ms = 20_000 * DAY_MS + 12 * HOUR_MS;
-        let mut journal = Journal { since_ms: changed_ms - HOUR_MS, ..Journal::default() };
+        let mut journal = AgentJournal { since_ms: changed_ms - HOUR_MS, ..AgentJournal::default() };
         let conditions =
-            Circumstances { selection_changed_ms: Some(changed_ms), is_metered: true, ..Default::default() };
-        let next =
-            |journal: &_| Next::at(changed_ms + MINUTE_MS, &TimeZone::UTC, &Settings::default(), journal, conditions);
+            RunConditions { selection_changed_ms: Some(changed_ms), is_metered: true, ..Default::default() };
+        let next = |journal: &_| {
+            NextRun::at(changed_ms + MINUTE_MS, &TimeZone::UTC, &AgentSettings::default(), journal, conditions)
+        };
         assert_eq!(next(&journal).due_ms, changed_ms + SELECTION_DELAY_MS);
-        assert_eq!(next(&journal).hold, Some(Hold::Metered));
+        assert_eq!(next(&journal).hold, Some(HoldReason::Metered));
         journal.begin(changed_ms + SELECTION_DELAY_MS);
-        journal.end(Outcome::Done, 0, changed_ms + MINUTE_MS);
+        journal.end(RunOutcome::Done, 0, changed_ms + MINUTE_MS);
         assert_eq!(next(&journal).due_ms, changed_ms + 15 * HOUR_MS);
     }
 
     #[test]
     fn only_a_lack_of_nodes_is_waited_for_and_only_within_the_budget() {
-        let mut budget = Patience::new(Duration::from_secs(60));
+        let mut budget = RetryBudget::new(Duration::from_secs(60));
         let codes = [ExitCode::Fault, ExitCode::Unavailable, ExitCode::Unavailable];
         assert_eq!(codes.map(|code| budget.pause_after(code)), [None, Some(FIRST_STEP_RETRY_DELAY), None]);
     }

@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Journal, Profile};
+use super::{AgentJournal, Profile};
 use crate::local::home::VaultFolder;
 use crate::local::state_file::StateFile;
 
@@ -109,7 +109,7 @@ impl SelectionLog {
     /// Returns when the profile was changed, if the change requires a backup ahead of the schedule: it adds a folder,
     /// or it may fix a failing backup.
     #[must_use]
-    pub fn pending_change_ms(vault: &VaultFolder, journal: &Journal) -> Option<u64> {
+    pub fn pending_change_ms(vault: &VaultFolder, journal: &AgentJournal) -> Option<u64> {
         let started = Self::of(vault).started?;
         let current = FolderSelection::of_vault(vault)?;
         let may_fix_failure = journal.failures > 0 && current != started;
@@ -147,7 +147,8 @@ mod tests {
         let vault = Home::at(home.path().into()).vault("default").unwrap();
         std::fs::create_dir_all(vault.path()).unwrap();
         let unsaved = || SelectionLog::of(&vault).unsaved(&vault);
-        let is_due = |failures| SelectionLog::pending_change_ms(&vault, &Journal { failures, ..Journal::default() });
+        let is_due =
+            |failures| SelectionLog::pending_change_ms(&vault, &AgentJournal { failures, ..AgentJournal::default() });
         select(&vault, &["/a", "/b"], &["/a/private", "/b/private"]);
         assert!(unsaved().is_empty() && is_due(0).is_none(), "an upgrade selects nothing new");
         SelectionLog::ensure_baseline(&vault, 1).unwrap();

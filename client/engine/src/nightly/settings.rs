@@ -7,17 +7,17 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use potluck_proto::human::Span;
-use potluck_proto::notice::Targets;
-use potluck_proto::text::complaint;
+use potluck_proto::notice::NotificationTargets;
+use potluck_proto::text::format_parse_error;
 use potluck_proto::text::toml::set;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
-use super::files::{self, AgentError, at};
+use super::files::{self, AgentError, error_at};
 use crate::dates::time_of_day;
 use crate::local::home::VaultFolder;
-use crate::tasks::housekeeping::Keep;
+use crate::tasks::housekeeping::RetentionPeriods;
 
 const FILE: &str = "agent.toml";
 const PREFACE: &str =
@@ -26,7 +26,7 @@ const PREFACE: &str =
 /// The agent's settings for one vault. By default it deletes nothing.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Settings {
+pub struct AgentSettings {
     /// Whether the agent manages this vault.
     pub enabled: bool,
     /// The time between two backups: from an hour to a day.
@@ -36,7 +36,7 @@ pub struct Settings {
     #[serde(with = "clock")]
     pub time: (u8, u8),
     /// The hours in which the agent may work.
-    pub hours: Hours,
+    pub hours: WorkingHours,
     /// Whether the agent also works on a metered connection.
     pub metered: bool,
     /// A file for node_exporter's textfile collector; empty for none.
@@ -44,45 +44,45 @@ pub struct Settings {
     /// Whether the agent applies retention and prunes.
     pub thin: bool,
     /// The retention policy.
-    pub keep: Keep,
+    pub keep: RetentionPeriods,
     /// Where notifications are sent.
-    pub notify: Targets,
+    pub notify: NotificationTargets,
 }
 
-impl Default for Settings {
+impl Default for AgentSettings {
     fn default() -> Self {
-        let mut notify = Targets::default();
+        let mut notify = NotificationTargets::default();
         notify.desktop = true;
         Self {
             enabled: true,
             every: Duration::from_millis(DAY_MS),
             time: (3, 0),
-            hours: Hours::default(),
+            hours: WorkingHours::default(),
             metered: false,
             metrics: PathBuf::new(),
             thin: false,
-            keep: Keep::default(),
+            keep: RetentionPeriods::default(),
             notify,
         }
     }
 }
 
-impl Settings {
+impl AgentSettings {
     /// Reads a vault's settings. Returns `None` if the agent was never set up for it.
     pub fn read(vault: &VaultFolder) -> Result<Option<Self>, AgentError> {
         let path = vault.path().join(FILE);
-        files::text(&path)?.map(|text| text.parse().map_err(at(&path))).transpose()
+        files::read_text(&path)?.map(|text| text.parse().map_err(error_at(&path))).transpose()
     }
 
     /// Saves the settings, preserving the comments in an existing file.
     pub fn write(&self, vault: &VaultFolder) -> Result<(), AgentError> {
         let path = vault.path().join(FILE);
-        let text = match files::text(&path)? {
-            Some(old) => self.edited(old).map_err(at(&path))?,
-            None => PREFACE.to_owned() + &toml::to_string(self).map_err(at(&path))?,
+        let text = match files::read_text(&path)? {
+            Some(old) => self.edited(old).map_err(error_at(&path))?,
+            None => PREFACE.to_owned() + &toml::to_string(self).map_err(error_at(&path))?,
         };
-        text.parse::<Self>().map_err(at(&path))?;
-        durable::replace(&path, text.as_bytes()).map_err(at(&path))
+        text.parse::<Self>().map_err(error_at(&path))?;
+        durable::replace(&path, text.as_bytes()).map_err(error_at(&path))
     }
 
     fn edited(&self, mut text: String) -> Result<String, Box<dyn std::error::Error>> {
@@ -103,7 +103,7 @@ impl Settings {
     }
 
     /// Parses the interval between backups.
-    pub fn interval(text: &str) -> Result<Duration, String> {
+    pub(crate) fn interval(text: &str) -> Result<Duration, String> {
         let Span(time) = text.parse::<Span>().map_err(|error| error.to_string())?;
         let fits = (HOUR_MS.into()..=DAY_MS.into()).contains(&time.as_millis());
         if fits { Ok(time) } else { Err("backups can be from 1h to 1d apart".into()) }
@@ -112,36 +112,37 @@ impl Settings {
 
 /// Returns an SMTP URL with its password replaced by `***`.
 #[must_use]
-pub fn masked(smtp: &str) -> String {
+pub fn mask_password(smtp: &str) -> String {
     let has_scheme = ["smtp://", "smtps://"].iter().any(|scheme| smtp.to_ascii_lowercase().starts_with(scheme));
     let colon = |login: &str| Some(login.match_indices(':').nth(has_scheme.into())?.0);
     let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((colon(login)?, host)));
     parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
 }
 
-impl FromStr for Settings {
+impl FromStr for AgentSettings {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        toml::from_str(text).map_err(|error| complaint(text, error.span().map(|span| span.start), error.message()))
+        toml::from_str(text)
+            .map_err(|error| format_parse_error(text, error.span().map(|span| span.start), error.message()))
     }
 }
 
 /// A daily time window, such as 22:00-06:00, or `any`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Hours {
+pub struct WorkingHours {
     from: (u8, u8),
     to: (u8, u8),
 }
 
-impl Hours {
+impl WorkingHours {
     pub(super) fn contain(self, time: (u8, u8)) -> bool {
         if self.from < self.to { (self.from..self.to).contains(&time) } else { !(self.to..self.from).contains(&time) }
     }
 }
 
-impl FromStr for Hours {
+impl FromStr for WorkingHours {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -153,14 +154,14 @@ impl FromStr for Hours {
     }
 }
 
-impl fmt::Display for Hours {
+impl fmt::Display for WorkingHours {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { from, to } = self;
         if from == to { f.write_str("any") } else { write!(f, "{:02}:{:02}-{:02}:{:02}", from.0, from.1, to.0, to.1) }
     }
 }
 
-impl TryFrom<String> for Hours {
+impl TryFrom<String> for WorkingHours {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -168,8 +169,8 @@ impl TryFrom<String> for Hours {
     }
 }
 
-impl From<Hours> for String {
-    fn from(hours: Hours) -> Self {
+impl From<WorkingHours> for String {
+    fn from(hours: WorkingHours) -> Self {
         hours.to_string()
     }
 }
@@ -185,7 +186,7 @@ mod interval {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-        super::Settings::interval(&String::deserialize(from)?).map_err(D::Error::custom)
+        super::AgentSettings::interval(&String::deserialize(from)?).map_err(D::Error::custom)
     }
 }
 

@@ -5,32 +5,32 @@
 
 use std::path::Path;
 
-use potluck_proto::club::Club;
-use potluck_proto::member::Aged;
+use potluck_proto::club::CapacityModel;
+use potluck_proto::member::AgedNodes;
 use potluck_proto::planner::is_worth_recoding;
 
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::local::home::{Home, VaultFolder};
 use crate::session::SessionError;
 
 /// Returns the vault that should be recoded and pruned after a run of this profile, if any.
-pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionError> {
+pub fn vault_to_recode(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionError> {
     let Some((home, vault)) = nightly_vault(profile) else { return Ok(None) };
-    Ok((needs_recoding(&vault)? && vault.prunes_unasked()?).then_some((home, vault)))
+    Ok((needs_recoding(&vault)? && vault.can_prune_unattended()?).then_some((home, vault)))
 }
 
 /// Whether a vault has data without redundancy, which this computer could recode if there were more nodes.
 #[must_use]
-pub fn awaits_friends(vault: &VaultFolder) -> bool {
+pub fn lacks_redundancy(vault: &VaultFolder) -> bool {
     vault.weakest_coded(2).is_some_and(|coded| coded.m() == 0)
         && vault.profile().is_ok_and(|profile| profile.scheme.is_none_or(|chosen| chosen.m() > 0))
-        && vault.prunes_unasked().is_ok_and(|prunes| prunes)
+        && vault.can_prune_unattended().is_ok_and(|prunes| prunes)
 }
 
 /// Whether the founder has chosen to postpone nightly backups until a second node joins, and none has joined yet.
 #[must_use]
 pub fn waits_for_first_friend(vault: &VaultFolder) -> bool {
-    Choices::of(vault).awaits_friend && vault.known_members().is_ok_and(|table| table.records().count() == 1)
+    UserChoices::of(vault).awaits_second_node && vault.known_members().is_ok_and(|table| table.records().count() == 1)
 }
 
 /// Returns the vault whose nightly profile is the file `profile`, if any.
@@ -46,6 +46,6 @@ pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {
 fn needs_recoding(vault: &VaultFolder) -> Result<bool, SessionError> {
     let table = vault.known_members()?;
     let nodes = table.ring().len();
-    let scheme = vault.profile()?.scheme.unwrap_or_else(|| Club::of(&table, &Aged::default()).scheme());
+    let scheme = vault.profile()?.scheme.unwrap_or_else(|| CapacityModel::of(&table, &AgedNodes::default()).scheme());
     Ok(vault.weakest_coded(nodes).is_some_and(|coded| is_worth_recoding(coded, scheme, nodes)))
 }

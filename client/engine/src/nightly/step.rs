@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::archive::BackedUp;
+use crate::archive::BackupResult;
 use crate::exit::ExitCode;
 use crate::vault::gaps::GapKind;
 
@@ -75,7 +75,7 @@ impl fmt::Display for StepId {
 
 /// The result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ending {
+pub struct StepResult {
     /// The step's exit code.
     pub code: ExitCode,
     /// The step has completed its work, though it may have left files out.
@@ -86,7 +86,7 @@ pub struct Ending {
     pub left_out: u64,
 }
 
-impl Ending {
+impl StepResult {
     /// Returns the result of a step that has run to its end with this code.
     #[must_use]
     pub fn of(code: ExitCode) -> Self {
@@ -96,11 +96,11 @@ impl Ending {
     /// Returns the result of a backup that has made a snapshot. An incomplete snapshot counts as an interruption. A
     /// backup that had no space for some files is finished, but has the code for a full quota or for full nodes.
     #[must_use]
-    pub fn of_backup(BackedUp { complete, stats, .. }: &BackedUp) -> Self {
+    pub fn of_backup(BackupResult { complete, stats, .. }: &BackupResult) -> Self {
         let lacks_room = stats.gaps.open().any(|gap| gap.kind == GapKind::Room);
         let code = if !complete {
             ExitCode::Interrupted
-        } else if lacks_room && stats.meets_full_nodes {
+        } else if lacks_room && stats.is_limited_by_nodes {
             ExitCode::Unavailable
         } else if lacks_room {
             ExitCode::Fault
@@ -119,24 +119,24 @@ impl Ending {
     /// Whether the step counts as a success. A few unreadable files are normal, but a missing disk or a lack of space
     /// needs the user's attention.
     #[must_use]
-    pub fn went_well(&self) -> bool {
-        self.code == ExitCode::Success || (self.is_finished && !self.lacks_root && !self.lacks_room())
+    pub(crate) fn is_success(&self) -> bool {
+        self.code == ExitCode::Success || (self.is_finished && !self.lacks_root && !self.is_out_of_space())
     }
 
     /// Whether a backup has left files out for lack of space.
     #[must_use]
-    pub fn lacks_room(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         self.is_finished && matches!(self.code, ExitCode::Fault | ExitCode::Unavailable)
     }
 }
 
 /// A step that has run.
 #[derive(Debug, Clone, Copy)]
-pub struct Done {
+pub struct FinishedStep {
     /// The step.
     pub step: StepId,
     /// The result of its last attempt.
-    pub ending: Ending,
+    pub ending: StepResult,
     /// The duration of all its attempts together.
     pub took: Duration,
 }

@@ -42,7 +42,7 @@ pub fn at(path: &Path) -> Option<Mount> {
 }
 
 /// Blocks until a mount's server has answered, if only with an error. That may never happen.
-pub(crate) fn ask_server(point: &Path) {
+pub(crate) fn wait_for_server(point: &Path) {
     let _ = point.read_dir().map(|mut names| names.next());
     // A listing may come from the kernel's cache.
     #[cfg(unix)]

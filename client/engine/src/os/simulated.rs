@@ -25,7 +25,7 @@ pub async fn on<T>(host: String, work: impl Future<Output = T>) -> T {
 }
 
 /// Returns the name of the simulated computer that this task runs on.
-pub fn host() -> Option<String> {
+pub(crate) fn host() -> Option<String> {
     HOST.try_with(Clone::clone).ok()
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn has_reliable_ctime(place: &Path) -> Option<bool> {
 }
 
 /// Runs blocking work. A simulation has only one thread, so there it runs inline.
-pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     if is_on() { work() } else { tokio::task::block_in_place(work) }
 }
 

@@ -41,7 +41,7 @@ pub fn wide(mut bytes: &[u8]) -> Vec<u16> {
 /// Escapes a name so that it means one ordinary entry of a folder. Two names may give the same result, just as two may
 /// differ only in case.
 #[must_use]
-pub fn safe(name: &[u8]) -> Vec<u16> {
+pub(crate) fn safe(name: &[u8]) -> Vec<u16> {
     let units = wide(name);
     let text = String::from_utf16_lossy(&units).to_ascii_uppercase();
     let (stem, extension) = text.split_once('.').unwrap_or((&text, ""));
@@ -74,8 +74,9 @@ pub fn safe(name: &[u8]) -> Vec<u16> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
     use proptest::prelude::{Strategy, any, prop_oneof, proptest};
-    use proptest::{collection::vec, sample::select};
+    use proptest::sample::select;
 
     use super::*;
 

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use super::computers::LostComputer;
-use super::places::below;
+use super::places::relative_to;
 use crate::disks::{FolderOnDisk, MountedDisks};
 use crate::os::names;
 
@@ -28,13 +28,13 @@ impl AbsentFolder {
     /// Returns the folder for a path of the computer's nightly backup, if it was on a disk that is absent here.
     pub(super) fn of(computer: &LostComputer, path: &[u8], bytes: u64) -> Option<Self> {
         let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.disks.get(str::from_utf8(path).ok()?));
-        let is_on_desktop = DESKTOP_MOUNT_FOLDERS.iter().any(|folder| below(path, folder.as_bytes()).is_some());
+        let is_on_desktop = DESKTOP_MOUNT_FOLDERS.iter().any(|folder| relative_to(path, folder.as_bytes()).is_some());
         let mut disk = recorded.cloned().or(is_on_desktop.then(FolderOnDisk::default))?;
         disk.is_external |= is_on_desktop;
-        disk.stand_in = Some(computer.main().id.clone());
+        disk.predecessor_snapshot = Some(computer.main_backup().id.clone());
         // Skip Windows network paths. In a forged backup, even checking one could contact a thief's server.
         let place = names::local(path.strip_prefix(b"/").filter(|rest| !rest.starts_with(b"UNC/"))?)?;
-        if place.to_str().is_none() || !MountedDisks::now().lacks(&place) {
+        if place.to_str().is_none() || !MountedDisks::now().is_missing_or_empty(&place) {
             return None;
         }
         Some(Self { place, bytes, path: path.into(), disk })

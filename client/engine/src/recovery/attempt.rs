@@ -13,20 +13,20 @@ use potluck_proto::time_units::DAY_MS;
 use tokio::time::Instant;
 
 use super::Recovery;
-use super::comparison::{Comparison, Difference, WAVES};
+use super::comparison::{PartComparison, PartDifference, WAVE_COUNT};
 use super::disks::POLL_INTERVAL;
-use super::ledger::Ledger;
-use super::leftovers::{DELETED, LeftoverTally, Leftovers};
-use super::source::{Backups, PartSource};
-use super::tally::{PartResult, Tally, gap_at};
-use crate::archive::{Event, FileError, Reporter, Restore, RestoreError, RestoreOptions, Wave};
+use super::ledger::RecoveryLedger;
+use super::leftovers::{DELETED_FOLDER, LeftoverCleaner, LeftoverTally};
+use super::source::{AvailableBackups, PartSource};
+use super::tally::{PartResult, RecoveryTally, gap_at};
+use crate::archive::{Event, FileError, RecoveryWave, Reporter, Restore, RestoreError, RestoreOptions};
 use crate::human;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::local::home::{Home, VaultFolder};
 use crate::local::recovery;
 use crate::message::Message;
 use crate::session::{Session, is_loss};
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 
 /// How long one wave waits for offline nodes, and one run for an absent disk. The next run tries again.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,9 +47,9 @@ struct Obstacles {
 struct OpenPart<'a> {
     number: usize,
     source: PartSource<'a>,
-    difference: Difference,
+    difference: PartDifference,
     /// The reasons for which this round's waves have left files out.
-    failures: Mutex<Tally>,
+    failures: Mutex<RecoveryTally>,
 }
 
 /// When a part is compared.
@@ -62,14 +62,14 @@ enum ComparisonPhase {
 }
 
 /// The context of one run.
-pub(super) struct Attempt<'a> {
+pub(super) struct RecoveryAttempt<'a> {
     pub(super) recovery: &'a mut Recovery,
     pub(super) session: &'a Session,
     pub(super) home: &'a Home,
     pub(super) vault: &'a VaultFolder,
     pub(super) reporter: &'a dyn Reporter,
-    pub(super) ledger: Ledger,
-    pub(super) choices: Choices,
+    pub(super) ledger: RecoveryLedger,
+    pub(super) choices: UserChoices,
 }
 
 fn unmounted(folder: &Path) -> FileError {
@@ -79,7 +79,7 @@ fn unmounted(folder: &Path) -> FileError {
 /// Creates a part's target folder. Returns false if all of its files must be put aside instead.
 fn make_target(source: &PartSource<'_>) -> Result<bool, FileError> {
     let (key, entry) = &source.root;
-    if entry.kind != Kind::Dir && source.diverts(key) {
+    if entry.kind != EntryKind::Dir && source.is_always_put_aside(key) {
         return Ok(false);
     }
     let folder = &source.target.folder;
@@ -94,19 +94,19 @@ fn make_target(source: &PartSource<'_>) -> Result<bool, FileError> {
     if is_taken && source.aside.is_some() { Ok(false) } else { Err(FileError::Write(folder.clone(), error)) }
 }
 
-impl Attempt<'_> {
+impl RecoveryAttempt<'_> {
     /// Restores what it can, and saves the result in the recovery.
     pub(super) async fn run(mut self) -> Result<(), FileError> {
         let plan = self.recovery.plan.clone();
-        let backups = Backups::list(self.session, &plan).await?;
+        let backups = AvailableBackups::list(self.session, &plan).await?;
         let mut parts = Vec::new();
         let mut lacks_backups = false;
         for (number, part) in plan.parts.iter().enumerate() {
-            let local_path = plan.places.of(&part.path);
+            let local_path = plan.locations.local_path(&part.path);
             match PartSource::open(&plan, number, &backups, self.home).await {
                 Ok(Some(source)) => {
-                    let failures = Mutex::new(Tally::default());
-                    parts.push(OpenPart { number, source, difference: Difference::default(), failures });
+                    let failures = Mutex::new(RecoveryTally::default());
+                    parts.push(OpenPart { number, source, difference: PartDifference::default(), failures });
                 }
                 Ok(None) => {
                     let cause =
@@ -121,7 +121,7 @@ impl Attempt<'_> {
             }
         }
 
-        let lacks_backups = lacks_backups && !self.session.connection().nodes_away().await.is_empty();
+        let lacks_backups = lacks_backups && !self.session.connection().unreachable_nodes().await.is_empty();
         let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::Start).await?;
         obstacles.nodes_offline |= lacks_backups;
         if self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles) {
@@ -137,7 +137,11 @@ impl Attempt<'_> {
     }
 
     /// Removes the files that an earlier plan has restored, and that the old computer has since deleted or moved.
-    async fn clear_leftovers(&mut self, backups: &Backups<'_>, parts: &[OpenPart<'_>]) -> Result<(), FileError> {
+    async fn clear_leftovers(
+        &mut self,
+        backups: &AvailableBackups<'_>,
+        parts: &[OpenPart<'_>],
+    ) -> Result<(), FileError> {
         let session = self.session;
         let plan = &mut self.recovery.plan;
         let sources = &Vec::from_iter(parts.iter().map(|part| &part.source));
@@ -147,22 +151,25 @@ impl Attempt<'_> {
             let part = &plan.parts[*number];
             for earlier in plan.superseded.iter().filter(|it| it.path == part.path && it.snapshot != part.snapshot) {
                 let cleared = async {
-                    let found = backups.of(earlier).zip(backups.gaps_since(earlier, part).await?);
+                    let found = backups.open(earlier).zip(backups.gaps_since(earlier, part).await?);
                     let Some(((older, _), gaps)) = &found else { return Ok(false) };
                     let Some(coverage) = backups.coverage_of(part) else { return Ok(false) };
-                    Leftovers { session, source, sources, older, gaps }.clear(coverage, &mut tally).await.map(|()| true)
+                    LeftoverCleaner { session, source, sources, older, gaps }
+                        .clear(coverage, &mut tally)
+                        .await
+                        .map(|()| true)
                 };
                 was_checked &= cleared.await.or_else(|cause| if is_loss(&cause) { Ok(false) } else { Err(cause) })?;
             }
         }
 
         if tally.put_aside > 0 {
-            let folder = human::path(&plan.places.aside.join(DELETED));
+            let folder = human::path(&plan.locations.aside.join(DELETED_FOLDER));
             let files = human::count(tally.put_aside, "file");
-            plan.note(Message::plain(format!("Deleted there since, and now in {folder}: {files}.")));
+            plan.add_note(Message::plain(format!("Deleted there since, and now in {folder}: {files}.")));
         }
-        if tally.stuck > 0 || !was_checked {
-            plan.note(Message::plain("Some files that were deleted or moved there since may still be here."));
+        if tally.not_removed > 0 || !was_checked {
+            plan.add_note(Message::plain("Some files that were deleted or moved there since may still be here."));
         }
         self.recovery.progress.has_leftovers = false;
         Ok(())
@@ -172,7 +179,7 @@ impl Attempt<'_> {
     fn record_unreadable_part(&mut self, number: usize, local_path: &Path, cause: &dyn std::error::Error) -> bool {
         let result = self.recovery.progress.parts.entry(number).or_insert_with(|| {
             let mut unknown = PartResult::default();
-            unknown.miss(gap_at(local_path, 1, 0));
+            unknown.add_missing(gap_at(local_path, 1, 0));
             unknown
         });
         if result.tally.left_out > 0 {
@@ -255,7 +262,7 @@ impl Attempt<'_> {
         }
 
         let mut obstacles = Obstacles::default();
-        for wave in 0..WAVES {
+        for wave in 0..WAVE_COUNT {
             for part in parts.iter_mut().filter(|part| part.difference.waves.contains(&wave)) {
                 let fetched = self.fetch(part, wave).await;
                 let phase = if fetched.is_ok() { ComparisonPhase::AfterWave } else { ComparisonPhase::Start };
@@ -279,7 +286,7 @@ impl Attempt<'_> {
         for OpenPart { difference, .. } in parts {
             obstacles.disk = difference.needed_disk.as_deref().map(unmounted).or(obstacles.disk);
             obstacles.nodes_offline |=
-                difference.is_incomplete && !self.session.connection().nodes_away().await.is_empty();
+                difference.is_incomplete && !self.session.connection().unreachable_nodes().await.is_empty();
         }
         Ok(obstacles)
     }
@@ -287,20 +294,20 @@ impl Attempt<'_> {
     /// Compares one part with the disk, and saves the result.
     async fn compare(&mut self, part: &mut OpenPart<'_>, phase: ComparisonPhase) -> Result<(), FileError> {
         let progress = &mut self.recovery.progress;
-        let comparison = Comparison {
+        let comparison = PartComparison {
             source: &part.source,
             ledger: &mut self.ledger,
             choices: &self.choices,
             reporter: self.reporter,
             trusts_times: progress.read_parts.contains(&part.number),
-            looks_again: phase == ComparisonPhase::End && !progress.is_handed_over,
+            rechecks_restored: phase == ComparisonPhase::End && !progress.is_handed_over,
             follows_wave: phase == ComparisonPhase::AfterWave,
             needs_syncs: phase != ComparisonPhase::AfterWave || !part.failures.lock().reasons.is_empty(),
             unsynced: Vec::new(),
             repository: None,
             is_handed_over: progress.is_handed_over,
         };
-        part.difference = Difference::default();
+        part.difference = PartDifference::default();
         part.difference = comparison.run(progress.disks.absent().into_iter().map(PathBuf::from).collect()).await?;
 
         let mut result = part.difference.result.clone();
@@ -328,7 +335,7 @@ impl Attempt<'_> {
             match &event {
                 Event::PassStarted => return self.restart_progress(),
                 Event::LeftOut { path, reason, .. } => failures.lock().explain(&Path::new("/").join(path), reason),
-                Event::Renamed { key, path, .. } => source.note_renamed(key, path),
+                Event::Renamed { key, path, .. } => source.record_renamed(key, path),
                 _ => {}
             }
             self.reporter.report(event);
@@ -337,28 +344,28 @@ impl Attempt<'_> {
             let options =
                 RestoreOptions { preserve_all: true, keep: true, wait: WAIT_TIMEOUT, ..RestoreOptions::default() };
             let restore = Restore { session: self.session, reader: &source.reader, home: self.home, options, reporter };
-            let wave = Wave {
+            let wave = RecoveryWave {
                 root: &source.root,
                 target: make_target(source)?.then(|| source.target.for_wave()),
                 aside: source.aside.as_ref().map(|aside| aside.for_wave()),
                 is_due: &|key| difference.is_due(key, wave),
-                diverts: &|key| source.diverts(key),
+                diverts: &|key| source.is_always_put_aside(key),
                 outdated: &source.outdated,
             };
             match restore.wave(wave).await {
                 // The failure of a single file must not block the others.
                 Err(RestoreError { key: Some(key), source: cause, .. }) => {
-                    failures.lock().explain(&source.target.of(&key), &cause);
+                    failures.lock().explain(&source.target.local_path(&key), &cause);
                     Ok(matches!(cause, FileError::Session(_))
-                        && !self.session.connection().nodes_away().await.is_empty())
+                        && !self.session.connection().unreachable_nodes().await.is_empty())
                 }
                 Err(error) => Err(error.source),
                 Ok(outcome) => {
-                    if outcome.lacks_places {
+                    if outcome.lacks_free_paths {
                         let cause = io::Error::other("a file cannot be put aside, as others have its place here too");
                         failures.lock().explain(&source.places.aside, &cause);
                     }
-                    Ok(outcome.waits)
+                    Ok(outcome.needs_offline_nodes)
                 }
             }
         });
@@ -366,7 +373,7 @@ impl Attempt<'_> {
         // Stop as soon as a disk is unmounted, so that no files are written into its empty mount point.
         tokio::select! {
             biased;
-            folder = self.recovery.progress.disks.next_to_leave(&difference.unmounted) => Err(unmounted(folder)),
+            folder = self.recovery.progress.disks.wait_for_unmount(&difference.unmounted) => Err(unmounted(folder)),
             waits = restore => waits,
         }
     }

@@ -9,24 +9,24 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::ledger::{Ledger, ShortHash, Sighting, short_hash};
+use super::ledger::{FileLocation, RecoveryLedger, ShortHash, short_hash};
 use super::likeness::LocalFile;
-use super::occupant::{Occupant, Piece};
+use super::occupant::{GroupMember, Occupant};
 use super::repositories::{MatchBy, RepositoryAction, RepositoryPlan};
 use super::source::PartSource;
 use super::tally::{PartResult, gap_at};
 use crate::archive::syncer::Syncer;
-use crate::archive::{FileError, Reporter, Unlisted, databases};
+use crate::archive::{FileError, Reporter, UnreadableParts, databases};
 use crate::file_group::FileGroup;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::os::{FileMetadata, NameBytes};
 use crate::session::{SessionError, is_loss};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path;
 
 /// The number of waves.
-pub(super) const WAVES: u8 = 4;
+pub(super) const WAVE_COUNT: u8 = 4;
 
 /// A file is recent if it was modified at most this many milliseconds before the backup.
 const RECENT_MS: i64 = 90 * 86_400_000;
@@ -51,7 +51,7 @@ fn wave_of(entry: &Entry, time_ms: u64) -> u8 {
 
 /// The result of a comparison.
 #[derive(Default)]
-pub(super) struct Difference {
+pub(super) struct PartDifference {
     pub(super) result: PartResult,
     /// The folders whose disks were not mounted.
     pub(super) unmounted: Vec<PathBuf>,
@@ -65,7 +65,7 @@ pub(super) struct Difference {
     pub(super) waves: HashSet<u8>,
 }
 
-impl Difference {
+impl PartDifference {
     pub(super) fn is_due(&self, key: &[u8], wave: u8) -> bool {
         self.due.get(&short_hash(key)).is_some_and(|own| own.is_none_or(|own| own == wave))
     }
@@ -77,15 +77,15 @@ impl Difference {
 }
 
 /// The state of one comparison.
-pub(super) struct Comparison<'a> {
+pub(super) struct PartComparison<'a> {
     pub(super) source: &'a PartSource<'a>,
-    pub(super) ledger: &'a mut Ledger,
-    pub(super) choices: &'a Choices,
+    pub(super) ledger: &'a mut RecoveryLedger,
+    pub(super) choices: &'a UserChoices,
     pub(super) reporter: &'a dyn Reporter,
     /// Whether a file with the right size and time is accepted without reading it. That is safe after a wave's sync.
     pub(super) trusts_times: bool,
     /// Whether files that the ledger lists as restored are checked again.
-    pub(super) looks_again: bool,
+    pub(super) rechecks_restored: bool,
     /// Whether a wave has just ended, and has set the folders' modes and times.
     pub(super) follows_wave: bool,
     /// Whether the user may have reorganised the files, so that waves must not touch what was restored.
@@ -100,22 +100,22 @@ pub(super) struct Comparison<'a> {
 /// A finding that is entered into the ledger once these paths are synced.
 pub(super) struct UnsyncedSighting {
     name: ShortHash,
-    sighting: Sighting,
+    sighting: FileLocation,
     paths: Vec<PathBuf>,
 }
 
-impl Comparison<'_> {
+impl PartComparison<'_> {
     /// Runs the comparison. `unmounted` are the local folders whose disks are absent.
-    pub(super) async fn run(mut self, unmounted: Vec<PathBuf>) -> Result<Difference, FileError> {
+    pub(super) async fn run(mut self, unmounted: Vec<PathBuf>) -> Result<PartDifference, FileError> {
         let source = self.source;
         let (root, entry) = &source.root;
-        let mut found = Difference { unmounted, ..Difference::default() };
+        let mut found = PartDifference { unmounted, ..PartDifference::default() };
         let mut journals = HashSet::new();
-        if entry.kind == Kind::Dir {
+        if entry.kind == EntryKind::Dir {
             let mut scan = source.reader.scan_whole(root.clone());
-            let mut unlisted = Unlisted::default();
+            let mut unlisted = UnreadableParts::default();
             let mut folders = PartResult::default();
-            while let Some((key, entry)) = unlisted.entry(&mut scan).await? {
+            while let Some((key, entry)) = unlisted.next_entry(&mut scan).await? {
                 // Yield now and then, so that a long run of files without network requests does not delay a signal.
                 tokio::task::consume_budget().await;
                 if journals.remove(&key) || source.skips(&key) {
@@ -124,24 +124,24 @@ impl Comparison<'_> {
                 self.enter_repository(&key).await?;
                 match entry.kind {
                     _ if self.repository_action() == Some(RepositoryAction::Skip) => {}
-                    Kind::Dir => self.folder(&key, &mut found, &mut folders),
-                    _ => self.file(&key, &entry, &mut found, &mut journals).await?,
+                    EntryKind::Dir => self.check_folder(&key, &mut found, &mut folders),
+                    _ => self.check_file(&key, &entry, &mut found, &mut journals).await?,
                 }
                 if self.unsynced.len() >= MAX_UNSYNCED_FILES {
                     self.sync()?;
                 }
                 self.ledger.save_if_due()?;
             }
-            if let Some(error) = &unlisted.why {
+            if let Some(error) = &unlisted.last_error {
                 found.record_unreadable(&source.target.folder, error);
-                found.result.miss(gap_at(&source.target.folder, unlisted.files, unlisted.bytes));
+                found.result.add_missing(gap_at(&source.target.folder, unlisted.files, unlisted.bytes));
             }
             // Count missing folders only if no file is missing. Otherwise they would inflate the count.
             if found.result.tally.left_out == 0 {
                 found.result.add(&folders);
             }
         } else if !source.skips(root) {
-            self.file(root, entry, &mut found, &mut journals).await?;
+            self.check_file(root, entry, &mut found, &mut journals).await?;
         }
         self.sync()?;
         self.ledger.save()?;
@@ -182,23 +182,23 @@ impl Comparison<'_> {
     }
 
     /// Checks one folder, and adds it to `missing` if it should exist but does not.
-    fn folder(&mut self, key: &[u8], found: &mut Difference, missing: &mut PartResult) {
+    fn check_folder(&mut self, key: &[u8], found: &mut PartDifference, missing: &mut PartResult) {
         let target = &self.source.target;
-        let local_path = target.of(key);
+        let local_path = target.local_path(key);
         let name = short_hash(local_path.as_os_str().as_bytes());
         let was_made = self.ledger.get(name).is_some();
         let is_unmounted = found.unmounted.iter().any(|folder| local_path.starts_with(folder));
         if is_unmounted || self.repository_action() == Some(RepositoryAction::Leave) {
             return;
         }
-        if self.repository.as_ref().is_some_and(|plan| !plan.was_back) {
+        if self.repository.as_ref().is_some_and(|plan| !plan.was_restored) {
             // Git needs its empty folders too. They are created with the files of any wave.
             found.due.insert(short_hash(key), None);
         }
         if was_made && self.is_handed_over {
             return;
         }
-        if self.source.diverts(key) {
+        if self.source.is_always_put_aside(key) {
             // Empty folders are put aside with the files of any wave.
             if !self.is_handed_over {
                 found.due.insert(short_hash(key), None);
@@ -209,39 +209,39 @@ impl Comparison<'_> {
         let is_there = local_path.is_dir();
         // If something else blocks the folder's path, its files are put aside and the folder is not missing.
         let is_blocked = || {
-            local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.leads_straight_to(&local_path)
+            local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.has_no_link_above(&local_path)
         };
-        if !is_there && was_made && !self.looks_again {
+        if !is_there && was_made && !self.rechecks_restored {
             return;
         }
         if !is_there && !is_blocked() {
             let gap = gap_at(&local_path, 1, 0);
-            missing.miss(gap.clone());
-            if self.choices.judge(gap).accepted {
+            missing.add_missing(gap.clone());
+            if self.choices.apply_to_gap(gap).accepted {
                 return;
             }
             self.ledger.set(name, None);
         } else if self.follows_wave && is_there {
-            self.ledger.set(name, Some(Sighting::InPlace));
+            self.ledger.set(name, Some(FileLocation::InPlace));
         }
         found.due.insert(short_hash(key), None);
-        if self.ledger.get(name).is_none() && !self.choices.judge(gap_at(&local_path, 1, 0)).accepted {
-            found.waves.insert(WAVES - 1);
+        if self.ledger.get(name).is_none() && !self.choices.apply_to_gap(gap_at(&local_path, 1, 0)).accepted {
+            found.waves.insert(WAVE_COUNT - 1);
         }
     }
 
     /// Checks one file. If it is a database, this also checks its journals, and adds their keys to `journals`.
-    async fn file(
+    async fn check_file(
         &mut self,
         key: &Bytes,
         entry: &Entry,
-        found: &mut Difference,
+        found: &mut PartDifference,
         journals: &mut HashSet<Bytes>,
     ) -> Result<(), SessionError> {
-        let local_path = self.source.target.of(key);
+        let local_path = self.source.target.local_path(key);
         let wave = wave_of(entry, self.source.time_ms);
         let absent_disk = found.unmounted.iter().find(|folder| local_path.starts_with(folder)).cloned();
-        let mut members = vec![Piece { key: key.clone(), entry: Some(entry.clone()) }];
+        let mut members = vec![GroupMember { key: key.clone(), entry: Some(entry.clone()) }];
         let sighting = match self.add_journals(&mut members, journals).await.and(self.source.has_newer(key).await) {
             Ok(true) => return Ok(()),
             Ok(false) => self.find(&members, &local_path, absent_disk.is_some()).await,
@@ -251,9 +251,9 @@ impl Comparison<'_> {
         let count = entries.clone().count() as u64;
         let bytes = entries.map(|entry| entry.size).fold(0, u64::saturating_add);
         match sighting {
-            Ok(Some(sighting @ (Sighting::InPlace | Sighting::Aside))) => {
+            Ok(Some(sighting @ (FileLocation::InPlace | FileLocation::Aside))) => {
                 let tally = &mut found.result.tally;
-                if sighting == Sighting::Aside {
+                if sighting == FileLocation::Aside {
                     tally.put_aside += count;
                 } else {
                     tally.files += count;
@@ -261,13 +261,13 @@ impl Comparison<'_> {
                 tally.bytes = tally.bytes.saturating_add(bytes);
                 // A wave can create another hard link only to a file that it has processed itself.
                 let is_linked = !self.is_handed_over && Attributes::of(entry).is_ok_and(|it| it.linked.is_some());
-                if is_linked && LocalFile::at(&local_path).is_some_and(|local| local.looks_like(entry)) {
+                if is_linked && LocalFile::at(&local_path).is_some_and(|local| local.has_size_and_time_of(entry)) {
                     found.due.insert(short_hash(key), Some(wave));
                 }
                 return Ok(());
             }
             Err(error) if !is_loss(&error) => return Err(error),
-            _ if self.choices.judge(gap_at(&local_path, count, bytes)).accepted => {}
+            _ if self.choices.apply_to_gap(gap_at(&local_path, count, bytes)).accepted => {}
             Err(error) => found.record_unreadable(&local_path, &error),
             Ok(_) if absent_disk.is_some() => found.needed_disk = absent_disk,
             Ok(_) => {
@@ -275,28 +275,32 @@ impl Comparison<'_> {
                 found.waves.insert(wave);
             }
         }
-        found.result.miss(gap_at(&local_path, count, bytes));
+        found.result.add_missing(gap_at(&local_path, count, bytes));
         Ok(())
     }
 
     /// Adds the journals to `members`, if its first member may be a database.
-    async fn add_journals(&self, members: &mut Vec<Piece>, journals: &mut HashSet<Bytes>) -> Result<(), SessionError> {
-        let may_have_some = |entry: &Entry| entry.kind == Kind::File && databases::may_be_one(entry.size);
+    async fn add_journals(
+        &self,
+        members: &mut Vec<GroupMember>,
+        journals: &mut HashSet<Bytes>,
+    ) -> Result<(), SessionError> {
+        let may_have_some = |entry: &Entry| entry.kind == EntryKind::File && databases::may_be_database(entry.size);
         if members[0].entry.as_ref().is_some_and(may_have_some) {
             for key in FileGroup::Database(members[0].key.clone()).companions().collect::<Vec<_>>() {
-                let entry = self.source.reader.get(&key).await?.filter(|entry| entry.kind == Kind::File);
+                let entry = self.source.reader.get(&key).await?.filter(|entry| entry.kind == EntryKind::File);
                 if entry.is_some() {
                     journals.insert(key.clone());
                 }
-                members.push(Piece { key, entry });
+                members.push(GroupMember { key, entry });
             }
         }
         Ok(())
     }
 
     /// Returns the ledger key for this version of a file and its journals.
-    fn ledger_name(&self, members: &[Piece]) -> ShortHash {
-        let Piece { key, entry } = &members[0];
+    fn ledger_name(&self, members: &[GroupMember]) -> ShortHash {
+        let GroupMember { key, entry } = &members[0];
         if let Some((plan, entry)) = self.repository.as_ref().zip(entry.as_ref()) {
             return plan.ledger_name(self.source, key, entry);
         }
@@ -307,10 +311,10 @@ impl Comparison<'_> {
     /// Looks for a file in the ledger, at its own path and among the files put aside, and records the result.
     async fn find(
         &mut self,
-        members: &[Piece],
+        members: &[GroupMember],
         local_path: &Path,
         is_unmounted: bool,
-    ) -> Result<Option<Sighting>, SessionError> {
+    ) -> Result<Option<FileLocation>, SessionError> {
         let source = self.source;
         let key = &members[0].key;
         // A forged backup can have paths that lead out of the target. The wave refuses and reports them.
@@ -321,20 +325,20 @@ impl Comparison<'_> {
         let name = self.ledger_name(members);
         let mut before = self.ledger.get(name);
         match self.repository_action() {
-            Some(RepositoryAction::Leave) => return Ok(Some(Sighting::InPlace)),
+            Some(RepositoryAction::Leave) => return Ok(Some(FileLocation::InPlace)),
             // The members that were restored before the local repository changed must be put aside too.
-            Some(RepositoryAction::Aside) if before == Some(Sighting::InPlace) => before = None,
+            Some(RepositoryAction::Aside) if before == Some(FileLocation::InPlace) => before = None,
             _ => {}
         }
-        let was_back = matches!(before, Some(Sighting::InPlace | Sighting::Aside));
-        if is_unmounted || (was_back && !self.looks_again) {
+        let was_back = matches!(before, Some(FileLocation::InPlace | FileLocation::Aside));
+        if is_unmounted || (was_back && !self.rechecks_restored) {
             return Ok(before);
         }
 
         let trusts_times = was_back || (self.trusts_times && before.is_none());
         let mut sighting = None;
-        let target = if source.diverts(key) { None } else { Some(&source.target) };
-        for (destination, location) in [(target, Sighting::InPlace), (source.aside.as_ref(), Sighting::Aside)] {
+        let target = if source.is_always_put_aside(key) { None } else { Some(&source.target) };
+        for (destination, location) in [(target, FileLocation::InPlace), (source.aside.as_ref(), FileLocation::Aside)] {
             let Some(destination) = destination else { continue };
             // If the file was put aside, the file at its own path is known to be a different one.
             let trusts_times = trusts_times && before.is_none_or(|before| before == location);
@@ -342,7 +346,7 @@ impl Comparison<'_> {
             // An index that `git status` has rewritten is not a change, and would not match the repository's new state.
             if occupant == Occupant::Other
                 && !was_back
-                && location == Sighting::InPlace
+                && location == FileLocation::InPlace
                 && let Some(local) = LocalFile::at(local_path)
                 && self.repository.as_ref().is_some_and(|plan| !plan.group.is_significant(key, local.metadata.len()))
                 && source.aside.is_some()
@@ -350,23 +354,23 @@ impl Comparison<'_> {
                 source.outdated.add(local_path, &local.metadata);
                 occupant = Occupant::Nothing;
             }
-            if occupant == Occupant::TheFile && self.needs_syncs && before != Some(location) {
-                let paths = members.iter().map(|member| destination.of(&member.key)).collect();
+            if occupant == Occupant::Expected && self.needs_syncs && before != Some(location) {
+                let paths = members.iter().map(|member| destination.local_path(&member.key)).collect();
                 self.unsynced.push(UnsyncedSighting { name, sighting: location, paths });
                 return Ok(Some(location));
             }
             // A file that was restored here and differs now has been edited by the user.
-            if occupant == Occupant::TheFile || (occupant == Occupant::Other && before == Some(location)) {
+            if occupant == Occupant::Expected || (occupant == Occupant::Other && before == Some(location)) {
                 sighting = Some(location);
                 break;
             }
             if occupant == Occupant::Other {
-                sighting = Some(Sighting::Other);
+                sighting = Some(FileLocation::Other);
                 continue;
             }
             // While the file's own path is free, a copy put aside is not enough: a truncated file may have caused that.
-            let is_free = destination.folder.is_dir() && destination.leads_straight_to(&destination.of(key));
-            if is_free && before != Some(Sighting::Aside) {
+            let is_free = destination.folder.is_dir() && destination.has_no_link_above(&destination.local_path(key));
+            if is_free && before != Some(FileLocation::Aside) {
                 break;
             }
         }
@@ -385,7 +389,7 @@ mod tests {
         for (size, days, wave) in [(100, 10, 0), (100, 200, 1), (1 << 30, 1, 2), (5 << 20, 200, 2), (64 << 20, 200, 3)]
         {
             let mtime_ns = (now_ms - days * 86_400_000) * 1_000_000;
-            let entry = Entry { size, mtime_ns, ..Entry::inline(Kind::File, "") };
+            let entry = Entry { size, mtime_ns, ..Entry::inline(EntryKind::File, "") };
             assert_eq!(wave_of(&entry, now_ms as u64), wave, "{size} bytes, {days} days old");
         }
     }

@@ -12,17 +12,17 @@ use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
 use crate::archive::paths::as_stored;
-use crate::computers::facts::{setup_in, signer_of};
-use crate::computers::history::home_here;
-use crate::computers::notes::Notes;
+use crate::computers::facts::{read_setup, signer_of};
+use crate::computers::history::local_home_folder;
+use crate::computers::notes::ComputerNotes;
 use crate::computers::own_devices;
-use crate::local::copies::Copies;
+use crate::local::copies::RegisteredCopies;
 use crate::local::disks;
 use crate::local::home::VaultFolder;
-use crate::nightly::{Settings, masked};
+use crate::nightly::{AgentSettings, mask_password};
 use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
 use crate::vault::path;
-use crate::vault::setup::{RecordedCopy, Setup, Trail};
+use crate::vault::setup::{BackupTimes, ComputerSetup, RecordedCopy};
 
 /// The maximum numbers of computers, and of different sets of backed-up paths for each.
 const MAX_COMPUTERS: usize = 64;
@@ -36,30 +36,30 @@ const MAX_RECORDED_DISKS: usize = 20;
 
 /// Builds this computer's setup record for its next snapshot. Passwords are masked, as all devices can read the record.
 #[must_use]
-pub fn setup_here(vault: &VaultFolder) -> Setup {
+pub fn local_setup_record(vault: &VaultFolder) -> ComputerSetup {
     let text = |name: &str| {
         let file = std::fs::File::open(vault.path().join(name)).ok()?;
         Some(potluck_proto::text::Text::read(file, 1 << 20).ok()?.as_str().ok()?.to_owned())
     };
-    let mut settings = Settings::read(vault).ok().flatten();
+    let mut settings = AgentSettings::read(vault).ok().flatten();
     if let Some(settings) = &mut settings {
-        settings.notify.smtp = masked(&settings.notify.smtp);
+        settings.notify.smtp = mask_password(&settings.notify.smtp);
     }
     let disks = disks::known_disks(vault).0.into_iter().take(MAX_RECORDED_DISKS);
-    Setup {
-        home: home_here(),
+    ComputerSetup {
+        home: local_home_folder(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
-        prunes: vault.prunes_unasked().ok(),
+        prunes: vault.can_prune_unattended().ok(),
         agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
-        choices: text("choices.json").map(crate::local::choices::Choices::abridge),
+        choices: text("choices.json").map(crate::local::choices::UserChoices::abridge),
         profile: text("nightly.toml"),
-        copies: Copies::of(vault)
+        copies: RegisteredCopies::of(vault)
             .all
             .into_iter()
             .map(|(path, copy)| RecordedCopy { path: path.to_string_lossy().into(), updated_ms: copy.updated_ms })
             .collect(),
         disks: disks.map(|(path, disk)| (as_stored(&path).to_string_lossy().into(), disk)).collect(),
-        ..Setup::default()
+        ..ComputerSetup::default()
     }
 }
 
@@ -69,10 +69,10 @@ fn devices_of(vault: &VaultFolder) -> impl Iterator<Item = DeviceId> {
 
 /// The newest snapshot of one set of backed-up paths.
 #[derive(Debug, Clone)]
-pub(super) struct List {
-    pub(super) kept: ListedSnapshot,
+pub(super) struct PathSetBackup {
+    pub(super) listed: ListedSnapshot,
     /// Some complete snapshot has these paths. An incomplete one after it still has all of that one's files.
-    pub(super) is_whole: bool,
+    pub(super) was_completed: bool,
 }
 
 /// Another computer of this vault, whose files can be recovered.
@@ -85,19 +85,19 @@ pub struct LostComputer {
     /// Its backups were made with the owner's rights. If not, it is a restricted device, perhaps a friend's.
     pub is_owners: bool,
     /// Its setup record, and the paths of the backup that has it. Versions before 0.4.0 recorded none.
-    pub setup: Option<(Setup, Vec<Bytes>)>,
+    pub setup: Option<(ComputerSetup, Vec<Bytes>)>,
     /// All its backups, the oldest first.
     pub backups: Vec<ListedSnapshot>,
     /// Another computer has the same devices, because one is a clone of the other.
     pub has_twin: bool,
     /// The times of its recent backups, which distinguish it from a clone.
-    pub(super) trail: Trail,
+    pub(super) trail: BackupTimes,
     /// The user has chosen which of its backups counts as the last one.
     pub(super) is_chosen: bool,
     /// The id of its newest backup, if the user has chosen an earlier one.
-    pub(super) passed_over: Option<String>,
+    pub(super) skipped_backup: Option<String>,
     /// One snapshot for each set of paths, the newest first. There is at least one.
-    pub(super) lists: Vec<List>,
+    pub(super) path_sets: Vec<PathSetBackup>,
 }
 
 /// Reads a backup's setup record. One that is permanently lost counts as none; the restore reports the loss itself.
@@ -105,9 +105,9 @@ async fn readable_setup(
     session: &Session,
     state: &State,
     kept: &ListedSnapshot,
-) -> Result<Option<Setup>, SessionError> {
-    match setup_in(session, state, kept).await {
-        Err(error) if is_loss(&error) && session.connection().nodes_away().await.is_empty() => Ok(None),
+) -> Result<Option<ComputerSetup>, SessionError> {
+    match read_setup(session, state, kept).await {
+        Err(error) if is_loss(&error) && session.connection().unreachable_nodes().await.is_empty() => Ok(None),
         setup => setup,
     }
 }
@@ -117,7 +117,7 @@ impl LostComputer {
     /// last comes first.
     pub async fn all(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Result<Vec<Self>, SessionError> {
         let own = own_devices(session);
-        let noted = Notes::readable(session, state).await?.computers();
+        let noted = ComputerNotes::readable(session, state).await?.computers();
         let table = session.cluster().members().table();
         let is_of_files = |kept: &&ListedSnapshot| {
             let is_place = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
@@ -154,7 +154,7 @@ impl LostComputer {
         for computer in &mut all {
             computer.backups.reverse();
         }
-        Box::pin(twins::told_apart(session, state, Self::joined(all, &own))).await
+        Box::pin(twins::separate_twins(session, state, Self::joined(all, &own))).await
     }
 
     fn without_backups(devices: BTreeSet<DeviceId>, is_revoked: bool, is_owners: bool) -> Self {
@@ -165,10 +165,10 @@ impl LostComputer {
             setup: None,
             backups: Vec::new(),
             has_twin: false,
-            trail: Trail::default(),
+            trail: BackupTimes::default(),
             is_chosen: false,
-            passed_over: None,
-            lists: Vec::new(),
+            skipped_backup: None,
+            path_sets: Vec::new(),
         }
     }
 
@@ -186,7 +186,7 @@ impl LostComputer {
     }
 
     /// Returns the same computer with only these backups. There must be at least one.
-    async fn with(
+    async fn with_backups(
         &self,
         session: &Session,
         state: &State,
@@ -203,9 +203,9 @@ impl LostComputer {
     /// Returns the computer as it was at the backup that the user has `chosen`.
     pub async fn as_of(&self, session: &Session, state: &State, chosen: &ListedSnapshot) -> Result<Self, SessionError> {
         let earlier = self.backups.iter().take_while(|kept| kept.id != chosen.id).chain([chosen]).collect();
-        let then = self.with(session, state, earlier).await?;
-        let passed_over = Some(self.last().id.clone()).filter(|last| *last != chosen.id);
-        Ok(Self { is_chosen: true, passed_over, has_twin: self.has_twin, trail: self.trail.clone(), ..then })
+        let then = self.with_backups(session, state, earlier).await?;
+        let skipped_backup = Some(self.last_backup().id.clone()).filter(|last| *last != chosen.id);
+        Ok(Self { is_chosen: true, skipped_backup, has_twin: self.has_twin, trail: self.trail.clone(), ..then })
     }
 
     /// Returns the devices that its setup record names. A restricted device is not trusted to name any.
@@ -217,7 +217,8 @@ impl LostComputer {
     /// Returns whether these are the own key and the nightly key of one computer. Any setup record must name both.
     fn is_same_computer(&self, other: &Self) -> bool {
         let admits = |one: &Self, other: &Self| one.setup.is_none() || other.devices.is_subset(&one.devices_in_setup());
-        let are_two_kinds = self.last().by.is_some() != other.last().by.is_some() && self.is_owners && other.is_owners;
+        let are_two_kinds =
+            self.last_backup().by.is_some() != other.last_backup().by.is_some() && self.is_owners && other.is_owners;
         are_two_kinds && self.host() == other.host() && admits(self, other) && admits(other, self)
     }
 
@@ -230,10 +231,10 @@ impl LostComputer {
                 all.push(older);
                 continue;
             };
-            let mut lists = [std::mem::take(&mut newer.lists), older.lists].concat();
-            lists.sort_by_key(|list| std::cmp::Reverse(list.kept.snapshot.time_ms));
+            let mut lists = [std::mem::take(&mut newer.path_sets), older.path_sets].concat();
+            lists.sort_by_key(|list| std::cmp::Reverse(list.listed.snapshot.time_ms));
             for list in &lists {
-                newer.add(&list.kept, list.is_whole);
+                newer.add(&list.listed, list.was_completed);
             }
             newer.backups.extend(older.backups);
             newer.backups.sort_by_key(|kept| kept.snapshot.time_ms);
@@ -251,22 +252,22 @@ impl LostComputer {
     }
 
     /// Takes an older snapshot into account. Returns whether it is the newest one of its set of paths.
-    pub(super) fn add(&mut self, kept: &ListedSnapshot, is_whole: bool) -> bool {
-        if let Some(newer) = self.lists.iter_mut().find(|list| list.kept.snapshot.paths == kept.snapshot.paths) {
-            newer.is_whole |= is_whole;
+    pub(super) fn add(&mut self, kept: &ListedSnapshot, was_completed: bool) -> bool {
+        if let Some(newer) = self.path_sets.iter_mut().find(|list| list.listed.snapshot.paths == kept.snapshot.paths) {
+            newer.was_completed |= was_completed;
             return false;
         }
-        let has_capacity = self.lists.len() < MAX_PATH_SETS;
+        let has_capacity = self.path_sets.len() < MAX_PATH_SETS;
         if has_capacity {
-            self.lists.push(List { kept: kept.clone(), is_whole });
+            self.path_sets.push(PathSetBackup { listed: kept.clone(), was_completed });
         }
         has_capacity
     }
 
     /// Returns its newest snapshot.
     #[must_use]
-    pub fn last(&self) -> &ListedSnapshot {
-        &self.lists[0].kept
+    pub fn last_backup(&self) -> &ListedSnapshot {
+        &self.path_sets[0].listed
     }
 
     /// Returns its backup whose id begins with these four or more digits, if there is exactly one.
@@ -280,7 +281,7 @@ impl LostComputer {
     /// Returns the vault copies that its setup record lists.
     #[must_use]
     pub fn copies(&self) -> Vec<RecordedCopy> {
-        let last_ms = self.last().snapshot.time_ms;
+        let last_ms = self.last_backup().snapshot.time_ms;
         let recorded = self.setup.iter().flat_map(|(setup, _)| &setup.copies).take(MAX_COPIES);
         // A date in the future would postpone the reminder to update a copy indefinitely.
         recorded.map(|it| RecordedCopy { updated_ms: it.updated_ms.min(Some(last_ms)), ..it.clone() }).collect()
@@ -288,25 +289,25 @@ impl LostComputer {
 
     /// Returns whether it has seen that it has a successor, and has made a backup without gaps since.
     pub(super) fn has_made_last_backup(&self) -> bool {
-        let last = &self.main().snapshot;
+        let last = &self.main_backup().snapshot;
         last.complete && last.left_out == 0 && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_last)
     }
 
     /// Returns its host name.
     #[must_use]
     pub fn host(&self) -> &str {
-        &self.last().snapshot.host
+        &self.last_backup().snapshot.host
     }
 
     /// Returns the newest snapshot of its nightly backup, or else its largest. Its successor backs up the same folders.
     #[must_use]
-    pub fn main(&self) -> &ListedSnapshot {
-        let mut all = self.lists.iter().map(|list| &list.kept);
+    pub fn main_backup(&self) -> &ListedSnapshot {
+        let mut all = self.path_sets.iter().map(|list| &list.listed);
         let main = match &self.setup {
             Some((_, paths)) => all.find(|kept| kept.snapshot.paths == *paths),
             None => all.rev().max_by_key(|kept| kept.snapshot.size()),
         };
-        main.unwrap_or(self.last())
+        main.unwrap_or(self.last_backup())
     }
 }
 
@@ -320,17 +321,17 @@ mod tests {
         let id = DeviceId([number; 32]);
         let paths = vec![Bytes::from(format!("/{number}"))];
         let snapshot = Snapshot { host: host.into(), paths: paths.clone(), ..Snapshot::default() };
-        let kept = ListedSnapshot {
+        let listed = ListedSnapshot {
             id: String::new(),
             key: Bytes::new(),
             snapshot,
             by: (number.is_multiple_of(2)).then_some(id),
         };
         let devices = names.iter().map(|number| DeviceId([*number; 32]).to_string()).collect();
-        let setup = (!names.is_empty()).then(|| (Setup { devices, ..Setup::default() }, paths));
+        let setup = (!names.is_empty()).then(|| (ComputerSetup { devices, ..ComputerSetup::default() }, paths));
         LostComputer {
             setup,
-            lists: vec![List { kept, is_whole: true }],
+            path_sets: vec![PathSetBackup { listed, was_completed: true }],
             ..LostComputer::without_backups([id].into(), false, true)
         }
     }

@@ -16,10 +16,10 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// For each target folder, the mount point that it was on when the recovery began.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct Disks(BTreeMap<PathBuf, PathBuf>);
+pub(super) struct TargetDisks(BTreeMap<PathBuf, PathBuf>);
 
 /// Resolves the links in a path, whose last components need not exist.
-pub(super) fn resolved(path: &Path) -> PathBuf {
+pub(super) fn resolve_links(path: &Path) -> PathBuf {
     let real = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
     path.ancestors().find_map(real).unwrap_or_else(|| path.into())
 }
@@ -28,10 +28,10 @@ fn mount_points() -> Vec<PathBuf> {
     MountedDisks::now().mount_points().cloned().collect()
 }
 
-impl Disks {
+impl TargetDisks {
     /// Records the disk that this path lies on, and the disks that are mounted inside it.
-    pub(super) fn note(&mut self, path: &Path) {
-        let real = resolved(path);
+    pub(super) fn record(&mut self, path: &Path) {
+        let real = resolve_links(path);
         let points = mount_points();
         let own = points.iter().filter(|point| real.starts_with(point)).max().map(|point| (path.into(), point));
         let inner = points.iter().filter_map(|point| Some((path.join(point.strip_prefix(&real).ok()?), point)));
@@ -48,7 +48,7 @@ impl Disks {
     }
 
     /// Waits until a folder that is not among the `known` ones loses its disk, and returns that folder.
-    pub(super) async fn next_to_leave(&self, known: &[PathBuf]) -> &Path {
+    pub(super) async fn wait_for_unmount(&self, known: &[PathBuf]) -> &Path {
         loop {
             if let Some(folder) = self.absent().into_iter().find(|folder| known.iter().all(|other| other != folder)) {
                 return folder;

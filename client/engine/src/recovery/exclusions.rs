@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::computers::LostComputer;
 use crate::computers::coverage::Coverage;
-use crate::known_paths::comes_and_goes;
+use crate::known_paths::is_expendable;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::path;
 
@@ -27,7 +27,7 @@ pub(super) async fn recent_exclusions<'a>(
     state: &State,
     computer: &'a LostComputer,
 ) -> Result<Vec<ExcludedPath<'a>>, SessionError> {
-    let main = &computer.main().snapshot;
+    let main = &computer.main_backup().snapshot;
     let state = state.with_catalog();
     let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
     let mut nightly = Vec::from_iter(&computer.backups);
@@ -42,7 +42,7 @@ pub(super) async fn recent_exclusions<'a>(
         while let Some(difference) = differences.next().await? {
             let key = difference.key;
             let is_named = found.iter().any(|outer| path::is_within(&key, &outer.key));
-            if difference.right.is_some() || is_named || comes_and_goes(&key, b"") || coverage.covers(&key).await? {
+            if difference.right.is_some() || is_named || is_expendable(&key, b"") || coverage.covers(&key).await? {
                 continue;
             }
             found.push(ExcludedPath { key, last: pair[0] });

@@ -29,7 +29,7 @@ impl Handover {
     /// quorum.
     pub(super) async fn begin(session: &Session, old: &LostComputer) -> Result<Self, SessionError> {
         let mut retirements = Vec::new();
-        for listed in session.devices().list(&session.history().state_onwards().await?).await? {
+        for listed in session.devices().list(&session.history().confirmed_state().await?).await? {
             if !listed.revoked && old.devices.contains(&listed.cert.device()) {
                 retirements.push(session.devices().sign_retirement(listed.cert.device())?.as_bytes().to_vec());
             }

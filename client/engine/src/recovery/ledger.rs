@@ -29,7 +29,7 @@ pub(super) fn short_hash(bytes: &[u8]) -> ShortHash {
 
 /// Where a comparison has found one version of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sighting {
+pub(super) enum FileLocation {
     /// It is at its own path.
     InPlace = 0,
     /// It is in the folder for files that were put aside.
@@ -39,32 +39,32 @@ pub(super) enum Sighting {
 }
 
 /// The ledger in memory. It has at most one record for each entry of the plan's snapshots.
-pub(super) struct Ledger {
+pub(super) struct RecoveryLedger {
     path: PathBuf,
     id: u64,
-    sightings: HashMap<ShortHash, Sighting>,
+    sightings: HashMap<ShortHash, FileLocation>,
     unsaved_since: Option<Instant>,
 }
 
-impl Ledger {
+impl RecoveryLedger {
     /// Loads the ledger. A file with another `id` belongs to an earlier recovery, and counts as empty.
     pub(super) fn open(vault: &VaultFolder, id: u64) -> io::Result<Self> {
         let path = vault.path().join(FILE);
         let bytes = durable::read(&path)?.unwrap_or_default();
         let (records, _) = bytes.strip_prefix(&id.to_le_bytes()).unwrap_or_default().as_chunks::<9>();
         let sightings = records.iter().map(|&[name @ .., code]| match code {
-            0 => (name, Sighting::InPlace),
-            1 => (name, Sighting::Aside),
-            _ => (name, Sighting::Other),
+            0 => (name, FileLocation::InPlace),
+            1 => (name, FileLocation::Aside),
+            _ => (name, FileLocation::Other),
         });
         Ok(Self { path, id, sightings: sightings.collect(), unsaved_since: None })
     }
 
-    pub(super) fn get(&self, name: ShortHash) -> Option<Sighting> {
+    pub(super) fn get(&self, name: ShortHash) -> Option<FileLocation> {
         self.sightings.get(&name).copied()
     }
 
-    pub(super) fn set(&mut self, name: ShortHash, sighting: Option<Sighting>) {
+    pub(super) fn set(&mut self, name: ShortHash, sighting: Option<FileLocation>) {
         let before = match sighting {
             Some(sighting) => self.sightings.insert(name, sighting),
             None => self.sightings.remove(&name),

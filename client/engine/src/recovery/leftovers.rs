@@ -24,7 +24,7 @@ use crate::file_group::FileGroup;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
 use crate::session::{Reader, Session, SessionError};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::{Gaps, is_within};
 use crate::vault::path;
 
@@ -32,13 +32,13 @@ use crate::vault::path;
 const MAX_NEW_FILES: usize = 500_000;
 
 /// The folder for leftovers, inside the folder for files that are put aside.
-pub(super) const DELETED: &str = "Deleted there";
+pub(super) const DELETED_FOLDER: &str = "Deleted there";
 
 /// Counts the leftovers that were put aside, and those that could not be removed.
 #[derive(Debug, Default)]
 pub(super) struct LeftoverTally {
     pub(super) put_aside: u64,
-    pub(super) stuck: u64,
+    pub(super) not_removed: u64,
 }
 
 impl LeftoverTally {
@@ -48,7 +48,7 @@ impl LeftoverTally {
             Ok(()) => self.put_aside += put_aside,
             Err(error) => {
                 tracing::warn!(%error, place = ?local_path, "a file that the old computer has deleted stays");
-                self.stuck += 1;
+                self.not_removed += 1;
             }
         }
     }
@@ -65,7 +65,7 @@ enum ObsoleteMembers {
 }
 
 /// Removes the leftovers of one earlier backup in one part of the plan.
-pub(super) struct Leftovers<'a> {
+pub(super) struct LeftoverCleaner<'a> {
     pub(super) session: &'a Session,
     pub(super) source: &'a PartSource<'a>,
     /// The sources of all parts of the plan.
@@ -80,7 +80,7 @@ fn folded(key: &[u8]) -> String {
     composed(&String::from_utf8_lossy(key)).to_lowercase()
 }
 
-impl Leftovers<'_> {
+impl LeftoverCleaner<'_> {
     /// Removes the leftovers. `coverage` is that of the newer backup.
     pub(super) async fn clear(&self, mut coverage: Coverage, tally: &mut LeftoverTally) -> Result<(), SessionError> {
         let source = self.source;
@@ -92,17 +92,17 @@ impl Leftovers<'_> {
         while let Some(difference) = differences.next().await? {
             let Some(new) = difference.right.filter(|_| self.is_managed(&difference.key)) else { continue };
             if spellings.len() >= MAX_NEW_FILES {
-                tally.stuck += 1;
+                tally.not_removed += 1;
                 return Ok(());
             }
             spellings.insert(folded(&difference.key), difference.key.clone());
-            if new.kind == Kind::File {
+            if new.kind == EntryKind::File {
                 new_files.insert(self.session.snapshot_list().content_id(&new), difference.key);
             }
         }
 
         // Then handle each path that only the older backup has.
-        let inode = |key: &Bytes| lstat(&self.destination(key).of(key)).ok().map(|it| (it.dev(), it.ino()));
+        let inode = |key: &Bytes| lstat(&self.destination(key).local_path(key)).ok().map(|it| (it.dev(), it.ino()));
         let mut folders = Vec::new();
         let mut repositories = HashMap::new();
         let mut differences = self.older.differences(&source.reader);
@@ -126,8 +126,8 @@ impl Leftovers<'_> {
                     continue;
                 }
             }
-            let local_path = self.destination(&key).of(&key);
-            if old.kind == Kind::Dir {
+            let local_path = self.destination(&key).local_path(&key);
+            if old.kind == EntryKind::Dir {
                 folders.push(local_path);
                 continue;
             }
@@ -156,7 +156,7 @@ impl Leftovers<'_> {
     /// Returns the destination to which this part restores a key.
     fn destination(&self, key: &[u8]) -> &Destination {
         match &self.source.aside {
-            Some(aside) if self.source.diverts(key) => aside,
+            Some(aside) if self.source.is_always_put_aside(key) => aside,
             _ => &self.source.target,
         }
     }
@@ -171,8 +171,8 @@ impl Leftovers<'_> {
             && key.starts_with(root)
             && path::file(name).is_ok_and(|plain| plain == name)
             && !self.source.skips(key)
-            && (!self.source.diverts(key) || self.source.repository_of(key).is_some())
-            && target.leads_straight_to(&target.of(key))
+            && (!self.source.is_always_put_aside(key) || self.source.repository_of(key).is_some())
+            && target.has_no_link_above(&target.local_path(key))
     }
 
     /// Returns whether a key is missing from the newer backups because it was deleted, and not because of a gap.
@@ -203,7 +203,7 @@ impl Leftovers<'_> {
         if !self.was_deleted(root).await? {
             return Ok(ObsoleteMembers::Delete);
         }
-        let local_path = destination.of(root);
+        let local_path = destination.local_path(root);
         if !local_path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
             return Ok(ObsoleteMembers::Keep);
         }
@@ -211,7 +211,7 @@ impl Leftovers<'_> {
         if self.was_moved(group, &local, new_files).await? {
             tally.count(&local_path, 0, fs::remove_dir_all(&local_path));
         } else {
-            tally.count(&local_path, local.places.len() as u64, self.put_aside(root, &local_path));
+            tally.count(&local_path, local.paths.len() as u64, self.put_aside(root, &local_path));
         }
         Ok(ObsoleteMembers::Keep)
     }
@@ -239,11 +239,11 @@ impl Leftovers<'_> {
         let Some(group @ FileGroup::Database(_)) = FileGroup::of(key) else { return Ok(false) };
         let destination = self.destination(key);
         if key != group.root() {
-            let database = destination.of(group.root()).metadata();
+            let database = destination.local_path(group.root()).metadata();
             return Ok(database.is_ok_and(|it| it.is_file() && group.allows_root_size(it.len())));
         }
         for journal in Vec::from_iter(group.companions()) {
-            if let Some(local) = LocalFile::at(&destination.of(&journal))
+            if let Some(local) = LocalFile::at(&destination.local_path(&journal))
                 && group.is_significant(&journal, local.metadata.len())
             {
                 let Some(stored) = self.older.get(&journal).await? else { return Ok(true) };
@@ -257,17 +257,18 @@ impl Leftovers<'_> {
 
     /// Returns whether the same content exists on this computer under a name that the newer backup has added.
     async fn exists_at_new_path(&self, old: &Entry, new_files: &NewFilesByContent) -> Result<bool, SessionError> {
-        let new_place =
-            new_files.get(&self.session.snapshot_list().content_id(old)).map(|key| self.destination(key).of(key));
+        let new_place = new_files
+            .get(&self.session.snapshot_list().content_id(old))
+            .map(|key| self.destination(key).local_path(key));
         match new_place.as_deref().and_then(LocalFile::at) {
-            Some(moved) => moved.equals(self.older, old).await,
+            Some(moved) => moved.has_content_of(self.older, old).await,
             None => Ok(false),
         }
     }
 
     fn put_aside(&self, key: &Bytes, local_path: &Path) -> io::Result<()> {
         let name = key.strip_suffix(b"/").unwrap_or(key);
-        let aside = self.source.places.aside.join(DELETED).join(names::to_safe_name(name));
+        let aside = self.source.places.aside.join(DELETED_FOLDER).join(names::to_safe_name(name));
         if aside.symlink_metadata().is_ok() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }

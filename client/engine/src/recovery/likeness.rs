@@ -4,10 +4,10 @@ use std::fs::{self, Metadata};
 use std::io::Read;
 use std::path::Path;
 
-use crate::archive::local::Bounded;
+use crate::archive::local::BoundedReader;
 use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError};
-use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
+use crate::vault::entry::{Entry, EntryKind, TARGET_LIMIT};
 
 /// The time resolutions of NTFS, exFAT, HFS+ and FAT, in nanoseconds.
 const TIME_STEPS_NS: [u64; 4] = [100, 10_000_000, 1_000_000_000, 2_000_000_000];
@@ -34,26 +34,26 @@ impl<'a> LocalFile<'a> {
     }
 
     /// Returns whether this is a regular file with the entry's size and time.
-    pub(super) fn looks_like(&self, entry: &Entry) -> bool {
-        let are_files = entry.kind == Kind::File && self.metadata.is_file();
+    pub(super) fn has_size_and_time_of(&self, entry: &Entry) -> bool {
+        let are_files = entry.kind == EntryKind::File && self.metadata.is_file();
         are_files && self.metadata.len() == entry.size && self.has_time_of(entry)
     }
 
     /// Returns whether it has the entry's content. A file that cannot be read counts as different.
-    pub(super) async fn equals(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
+    pub(super) async fn has_content_of(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
         let metadata = &self.metadata;
         match entry.kind {
-            Kind::File if !metadata.is_file() || metadata.len() != entry.size => Ok(false),
+            EntryKind::File if !metadata.is_file() || metadata.len() != entry.size => Ok(false),
             // Reading a cloud placeholder would download it.
-            Kind::File if metadata.is_placeholder() => Ok(self.has_time_of(entry)),
-            Kind::File => {
+            EntryKind::File if metadata.is_placeholder() => Ok(self.has_time_of(entry)),
+            EntryKind::File => {
                 let Ok(file) = fs::File::open(self.path) else { return Ok(false) };
-                match reader.matches(entry, Bounded::new(file, metadata)).await {
+                match reader.matches(entry, BoundedReader::new(file, metadata)).await {
                     Err(SessionError::Source(_)) => Ok(false),
                     matches => matches,
                 }
             }
-            Kind::Symlink => {
+            EntryKind::Symlink => {
                 let target = reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
                 Ok(fs::read_link(self.path).is_ok_and(|there| *names::slashed(&there) == target))
             }
@@ -64,14 +64,15 @@ impl<'a> LocalFile<'a> {
 
     /// Returns whether it is exactly what a restore of this entry has created.
     pub(super) async fn is_untouched(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
-        Ok((entry.kind != Kind::File || self.looks_like(entry)) && self.equals(reader, entry).await?)
+        Ok((entry.kind != EntryKind::File || self.has_size_and_time_of(entry))
+            && self.has_content_of(reader, entry).await?)
     }
 
     /// Returns whether this may be a *remnant*: what a power cut or a pulled cable has left of the restored entry. Such
     /// a file has the entry's time, and each of its bytes is either correct or zero.
     pub(super) async fn is_remnant_of(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
         let length = self.metadata.len();
-        let are_files = entry.kind == Kind::File && self.metadata.is_file() && !self.metadata.is_placeholder();
+        let are_files = entry.kind == EntryKind::File && self.metadata.is_file() && !self.metadata.is_placeholder();
         if !are_files || length > entry.size || !self.has_time_of(entry) {
             return Ok(false);
         }

@@ -14,7 +14,7 @@ use crate::session::SessionError;
 use crate::vault::entry::Entry;
 
 /// A file, or one of a database's journals. These are restored together, as a journal corrupts any other version.
-pub(super) struct Piece {
+pub(super) struct GroupMember {
     pub(super) key: Bytes,
     /// `None` for a journal that the snapshot lacks.
     pub(super) entry: Option<Entry>,
@@ -26,7 +26,7 @@ pub(super) enum Occupant {
     /// Nothing, or a file that a wave may replace.
     Nothing,
     /// The file from the backup.
-    TheFile,
+    Expected,
     /// A different file, which must be kept.
     Other,
 }
@@ -35,13 +35,13 @@ impl PartSource<'_> {
     /// Returns what is at the path of a file and its journals, after deleting any obsolete files there.
     pub(super) async fn occupant(
         &self,
-        members: &[Piece],
+        members: &[GroupMember],
         destination: &Destination,
         trusts_times: bool,
         reporter: &dyn Reporter,
     ) -> Result<Occupant, SessionError> {
         let reader = &self.reader;
-        let paths = Vec::from_iter(members.iter().map(|member| destination.of(&member.key)));
+        let paths = Vec::from_iter(members.iter().map(|member| destination.local_path(&member.key)));
         let group = FileGroup::Database(members[0].key.clone());
         let mut present = Vec::new();
         let mut is_complete = true;
@@ -59,8 +59,10 @@ impl PartSource<'_> {
                     // A power cut can leave an empty journal too.
                     is_obsolete |= is_needed && self.is_obsolete(&member.key, member.entry.as_ref(), &local).await?;
                 }
-                Some(entry) if trusts_times && local.looks_like(entry) => {}
-                Some(entry) if local.equals(reader, entry).await? => reporter.report(Event::Advanced(entry.size)),
+                Some(entry) if trusts_times && local.has_size_and_time_of(entry) => {}
+                Some(entry) if local.has_content_of(reader, entry).await? => {
+                    reporter.report(Event::Advanced(entry.size))
+                }
                 _ if self.is_obsolete(&member.key, member.entry.as_ref(), &local).await? => is_obsolete = true,
                 Some(_) => return Ok(Occupant::Other),
                 None => has_local_journal = true,
@@ -71,13 +73,13 @@ impl PartSource<'_> {
             return Ok(if present.is_empty() {
                 Occupant::Nothing
             } else if is_complete {
-                Occupant::TheFile
+                Occupant::Expected
             } else {
                 Occupant::Other
             });
         }
 
-        let is_ours = !has_local_journal && destination.leads_straight_to(&paths[0]);
+        let is_ours = !has_local_journal && destination.has_no_link_above(&paths[0]);
         // Let a wave replace a single old version. A remnant must be deleted: it has the entry's time, so a later
         // comparison might take it for the correct file.
         if let ([(path, local)], Some(entry)) = (&present[..], &members[0].entry)

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::computers::history::RecoveredPaths;
 use crate::computers::path_map::{PathMap, PathMove};
-use crate::known_paths::{SETTINGS, SHELVES};
+use crate::known_paths::{PROGRAM_PARENT_FOLDERS, STARTUP_FOLDERS};
 use crate::os::names;
 use crate::vault::path;
 
 /// Maps the paths of a snapshot to local ones.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Places {
+pub struct RecoveryLocations {
     /// The lost computer's home folder, as a snapshot stores it. It is empty if unknown.
     old_home: String,
     /// The local folder that replaces it.
@@ -29,13 +29,14 @@ pub struct Places {
     /// must not be mixed into them.
     in_use: Vec<String>,
     /// A thief may have made the backup. All settings are then put aside, because they could start malicious programs.
-    pub is_doubted: bool,
+    #[serde(rename = "is_doubted")]
+    pub is_untrusted: bool,
 }
 
 /// Returns the non-empty settings folders of programs in this home folder.
 fn folders_in_use(home: &Path) -> Vec<String> {
     let mut all = Vec::new();
-    for parent in ["", "Pictures"].into_iter().chain(SHELVES) {
+    for parent in ["", "Pictures"].into_iter().chain(PROGRAM_PARENT_FOLDERS) {
         for entry in home.join(parent).read_dir().into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let belongs_to_program = match parent {
@@ -45,7 +46,7 @@ fn folders_in_use(home: &Path) -> Vec<String> {
             };
             let folder = format!("{parent}/{name}").trim_start_matches('/').to_owned();
             let has_files = || entry.path().read_dir().is_ok_and(|mut all| all.next().is_some());
-            if belongs_to_program && !SHELVES.contains(&&folder[..]) && has_files() {
+            if belongs_to_program && !PROGRAM_PARENT_FOLDERS.contains(&&folder[..]) && has_files() {
                 all.push(folder);
             }
         }
@@ -54,7 +55,7 @@ fn folders_in_use(home: &Path) -> Vec<String> {
 }
 
 /// Returns a path relative to a folder, if it is that folder or lies inside it.
-pub(super) fn below<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
+pub(super) fn relative_to<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
     match path.strip_prefix(folder.strip_suffix(b"/").unwrap_or(folder))? {
         [] => Some(&[]),
         rest => rest.strip_prefix(b"/"),
@@ -86,11 +87,11 @@ pub(super) fn stored_path(text: &str) -> Option<Vec<u8>> {
     path::file(&stored).is_ok().then(|| stored.into_bytes())
 }
 
-impl Places {
+impl RecoveryLocations {
     /// Plans the local paths. A path outside the old home stays the same if this user `may_write` there.
     pub(super) fn new<'a>(
         (old_home, host, time_ms): (&str, &str, u64),
-        (home, is_doubted): (&Path, bool),
+        (home, is_untrusted): (&Path, bool),
         paths: impl Iterator<Item = &'a Vec<u8>>,
         may_write: impl Fn(&Path) -> bool,
     ) -> Self {
@@ -106,9 +107,9 @@ impl Places {
             aside: home
                 .join(format!("From {host} {}", String::from_iter(crate::human::date(time_ms).chars().take(10)))),
             in_use: folders_in_use(home),
-            is_doubted,
+            is_untrusted,
             home: home.into(),
-            staying: paths.filter(|path| !is_doubted && keeps_path(path)).cloned().collect(),
+            staying: paths.filter(|path| !is_untrusted && keeps_path(path)).cloned().collect(),
         }
     }
 
@@ -117,7 +118,7 @@ impl Places {
     pub(super) fn continue_from(&mut self, earlier: &Self, covers: impl Fn(&[u8]) -> bool) {
         self.aside.clone_from(&earlier.aside);
         self.in_use.clone_from(&earlier.in_use);
-        if self.is_doubted == earlier.is_doubted {
+        if self.is_untrusted == earlier.is_untrusted {
             self.staying.retain(|path| !covers(path));
             self.staying.extend_from_slice(&earlier.staying);
         }
@@ -129,25 +130,26 @@ impl Places {
     }
 
     fn in_home<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {
-        below(path, self.old_home.as_bytes()).filter(|_| !self.old_home.is_empty())
+        relative_to(path, self.old_home.as_bytes()).filter(|_| !self.old_home.is_empty())
     }
 
     /// Returns whether the file with this key is put aside even if its own path is free.
-    pub(super) fn diverts(&self, key: &[u8]) -> bool {
-        let Some(rest) = below(key, self.old_home.trim_start_matches('/').as_bytes()) else { return false };
+    pub(super) fn is_always_put_aside(&self, key: &[u8]) -> bool {
+        let Some(rest) = relative_to(key, self.old_home.trim_start_matches('/').as_bytes()) else { return false };
         let first = rest.split(|byte| *byte == b'/').next().unwrap_or_default();
         let is_setting =
-            first.starts_with(b".") || SETTINGS.iter().any(|name| first.eq_ignore_ascii_case(name.as_bytes()));
-        (self.is_doubted && is_setting) || self.in_use.iter().any(|folder| below(rest, folder.as_bytes()).is_some())
+            first.starts_with(b".") || STARTUP_FOLDERS.iter().any(|name| first.eq_ignore_ascii_case(name.as_bytes()));
+        (self.is_untrusted && is_setting)
+            || self.in_use.iter().any(|folder| relative_to(rest, folder.as_bytes()).is_some())
     }
 
     fn stays(&self, path: &[u8]) -> bool {
-        self.staying.iter().any(|folder| below(path, folder).is_some())
+        self.staying.iter().any(|folder| relative_to(path, folder).is_some())
     }
 
     /// Returns the local path for a path of a snapshot, which must not contain `..`.
     #[must_use]
-    pub fn of(&self, path: &[u8]) -> PathBuf {
+    pub fn local_path(&self, path: &[u8]) -> PathBuf {
         let rest = path.strip_prefix(b"/").unwrap_or(path);
         let place = match (self.in_home(path), names::local(rest)) {
             (Some(rest), _) => self.home.join(names::to_safe_name(rest)),
@@ -163,7 +165,7 @@ impl Places {
         let tops = [&b"/"[..], self.old_home.as_bytes()].into_iter().chain(self.staying.iter().map(Vec::as_slice));
         let moves = tops.filter(|top| !top.is_empty()).map(|top| PathMove {
             from: Bytes::copy_from_slice(top),
-            to: Bytes::copy_from_slice(&names::stored(&self.of(top))),
+            to: Bytes::copy_from_slice(&names::stored(&self.local_path(top))),
         });
         RecoveredPaths { old_home: self.old_home.clone(), map: PathMap(moves.collect()) }
     }
@@ -171,8 +173,8 @@ impl Places {
     /// Returns the local path for a path in the lost computer's settings, which uses that system's syntax. Returns
     /// `None` if the text is not an absolute path.
     #[must_use]
-    pub fn of_setting(&self, text: &str) -> Option<PathBuf> {
-        stored_path(text).map(|path| self.of(&path))
+    pub fn local_path_of_setting(&self, text: &str) -> Option<PathBuf> {
+        stored_path(text).map(|path| self.local_path(&path))
     }
 
     /// Returns where the files below a path are put aside: a folder's key, and the local folder that it maps to.
@@ -200,9 +202,10 @@ mod tests {
         }
         let keys = [".config/browser/a", ".config/empty/a", ".bashrc", "Photos/.a"].map(|it| format!("people/a/{it}"));
         for (is_doubted, diverted) in [(false, [true, false, false, false]), (true, [true, true, true, false])] {
-            let places = Places::new(("/people/a", "pc", NOON), (home.path(), is_doubted), [].iter(), |_| true);
-            assert_eq!(keys.each_ref().map(|key| places.diverts(key.as_bytes())), diverted);
-            assert!(places.diverts(b"people/a/snap/browser/common/a"));
+            let places =
+                RecoveryLocations::new(("/people/a", "pc", NOON), (home.path(), is_doubted), [].iter(), |_| true);
+            assert_eq!(keys.each_ref().map(|key| places.is_always_put_aside(key.as_bytes())), diverted);
+            assert!(places.is_always_put_aside(b"people/a/snap/browser/common/a"));
         }
     }
 
@@ -213,13 +216,17 @@ mod tests {
             let setting = &format!("{setting}/ann/Photos/");
             let photos = format!("{old}/Photos").into_bytes();
             assert_eq!(usual_home(&photos).as_deref(), Some(old));
-            let places =
-                Places::new((old, "laptop.local", NOON), (Path::new("/people/anna"), false), [].iter(), |_| true);
-            assert_eq!(places.of(&photos), Path::new("/people/anna/Photos"));
-            assert_eq!(places.of_setting(setting), Some(places.of(&photos)));
-            assert_eq!(places.of(old.as_bytes()), Path::new("/people/anna"));
+            let places = RecoveryLocations::new(
+                (old, "laptop.local", NOON),
+                (Path::new("/people/anna"), false),
+                [].iter(),
+                |_| true,
+            );
+            assert_eq!(places.local_path(&photos), Path::new("/people/anna/Photos"));
+            assert_eq!(places.local_path_of_setting(setting), Some(places.local_path(&photos)));
+            assert_eq!(places.local_path(old.as_bytes()), Path::new("/people/anna"));
             assert_eq!(
-                places.of(format!("{old}e").as_bytes()),
+                places.local_path(format!("{old}e").as_bytes()),
                 Path::new(&format!("/people/anna/From laptop 1970-01-01{old}e"))
             );
         }
@@ -229,13 +236,14 @@ mod tests {
     fn other_paths_stay_only_where_the_user_may_write() {
         let paths = ["/srv/films", "/etc", "/"].map(|path| path.as_bytes().to_vec());
         let may_write = |path: &Path| path.starts_with("/srv") || path == Path::new("/");
-        let places = Places::new(("/people/../etc", "../x", NOON), (Path::new("/h"), false), paths.iter(), may_write);
-        let all = ["/srv/films/a", "/etc", "/", "/people/ann"].map(|path| places.of(path.as_bytes()));
+        let places =
+            RecoveryLocations::new(("/people/../etc", "../x", NOON), (Path::new("/h"), false), paths.iter(), may_write);
+        let all = ["/srv/films/a", "/etc", "/", "/people/ann"].map(|path| places.local_path(path.as_bytes()));
         assert_eq!(
             all,
             ["/srv/films/a", "/h/From  1970-01-01/etc", "/h/From  1970-01-01", "/h/From  1970-01-01/people/ann"]
                 .map(PathBuf::from)
         );
-        assert_eq!([places.of_setting("/srv/../etc"), places.of_setting("*.tmp")], [None, None]);
+        assert_eq!([places.local_path_of_setting("/srv/../etc"), places.local_path_of_setting("*.tmp")], [None, None]);
     }
 }

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::ledger::{Ledger, ShortHash, Sighting, short_hash};
+use super::ledger::{FileLocation, RecoveryLedger, ShortHash, short_hash};
 use super::likeness::LocalFile;
 use super::source::{Destination, PartSource};
-use crate::archive::{LocalRepository, Unlisted};
+use crate::archive::{LocalRepository, UnreadableParts};
 use crate::file_group::FileGroup;
 use crate::session::{SessionError, is_loss};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// What a comparison does with the members of one stored repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) struct RepositoryPlan {
     pub(super) group: FileGroup,
     pub(super) action: RepositoryAction,
     /// Whether the ledger lists all of its significant members as restored.
-    pub(super) was_back: bool,
+    pub(super) was_restored: bool,
     /// Identifies the repository's key and the contents of its significant members.
     version: ShortHash,
 }
@@ -52,10 +52,11 @@ impl RepositoryPlan {
     pub(super) async fn new(
         source: &PartSource<'_>,
         group: FileGroup,
-        ledger: &mut Ledger,
+        ledger: &mut RecoveryLedger,
         match_by: MatchBy,
     ) -> Result<Self, SessionError> {
-        let mut plan = Self { group, action: RepositoryAction::Skip, was_back: true, version: ShortHash::default() };
+        let mut plan =
+            Self { group, action: RepositoryAction::Skip, was_restored: true, version: ShortHash::default() };
         let root = plan.group.root().clone();
         if source.has_newer_repository(&root).await? {
             return Ok(plan);
@@ -67,12 +68,12 @@ impl RepositoryPlan {
         });
         let sightings =
             Vec::from_iter(members.iter().map(|(key, entry)| ledger.get(plan.ledger_name(source, key, entry))));
-        let was_in_place = sightings.iter().all(|sighting| *sighting == Some(Sighting::InPlace));
-        if ledger.get(plan.version) == Some(Sighting::Aside) {
+        let was_in_place = sightings.iter().all(|sighting| *sighting == Some(FileLocation::InPlace));
+        if ledger.get(plan.version) == Some(FileLocation::Aside) {
             source.add_conflict(&root);
         }
 
-        plan.action = if source.diverts(&root) {
+        plan.action = if source.is_always_put_aside(&root) {
             RepositoryAction::Aside
         } else if !source.is_repository_changed(&plan.group, &source.target, match_by).await? {
             RepositoryAction::InPlace
@@ -80,13 +81,13 @@ impl RepositoryPlan {
             RepositoryAction::Leave
         } else if source.aside.is_some() {
             // Record the decision, so that the rest is put aside too even if the local repository is deleted meanwhile.
-            ledger.set(plan.version, Some(Sighting::Aside));
+            ledger.set(plan.version, Some(FileLocation::Aside));
             source.add_conflict(&root);
             RepositoryAction::Aside
         } else {
             RepositoryAction::InPlace
         };
-        plan.was_back = sightings.iter().all(|sighting| *sighting == Some(Sighting::Aside))
+        plan.was_restored = sightings.iter().all(|sighting| *sighting == Some(FileLocation::Aside))
             || (was_in_place && plan.action != RepositoryAction::Aside);
         Ok(plan)
     }
@@ -105,8 +106,8 @@ async fn significant_members(source: &PartSource<'_>, group: &FileGroup) -> Resu
     let mut members = Vec::new();
     let mut scan = source.reader.scan_whole(group.root().clone());
     // The comparison's own scan reports what cannot be listed.
-    while let Some((key, entry)) = Unlisted::default().entry(&mut scan).await? {
-        let has_contents = matches!(entry.kind, Kind::File | Kind::Symlink);
+    while let Some((key, entry)) = UnreadableParts::default().next_entry(&mut scan).await? {
+        let has_contents = matches!(entry.kind, EntryKind::File | EntryKind::Symlink);
         if has_contents && group.is_significant(&key, entry.size) && !source.skips(&key) {
             members.push((key, entry));
         }
@@ -122,7 +123,7 @@ impl PartSource<'_> {
         destination: &Destination,
         match_by: MatchBy,
     ) -> Result<bool, SessionError> {
-        let local = LocalRepository::list(group, &destination.of(group.root()));
+        let local = LocalRepository::list(group, &destination.local_path(group.root()));
         for (key, local_path) in local.significant(group) {
             tokio::task::consume_budget().await;
             match self.is_from_backup(key, local_path, match_by).await {
@@ -140,8 +141,8 @@ impl PartSource<'_> {
         let Some(local) = LocalFile::at(local_path) else { return Ok(true) };
         let entry = self.reader.get(key).await?;
         if let Some(entry) = &entry
-            && ((match_by == MatchBy::SizeAndTime && local.looks_like(entry))
-                || local.equals(&self.reader, entry).await?)
+            && ((match_by == MatchBy::SizeAndTime && local.has_size_and_time_of(entry))
+                || local.has_content_of(&self.reader, entry).await?)
         {
             return Ok(true);
         }

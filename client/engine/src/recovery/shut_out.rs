@@ -17,14 +17,14 @@ use crate::session::{Session, SessionError};
 
 /// The saved task of revoking lost computers that were not stolen.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct ShutOut {
+pub struct PendingRevocation {
     /// The ids of their devices.
     devices: BTreeSet<String>,
     /// Whether to lock this computer afterwards, which removes the recovery phrase from it.
     pub locks: bool,
 }
 
-impl ShutOut {
+impl PendingRevocation {
     /// Loads the task that is saved on this computer, if there is one.
     pub fn read(vault: &VaultFolder) -> io::Result<Option<Self>> {
         Ok(durable::read(&recovery::shut_out_file(vault))?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
@@ -34,7 +34,7 @@ impl ShutOut {
     /// it.
     pub fn of(session: &Session, vault: &VaultFolder) -> io::Result<Option<Self>> {
         let is_half_done =
-            session.access().guard().has_secret && matches!(session.devices().revoked_key_holder(), Ok(Some(_)));
+            session.access().lock_status().has_secret && matches!(session.devices().revoked_key_holder(), Ok(Some(_)));
         if is_half_done && !recovery::shut_out_file(vault).exists() {
             Self::default().write(vault)?;
         }
@@ -63,7 +63,7 @@ impl ShutOut {
     /// last backup of one of them cannot be read now. It also rotates the keys if an earlier revocation stopped before
     /// that.
     pub async fn revoke(&self, session: &Session) -> Result<Option<Vec<String>>, SessionError> {
-        let state = session.history().state_onwards().await?;
+        let state = session.history().confirmed_state().await?;
         if let Some(name) = session.devices().revoked_key_holder()? {
             session.devices().revoke(&name).await?;
         }

@@ -8,24 +8,24 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use potluck_proto::sync::Mutex;
 
-use super::disks::resolved;
-use super::places::Places;
-use super::plan::{Part, Plan};
-use crate::archive::OutdatedFiles;
+use super::disks::resolve_links;
+use super::places::RecoveryLocations;
+use super::plan::{PlanPart, RecoveryPlan};
+use crate::archive::ReplaceableFiles;
 use crate::computers::coverage::Coverage;
-use crate::computers::facts::{lineage_of, setup_in};
+use crate::computers::facts::{lineage_of, read_setup};
 use crate::file_group::FileGroup;
-use crate::known_paths::starts_potluck;
+use crate::known_paths::is_agent_launcher;
 use crate::local::home::Home;
 use crate::os::names;
 use crate::session::{Freshness, ListedSnapshot, Reader, Session, SessionError, State, is_loss};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::Gaps;
 use crate::vault::path;
 
 /// The snapshots that are available to a recovery.
-pub(super) struct Backups<'a> {
+pub(super) struct AvailableBackups<'a> {
     session: &'a Session,
     state: State,
     all: Vec<ListedSnapshot>,
@@ -33,9 +33,9 @@ pub(super) struct Backups<'a> {
     pub(super) may_lack_some: bool,
 }
 
-impl<'a> Backups<'a> {
+impl<'a> AvailableBackups<'a> {
     /// Lists the snapshots. If one that the plan needs was forgotten, this searches the vault's history for it.
-    pub(super) async fn list(session: &'a Session, plan: &Plan) -> Result<Self, SessionError> {
+    pub(super) async fn list(session: &'a Session, plan: &RecoveryPlan) -> Result<Self, SessionError> {
         let state = session.state().await?;
         let (mut all, unlisted) = session.snapshot_list().readable(&state).await?;
         let mut may_lack_some = unlisted.lost > 0 || state.freshness != Freshness::Current;
@@ -53,24 +53,24 @@ impl<'a> Backups<'a> {
     }
 
     /// Returns the part's snapshot, or else a retagged or partly erased version of the same backup.
-    fn snapshot_of(&self, part: &Part) -> Option<&ListedSnapshot> {
+    fn snapshot_of(&self, part: &PlanPart) -> Option<&ListedSnapshot> {
         let exact = self.all.iter().find(|kept| kept.id == part.snapshot);
         exact.or_else(|| self.all.iter().rfind(|kept| lineage_of(kept) == part.lineage))
     }
 
     /// Returns a reader of the part's snapshot, and that snapshot's time.
-    pub(super) fn of(&self, part: &Part) -> Option<(Reader, u64)> {
+    pub(super) fn open(&self, part: &PlanPart) -> Option<(Reader, u64)> {
         let snapshot = &self.snapshot_of(part)?.snapshot;
         Some((self.session.reader(&self.state.at(snapshot)).with_catalog(), snapshot.time_ms))
     }
 
-    pub(super) fn coverage_of(&self, part: &Part) -> Option<Coverage> {
-        Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.of(part)?.0))
+    pub(super) fn coverage_of(&self, part: &PlanPart) -> Option<Coverage> {
+        Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.open(part)?.0))
     }
 
     /// Returns the gaps of the `newer` part's backup, if that is a complete nightly backup with the same exclusions as
     /// the `older` one. Backups from before version 0.7 have no other record of what they covered.
-    pub(super) async fn gaps_since(&self, older: &Part, newer: &Part) -> Result<Option<Gaps>, SessionError> {
+    pub(super) async fn gaps_since(&self, older: &PlanPart, newer: &PlanPart) -> Result<Option<Gaps>, SessionError> {
         let (Some(older), Some(newer)) = (self.snapshot_of(older), self.snapshot_of(newer)) else { return Ok(None) };
         let exclusions = self.exclusions_of(newer).await?;
         let follows = newer.snapshot.complete && newer.snapshot.time_ms > older.snapshot.time_ms;
@@ -78,12 +78,12 @@ impl<'a> Backups<'a> {
             return Ok(None);
         }
         let recorded = self.session.snapshot_list().recorded_gaps(&self.state, &newer.snapshot).await?;
-        Ok(Some(recorded.unwrap_or_else(|| Gaps::unnamed(newer.snapshot.left_out))))
+        Ok(Some(recorded.unwrap_or_else(|| Gaps::from_count(newer.snapshot.left_out))))
     }
 
     /// Returns the exclusion settings in a backup's profile, or `None` if they do not determine what was excluded.
     async fn exclusions_of(&self, listed: &ListedSnapshot) -> Result<Option<Vec<(String, toml::Value)>>, SessionError> {
-        let text = setup_in(self.session, &self.state, listed).await?.and_then(|setup| setup.profile);
+        let text = read_setup(self.session, &self.state, listed).await?.and_then(|setup| setup.profile);
         let Some(mut profile) = text.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(None) };
         let Some(toml::Value::Table(backup)) = profile.remove("backup") else { return Ok(None) };
         let excludes = |key: &str| ["exclude", "one"].iter().any(|start| key.to_lowercase().starts_with(start));
@@ -93,10 +93,10 @@ impl<'a> Backups<'a> {
         if all.iter().any(|(key, _)| is_dynamic(key)) { Ok(None) } else { Ok(Some(all)) }
     }
 
-    fn readers<'p>(&self, parts: impl Iterator<Item = &'p Part>) -> Vec<Reader> {
+    fn readers<'p>(&self, parts: impl Iterator<Item = &'p PlanPart>) -> Vec<Reader> {
         let mut parts = Vec::from_iter(parts);
         parts.dedup_by_key(|part| &part.snapshot);
-        parts.into_iter().filter_map(|part| Some(self.of(part)?.0)).collect()
+        parts.into_iter().filter_map(|part| Some(self.open(part)?.0)).collect()
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) struct Destination {
 
 impl Destination {
     fn new(top: Bytes, folder: &Path) -> Self {
-        Self { top, folder: folder.into(), real: resolved(folder), renamed: Mutex::new(HashMap::new()) }
+        Self { top, folder: folder.into(), real: resolve_links(folder), renamed: Mutex::new(HashMap::new()) }
     }
 
     pub(super) fn for_wave(&self) -> (Bytes, &Path) {
@@ -121,7 +121,7 @@ impl Destination {
     }
 
     /// Returns the local path of a key at or below `top`.
-    pub(super) fn of(&self, key: &[u8]) -> PathBuf {
+    pub(super) fn local_path(&self, key: &[u8]) -> PathBuf {
         let renamed = self.renamed.lock();
         let mut ends = (1..=key.len()).rev().filter(|end| *end == key.len() || key[end - 1] == b'/');
         let nearest = ends.find_map(|end| Some((end, renamed.get(&key[..end])?)));
@@ -131,7 +131,7 @@ impl Destination {
 
     /// Returns whether only real folders lead from the destination to this path. Anything behind a link is the user's
     /// own.
-    pub(super) fn leads_straight_to(&self, path: &Path) -> bool {
+    pub(super) fn has_no_link_above(&self, path: &Path) -> bool {
         let mut between = path.ancestors().skip(1).take_while(|above| *above != self.folder);
         between.all(|above| above.symlink_metadata().ok().is_none_or(|there| there.is_dir()))
     }
@@ -139,7 +139,7 @@ impl Destination {
 
 /// One part of the plan, opened for reading.
 pub(super) struct PartSource<'a> {
-    pub(super) places: &'a Places,
+    pub(super) places: &'a RecoveryLocations,
     pub(super) reader: Reader,
     /// The snapshot's time, in milliseconds since 1970.
     pub(super) time_ms: u64,
@@ -150,7 +150,7 @@ pub(super) struct PartSource<'a> {
     /// The snapshots that this recovery was restoring before it switched to later ones.
     pub(super) superseded: Vec<Reader>,
     /// The local files from those snapshots, which a wave may replace with their newer versions.
-    pub(super) outdated: OutdatedFiles,
+    pub(super) outdated: ReplaceableFiles,
     /// The keys of the repositories that are put aside, because this computer has another state of them.
     conflicts: Mutex<HashSet<Bytes>>,
     /// The snapshots of the newer parts that overlap this one.
@@ -169,33 +169,33 @@ fn lowercase_path(path: &Path) -> PathBuf {
 impl<'a> PartSource<'a> {
     /// Opens the part with this index. Returns `None` if no backup has it any more.
     pub(super) async fn open(
-        plan: &'a Plan,
+        plan: &'a RecoveryPlan,
         number: usize,
-        backups: &Backups<'_>,
+        backups: &AvailableBackups<'_>,
         home: &Home,
     ) -> Result<Option<Self>, SessionError> {
         let part = &plan.parts[number];
-        let Some((reader, time_ms)) = backups.of(part) else { return Ok(None) };
+        let Some((reader, time_ms)) = backups.open(part) else { return Ok(None) };
         let Some((key, entry)) = reader.lookup(&part.path).await? else { return Ok(None) };
-        let local_path = plan.places.of(&part.path);
-        let target = match local_path.parent().filter(|_| entry.kind != Kind::Dir) {
+        let local_path = plan.locations.local_path(&part.path);
+        let target = match local_path.parent().filter(|_| entry.kind != EntryKind::Dir) {
             Some(folder) => Destination::new(key.slice(..path::parent(&key).len()), folder),
             None => Destination::new(key.clone(), &local_path),
         };
-        let is_newer = |other: &&Part| other.snapshot != part.snapshot && part.newer.contains(&other.path);
+        let is_newer = |other: &&PlanPart| other.snapshot != part.snapshot && part.newer.contains(&other.path);
         Ok(Some(Self {
-            places: &plan.places,
+            places: &plan.locations,
             reader,
             time_ms,
             root: (key, entry),
             target,
-            aside: plan.places.aside_of(&part.path).map(|(top, folder)| Destination::new(top, folder)),
+            aside: plan.locations.aside_of(&part.path).map(|(top, folder)| Destination::new(top, folder)),
             superseded: backups.readers(plan.superseded.iter()),
-            outdated: OutdatedFiles::default(),
+            outdated: ReplaceableFiles::default(),
             conflicts: Mutex::default(),
             newer: backups.readers(plan.parts[..number].iter().filter(is_newer)),
             without: part.without.iter().flat_map(|it| [path::file(it), path::dir(it)]).flatten().collect(),
-            own_folder: lowercase_path(&resolved(home.path())),
+            own_folder: lowercase_path(&resolve_links(home.path())),
         }))
     }
 
@@ -205,7 +205,7 @@ impl<'a> PartSource<'a> {
         let real = self.target.real.join(names::to_safe_name(&key[self.target.top.len()..]));
         // Never restore into Potluck's own folder: the agent would take a new folder there for a vault, and run its
         // profile.
-        self.without.iter().any(holds) || lowercase_path(&real).starts_with(&self.own_folder) || starts_potluck(key)
+        self.without.iter().any(holds) || lowercase_path(&real).starts_with(&self.own_folder) || is_agent_launcher(key)
     }
 
     /// Returns whether another part restores a newer version of this file.
@@ -223,7 +223,7 @@ impl<'a> PartSource<'a> {
     pub(super) async fn has_newer_repository(&self, root: &[u8]) -> Result<bool, SessionError> {
         for reader in &self.newer {
             match reader.get(root).await {
-                Ok(Some(folder)) if !Attributes::of(&folder).is_ok_and(|it| it.above) => return Ok(true),
+                Ok(Some(folder)) if !Attributes::of(&folder).is_ok_and(|it| it.is_ancestor_only) => return Ok(true),
                 Err(error) if !is_loss(&error) => return Err(error),
                 _ => {}
             }
@@ -243,17 +243,17 @@ impl<'a> PartSource<'a> {
     }
 
     /// Returns whether a file is put aside even if its own path is free.
-    pub(super) fn diverts(&self, key: &[u8]) -> bool {
+    pub(super) fn is_always_put_aside(&self, key: &[u8]) -> bool {
         let is_in_conflict = || {
             let conflicts = self.conflicts.lock();
             !conflicts.is_empty()
                 && FileGroup::of(&Bytes::copy_from_slice(key)).is_some_and(|group| conflicts.contains(group.root()))
         };
-        self.aside.is_some() && (self.places.diverts(key) || is_in_conflict())
+        self.aside.is_some() && (self.places.is_always_put_aside(key) || is_in_conflict())
     }
 
     /// Records that a key was restored under another name.
-    pub(super) fn note_renamed(&self, key: &[u8], path: &Path) {
+    pub(super) fn record_renamed(&self, key: &[u8], path: &Path) {
         let destination = self.aside.as_ref().filter(|aside| path.starts_with(&aside.folder)).unwrap_or(&self.target);
         destination.renamed.lock().insert(key.into(), path.into());
     }

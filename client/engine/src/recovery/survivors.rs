@@ -6,8 +6,8 @@ use std::io;
 
 use super::absent_disks::AbsentFolder;
 use super::computers::LostComputer;
-use super::places::below;
-use super::plan::Plan;
+use super::places::relative_to;
+use super::plan::RecoveryPlan;
 use crate::disks::MountedDisks;
 use crate::human;
 use crate::local::disks;
@@ -15,7 +15,7 @@ use crate::local::home::VaultFolder;
 use crate::message::Message;
 use crate::os::names;
 
-impl Plan {
+impl RecoveryPlan {
     /// Returns the folders about which the user should be asked.
     #[must_use]
     pub fn absent_folders(&self) -> Vec<AbsentFolder> {
@@ -23,32 +23,31 @@ impl Plan {
     }
 
     /// Records whether a folder's disk has survived. With `None` (unknown), its files are downloaded anyway.
-    pub fn decide(&mut self, folder: &AbsentFolder, has_survived: Option<bool>) {
+    pub fn decide_on_disk(&mut self, folder: &AbsentFolder, has_survived: Option<bool>) {
         let name = human::path(&folder.place);
         // Files in an empty mount point would hide that the disk is absent, so they are put aside instead.
-        let is_bare = MountedDisks::now().separate_mount(&folder.place, &self.places.home).is_none();
+        let is_bare = MountedDisks::now().separate_mount(&folder.place, &self.locations.home).is_none();
         if has_survived.is_none() && folder.is_external() && is_bare {
-            self.places.put_aside(&folder.path);
+            self.locations.put_aside(&folder.path);
         }
         match has_survived {
             Some(true) => {
-                self.parts.retain(|part| below(&part.path, &folder.path).is_none());
+                self.parts.retain(|part| relative_to(&part.path, &folder.path).is_none());
                 self.total = self.total.saturating_sub(folder.bytes);
                 self.survivors.push(folder.path.clone());
-                self.note(Message::plain(format!(
+                self.add_note(Message::plain(format!(
                     "{name} is not fetched. It stays in your backups: plug its disk in."
                 )));
             }
-            None if !self.places.is_doubted && self.places.of(&folder.path) != folder.place => {
-                self.note(Message::plain(format!(
+            None if !self.locations.is_untrusted && self.locations.local_path(&folder.path) != folder.place => self
+                .add_note(Message::plain(format!(
                     "The disk of {name} stays in your backups too. Plug it in, or untick it on your page if it is lost."
-                )))
-            }
+                ))),
             _ => {
                 self.absent.retain(|other| other.path != folder.path);
                 let note = format!("If the disk of {name} has survived and gets another path, tick it on your page.");
                 if has_survived.is_none() {
-                    self.note(Message::plain(note));
+                    self.add_note(Message::plain(note));
                 }
             }
         }
@@ -56,25 +55,25 @@ impl Plan {
 
     /// Returns whether a path of a snapshot lies on a disk that has survived.
     #[must_use]
-    pub fn spares(&self, path: &[u8]) -> bool {
-        self.survivors.iter().any(|folder| below(path, folder).is_some())
+    pub fn is_on_surviving_disk(&self, path: &[u8]) -> bool {
+        self.survivors.iter().any(|folder| relative_to(path, folder).is_some())
     }
 
     /// Returns whether any disk has survived.
     #[must_use]
-    pub fn spares_any(&self) -> bool {
+    pub fn has_surviving_disks(&self) -> bool {
         !self.survivors.is_empty()
     }
 
     /// Skips the same disks as an `earlier` plan, even if they are attached by now.
-    pub(super) fn spare_as(&mut self, earlier: &Self) {
-        self.parts.retain(|part| !earlier.spares(&part.path));
+    pub(super) fn adopt_surviving_disks(&mut self, earlier: &Self) {
+        self.parts.retain(|part| !earlier.is_on_surviving_disk(&part.path));
         self.survivors.clone_from(&earlier.survivors);
     }
 
     /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's known disks.
-    pub fn hand_disks_to(&self, vault: &VaultFolder, lost: &LostComputer) -> io::Result<()> {
-        let recorded = lost.setup.iter().filter(|_| !self.places.is_doubted).flat_map(|(setup, _)| &setup.disks);
+    pub fn save_known_disks(&self, vault: &VaultFolder, lost: &LostComputer) -> io::Result<()> {
+        let recorded = lost.setup.iter().filter(|_| !self.locations.is_untrusted).flat_map(|(setup, _)| &setup.disks);
         let recorded =
             recorded.filter_map(|(path, disk)| Some((names::local(path.strip_prefix('/')?.as_bytes())?, disk.clone())));
         let awaited = self.absent.iter().map(|folder| (folder.place.clone(), folder.disk.clone()));

@@ -15,7 +15,7 @@ const MAX_REASON_CHARS: usize = 500;
 
 /// The progress of a recovery, or of one part of it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Tally {
+pub struct RecoveryTally {
     /// Bytes that are restored.
     pub bytes: u64,
     /// Files that are at their own paths.
@@ -28,7 +28,7 @@ pub struct Tally {
     pub reasons: Vec<String>,
 }
 
-impl Tally {
+impl RecoveryTally {
     /// Records why something could not be restored to this path.
     pub(super) fn explain(&mut self, path: &Path, error: &dyn Error) {
         let mut reason = format!("{}: {error}", human::path(path));
@@ -55,13 +55,13 @@ pub(super) fn gap_at(path: &Path, count: u64, bytes: u64) -> Gap {
 /// The state of one part of the plan after its last comparison.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct PartResult {
-    pub(super) tally: Tally,
+    pub(super) tally: RecoveryTally,
     pub(super) gaps: Gaps,
 }
 
 impl PartResult {
     /// Records missing files.
-    pub(super) fn miss(&mut self, gap: Gap) {
+    pub(super) fn add_missing(&mut self, gap: Gap) {
         self.tally.left_out = self.tally.left_out.saturating_add(gap.count);
         self.gaps.add(gap);
     }
@@ -72,7 +72,7 @@ impl PartResult {
         self.tally.put_aside += other.tally.put_aside;
         self.tally.add_reasons(&other.tally.reasons);
         for gap in other.gaps.all() {
-            self.miss(gap.clone());
+            self.add_missing(gap.clone());
         }
     }
 }

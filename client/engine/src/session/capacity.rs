@@ -4,10 +4,10 @@
 //! Quotas and disks count *shard bytes*, which include parity. Most results here are *file bytes*, which do not.
 
 use potluck_proto::cert::VaultCert;
-use potluck_proto::club::Club;
+use potluck_proto::club::CapacityModel;
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::member::FILL_PARTS;
-use potluck_proto::planner::{Planner, free_on, room_for_shards};
+use potluck_proto::planner::{SchemePlanner, capacity_for_stripes, free_shard_space};
 use potluck_proto::stripe::Scheme;
 
 use crate::cluster::Cluster;
@@ -48,19 +48,19 @@ impl Session {
 impl Quota {
     /// Returns the file bytes that fit if the quota may be exceeded slightly. It grants half of the excess that a prune
     /// may use.
-    pub(crate) fn room_with_grace(self, scheme: Scheme) -> u64 {
-        Self { limit: self.limit.saturating_add(PRUNE_QUOTA_EXCESS / 2 * scheme.n() as u64), ..self }.room(scheme)
+    pub(crate) fn free_with_excess(self, scheme: Scheme) -> u64 {
+        Self { limit: self.limit.saturating_add(PRUNE_QUOTA_EXCESS / 2 * scheme.n() as u64), ..self }.free_bytes(scheme)
     }
 
     /// Returns the file bytes that are reserved for small files.
     pub(crate) fn reserve(self, scheme: Scheme) -> u64 {
-        Self { used: 0, ..self }.room(scheme) / SMALL_FILE_RESERVE_DIVISOR
+        Self { used: 0, ..self }.free_bytes(scheme) / SMALL_FILE_RESERVE_DIVISOR
     }
 
     /// Returns the file bytes that a prune may move while their old copies stay for the deletion grace period, during
     /// which backups add `growth`.
     fn movable_during_grace_period(self, scheme: Scheme, growth: u64) -> u64 {
-        let room = self.room(scheme);
+        let room = self.free_bytes(scheme);
         if room == 0 {
             // No backup fits anyway.
             return PRUNE_QUOTA_EXCESS * scheme.k() as u64;
@@ -73,12 +73,12 @@ impl Quota {
     /// Returns the file bytes that may be recoded automatically from the `old` scheme to the `new` one, while backups
     /// add `growth`. Less is kept free if the data does not grow, since it then needs the space only until the next
     /// prune, or if it has no parity, since that is urgent.
-    fn room_to_recode(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
+    fn recode_budget(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
         let grows = new.n() * old.k() > old.n() * new.k();
         let kept = self.limit / if grows && old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
         // A first backup that took many nights looks like fast growth.
-        let growth = growth.min(Self { used: 0, ..self }.room(new) / RECODE_HEADROOM_DIVISOR);
-        Self { limit: self.limit - kept, ..self }.room(new).min(self.room(new).saturating_sub(growth))
+        let growth = growth.min(Self { used: 0, ..self }.free_bytes(new) / RECODE_HEADROOM_DIVISOR);
+        Self { limit: self.limit - kept, ..self }.free_bytes(new).min(self.free_bytes(new).saturating_sub(growth))
     }
 }
 
@@ -89,7 +89,7 @@ async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
         let account = cluster.reports().account(vault).await?;
         return Some(Quota { limit: account.allowed_bytes?, used: account.taken_bytes });
     }
-    Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.reports().used(vault).await? })
+    Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.reports().used_bytes(vault).await? })
 }
 
 fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
@@ -98,13 +98,13 @@ fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
 
 impl Capacity<'_> {
     /// The vault's shard bytes on all nodes, estimated from those that answer; `None` if none does.
-    pub async fn on_nodes(self) -> Option<u64> {
-        self.session.inner.cluster.reports().used(self.session.vault_id()).await
+    pub async fn used_on_nodes(self) -> Option<u64> {
+        self.session.inner.cluster.reports().used_bytes(self.session.vault_id()).await
     }
 
     /// Returns the file bytes that still fit on the nodes, judging by the member table alone, without any request.
     #[must_use]
-    pub fn room_by_records(self) -> u64 {
+    pub(crate) fn free_by_member_table(self) -> u64 {
         fit_with_full_parity(self.free_per_member(), self.session.scheme())
     }
 
@@ -121,25 +121,25 @@ impl Capacity<'_> {
     }
 
     /// File bytes that the nodes take before they refuse a put. Without `nodes`, the members' records decide.
-    pub(crate) fn room_for_puts(self, nodes: Option<&[NodeStatus]>) -> u64 {
+    pub(crate) fn free_for_puts(self, nodes: Option<&[NodeStatus]>) -> u64 {
         room_for_puts(nodes.map_or_else(|| self.free_per_member(), free_per_node), self.session.scheme())
     }
 
     /// Returns the file bytes of disk space that large files must leave free for all members' small files.
     pub(crate) fn reserve_on_disks(self) -> u64 {
-        Planner::of(&self.session.cluster().members().table()).room(self.session.scheme_choice().for_now())
+        SchemePlanner::of(&self.session.cluster().members().table()).capacity(self.session.scheme_choice().effective())
             / SMALL_FILE_RESERVE_DIVISOR
     }
 
     fn free_per_member(self) -> Vec<u64> {
         let table = self.session.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
-        staying.map(|record| free_on(record, None)).collect()
+        staying.map(|record| free_shard_space(record, None)).collect()
     }
 
     /// Returns the file bytes that may be recoded automatically. A wider scheme takes more space, so a part stays free
     /// for backups. Data with parity is not recoded while new nodes are being vetted.
-    pub(crate) async fn room_to_recode(self, growth: u64) -> u64 {
+    pub(crate) async fn recode_budget(self, growth: u64) -> u64 {
         let old = self.session.scheme_choice().weakest_known();
         if old.m() > 0 && self.session.cluster().members().has_vetted_nodes() {
             return 0;
@@ -149,34 +149,38 @@ impl Capacity<'_> {
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
         // The old stripes are charged for another month. By then a loan may have ended, and a share may have shrunk.
         let is_charged_twice = old.m() > 0 && table.admin_records().has_share(&self.session.vault_id());
-        let lasting =
-            if is_charged_twice { self.club_by(&nodes).lasting_share(&self.session.vault_id()) } else { u64::MAX };
+        let lasting = if is_charged_twice {
+            self.cluster_from_reports(&nodes).lasting_share(&self.session.vault_id())
+        } else {
+            u64::MAX
+        };
         // Stripes from a cluster of two allow for a third copy, which repair adds once a third node has joined.
         let has_newcomer = table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
         let keeps_third =
             has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.admin_records().has_shares();
         let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
         let quota = quota.map(|quota| Quota { limit: limit(quota), ..quota });
-        let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));
-        let kept =
-            Planner::of(&table).room(scheme) / if old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
-        let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(kept);
+        let by_quota = quota.map(|quota| quota.recode_budget(old, scheme, growth));
+        let kept = SchemePlanner::of(&table).capacity(scheme)
+            / if old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
+        let on_nodes = free_on_nodes(&nodes, scheme).saturating_sub(kept);
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
     }
 
     /// The cluster as these nodes report it.
     #[must_use]
-    pub fn club_by(self, nodes: &[NodeStatus]) -> Club {
+    pub(crate) fn cluster_from_reports(self, nodes: &[NodeStatus]) -> CapacityModel {
         let members = self.session.cluster().members();
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
-        Club::clone(&members.club()).with_reports(&members.view().table, reports)
+        CapacityModel::clone(&members.cluster_plan()).with_status_replies(&members.view().table, reports)
     }
 
     /// Returns the file bytes that fit on the nodes' disks now, or `None` if the member table shows that `new` bytes
     /// clearly fit.
-    pub(crate) async fn room_if_tight(self, new: u64) -> Option<u64> {
-        let scheme = self.session.scheme_choice().for_now();
-        let uncertainty = Planner::of(&self.session.cluster().members().table()).room(scheme) / FILL_PARTS * 2;
+    pub(crate) async fn free_if_tight(self, new: u64) -> Option<u64> {
+        let scheme = self.session.scheme_choice().effective();
+        let uncertainty =
+            SchemePlanner::of(&self.session.cluster().members().table()).capacity(scheme) / FILL_PARTS * 2;
         let after_waste = |free| room_for_puts(free, scheme) / OVERHEAD_DIVISOR * (OVERHEAD_DIVISOR - 1);
         if new.saturating_add(uncertainty) <= after_waste(self.free_per_member()) {
             return None;
@@ -188,30 +192,30 @@ impl Capacity<'_> {
     /// nothing.
     ///
     /// `growth` is what backups add during one deletion grace period.
-    pub(crate) async fn room_to_move(self, growth: u64) -> u64 {
-        let scheme = self.session.scheme_choice().for_now();
+    pub(crate) async fn repack_budget(self, growth: u64) -> u64 {
+        let scheme = self.session.scheme_choice().effective();
         // Data that is moved while many nodes are offline would lose parity for good.
-        if self.session.cluster().count_reached() < self.session.scheme().degraded_minimum()
+        if self.session.cluster().count_reachable() < self.session.scheme().degraded_minimum()
             && scheme != self.session.scheme()
         {
             return 0;
         }
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
         let by_quota = quota.map(|quota| {
-            if self.session.access().guard().delay.is_zero() {
-                quota.room(scheme).saturating_add(PRUNE_QUOTA_EXCESS * scheme.k() as u64)
+            if self.session.access().lock_status().grace_period.is_zero() {
+                quota.free_bytes(scheme).saturating_add(PRUNE_QUOTA_EXCESS * scheme.k() as u64)
             } else {
                 quota.movable_during_grace_period(scheme, growth)
             }
         });
-        let free = nodes.iter().filter_map(|node| Some(free_on(&node.record, Some(node.reply()?))));
+        let free = nodes.iter().filter_map(|node| Some(free_shard_space(&node.record, Some(node.reply()?))));
         fit_in_half(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
     }
 }
 
 /// A mostly dead stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Sparse {
+pub(crate) struct SparseStripe {
     pub(crate) stripe: StripeId,
     /// Bytes to move.
     pub(crate) live: u64,
@@ -219,8 +223,8 @@ pub(crate) struct Sparse {
     pub(crate) dead: u64,
 }
 
-/// Picks the stripes that free the most per byte moved, moving at most `room` bytes in total.
-pub(crate) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) -> impl Iterator<Item = Sparse> {
+/// Picks the stripes that free the most per byte moved, moving at most `capacity` bytes in total.
+pub(crate) fn worth_moving(mut stripes: Vec<SparseStripe>, mut room: u64) -> impl Iterator<Item = SparseStripe> {
     stripes.sort_by_key(|stripe| stripe.live.saturating_mul(1 << 20) / stripe.dead.max(1));
     stripes.into_iter().filter(move |stripe| {
         let fits = stripe.live <= room;
@@ -234,25 +238,25 @@ pub(crate) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) -> impl Iter
 /// Returns the file bytes that still fit on the members with all their parity. For an offline member, its last record
 /// is used.
 #[must_use]
-pub fn room_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
+pub(crate) fn free_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
     fit_with_full_parity(free_per_node(nodes), scheme)
 }
 
 fn free_per_node(nodes: &[NodeStatus]) -> Vec<u64> {
     let staying = nodes.iter().filter(|node| !node.record.leaving && node.answer.is_some());
-    staying.map(|node| free_on(&node.record, node.reply())).collect()
+    staying.map(|node| free_shard_space(&node.record, node.reply())).collect()
 }
 
 /// Returns the file bytes that puts can store. Once the small nodes are full, puts continue with less parity.
 fn room_for_puts(free: Vec<u64>, scheme: Scheme) -> u64 {
     let whole = fit_with_full_parity(free.clone(), scheme);
     let left = free.into_iter().map(|free| free.saturating_sub(whole / scheme.k() as u64));
-    whole.saturating_add(room_for_shards(left.collect(), scheme.k(), scheme.degraded_minimum()))
+    whole.saturating_add(capacity_for_stripes(left.collect(), scheme.k(), scheme.degraded_minimum()))
 }
 
 /// File bytes that fit into the nodes' `free` space. No node takes more than one shard of each stripe.
 fn fit_with_full_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
-    room_for_shards(free, scheme.k(), scheme.n())
+    capacity_for_stripes(free, scheme.k(), scheme.n())
 }
 
 /// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
@@ -264,7 +268,7 @@ fn fit_in_half(mut free: Vec<u64>, scheme: Scheme) -> u64 {
 
 /// How much an upload may still store.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Allowance {
+pub(crate) enum QuotaAllowance {
     /// The cluster has not been asked yet.
     Unknown,
     /// Unlimited.
@@ -273,11 +277,11 @@ pub(crate) enum Allowance {
     Left(u64, Quota),
 }
 
-impl Allowance {
+impl QuotaAllowance {
     /// Asks the cluster for the quota, and subtracts the `open` bytes that are not sent yet.
     pub(crate) async fn ask(cluster: &Cluster, vault: VaultId, scheme: Scheme, open: usize) -> Self {
         match quota_of(cluster, vault).await {
-            Some(quota) => Self::Left(quota.room(scheme).saturating_sub(open as u64), quota),
+            Some(quota) => Self::Left(quota.free_bytes(scheme).saturating_sub(open as u64), quota),
             None => Self::Any,
         }
     }
@@ -303,15 +307,15 @@ mod tests {
     #[test]
     fn a_quota_counts_shard_bytes_and_reports_file_bytes() {
         let scheme = Scheme::new(4, 4).unwrap();
-        assert_eq!(Quota { limit: 1000, used: 200 }.room(scheme), 400);
-        assert_eq!(Quota { limit: 1000, used: 2000 }.room(scheme), 0);
-        assert_eq!(Quota { limit: u64::MAX, used: 0 }.room(scheme), u64::MAX / 2);
+        assert_eq!(Quota { limit: 1000, used: 200 }.free_bytes(scheme), 400);
+        assert_eq!(Quota { limit: 1000, used: 2000 }.free_bytes(scheme), 0);
+        assert_eq!(Quota { limit: u64::MAX, used: 0 }.free_bytes(scheme), u64::MAX / 2);
     }
 
     #[test]
     fn a_nearly_used_share_stops_only_a_recode_that_takes_more_of_it() {
         let room = |k, m| {
-            Quota { limit: 1500, used: 1200 }.room_to_recode(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap(), 0)
+            Quota { limit: 1500, used: 1200 }.recode_budget(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap(), 0)
         };
         assert_eq!([room(1, 2), room(2, 2)], [60, 0]);
     }
@@ -321,8 +325,8 @@ mod tests {
         let [old, new] = [0, 1].map(|m| Scheme::new(1, m).unwrap());
         for (growth, left) in [(0, 100), (250, 250)] {
             let mut quota = Quota { limit: 2000, used: 900 };
-            (0..30).for_each(|_| quota.used += 2 * quota.room_to_recode(old, new, growth));
-            assert_eq!(quota.room(new), left);
+            (0..30).for_each(|_| quota.used += 2 * quota.recode_budget(old, new, growth));
+            assert_eq!(quota.free_bytes(new), left);
         }
     }
 
@@ -336,7 +340,7 @@ mod tests {
 
     #[test]
     fn the_stripes_that_free_most_move_first_within_the_budget() {
-        let sparse = |number: u8, live, dead| Sparse { stripe: StripeId([number; 32]), live, dead };
+        let sparse = |number: u8, live, dead| SparseStripe { stripe: StripeId([number; 32]), live, dead };
         let all = vec![sparse(1, 60, 40), sparse(2, 10, 90), sparse(3, 50, 50), sparse(4, 0, 100)];
         let moved = |room| worth_moving(all.clone(), room).map(|stripe| stripe.stripe.0[0]).collect::<Vec<_>>();
         assert_eq!(moved(u64::MAX), [4, 2, 3, 1]);

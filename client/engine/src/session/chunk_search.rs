@@ -7,22 +7,22 @@ use std::collections::{HashMap, HashSet};
 use potluck_proto::id::ChunkId;
 
 use crate::session::error::unless_lost;
-use crate::session::read::reader::finding::{Found, outermost};
+use crate::session::read::reader::finding::{ChunkLocations, top_level_refs};
 use crate::session::write::snapshots::SnapshotList;
 use crate::session::{Reader, SessionError, State, UnpublishedUpload};
-use crate::vault::content::References;
+use crate::vault::content::ContentRefs;
 use crate::vault::entry::{ChunkRef, Content, Entry};
-use crate::vault::tree::{Part, Root, Walk};
+use crate::vault::tree::{Root, TreeItem, Walk};
 
 /// Most files whose lists are searched for single chunks. Each list takes a fetch, and a vault may have millions. The
 /// newest files are chosen, because a changed version of the wanted file is newer than that.
 const MAX_SEARCHED_LISTS: usize = 256;
 
-impl Found {
+impl ChunkLocations {
     /// Returns whether a search for these entries in `state` would find nothing more.
     #[must_use]
-    pub fn covers(&self, state: &State, entries: &[&Entry]) -> bool {
-        let mut wanted = entries.iter().flat_map(|entry| outermost(entry));
+    pub(crate) fn covers(&self, state: &State, entries: &[&Entry]) -> bool {
+        let mut wanted = entries.iter().flat_map(|entry| top_level_refs(entry));
         self.live_set.is_some() && self.live_set == state.live_set && wanted.all(|item| self.sought.contains(&item.id))
     }
 }
@@ -30,7 +30,7 @@ impl Found {
 /// A search in progress.
 struct ChunkSearch<'a> {
     reader: &'a Reader,
-    found: Found,
+    found: ChunkLocations,
     missing: HashSet<ChunkId>,
     /// The tree nodes that were searched. Snapshots share most of theirs.
     visited: HashSet<ChunkId>,
@@ -40,14 +40,15 @@ struct ChunkSearch<'a> {
 
 impl SnapshotList<'_> {
     /// Looks for the content of older entries in a state's files, and then in the snapshots that this device trusts.
-    pub async fn find_chunks(self, state: &State, entries: &[&Entry]) -> Result<Found, SessionError> {
-        let sought: HashSet<ChunkId> = entries.iter().flat_map(|entry| outermost(entry)).map(|item| item.id).collect();
+    pub(crate) async fn find_chunks(self, state: &State, entries: &[&Entry]) -> Result<ChunkLocations, SessionError> {
+        let sought: HashSet<ChunkId> =
+            entries.iter().flat_map(|entry| top_level_refs(entry)).map(|item| item.id).collect();
         let reader = &self.session.reader(state);
         let missing = sought.clone();
-        let found = Found { live_set: state.live_set, sought, by_id: HashMap::new() };
+        let found = ChunkLocations { live_set: state.live_set, sought, by_id: HashMap::new() };
         let mut search = ChunkSearch { reader, found, missing, visited: HashSet::new(), listed: Vec::new() };
         for record in UnpublishedUpload::all(self.session, state).await? {
-            search.record_found(outermost(&record.entry));
+            search.record_found(top_level_refs(&record.entry));
         }
         // Search the live files first. The old lists of a file that is found whole are not needed, and may be slow to
         // fail.
@@ -88,9 +89,9 @@ impl ChunkSearch<'_> {
             let next = walk.next_new(reader, |node| !self.visited.insert(node.id)).await;
             match unless_lost(next.map_err(SessionError::from))? {
                 Some(None) => break,
-                Some(Some(Part::Subtree(..))) => {}
-                Some(Some(Part::Entry(_, entry))) => {
-                    self.record_found(outermost(&entry));
+                Some(Some(TreeItem::Subtree(..))) => {}
+                Some(Some(TreeItem::Entry(_, entry))) => {
+                    self.record_found(top_level_refs(&entry));
                     if matches!(entry.content, Content::List { .. }) {
                         self.listed.push(entry);
                     }
@@ -130,7 +131,7 @@ impl ChunkSearch<'_> {
 
     /// Returns a file's references that have not been found, and whether all its lists could be read.
     async fn references(&self, entry: &Entry) -> Result<(Vec<ChunkRef>, bool), SessionError> {
-        let mut references = References::of(entry);
+        let mut references = ContentRefs::of(entry);
         let mut items = Vec::new();
         let mut is_complete = true;
         loop {

@@ -3,7 +3,7 @@
 //! A snapshot with a date far in the future would count as the newest for a long time, and one with a date far in the
 //! past would be treated as the oldest at once.
 
-use potluck_proto::clocks::judge;
+use potluck_proto::clocks::median_skew;
 use potluck_proto::sync::Mutex;
 use potluck_proto::time_units::DAY_MS;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ fn is_excessive(ahead_ms: &i64) -> bool {
 }
 
 /// The local clock, corrected by the nodes' time if necessary.
-pub(super) struct Clock {
+pub(super) struct SessionClock {
     own: WallClock,
     /// Set while the local clock is known to be wrong.
     correction: Mutex<Option<Correction>>,
@@ -40,18 +40,18 @@ struct Correction {
     measured_at: Instant,
 }
 
-impl Clock {
+impl SessionClock {
     pub(super) fn new(own: WallClock) -> Self {
         Self { own, correction: Mutex::default() }
     }
 
     /// Returns the uncorrected local time.
-    pub(super) fn own_ms(&self) -> u64 {
+    pub(super) fn local_ms(&self) -> u64 {
         (self.own)()
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        let own_ms = self.own_ms();
+        let own_ms = self.local_ms();
         let Some(Correction { ahead_ms, cluster_ms, measured_at }) = *self.correction.lock() else { return own_ms };
 
         // The local clock may have been fixed since the measurement. The monotonic clock stops while the computer
@@ -68,34 +68,34 @@ fn subtract_offset(time_ms: u64, ahead_ms: i64) -> u64 {
 
 /// The result of comparing the local clock with the nodes' clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OwnClock {
+pub(crate) enum ClockStatus {
     /// Most nodes agree with the local clock.
-    Right,
+    Correct,
     /// At least half of the nodes disagree, but there is no clear majority. Either side may be wrong.
-    InDoubt,
+    Uncertain,
     /// The local clock is this many milliseconds ahead, or behind if negative. The session uses the nodes' time.
     Wrong(i64),
 }
 
-impl OwnClock {
+impl ClockStatus {
     fn from_offsets(ahead_ms: Vec<i64>) -> Self {
         let disagreeing = ahead_ms.iter().filter(|ms| is_excessive(ms)).count();
         let all = ahead_ms.len();
-        match judge(ahead_ms).filter(is_excessive) {
+        match median_skew(ahead_ms).filter(is_excessive) {
             Some(ahead_ms) => Self::Wrong(ahead_ms),
-            None if disagreeing > 0 && 2 * disagreeing >= all => Self::InDoubt,
-            None => Self::Right,
+            None if disagreeing > 0 && 2 * disagreeing >= all => Self::Uncertain,
+            None => Self::Correct,
         }
     }
 }
 
 impl Connection<'_> {
     fn offsets(self) -> Vec<i64> {
-        self.session.cluster().clock_offsets(self.session.inner.clock.own_ms())
+        self.session.cluster().clock_offsets(self.session.inner.clock.local_ms())
     }
 
     /// Checks the clock if one of the nodes that have answered so far disagrees with it.
-    pub(super) async fn check_clock_if_doubted(self) {
+    pub(super) async fn check_clock_if_disputed(self) {
         if self.offsets().iter().any(is_excessive) {
             self.check_clock().await;
         }
@@ -103,24 +103,24 @@ impl Connection<'_> {
 
     /// Compares the local clock with the nodes' clocks, and corrects the session's time if needed. Call this before
     /// anything is dated, or deleted because of its age.
-    pub(crate) async fn check_clock(self) -> OwnClock {
+    pub(crate) async fn check_clock(self) -> ClockStatus {
         let offsets_ms = self.offsets();
-        let up = self.session.cluster().members().relied_on().len();
+        let up = self.session.cluster().members().trusted_up_nodes().len();
         if offsets_ms.len() < CONFIRMING_NODES.min(up) && !offsets_ms.iter().any(is_excessive) {
-            Box::pin(self.session.cluster().hear_clocks(CONFIRMING_NODES)).await;
+            Box::pin(self.session.cluster().refresh_clocks(CONFIRMING_NODES)).await;
         }
         if self.offsets().iter().any(is_excessive) {
-            Box::pin(self.session.cluster().hear_clocks(DECIDING_NODES)).await;
+            Box::pin(self.session.cluster().refresh_clocks(DECIDING_NODES)).await;
         }
-        let status = OwnClock::from_offsets(self.offsets());
+        let status = ClockStatus::from_offsets(self.offsets());
         let clock = &self.session.inner.clock;
         *clock.correction.lock() = match status {
-            OwnClock::Wrong(ahead_ms) => Some(Correction {
+            ClockStatus::Wrong(ahead_ms) => Some(Correction {
                 ahead_ms,
-                cluster_ms: subtract_offset(clock.own_ms(), ahead_ms),
+                cluster_ms: subtract_offset(clock.local_ms(), ahead_ms),
                 measured_at: Instant::now(),
             }),
-            OwnClock::Right | OwnClock::InDoubt => None,
+            ClockStatus::Correct | ClockStatus::Uncertain => None,
         };
         status
     }
@@ -133,13 +133,13 @@ mod tests {
     #[test]
     fn one_agreeing_node_does_not_confirm_the_local_clock() {
         const FAR: i64 = 2 * 86_400_000;
-        assert_eq!(OwnClock::from_offsets(vec![0, FAR, FAR]), OwnClock::Wrong(FAR));
-        assert_eq!(OwnClock::from_offsets(vec![-FAR, -FAR]), OwnClock::Wrong(-FAR));
+        assert_eq!(ClockStatus::from_offsets(vec![0, FAR, FAR]), ClockStatus::Wrong(FAR));
+        assert_eq!(ClockStatus::from_offsets(vec![-FAR, -FAR]), ClockStatus::Wrong(-FAR));
         for offsets_ms in [vec![0, FAR], vec![FAR], vec![-FAR, 0, FAR]] {
-            assert_eq!(OwnClock::from_offsets(offsets_ms), OwnClock::InDoubt);
+            assert_eq!(ClockStatus::from_offsets(offsets_ms), ClockStatus::Uncertain);
         }
         for offsets_ms in [vec![0, 9, FAR], vec![0], vec![]] {
-            assert_eq!(OwnClock::from_offsets(offsets_ms), OwnClock::Right);
+            assert_eq!(ClockStatus::from_offsets(offsets_ms), ClockStatus::Correct);
         }
     }
 }

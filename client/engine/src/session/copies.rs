@@ -6,8 +6,11 @@ pub mod update;
 
 use futures_util::future::BoxFuture;
 
-use super::{Environment, Freshness, Opener, Progress, Session, SessionError, UpdateError, UpdateOptions, Updated};
-use crate::copy::{CopyFolder, Sources};
+use super::{
+    CopyUpdateError, CopyUpdateOptions, CopyUpdateReport, Environment, FolderCredentials, Freshness, Progress, Session,
+    SessionError,
+};
+use crate::copy::{CopyFolder, FolderSources};
 
 /// A handle for updating and reading copies of the vault.
 #[derive(Clone, Copy)]
@@ -25,9 +28,9 @@ impl Session {
     /// Opens a vault for reading from local folders alone. The session contacts no node.
     pub fn from_folders<'a>(
         env: &'a Environment,
-        sources: Sources,
-        opener: Opener<'a>,
-    ) -> BoxFuture<'a, Result<Session, UpdateError>> {
+        sources: FolderSources,
+        opener: FolderCredentials<'a>,
+    ) -> BoxFuture<'a, Result<Session, CopyUpdateError>> {
         Box::pin(open::open(env, sources, opener))
     }
 }
@@ -36,14 +39,14 @@ impl<'a> VaultCopies<'a> {
     /// Returns whether the session was opened with [`Session::from_folders`].
     #[must_use]
     pub fn has_only_folders(self) -> bool {
-        self.session.inner.cluster.is_folders()
+        self.session.inner.cluster.is_local_only()
     }
 
     /// Returns a warning for the user if the session reads an earlier state, because the newest one in its folders is
     /// incomplete.
     #[must_use]
     pub fn fallback_warning(self) -> Option<&'a str> {
-        self.session.inner.fallback.get().map(String::as_str)
+        self.session.inner.fallback_warning.get().map(String::as_str)
     }
 
     /// Returns when the newest head was written, including guests' heads, in milliseconds since 1970 by its writer's
@@ -53,13 +56,13 @@ impl<'a> VaultCopies<'a> {
     }
 
     /// Makes the session read from these folders first, and from the nodes only what the folders lack.
-    pub fn read_from(self, sources: Sources) {
-        self.session.inner.cluster.read_from(sources);
+    pub fn read_from(self, sources: FolderSources) {
+        self.session.inner.cluster.add_local_sources(sources);
     }
 
-    /// Like `read_from`, and returns how fresh the cluster's state is. Fails if that state is unreadable or older than
-    /// the one in the folders.
-    pub fn read_beside(self, sources: Sources) -> BoxFuture<'a, Result<Freshness, UpdateError>> {
+    /// Like `add_local_sources`, and returns how fresh the cluster's state is. Fails if that state is unreadable or
+    /// older than the one in the folders.
+    pub fn read_beside(self, sources: FolderSources) -> BoxFuture<'a, Result<Freshness, CopyUpdateError>> {
         Box::pin(update::reading::read_beside(self.session, sources))
     }
 
@@ -68,21 +71,21 @@ impl<'a> VaultCopies<'a> {
     pub fn update_copy(
         self,
         copy: &'a CopyFolder,
-        options: UpdateOptions,
+        options: CopyUpdateOptions,
         progress: &'a Progress,
-    ) -> BoxFuture<'a, Result<Updated, UpdateError>> {
+    ) -> BoxFuture<'a, Result<CopyUpdateReport, CopyUpdateError>> {
         Box::pin(update::update(self.session, copy, options, progress))
     }
 
     /// Makes the session read from the copies that are registered on this computer and currently available, and returns
     /// them.
-    pub fn read_from_chosen(self) -> BoxFuture<'a, Vec<CopyFolder>> {
-        Box::pin(update::reading::read_from_chosen(self.session))
+    pub fn read_from_registered(self) -> BoxFuture<'a, Vec<CopyFolder>> {
+        Box::pin(update::reading::read_from_registered(self.session))
     }
 
     /// Restores to the cluster what it has lost of a copy's last state, unless the cluster has a newer state. Does not
     /// write to the copy. Returns whether the state itself had to be restored.
-    pub fn take_back(self, copy: &'a CopyFolder) -> BoxFuture<'a, Result<bool, UpdateError>> {
-        Box::pin(update::giving_back::take_back(self.session, copy))
+    pub fn restore_cluster_from(self, copy: &'a CopyFolder) -> BoxFuture<'a, Result<bool, CopyUpdateError>> {
+        Box::pin(update::giving_back::restore_cluster_from(self.session, copy))
     }
 }

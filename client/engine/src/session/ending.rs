@@ -1,20 +1,20 @@
 //! The end of a vault's life: the owner deletes all its contents, or the cluster's operator ends it, which makes it
 //! read-only.
 
-use potluck_proto::ending::Ending;
+use potluck_proto::ending::VaultEnding;
 
-use crate::session::{Ended, Session, SessionError, Writer};
+use crate::session::{Session, SessionError, VaultEnded, Writer};
 
 /// Returns the operator's notice from the member table, if the vault has ended.
-pub(crate) fn ended(session: &Session) -> Option<Ended> {
+pub(crate) fn ended(session: &Session) -> Option<VaultEnded> {
     let table = session.inner.cluster.members().view().table;
     let ending = table.vault_states().ending(&session.vault_id()).filter(|ending| ending.ends());
-    ending.map(Ending::issued_ms).map(|since_ms| Ended { since_ms })
+    ending.map(VaultEnding::issued_ms).map(|since_ms| VaultEnded { since_ms })
 }
 
 impl Session {
     /// Fails if the vault has ended, or a revoked device could read the changes.
-    pub(crate) fn takes_changes(&self) -> Result<(), SessionError> {
+    pub(crate) fn ensure_writable(&self) -> Result<(), SessionError> {
         self.inner.keyring.may_seal()?;
         self.ended().map_or(Ok(()), |ended| Err(SessionError::Ended(ended)))
     }
@@ -24,8 +24,8 @@ impl Session {
 pub fn remove_all(writer: &mut Writer) -> Result<(), SessionError> {
     writer.session.may_remove()?;
     writer.changes.clear();
-    writer.joined.files = None;
-    writer.joined.snapshots = None;
+    writer.working.files = None;
+    writer.working.snapshots = None;
     writer.dirty = true;
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 
 use potluck_net::dht::Dht;
-use potluck_net::{BindError, Endpoint, Gate, Limits, SMALLEST_PACKET};
+use potluck_net::{BindError, Endpoint, EndpointLimits, Gate, SMALLEST_PACKET};
 use potluck_proto::human::Address;
 use potluck_proto::key::SecretKey;
 use potluck_sys::executor::Executor;
@@ -18,11 +18,12 @@ use crate::cluster::WallClock;
 use crate::cluster::address::NodeAddress;
 
 /// Makes an endpoint for a key: a UDP socket, or a simulated one.
-pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, Limits) -> Result<Endpoint, BindError> + Send + Sync>;
+pub type BindEndpoint =
+    Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, EndpointLimits) -> Result<Endpoint, BindError> + Send + Sync>;
 
 /// A session's rate limits in bytes per second; `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Speed {
+pub struct RateLimits {
     /// Bytes sent, including packet headers.
     pub upload: Option<u64>,
     /// Bytes fetched by reads.
@@ -33,7 +34,7 @@ pub struct Speed {
 #[derive(Clone)]
 pub struct Environment {
     /// Makes the endpoint.
-    pub bind: Bind,
+    pub bind: BindEndpoint,
     /// Runs CPU-heavy work.
     pub executor: Executor,
     /// The time of day.
@@ -41,7 +42,7 @@ pub struct Environment {
     /// Seeds all randomness; `None` uses the system's. Each session needs its own: equal seeds produce equal keys.
     pub seed: Option<u64>,
     /// Rate limits.
-    pub speed: Speed,
+    pub speed: RateLimits,
     /// A node address from the user, for when the known addresses are missing or outdated.
     pub node: Option<NodeAddress>,
     /// Set this if the session makes only a few requests. It then skips path MTU discovery, which costs both sides as
@@ -65,7 +66,7 @@ impl Environment {
                 since.map_or(0, |since| since.as_millis() as u64)
             }),
             seed: None,
-            speed: Speed::default(),
+            speed: RateLimits::default(),
             node: None,
             brief: false,
         })
@@ -78,16 +79,16 @@ impl Environment {
     }
 
     /// Looks up the addresses of the cluster or vault with this id in the DHT. They are unverified.
-    pub async fn hints(&self, id: [u8; 32]) -> Vec<Address> {
+    pub async fn dht_addresses(&self, id: [u8; 32]) -> Vec<Address> {
         let found = Box::pin(Dht::hints(id, (self.clock)())).await;
         let found = found.inspect_err(|error| tracing::warn!(%error, "the club cannot be looked for"));
         found.into_iter().flatten().map(Address::Numeric).collect()
     }
 
-    pub(super) fn endpoint_limits(&self) -> Limits {
-        let usual = Limits::client();
+    pub(super) fn endpoint_limits(&self) -> EndpointLimits {
+        let usual = EndpointLimits::client();
         let largest_packet = if self.brief { SMALLEST_PACKET } else { usual.largest_packet };
-        Limits { upload: self.speed.upload, largest_packet, ..usual }
+        EndpointLimits { upload: self.speed.upload, largest_packet, ..usual }
     }
 
     pub(super) fn rng(&self) -> Result<StdRng, SessionError> {

@@ -2,26 +2,26 @@
 //! and say what state remains and what to do next.
 
 use potluck_net::BindError;
-use potluck_proto::ending::READ_ONLY;
+use potluck_proto::ending::ENDED_VAULT_RETENTION;
 use potluck_proto::human;
-use potluck_proto::scheme::TooSmall;
+use potluck_proto::scheme::ClusterTooSmall;
 use potluck_proto::stripe::Scheme;
 use potluck_sys::executor::ExecutorError;
 
 use super::Quota;
 use crate::cluster::join::JoinError;
-use crate::cluster::{Disconnected, PutError, ReadError, Stale, WriteHeadError};
+use crate::cluster::{Disconnected, PutError, ReadError, StaleReason, WriteHeadError};
 use crate::exit::ExitCode;
 use crate::local::home::HomeError;
 use crate::vault::VaultError;
 use crate::vault::keyfile::KeyfileError;
 use crate::vault::path::PathError;
 
-const MORE_ROOM: &str = "Make room with 'potluck forget' and 'potluck prune' (with --now if the vault is locked), \
+const SPACE_ADVICE: &str = "Make room with 'potluck forget' and 'potluck prune' (with --now if the vault is locked), \
                          give more space with 'potluck join --space', or ask whoever runs the cluster for more";
 
-const MORE_NODES: &str = "start any node that is off. If there is none, 'potluck check' tells what is lost";
-const MORE_FOLDERS: &str = "give another copy, or the folders of more nodes, with a further --from";
+const NODES_ADVICE: &str = "start any node that is off. If there is none, 'potluck check' tells what is lost";
+const FOLDERS_ADVICE: &str = "give another copy, or the folders of more nodes, with a further --from";
 
 /// Why a session operation failed. The vault is unchanged unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -43,13 +43,13 @@ pub enum SessionError {
     Disconnected(#[from] Disconnected),
     /// The cluster has too few nodes for the scheme.
     #[error(transparent)]
-    TooSmall(#[from] TooSmall),
+    TooSmall(#[from] ClusterTooSmall),
     /// A new vault's scheme needs more nodes than exist. Its keys are saved, and the invite stays valid for them.
     #[error(
         "{0}. The vault was not created, and its invite is still valid: run the same command again with another scheme, the \
          same invite and the same passphrase"
     )]
-    SchemeRefused(TooSmall),
+    SchemeRefused(ClusterTooSmall),
     /// So many nodes are down that nothing can be stored.
     #[error(
         "{up} of {admitted} nodes are up, {scheme} needs at least {needed} to store anything. Nothing was written: try again \
@@ -69,7 +69,7 @@ pub enum SessionError {
     #[error("{}", put_failure_message(.0))]
     Put(PutError),
     /// Data is currently unavailable.
-    #[error("{}: {}", .0, if matches!(.0, ReadError::NotFound { asked: 0, .. }) { MORE_FOLDERS } else { MORE_NODES })]
+    #[error("{}: {}", .0, if matches!(.0, ReadError::NotFound { asked: 0, .. }) { FOLDERS_ADVICE } else { NODES_ADVICE })]
     Read(ReadError),
     /// Stored bytes are damaged or of another version, or changes break a limit.
     #[error(transparent)]
@@ -81,7 +81,7 @@ pub enum SessionError {
     #[error(
         "the newest state of the vault cannot be determined: {0}. Nothing was written: try again when more nodes are up"
     )]
-    NoQuorum(Stale),
+    NoQuorum(StaleReason),
     /// The new state was not acknowledged.
     #[error(
         "the new state was not acknowledged: {0}. The vault is as it was, or has the new state if enough nodes took it"
@@ -92,13 +92,13 @@ pub enum SessionError {
         "another device pruned the vault meanwhile, and some data that this command needs is gone ({stripes} blocks). Nothing was \
          committed: run the same command again"
     )]
-    Swept {
+    PrunedConcurrently {
         /// Stripes affected.
         stripes: usize,
     },
     /// Part of a forgotten snapshot has already been deleted.
     #[error("{}", too_late_message(snapshot, *bytes, example.as_deref(), *away))]
-    TooLate {
+    SnapshotDataGone {
         /// The snapshot's id.
         snapshot: String,
         /// Stored bytes that are gone; 0 if the file list itself is gone.
@@ -110,7 +110,7 @@ pub enum SessionError {
     },
     /// Another device's backup is unreadable, so the stripes that it needs are unknown.
     #[error("{0}. A prune might delete their data, so nothing was pruned: 'potluck check' tells whether they are lost")]
-    Unheard(String),
+    UnmergedCommit(String),
     /// A backup-only device has added as many snapshots as it may before the owner's next commit.
     #[error(
         "this device has made 10,000 snapshots since the vault's owner last wrote to it, and may make no more. They are \
@@ -120,13 +120,13 @@ pub enum SessionError {
     /// The data exceeds the vault's quota.
     #[error(
         "the vault's share or quota is used up: {} of {} are stored. Earlier commits are safe; the rest was not stored. \
-         {MORE_ROOM}", human::rough(.0.used), human::rough(.0.limit)
+         {SPACE_ADVICE}", human::format_size(.0.used), human::format_size(.0.limit)
     )]
     OverQuota(Quota),
     /// A backup has found that its new data exceeds the vault's share or quota.
     #[error(
         "this backup has up to {} of new files, and the vault's share or quota has room for {}. It was stopped before the \
-         upload; earlier ones are safe. Leave some folders out. {MORE_ROOM}", human::rough(*new), human::rough(*room)
+         upload; earlier ones are safe. Leave some folders out. {SPACE_ADVICE}", human::format_size(*new), human::format_size(*room)
     )]
     TooLarge {
         /// Bytes of the new and changed files.
@@ -136,7 +136,7 @@ pub enum SessionError {
     },
     /// The cluster's operator has ended the vault.
     #[error("whoever runs the cluster has ended this vault: it can only be read. Nothing was changed")]
-    Ended(Ended),
+    Ended(VaultEnded),
     /// More stripes than a live set can list.
     #[error(
         "the vault has over 2 million blocks of data, more than a prune can list: nothing was pruned. Keep further \
@@ -169,13 +169,13 @@ pub enum SessionError {
     NotOwner,
     /// The given recovery phrase is valid, but belongs to something other than this vault.
     #[error("these words belong to another vault, or to the cluster. Nothing was changed")]
-    OtherWords,
+    WrongPhrase,
     /// The vault's policy has no keys for this device.
     #[error(
         "the vault's keys have changed, and this device was not given the new ones. Unless it is revoked, the owner \
          runs 'potluck device add' with its name again; on a locked machine, run 'potluck vault lock'"
     )]
-    Keyless,
+    NoKeysForDevice,
     /// A revocation has stopped before the keys were changed.
     #[error(
         "the revoked device {device} still has the vault's keys, so nothing more is written: the owner runs 'potluck \
@@ -259,7 +259,7 @@ impl SessionError {
             Self::Home(HomeError::NoVault(_) | HomeError::Unknown { .. }) | Self::NotFound(_) | Self::NoHistory(_) => {
                 ExitCode::Missing
             }
-            Self::Home(HomeError::Name(_) | HomeError::Several(_) | HomeError::Taken(_))
+            Self::Home(HomeError::Name(_) | HomeError::Several(_) | HomeError::AlreadyExists(_))
             | Self::Path(_)
             | Self::TooSmall(_)
             | Self::SchemeRefused(_)
@@ -268,8 +268,8 @@ impl SessionError {
             Self::Keyfile(_)
             | Self::Mismatch(_)
             | Self::NotOwner
-            | Self::OtherWords
-            | Self::Keyless
+            | Self::WrongPhrase
+            | Self::NoKeysForDevice
             | Self::KeysExposed { .. }
             | Self::NoEpochLeft
             | Self::TokenUsed
@@ -283,9 +283,9 @@ impl SessionError {
             | Self::Read(_)
             | Self::NoQuorum(_)
             | Self::Head(_)
-            | Self::Swept { .. }
-            | Self::TooLate { .. }
-            | Self::Unheard(_)
+            | Self::PrunedConcurrently { .. }
+            | Self::SnapshotDataGone { .. }
+            | Self::UnmergedCommit(_)
             | Self::Contended { .. } => ExitCode::Unavailable,
             Self::Join(_) => ExitCode::Keys,
             Self::Vault(_) | Self::RolledBack { .. } | Self::Home(HomeError::Damaged { .. }) => ExitCode::Damaged,
@@ -304,17 +304,17 @@ impl SessionError {
 
 /// Notice that the cluster has ended a vault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ended {
+pub struct VaultEnded {
     /// When the notice was issued, in milliseconds since 1970.
     pub since_ms: u64,
 }
 
-impl Ended {
+impl VaultEnded {
     /// Returns the earliest time at which a node deletes the vault's data, in milliseconds since 1970. Each node counts
     /// its own uptime since it received the notice, so a node that is sometimes off keeps the data longer.
     #[must_use]
     pub fn kept_until_ms(&self) -> u64 {
-        self.since_ms.saturating_add(READ_ONLY.as_millis() as u64)
+        self.since_ms.saturating_add(ENDED_VAULT_RETENTION.as_millis() as u64)
     }
 }
 
@@ -356,10 +356,10 @@ fn too_late_message(snapshot: &str, bytes: u64, example: Option<&str>, away: usi
     let id = snapshot.get(..8).unwrap_or(snapshot);
     let what = match (bytes, example) {
         (0, _) => "the list of its files".into(),
-        (bytes, None) => human::rough(bytes),
-        (bytes, Some(path)) => format!("{} of its files, parts of {path:?} among them,", human::rough(bytes)),
+        (bytes, None) => human::format_size(bytes),
+        (bytes, Some(path)) => format!("{} of its files, parts of {path:?} among them,", human::format_size(bytes)),
     };
-    let nodes = human::many(away as u64, "node does not answer", "nodes do not answer");
+    let nodes = human::pluralize(away as u64, "node does not answer", "nodes do not answer");
     let why = match away {
         0 => "the nodes have deleted it from their trash, or have lost it".into(),
         _ => format!("{nodes}, and may have it: try again when more are up"),

@@ -14,7 +14,7 @@ impl Reader {
 
 /// Returns the group's members, including the writer's uncommitted changes.
 pub(crate) async fn group_state(writer: &Writer, group: &FileGroup) -> Result<GroupState, SessionError> {
-    let mut state = GroupState::load(&writer.upload, &writer.session.inner.keys, &writer.joined.files, group).await?;
+    let mut state = GroupState::load(&writer.upload, &writer.session.inner.keys, &writer.working.files, group).await?;
     for (key, change) in group.members_in(&writer.changes) {
         match change {
             Some(entry) => state.members.insert(key.clone(), entry.clone()),

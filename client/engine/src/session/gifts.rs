@@ -13,7 +13,7 @@ pub mod record;
 
 pub use self::code::GiftCode;
 pub use self::error::GiftError;
-pub use self::giving::{Given, Recipient};
+pub use self::giving::{CreatedGift, Recipient};
 pub use self::list::GiftList;
-pub use self::receiving::Gift;
+pub use self::receiving::ReceivedGift;
 pub(crate) use self::record::GiftRecord;

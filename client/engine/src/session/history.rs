@@ -12,14 +12,14 @@ use super::Session;
 
 /// Reads the vault's heads and merges them into states.
 #[derive(Clone, Copy)]
-pub struct History<'a> {
+pub struct VaultHistory<'a> {
     pub(in crate::session) session: &'a Session,
 }
 
 impl Session {
     /// Returns the handle for reading the vault's heads and states.
     #[must_use]
-    pub fn history(&self) -> History<'_> {
-        History { session: self }
+    pub fn history(&self) -> VaultHistory<'_> {
+        VaultHistory { session: self }
     }
 }

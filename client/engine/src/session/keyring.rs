@@ -16,13 +16,13 @@ use crate::vault::commit::RootPointer;
 use crate::vault::epochs::LAST_EPOCH;
 use crate::vault::keyfile::DeviceSecrets;
 use crate::vault::keys::{VaultKeys, VaultSecret};
-use crate::vault::roster::{Bearer, Roster};
+use crate::vault::roster::{Roster, RosterKey};
 use crate::vault::unreadable;
 
 /// A session's source of keys for new epochs.
 pub(super) struct Keyring {
     /// The vault's secret, from the key file or given for this session only.
-    pub(super) words: OnceLock<VaultSecret>,
+    pub(super) secret: OnceLock<VaultSecret>,
     device: SecretKey,
     keys: VaultKeys,
     cluster: Cluster,
@@ -32,21 +32,21 @@ pub(super) struct Keyring {
 
 impl Keyring {
     pub(super) fn new(secrets: &DeviceSecrets, keys: VaultKeys, cluster: Cluster) -> Self {
-        let words = secrets.vault.secret().cloned().map(OnceLock::from).unwrap_or_default();
-        Self { words, device: secrets.device.clone(), keys, cluster, opened: Mutex::default() }
+        let secret = secrets.vault.secret().cloned().map(OnceLock::from).unwrap_or_default();
+        Self { secret, device: secrets.device.clone(), keys, cluster, opened: Mutex::default() }
     }
 
     /// Loads the keys from the newest known vault policy, if there is one, and returns its roster. Contacts no node.
-    pub(super) fn follow(&self) -> Result<Option<Arc<Roster>>, SessionError> {
+    pub(super) fn load_roster(&self) -> Result<Option<Arc<Roster>>, SessionError> {
         let table = self.cluster.members().table();
         let mut opened = self.opened.lock();
         let Some(vault_policy) = table.vault_states().vault_policy(&self.keys.vault()) else { return Ok(None) };
         if opened.as_ref().is_none_or(|(known, _)| known != vault_policy) {
-            let bearer = self.words.get().map_or(Bearer::Device(&self.device), Bearer::Words);
+            let bearer = self.secret.get().map_or(RosterKey::Device(&self.device), RosterKey::Owner);
             let read = Roster::open(&vault_policy.keys, vault_policy.epoch, bearer)
                 .map_err(unreadable("the list of devices"))?;
-            let (roster, seed) = read.ok_or(SessionError::Keyless)?;
-            self.keys.learn(vault_policy.epoch, &seed);
+            let (roster, seed) = read.ok_or(SessionError::NoKeysForDevice)?;
+            self.keys.add_epoch(vault_policy.epoch, &seed);
             *opened = Some((vault_policy.clone(), Arc::new(roster)));
         }
         Ok(opened.as_ref().map(|(_, roster)| roster.clone()))
@@ -54,21 +54,22 @@ impl Keyring {
 
     /// Derives the keys of the epochs that these heads use, if the recovery phrase is available. This needs no vault
     /// policy.
-    pub(super) fn reach(&self, heads: &[SignedHead]) {
+    pub(super) fn derive_keys_for(&self, heads: &[SignedHead]) {
         for head in heads {
-            let epoch = RootPointer::epoch(&head.root).filter(|it| *it > self.keys.newest().epoch && *it <= LAST_EPOCH);
+            let epoch =
+                RootPointer::epoch(&head.root).filter(|it| *it > self.keys.newest_epoch().epoch && *it <= LAST_EPOCH);
             // Accept the epoch only if the head really opens with its keys. A thief may name any epoch, and no other
             // device could read what was then sealed in it.
-            if let Some((words, epoch)) = self.words.get().zip(epoch)
+            if let Some((words, epoch)) = self.secret.get().zip(epoch)
                 && RootPointer::open(&words.keys_until(epoch), &head.root).is_ok()
             {
-                self.keys.learn(epoch, &words.epoch_seed(epoch));
+                self.keys.add_epoch(epoch, &words.epoch_seed(epoch));
             }
         }
     }
 
     /// Returns the name of a revoked device that has this roster's keys.
-    pub(super) fn leak<'a>(&self, roster: &'a Roster) -> Option<&'a String> {
+    pub(super) fn revoked_key_holder<'a>(&self, roster: &'a Roster) -> Option<&'a String> {
         let table = self.cluster.members().table();
         let leaks =
             |device| roster.holders.contains_key(&device) && table.vault_states().distrusts(self.keys.vault(), device);
@@ -77,7 +78,7 @@ impl Keyring {
 
     /// Fails if a revoked device could decrypt new data.
     pub(super) fn may_seal(&self) -> Result<(), SessionError> {
-        let leak = self.follow()?.and_then(|roster| self.leak(&roster).cloned());
+        let leak = self.load_roster()?.and_then(|roster| self.revoked_key_holder(&roster).cloned());
         leak.map_or(Ok(()), |device| Err(SessionError::KeysExposed { device }))
     }
 }

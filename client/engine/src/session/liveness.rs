@@ -16,11 +16,11 @@ use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::SignedHeader;
 
 use crate::cluster::ReadError;
-use crate::local::catalog::stripes::Facts;
+use crate::local::catalog::stripes::StripeFacts;
 use crate::session::read::footprint::Footprint;
-use crate::session::read::survey::Survey;
-use crate::session::read::traversal::{Trees, all_trees};
-use crate::session::{Broken, Reader, Session, SessionError, State};
+use crate::session::read::survey::TreeSurvey;
+use crate::session::read::traversal::{LabeledRoots, all_trees};
+use crate::session::{Reader, Session, SessionError, State, UnreadablePart};
 use crate::vault::unreadable;
 
 /// Most concurrent header lookups.
@@ -34,7 +34,7 @@ const CHECK_ALL_LIMIT: usize = 1024;
 
 /// How often a job that has found a fault restarts on a newer state. The limit keeps a thief from hiding a fault by
 /// pruning repeatedly.
-pub(crate) const OVERTAKEN_LIMIT: usize = 3;
+pub(crate) const MAX_RESTARTS: usize = 3;
 
 /// Finds the stripes that a state needs, and protects them from garbage collection.
 #[derive(Clone, Copy)]
@@ -51,10 +51,10 @@ impl Session {
 }
 
 /// The stripes that some trees reference, and which of them are missing.
-pub(crate) struct Needed {
+pub(crate) struct NeededStripes {
     pub(crate) footprint: Footprint,
     /// The parts that cannot be read from the cluster now.
-    pub(crate) broken: Vec<Broken>,
+    pub(crate) broken: Vec<UnreadablePart>,
     /// The referenced stripes that no node has, among those that were checked.
     vanished: HashSet<StripeId>,
     /// Some part cannot be read, or some stripe has too few shards on the nodes that answer.
@@ -69,47 +69,48 @@ impl<'a> Liveness<'a> {
         if self.session.copies().has_only_folders() {
             return None;
         }
-        let newest = self.session.state().await.ok().filter(|newest| !newest.unread)?;
+        let newest = self.session.state().await.ok().filter(|newest| !newest.has_unmerged_owner)?;
         let is_newer = newest.vector.compare(&state.vector) == Causality::After;
         (is_newer && (newest.live_set.is_none() || newest.live_set != state.live_set)).then_some(newest)
     }
 
     /// Returns the stripes that a state and its snapshots reference.
-    pub(crate) async fn needed(self, state: &State) -> Needed {
+    pub(crate) async fn needed(self, state: &State) -> NeededStripes {
         self.needed_by(&self.session.reader(state).with_catalog(), all_trees(&state.root, &state.snapshots)).await
     }
 
     /// Surveys trees, and asks the nodes about the stripes that hold their metadata. It asks about all stripes if there
     /// are few, or if the nodes report any missing data.
-    pub(crate) fn needed_by(self, reader: &'a Reader, trees: Trees) -> BoxFuture<'a, Needed> {
+    pub(crate) fn needed_by(self, reader: &'a Reader, trees: LabeledRoots) -> BoxFuture<'a, NeededStripes> {
         Box::pin(async move {
             let mut survey = reader.survey(trees.clone()).await;
             let checks_all = survey.footprint.iter().len() <= CHECK_ALL_LIMIT
-                || self.session.cluster().auditor().misses_data(self.session.vault_id()).await;
+                || self.session.cluster().auditor().has_lost_data(self.session.vault_id()).await;
             let asked =
                 survey.footprint.iter().filter(|(_, used)| checks_all || used.has_objects).map(|(stripe, _)| *stripe);
-            let missing = self.session.cluster().auditor().missing_among_present(&Vec::from_iter(asked)).await.stripes;
+            let missing =
+                self.session.cluster().auditor().find_missing_on_reachable(&Vec::from_iter(asked)).await.stripes;
 
             // The catalog may have hidden lost metadata. If so, survey again without it.
             let hidden =
                 survey.footprint.iter().filter(|(stripe, used)| used.has_objects && missing.contains_key(stripe));
-            if self.session.inner.fetcher.doubt(hidden.map(|(stripe, _)| *stripe)) {
+            if self.session.inner.fetcher.mark_suspect(hidden.map(|(stripe, _)| *stripe)) {
                 drop(survey);
                 survey = reader.survey(trees).await;
             }
-            let Survey { footprint, broken, .. } = survey;
+            let TreeSurvey { footprint, broken, .. } = survey;
             let lacks_data = !missing.is_empty() || !broken.is_empty();
             let vanished = missing.into_iter().filter_map(|(stripe, lacking)| lacking.is_none().then_some(stripe));
-            Needed { footprint, broken, vanished: vanished.collect(), lacks_data }
+            NeededStripes { footprint, broken, vanished: vanished.collect(), lacks_data }
         })
     }
 
     /// Calls `visit` with each referenced stripe's live bytes and facts. The facts are `None` if no node has its
     /// header.
-    pub(crate) async fn each_stripe(
+    pub(crate) async fn for_each_stripe(
         self,
-        needed: &Needed,
-        visit: &mut (dyn FnMut(StripeId, u64, Option<Facts>) + Send),
+        needed: &NeededStripes,
+        visit: &mut (dyn FnMut(StripeId, u64, Option<StripeFacts>) + Send),
     ) {
         let catalog = self.session.inner.fetcher.catalog();
         let mut unknown = Vec::new();
@@ -124,12 +125,12 @@ impl<'a> Liveness<'a> {
         while let Some(batch) = batches.next().await {
             let mut new_facts = Vec::new();
             for (stripe, header) in batch {
-                let facts = header.ok().map(|header| Facts::of(&header));
+                let facts = header.ok().map(|header| StripeFacts::of(&header));
                 visit(stripe, needed.footprint.bytes_in(&stripe), facts);
                 new_facts.extend(facts.map(|facts| (stripe, facts)));
             }
             let catalog = catalog.clone();
-            let _ = self.session.inner.executor.run(move || catalog.keep_facts(&new_facts)).await;
+            let _ = self.session.inner.executor.run(move || catalog.store_facts(&new_facts)).await;
         }
     }
 
@@ -148,9 +149,9 @@ impl<'a> Liveness<'a> {
 
     /// Returns the `needed` stripes that a live set may let nodes delete: those that it does not list, and that are not
     /// known to be newer.
-    pub(crate) fn left_out_by(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
+    pub(crate) fn unlisted_stripes(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
         let born = |stripe: &StripeId| self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
-        needed.filter(|stripe| !live_set.lists(stripe) && born(stripe) < live_set.number()).collect()
+        needed.filter(|stripe| !live_set.contains(stripe) && born(stripe) < live_set.number()).collect()
     }
 
     /// Returns the live set that a head names. The catalog follows that live set from now on.
@@ -166,7 +167,7 @@ impl<'a> Liveness<'a> {
         let catalog = self.session.inner.fetcher.catalog().clone();
         let spared = self.session.offline().stripes_needed_offline().await;
         let follow = move || {
-            catalog.follow(&list, &live_set, &spared);
+            catalog.follow_live_set(&list, &live_set, &spared);
             live_set
         };
         Ok(self.session.inner.executor.run(follow).await?)

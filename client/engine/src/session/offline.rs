@@ -17,20 +17,20 @@ use bytes::Bytes;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::head::{Causality, SignedHead};
 use potluck_sys::durable;
-use potluck_sys::executor::Started;
+use potluck_sys::executor::StartedWork;
 
-pub(crate) use self::names::NameKeeper;
-use crate::cluster::Stale;
+pub(crate) use self::names::NameFetcher;
+use crate::cluster::StaleReason;
 use crate::local::disk_cache::last_limit;
-use crate::session::history::state::{Heads, Origin, joined};
-use crate::session::read::fetch::Source;
+use crate::session::history::state::{Heads, StateOrigin, combined_vector};
+use crate::session::read::fetch::MetadataSource;
 use crate::session::{Freshness, Session, SessionError, State};
 
 /// The file in `cache/` with the heads of the offline state.
-const NEWEST: &str = "heads";
+const NEWEST_HEADS_FILE: &str = "heads";
 
 /// The file in `cache/` with the heads of the last state that is complete and durable.
-const DURABLE: &str = "durable-heads";
+const DURABLE_HEADS_FILE: &str = "durable-heads";
 
 /// The reason shown to users why a cached state may be stale.
 const CACHED_STATE_REASON: &str = "it is the last that this machine has read";
@@ -51,7 +51,7 @@ impl Session {
 
 impl State {
     /// Returns whether the state was built from heads saved on this computer, rather than read from the cluster.
-    pub fn is_recalled(&self) -> bool {
+    pub fn is_cached(&self) -> bool {
         self.is_recalled
     }
 
@@ -81,7 +81,7 @@ fn encode_heads(heads: &[SignedHead]) -> Vec<u8> {
 }
 
 fn is_newer(left: &[SignedHead], right: &[SignedHead]) -> bool {
-    joined(left).compare(&joined(right)) == Causality::After
+    combined_vector(left).compare(&combined_vector(right)) == Causality::After
 }
 
 /// Replaces a file atomically, but without a sync, so a power cut may undo or damage it. The caller must be the file's
@@ -96,7 +96,7 @@ impl Offline<'_> {
     /// Returns the offline state, or `None` if the cache no longer has it.
     pub async fn last_state(self) -> Option<State> {
         for heads in self.offline_heads() {
-            if let Ok(state) = self.recalled(heads, Source::Cluster).await {
+            if let Ok(state) = self.state_from_heads(heads, MetadataSource::Cluster).await {
                 return Some(state);
             }
         }
@@ -105,11 +105,11 @@ impl Offline<'_> {
 
     /// Returns a state without files, on which a mount can show only its staged changes.
     pub async fn blank_state(self) -> Result<State, SessionError> {
-        self.recalled(Vec::new(), Source::Cluster).await
+        self.state_from_heads(Vec::new(), MetadataSource::Cluster).await
     }
 
     fn cache_file(self, name: &str) -> PathBuf {
-        self.session.inner.folder.of_computer().join("cache").join(name)
+        self.session.inner.folder.shared_dir().join("cache").join(name)
     }
 
     fn saved_heads(self, file: &str) -> Option<Vec<SignedHead>> {
@@ -119,7 +119,9 @@ impl Offline<'_> {
     /// Returns the sets of heads that a mount can start from, the newest first. After a power cut, the durable heads
     /// may be the newer ones.
     fn offline_heads(self) -> Vec<Vec<SignedHead>> {
-        let mut all = Vec::from_iter([NEWEST, DURABLE].into_iter().filter_map(|file| self.saved_heads(file)));
+        let mut all = Vec::from_iter(
+            [NEWEST_HEADS_FILE, DURABLE_HEADS_FILE].into_iter().filter_map(|file| self.saved_heads(file)),
+        );
         if matches!(&all[..], [newest, durable] if is_newer(durable, newest)) {
             all.reverse();
         }
@@ -149,7 +151,7 @@ impl Offline<'_> {
     /// Rebuilds a state from the result of `State::encoded_heads`. Returns `None` if these are not heads of this vault.
     pub(crate) async fn files_of_heads(self, encoded: &[u8]) -> Result<Option<State>, SessionError> {
         let Some(heads) = self.decode_heads(encoded) else { return Ok(None) };
-        Ok(Some(self.recalled(heads, Source::Cluster).await?))
+        Ok(Some(self.state_from_heads(heads, MetadataSource::Cluster).await?))
     }
 
     fn decode_heads(self, bytes: &[u8]) -> Option<Vec<SignedHead>> {
@@ -166,23 +168,23 @@ impl Offline<'_> {
     }
 
     /// Makes `state` the offline state if there is none yet. A state that lacks some names is better than none.
-    pub(crate) fn keep_first_heads(self, state: &State) {
-        if self.session.inner.fetcher.has_disk() && !self.cache_file(NEWEST).exists() {
-            self.keep_heads(&state.newest_heads);
+    pub(crate) fn save_initial_heads(self, state: &State) {
+        if self.session.inner.fetcher.has_disk() && !self.cache_file(NEWEST_HEADS_FILE).exists() {
+            self.save_heads(&state.newest_heads);
         }
     }
 
     /// Makes a state that contains this mount's commit the offline state, even if names from other devices are still
     /// missing. The staging is about to forget the committed changes, and an older state would hide them.
-    pub(crate) fn keep_own_commit(self, state: &State) {
+    pub(crate) fn save_own_commit(self, state: &State) {
         if self.session.inner.fetcher.has_disk() {
-            self.keep_heads(&state.newest_heads);
+            self.save_heads(&state.newest_heads);
         }
     }
 
     /// Starts syncing what a mount's commit has added to the catalog, so that the sync overlaps with sending the head.
     /// The staging then records that commit as its base, which must therefore survive a power cut too.
-    pub(crate) fn begin_catalog_sync(self) -> Option<Started<io::Result<()>>> {
+    pub(crate) fn begin_catalog_sync(self) -> Option<StartedWork<io::Result<()>>> {
         let catalog = self.session.inner.fetcher.catalog().clone();
         self.session.inner.fetcher.has_disk().then(|| self.session.inner.executor.start(move || catalog.sync()))
     }
@@ -194,7 +196,7 @@ impl Offline<'_> {
             return;
         }
         if effect == CommitEffect::LiveFiles {
-            self.keep_heads(&heads);
+            self.save_heads(&heads);
         }
         self.fetch_names_soon(heads);
     }
@@ -207,16 +209,16 @@ impl Offline<'_> {
     }
 
     /// Saves the heads of the offline state, unless it has newer ones.
-    fn keep_heads(self, heads: &[SignedHead]) {
+    fn save_heads(self, heads: &[SignedHead]) {
         let save = || {
             let lock = durable::open(&self.cache_file("heads.lock"))?;
             lock.lock()?;
-            if !self.is_behind(NEWEST, heads) {
+            if !self.is_behind(NEWEST_HEADS_FILE, heads) {
                 return Ok(());
             }
             self.pin_unrecorded_bases();
             // A sync would slow each commit. Heads are signed, so damage shows.
-            replace_unsynced(&self.cache_file(NEWEST), &encode_heads(heads))
+            replace_unsynced(&self.cache_file(NEWEST_HEADS_FILE), &encode_heads(heads))
         };
         if let Err(error) = save() {
             tracing::debug!(%error, "cannot keep the heads of the offline state");
@@ -224,18 +226,18 @@ impl Offline<'_> {
     }
 
     /// Like `save_heads`, for a state whose names are all in the catalog. Also makes the state survive a power cut.
-    async fn keep_complete_heads(self, heads: Vec<SignedHead>) -> Result<(), SessionError> {
+    async fn save_durable_heads(self, heads: Vec<SignedHead>) -> Result<(), SessionError> {
         let session = self.session.clone();
         let save = move || {
             let catalog = session.inner.fetcher.catalog();
             let synced = catalog.sync();
-            session.offline().keep_heads(&heads);
+            session.offline().save_heads(&heads);
             synced?;
             // After a fault, such as a full disk, the catalog may lack some of the names.
-            if catalog.first_fault().is_some() || !session.offline().is_behind(DURABLE, &heads) {
+            if catalog.first_fault().is_some() || !session.offline().is_behind(DURABLE_HEADS_FILE, &heads) {
                 return Ok(());
             }
-            durable::replace(&session.offline().cache_file(DURABLE), &encode_heads(&heads))
+            durable::replace(&session.offline().cache_file(DURABLE_HEADS_FILE), &encode_heads(&heads))
         };
         if let Err(error) = self.session.blocking(save).await? {
             tracing::debug!(%error, "cannot make the offline state durable");
@@ -244,18 +246,22 @@ impl Offline<'_> {
     }
 
     /// Builds the state of these heads without asking the head replicas. The state is marked as possibly stale.
-    pub(crate) async fn recalled(self, heads: Vec<SignedHead>, source: Source) -> Result<State, SessionError> {
-        Ok(self.recalled_with_origin(heads, source).await?.0)
-    }
-
-    async fn recalled_with_origin(
+    pub(crate) async fn state_from_heads(
         self,
         heads: Vec<SignedHead>,
-        source: Source,
-    ) -> Result<(State, Origin), SessionError> {
+        source: MetadataSource,
+    ) -> Result<State, SessionError> {
+        Ok(self.state_and_origin_from_heads(heads, source).await?.0)
+    }
+
+    async fn state_and_origin_from_heads(
+        self,
+        heads: Vec<SignedHead>,
+        source: MetadataSource,
+    ) -> Result<(State, StateOrigin), SessionError> {
         // Marking the heads as stale keeps the code below from contacting any replica.
-        let stale = Some(Stale::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
-        let heads = Heads { heads, stale, behind: false, rollback: None, salvages: false };
+        let stale = Some(StaleReason::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
+        let heads = Heads { heads, stale, behind: false, rollback: None, drops_unreadable: false };
         let (state, origin) = Box::pin(self.session.history().state_and_origin(&heads, source)).await?;
         Ok((
             State { freshness: Freshness::PossiblyStale(CACHED_STATE_REASON.into()), is_recalled: true, ..state },

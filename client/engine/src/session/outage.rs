@@ -14,7 +14,7 @@ use super::Session;
 use crate::cluster::Cluster;
 
 /// How long an upload should keep retrying while too few nodes are reachable. See `Connection::retry_outages_for`.
-pub const OUTAGE: Duration = Duration::from_secs(900);
+pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Average interval between reachability checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ impl Session {
 }
 
 /// A session's retry policy while too few nodes are reachable.
-pub(super) struct Outage {
+pub(super) struct OutagePolicy {
     cluster: Cluster,
     settings: Mutex<RetrySettings>,
 }
@@ -54,27 +54,27 @@ struct RetrySettings {
 
 /// An operation's retry deadline, which its first failure sets.
 #[derive(Default)]
-pub(super) struct Until(Option<Instant>);
+pub(super) struct RetryDeadline(Option<Instant>);
 
-impl Outage {
+impl OutagePolicy {
     pub(super) fn new(cluster: Cluster) -> Self {
         Self { cluster, settings: Mutex::default() }
     }
 
     /// Returns whether an operation that has just failed still has time for a retry.
-    pub(super) fn has_time(&self, deadline: &mut Until) -> bool {
+    pub(super) fn has_time(&self, deadline: &mut RetryDeadline) -> bool {
         let now = Instant::now();
-        !self.cluster.is_folders() && now < *deadline.0.get_or_insert_with(|| now + self.settings.lock().timeout)
+        !self.cluster.is_local_only() && now < *deadline.0.get_or_insert_with(|| now + self.settings.lock().timeout)
     }
 
     /// Waits between two attempts, with jitter.
     pub(super) async fn pause(&self) {
-        self.cluster.pause(POLL_INTERVAL).await;
+        self.cluster.back_off(POLL_INTERVAL).await;
     }
 
     /// Returns whether too few nodes are reachable to store data or, by estimate, to commit it.
     fn is_ongoing(&self) -> bool {
-        self.are_too_few(self.cluster.count_reached())
+        self.are_too_few(self.cluster.count_reachable())
     }
 
     fn are_too_few(&self, reached: usize) -> bool {
@@ -86,7 +86,7 @@ impl Outage {
 
     /// Waits until an outage is over, and returns whether to retry the failed operation. A failure while enough nodes
     /// are reachable has another cause and is not retried. Once a wait has timed out, later calls do not wait.
-    pub(super) async fn has_passed(&self, deadline: &mut Until) -> bool {
+    pub(super) async fn wait_for_retry(&self, deadline: &mut RetryDeadline) -> bool {
         if !self.has_time(deadline) {
             return false;
         }
@@ -94,13 +94,13 @@ impl Outage {
             let has_just_ended =
                 self.settings.lock().last_outage.is_some_and(|last_outage| last_outage.elapsed() < RECONNECT_PERIOD);
             // Timing out on many nodes can take so long that the first of them no longer counts as unreachable.
-            let may_be_ongoing = self.are_too_few(self.cluster.count_not_silent());
+            let may_be_ongoing = self.are_too_few(self.cluster.count_responsive());
             if has_just_ended || may_be_ongoing {
                 self.pause().await;
             }
             return has_just_ended || may_be_ongoing;
         }
-        tracing::info!(reached = self.cluster.count_reached(), "too few nodes can be reached: waiting for more");
+        tracing::info!(reached = self.cluster.count_reachable(), "too few nodes can be reached: waiting for more");
         while self.is_ongoing() {
             self.settings.lock().last_outage = Some(Instant::now());
             self.pause().await;
@@ -121,20 +121,20 @@ impl Connection<'_> {
     }
 
     /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
-    pub fn outlast(self, outage: Duration) {
-        let needed = Some(self.session.scheme_choice().for_now().degraded_minimum());
+    pub fn retry_outages_for(self, outage: Duration) {
+        let needed = Some(self.session.scheme_choice().effective().degraded_minimum());
         *self.session.inner.outage.settings.lock() = RetrySettings { timeout: outage, needed, last_outage: None };
     }
 
     /// Like `retry_outages_for`, but waits only while no node at all is reachable. Even a few nodes may hold other data
     /// that the caller wants.
-    pub fn outlast_silence(self, outage: Duration) {
+    pub(crate) fn retry_total_outages_for(self, outage: Duration) {
         *self.session.inner.outage.settings.lock() = RetrySettings { timeout: outage, needed: None, last_outage: None };
     }
 
     /// Refreshes the member table and returns the nodes that do not answer.
-    pub async fn nodes_away(self) -> Vec<NodeId> {
+    pub(crate) async fn unreachable_nodes(self) -> Vec<NodeId> {
         self.session.cluster().try_refresh().await;
-        self.session.cluster().silent()
+        self.session.cluster().unresponsive_nodes()
     }
 }

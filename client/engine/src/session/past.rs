@@ -7,8 +7,8 @@ use futures_util::stream::{self, StreamExt};
 use potluck_proto::head::{HeadSet, SignedHead};
 use potluck_proto::id::DeviceId;
 
-use super::history::History;
-use crate::session::read::fetch::Source;
+use super::history::VaultHistory;
+use crate::session::read::fetch::MetadataSource;
 use crate::session::{Freshness, ListedSnapshot, Session, SessionError, State};
 
 /// States that are loaded at once.
@@ -16,76 +16,76 @@ const MAX_CONCURRENT_LOADS: usize = 16;
 
 /// One commit in the history.
 #[derive(Debug, Clone)]
-pub struct Moment {
+pub struct PastCommit {
     /// When it reached the nodes, in milliseconds since 1970 by their clocks. It is unique within a history.
     pub time_ms: u64,
     /// Whether a prune has moved the data that only this state needs into the trash.
-    pub is_swept: bool,
+    pub(crate) is_pruned: bool,
     head: SignedHead,
 }
 
-impl Moment {
+impl PastCommit {
     /// The device that made it.
     #[must_use]
-    pub fn device(&self) -> DeviceId {
+    pub(crate) fn device(&self) -> DeviceId {
         self.head.device.device()
     }
 
     /// Returns whether a guest made the commit. It then contains only that guest's snapshots.
     #[must_use]
-    pub fn is_guests(&self) -> bool {
-        self.head.is_guests()
+    pub(crate) fn is_guests(&self) -> bool {
+        self.head.is_from_guest()
     }
 }
 
 /// The history of a vault, as reported by the nodes that are up.
 #[derive(Clone)]
-pub struct Past {
+pub struct CommitLog {
     session: Session,
-    moments: Vec<Moment>,
-    source: Source,
+    moments: Vec<PastCommit>,
+    source: MetadataSource,
 }
 
-impl History<'_> {
+impl VaultHistory<'_> {
     /// Fetches the earlier heads that the nodes keep. It works even if the newest state cannot be read.
-    pub async fn past(self) -> Past {
+    pub async fn past(self) -> CommitLog {
         Box::pin(past(self.session)).await
     }
 }
 
-pub(crate) async fn past(session: &Session) -> Past {
+pub(crate) async fn past(session: &Session) -> CommitLog {
     let (heads, delay_elapsed) = session.cluster().heads().history(session.vault_id()).await;
     let mut next_ms = 0;
     let moments = heads.into_iter().map(|(time_ms, head)| {
         let time_ms = time_ms.max(next_ms);
         next_ms = time_ms.saturating_add(1);
-        Moment { time_ms, is_swept: head.live_set < delay_elapsed, head }
+        PastCommit { time_ms, is_pruned: head.live_set < delay_elapsed, head }
     });
-    Past { session: session.clone(), moments: moments.collect(), source: Source::Cluster }
+    CommitLog { session: session.clone(), moments: moments.collect(), source: MetadataSource::Cluster }
 }
 
-impl Past {
+impl CommitLog {
     /// Makes the history's states read through the catalog, so that a search need not fetch each state again.
     pub(crate) fn with_catalog(self) -> Self {
-        Self { source: Source::Catalog, ..self }
+        Self { source: MetadataSource::Catalog, ..self }
     }
 
     /// The commits that are kept, oldest first.
     #[must_use]
-    pub fn moments(&self) -> &[Moment] {
+    pub fn moments(&self) -> &[PastCommit] {
         &self.moments
     }
 
     /// Returns the time of the oldest state that an owner's device committed.
     #[must_use]
-    pub fn begins_ms(&self) -> Option<u64> {
+    pub(crate) fn begins_ms(&self) -> Option<u64> {
         self.moments.iter().find(|moment| !moment.is_guests()).map(|moment| moment.time_ms)
     }
 
     /// Returns the time of the last state before the first prune whose deletion grace period is still running.
     #[must_use]
-    pub fn before_prunes_ms(&self) -> Option<u64> {
-        let mut kept = self.moments.iter().filter(|it| !it.is_guests() && !it.is_swept).peekable();
+    pub(crate) fn before_prunes_ms(&self) -> Option<u64> {
+        let mut kept = self.moments.iter().filter(|it| !it.is_guests() && !it.is_pruned).peekable();
         let live_set = kept.peek()?.head.live_set;
         kept.take_while(|it| it.head.live_set == live_set).last().map(|it| it.time_ms)
     }
@@ -110,35 +110,35 @@ impl Past {
     }
 
     /// The state of one commit, without those that were concurrent with it.
-    pub async fn state(&self, moment: &Moment) -> Result<State, SessionError> {
+    pub(crate) async fn state(&self, moment: &PastCommit) -> Result<State, SessionError> {
         self.state_of(vec![moment.head.clone()], moment.time_ms).await
     }
 
     async fn state_of(&self, heads: Vec<SignedHead>, committed_ms: u64) -> Result<State, SessionError> {
-        self.session.inner.keyring.follow()?;
-        self.session.inner.keyring.reach(&heads);
+        self.session.inner.keyring.load_roster()?;
+        self.session.inner.keyring.derive_keys_for(&heads);
         // Only the nodes can show whether a pruned state is still in their trash.
-        let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_swept);
-        let source = if is_swept { Source::Cluster } else { self.source.clone() };
-        let state = self.session.offline().recalled(heads, source).await?;
+        let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_pruned);
+        let source = if is_swept { MetadataSource::Cluster } else { self.source.clone() };
+        let state = self.session.offline().state_from_heads(heads, source).await?;
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
         Ok(State { committed_ms, freshness, is_recalled: false, ..state })
     }
 
     /// Returns the states of these commits, in their order. Those that cannot be read are left out.
-    pub async fn states(&self, moments: Vec<&Moment>) -> Vec<State> {
+    pub(crate) async fn states(&self, moments: Vec<&PastCommit>) -> Vec<State> {
         let loads = Vec::from_iter(moments.into_iter().map(|moment| self.state(moment)));
         stream::iter(loads).buffered(MAX_CONCURRENT_LOADS).collect::<Vec<_>>().await.into_iter().flatten().collect()
     }
 
     /// Returns the versions of the live files, oldest first. Consecutive duplicates are left out.
-    pub async fn versions(&self) -> Vec<State> {
+    pub(crate) async fn versions(&self) -> Vec<State> {
         self.readable_versions().await.0
     }
 
     /// Like `versions`, but also returns the number of commits that cannot be read.
     pub(crate) async fn readable_versions(&self) -> (Vec<State>, usize) {
-        let kept = Vec::from_iter(self.moments.iter().filter(|it| !it.is_guests() && !it.is_swept));
+        let kept = Vec::from_iter(self.moments.iter().filter(|it| !it.is_guests() && !it.is_pruned));
         let commits = kept.len();
         let mut states = self.states(kept).await;
         let unread = commits - states.len();
@@ -149,7 +149,7 @@ impl Past {
     /// Returns the complete snapshots that were forgotten, but that the deletion grace period still keeps. The oldest
     /// comes first.
     pub async fn forgotten(&self, now: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        if self.session.access().guard().delay.is_zero() {
+        if self.session.access().lock_status().grace_period.is_zero() {
             return Ok(Vec::new());
         }
         let listed = self.session.snapshot_list().readable(now).await?.0;
@@ -157,10 +157,10 @@ impl Past {
         let mut trees = BTreeSet::from([now.snapshots.as_ref().map(|root| root.id)]);
         let mut forgotten = Vec::new();
         // Go from newest to oldest: the newest list that has a snapshot has the latest location of its data.
-        let newest_first = self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_swept).collect();
+        let newest_first = self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_pruned).collect();
         for state in self.states(newest_first).await {
             if trees.insert(state.snapshots.as_ref().map(|root| root.id)) {
-                let then = self.session.snapshot_list().snapshots_beside(&state, &known).await.unwrap_or_default();
+                let then = self.session.snapshot_list().snapshots_except(&state, &known).await.unwrap_or_default();
                 forgotten
                     .extend(then.into_iter().filter(|kept| kept.snapshot.complete && known.insert(kept.identity())));
             }

@@ -15,12 +15,12 @@ use crate::vault::entry::Entry;
 const SLOTS: u16 = 16_384;
 
 /// The cache slot and the encryption key for one file's thumbnail.
-pub struct Preview {
+pub struct PreviewSlot {
     path: PathBuf,
     key: Zeroizing<[u8; 32]>,
 }
 
-impl Preview {
+impl PreviewSlot {
     /// Returns the slot for a file's content.
     #[must_use]
     pub fn of(session: &Session, entry: &Entry) -> Self {

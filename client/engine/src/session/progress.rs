@@ -23,7 +23,7 @@ pub struct Progress {
 
 impl Progress {
     /// Adds to one of the counters.
-    pub fn add(counter: &AtomicU64, amount: u64) {
+    pub(crate) fn add(counter: &AtomicU64, amount: u64) {
         counter.fetch_add(amount, Ordering::Relaxed);
     }
 }

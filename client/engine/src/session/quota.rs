@@ -14,7 +14,7 @@ pub struct Quota {
 impl Quota {
     /// Returns the file bytes, without parity, that still fit with this scheme.
     #[must_use]
-    pub fn room(&self, scheme: Scheme) -> u64 {
+    pub fn free_bytes(&self, scheme: Scheme) -> u64 {
         let left = self.limit.saturating_sub(self.used);
         (u128::from(left) * scheme.k() as u128 / scheme.n() as u128) as u64
     }

@@ -24,7 +24,7 @@ use self::fetch::Fetcher;
 use crate::vault::keys::VaultKeys;
 
 /// The bytes that a long job keeps in flight. It is large enough for the read schedule to see the whole next stripe.
-pub(super) const WINDOW: u64 = 48 << 20;
+pub(super) const READ_WINDOW: u64 = 48 << 20;
 
 /// Returns how much of a read-ahead window a read of `bytes` occupies. Nodes send whole blocks.
 pub(super) fn window_cost(bytes: u64) -> u64 {
@@ -32,16 +32,16 @@ pub(super) fn window_cost(bytes: u64) -> u64 {
 }
 
 /// The keys, caches and memory budget that all readers of one session share.
-pub(super) struct Shared {
+pub(super) struct ReaderContext {
     pub(in crate::session) keys: VaultKeys,
     executor: Executor,
     fetcher: Arc<Fetcher>,
-    lists: lists::Lists,
-    pub(super) ahead: read_ahead::Budget,
+    chunk_lists: lists::ChunkListCache,
+    pub(super) read_ahead_budget: read_ahead::ReadAheadBudget,
 }
 
-impl Shared {
+impl ReaderContext {
     pub(super) fn new(keys: VaultKeys, executor: Executor, fetcher: Arc<Fetcher>) -> Self {
-        Self { keys, executor, fetcher, lists: Default::default(), ahead: Default::default() }
+        Self { keys, executor, fetcher, chunk_lists: Default::default(), read_ahead_budget: Default::default() }
     }
 }

@@ -33,22 +33,22 @@ use super::access::vault_policy::VaultAccess;
 use super::error::unless_lost;
 use super::history::state::Heads;
 use super::keyring::Keyring;
-use super::outage::Outage;
-use super::{CLOSE_DEADLINE, Environment, Fetcher, Inner, Session, SessionError, State};
+use super::outage::OutagePolicy;
+use super::{CLOSE_TIMEOUT, Environment, Fetcher, Session, SessionError, SessionState, State};
 use crate::cluster;
 use crate::cluster::address::NodeAddress;
 use crate::cluster::gate::ClientGate;
 use crate::cluster::join::JoinError;
 use crate::cluster::{Cluster, join};
 use crate::local::catalog::Catalog;
-use crate::local::copies::Copies;
+use crate::local::copies::RegisteredCopies;
 use crate::local::home::{HomeError, VaultFolder, VaultSettings};
 use crate::local::shortcuts;
 use crate::session::outage::Connection;
 use crate::session::write::scheme_choice::SchemeChoice;
 use crate::vault::commit::RootPointer;
 use crate::vault::keyfile;
-use crate::vault::keyfile::{Access, Cost, DeviceSecrets, Protection};
+use crate::vault::keyfile::{DeviceSecrets, KdfCost, KeyAccess, Protection};
 use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::{RecoverySheet, SheetNode};
 use crate::vault::token::DeviceToken;
@@ -60,21 +60,21 @@ const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(90);
 const CACHED_ADDRESS_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Pause between attempts at the first commit.
-const FIRST_STATE_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long setup waits for optional work: the search for weakly coded data, or a change of the ring.
-const LOOK_TIME: Duration = Duration::from_secs(20);
+const OPTIONAL_WORK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of a recovery.
 #[derive(Debug, Clone)]
-pub struct Recovered {
+pub struct RecoveredVault {
     /// The newest state found on any node. Show its date and freshness to the user.
     pub state: State,
 }
 
 /// An owned [`Protection`], which can be moved to another thread.
 enum OwnedProtection {
-    Passphrase(Zeroizing<String>, Cost),
+    Passphrase(Zeroizing<String>, KdfCost),
     Bare,
 }
 
@@ -109,7 +109,7 @@ impl VaultFolder {
     }
 
     /// Returns whether the key file is intact and `passphrase` is wrong. This takes as long as opening the file.
-    pub fn refuses(&self, passphrase: &str) -> Result<bool, SessionError> {
+    pub fn is_wrong_passphrase(&self, passphrase: &str) -> Result<bool, SessionError> {
         let opened = self.keyfile()?.map(|keyfile| keyfile::read(&keyfile, Some(passphrase)));
         Ok(matches!(opened, Some(Err(keyfile::KeyfileError::WrongPassphrase))))
     }
@@ -130,7 +130,7 @@ pub(super) async fn recover(
     folder: VaultFolder,
     sheet: &RecoverySheet,
     protection: Protection<'_>,
-) -> Result<(Session, Recovered), SessionError> {
+) -> Result<(Session, RecoveredVault), SessionError> {
     let (session, heads) = find_vault(env, folder, sheet, protection).await?;
     finish_setup(session, heads).await
 }
@@ -140,16 +140,17 @@ pub(super) async fn recover_at(
     folder: VaultFolder,
     secret: VaultSecret,
     protection: Protection<'_>,
-) -> Result<(Session, Recovered), SessionError> {
-    let gate = Arc::new(ClientGate::lost());
+) -> Result<(Session, RecoveredVault), SessionError> {
+    let gate = Arc::new(ClientGate::for_any_cluster());
     let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate.clone(), env.endpoint_limits())?;
-    // Drop the node's key from the address. `contacts` then has to connect to the node, which reveals its cluster.
-    let keyless = env.node.clone().map(NodeAddress::keyless);
-    let nodes = contacts(&Environment { node: keyless, ..env.clone() }, &endpoint, &[]).await;
-    endpoint.close(CLOSE_DEADLINE).await;
+    // Drop the node's key from the address. `initial_contacts` then has to connect to the node, which reveals its
+    // cluster.
+    let keyless = env.node.clone().map(NodeAddress::without_key);
+    let nodes = initial_contacts(&Environment { node: keyless, ..env.clone() }, &endpoint, &[]).await;
+    endpoint.close(CLOSE_TIMEOUT).await;
     let sheet = RecoverySheet { secret, nodes: nodes?, cluster: gate.cluster().ok_or(JoinError::Unconfirmed)? };
     let (session, heads) = find_vault(env, folder, &sheet, protection).await?;
-    if heads.heads.iter().all(|head| head.is_guests()) {
+    if heads.heads.iter().all(|head| head.is_from_guest()) {
         session.close().await;
         return Err(JoinError::Unconfirmed.into());
     }
@@ -157,21 +158,21 @@ pub(super) async fn recover_at(
 }
 
 /// Fetches and unseals the device token that a short token refers to.
-pub async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
+pub async fn fetch_device_token(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
     let endpoint = anonymous_endpoint(env, short.cluster)?;
     let short = with_named_bootstrap(env, short).await;
     let key_bundle = join::fetch_key_bundle(&endpoint, &short).await;
-    endpoint.close(CLOSE_DEADLINE).await;
+    endpoint.close(CLOSE_TIMEOUT).await;
     let unsealed = DeviceToken::unseal(&short, &key_bundle?);
     Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
 }
 
 /// Voids the unredeemed half of an invite, so that nobody else can redeem it.
-pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
+pub async fn void_invite(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
     let endpoint = anonymous_endpoint(env, invite.cluster)?;
     let invite = with_named_bootstrap(env, invite).await;
-    let used = join::use_up(&endpoint, &invite).await;
-    endpoint.close(CLOSE_DEADLINE).await;
+    let used = join::cancel_token(&endpoint, &invite).await;
+    endpoint.close(CLOSE_TIMEOUT).await;
     Ok(used?)
 }
 
@@ -180,27 +181,31 @@ pub async fn preview(env: &Environment, invite: ShortToken) -> Result<wire::Rede
     let endpoint = anonymous_endpoint(env, invite.cluster)?;
     let invite = with_named_bootstrap(env, invite).await;
     let shown = join::preview(&endpoint, &invite).await;
-    endpoint.close(CLOSE_DEADLINE).await;
+    endpoint.close(CLOSE_TIMEOUT).await;
     Ok(shown?)
 }
 
 impl OwnNode<'_> {
     /// Makes the node that has joined with this invite the vault's own node, if the former one is offline. The former
     /// node then counts as lost, and its label is returned.
-    pub async fn come_back(self, env: &Environment, invite: ShortToken) -> Result<Option<String>, SessionError> {
+    pub async fn claim_replacement(
+        self,
+        env: &Environment,
+        invite: ShortToken,
+    ) -> Result<Option<String>, SessionError> {
         let own_node = |table: &MemberTable| table.admin_records().owner(&self.session.vault_id())?.node;
         let former = own_node(&self.session.cluster().members().view().table);
-        let endpoint = stranger(env, self.session.secret()?, invite.cluster)?;
-        let claimed = join::come_back(&endpoint, &with_named_bootstrap(env, invite).await).await;
-        endpoint.close(CLOSE_DEADLINE).await;
+        let endpoint = vault_key_endpoint(env, self.session.secret()?, invite.cluster)?;
+        let claimed = join::claim_replacement_node(&endpoint, &with_named_bootstrap(env, invite).await).await;
+        endpoint.close(CLOSE_TIMEOUT).await;
         self.session.cluster().members().merge(&claimed?);
         let table = self.session.cluster().members().view().table;
         let is_replaced = |node: &_| own_node(&table) != Some(*node) && table.record(node).is_some_and(|it| !it.left);
         let Some(former) = former.filter(is_replaced) else { return Ok(None) };
         // The members will shortly remove the former node from the ring. Until then, a write may lack its quorum.
-        let deadline = Instant::now() + LOOK_TIME;
+        let deadline = Instant::now() + OPTIONAL_WORK_TIMEOUT;
         while self.session.cluster().connect().await?.ring.contains(&former) && Instant::now() < deadline {
-            tokio::time::sleep(FIRST_STATE_PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         Ok(table.names().labels().remove(&former))
     }
@@ -211,13 +216,13 @@ pub(super) async fn join_vault(
     folder: VaultFolder,
     token: &DeviceToken,
     protection: Protection<'_>,
-) -> Result<(Session, Recovered), SessionError> {
+) -> Result<(Session, RecoveredVault), SessionError> {
     let certs = (token.cert.clone(), token.vault_cert.clone());
-    let table = members_for(env, token).await?;
-    let secrets = DeviceSecrets { device: token.device.clone(), vault: Access::Keys(Box::new(token.keys.clone())) };
+    let table = fetch_members_with_token(env, token).await?;
+    let secrets = DeviceSecrets { device: token.device.clone(), vault: KeyAccess::Keys(Box::new(token.keys.clone())) };
     let is_same = |existing: &DeviceSecrets| existing.device.public() == token.device.public();
     let secrets = prepare(env, &folder, protection, is_same, |_| secrets).await?;
-    let session = admitted(env, folder, secrets, certs, &table, None).await?;
+    let session = connect_new_device(env, folder, secrets, certs, &table, None).await?;
     let heads = session.history().read_heads().await?;
     // A backup token can be claimed by only one computer. The first write under its guest number claims it.
     let used = session.inner.cert.guest_number().filter(|_| session.rights().contains(Rights::WRITE));
@@ -228,7 +233,7 @@ pub(super) async fn join_vault(
             session.close().await;
             return Err(SessionError::TokenUsed);
         }
-        session.writer().await?.begin().await?;
+        session.writer().await?.force_commit().await?;
     }
     finish_setup(session, heads).await
 }
@@ -238,11 +243,11 @@ pub(super) async fn open(
     folder: VaultFolder,
     passphrase: Option<&str>,
 ) -> Result<Session, SessionError> {
-    let (session, connect_error) = Session::open_anyway(env, folder, passphrase).await?;
+    let (session, connect_error) = Session::open_allowing_offline(env, folder, passphrase).await?;
     connect_error.map_or(Ok(session), Err)
 }
 
-pub(super) async fn open_anyway(
+pub(super) async fn open_allowing_offline(
     env: &Environment,
     folder: VaultFolder,
     passphrase: Option<&str>,
@@ -250,7 +255,7 @@ pub(super) async fn open_anyway(
     let profile = folder.profile()?;
     let keyfile = folder.keyfile()?.ok_or(SessionError::Mismatch("the key file is missing"))?;
     let passphrase = passphrase.map(|passphrase| Zeroizing::new(passphrase.to_string()));
-    let secrets = unwrap(env, keyfile, passphrase).await?;
+    let secrets = decrypt_keyfile(env, keyfile, passphrase).await?;
     let certs = folder.certs()?;
     let table = folder.all_members()?;
     let session = assemble(env, folder, secrets, certs, &table, profile)?;
@@ -258,8 +263,8 @@ pub(super) async fn open_anyway(
     let mut named = Ok(());
     if env.node.is_some() {
         named = session.connection().query_named_node(env).await;
-    } else if session.inner.folder.knows_members_since(CACHED_ADDRESS_LIFETIME) {
-        session.inner.cluster.heads().approach(session.vault_id());
+    } else if session.inner.folder.has_members_newer_than(CACHED_ADDRESS_LIFETIME) {
+        session.inner.cluster.heads().dial_replicas(session.vault_id());
     }
     if let Err(error) = session.inner.cluster.connect().await
         && (error.revoked || Box::pin(session.connection().connect_by_dht(env)).await.is_none())
@@ -267,8 +272,8 @@ pub(super) async fn open_anyway(
         // The named node's error is more useful than a report of outdated addresses.
         return Ok((session, Some(named.map_or_else(Into::into, |()| error.into()))));
     }
-    session.connection().keep_members();
-    session.connection().check_clock_if_doubted().await;
+    session.connection().save_members();
+    session.connection().check_clock_if_disputed().await;
     Ok((session, None))
 }
 
@@ -290,14 +295,15 @@ async fn create_vault(
     scheme: Option<Scheme>,
 ) -> Result<(Session, RecoverySheet), SessionError> {
     let (secrets, vault) = prepare_owner(env, &folder, protection, None).await?;
-    let endpoint = stranger(env, &vault, token.cluster())?;
+    let endpoint = vault_key_endpoint(env, &vault, token.cluster())?;
     let redeemed = join::redeem_vault(&endpoint, &with_named_address(env, token).await, (env.clock)()).await;
-    endpoint.close(CLOSE_DEADLINE).await;
+    endpoint.close(CLOSE_TIMEOUT).await;
     let (vault_cert, table) = redeemed?;
 
     let cert = owner_cert(env, &folder, &secrets, &vault);
-    let session = admitted(env, folder, secrets, (cert, vault_cert), &table, scheme).await?;
-    let fits = scheme.map_or(Ok(()), |scheme| scheme::fits(scheme, session.inner.cluster.members().ring().len()));
+    let session = connect_new_device(env, folder, secrets, (cert, vault_cert), &table, scheme).await?;
+    let fits = scheme
+        .map_or(Ok(()), |scheme| scheme::check_cluster_size(scheme, session.inner.cluster.members().ring().len()));
     if let Err(error) = fits {
         session.close().await;
         return Err(SessionError::SchemeRefused(error));
@@ -316,36 +322,36 @@ async fn find_vault(
     sheet: &RecoverySheet,
     protection: Protection<'_>,
 ) -> Result<(Session, Heads), SessionError> {
-    let endpoint = stranger(env, &sheet.secret, sheet.cluster)?;
-    let fetched = match contacts(env, &endpoint, &sheet.nodes).await {
+    let endpoint = vault_key_endpoint(env, &sheet.secret, sheet.cluster)?;
+    let fetched = match initial_contacts(env, &endpoint, &sheet.nodes).await {
         Ok(contacts) => join::fetch_vault(&endpoint, sheet.cluster, &contacts).await,
         Err(error) => Err(error),
     };
-    endpoint.close(CLOSE_DEADLINE).await;
+    endpoint.close(CLOSE_TIMEOUT).await;
     let (vault_cert, table) = fetched?;
     let (secrets, vault) = prepare_owner(env, &folder, protection, Some(&sheet.secret)).await?;
     let cert = owner_cert(env, &folder, &secrets, &vault);
-    let session = admitted(env, folder, secrets, (cert, vault_cert), &table, None).await?;
+    let session = connect_new_device(env, folder, secrets, (cert, vault_cert), &table, None).await?;
     let heads = session.history().read_heads_of_all().await?;
     Ok((session, heads))
 }
 
 /// Completes a new device's setup from the heads that it found.
-async fn finish_setup(session: Session, heads: Heads) -> Result<(Session, Recovered), SessionError> {
-    session.copies().read_from_chosen().await;
+async fn finish_setup(session: Session, heads: Heads) -> Result<(Session, RecoveredVault), SessionError> {
+    session.copies().read_from_registered().await;
     let adopted = async {
-        let state = session.history().readable(&heads).await?;
+        let state = session.history().load_state(&heads).await?;
         session.scheme_choice().adopt_scheme(&heads.heads, &state).await.map(|()| state)
     };
     let state = match adopted.await {
         // An unreadable head left by a thief must not lock the owner out.
-        Err(why) if session.is_owner() && session.access().guard().epoch > 0 => {
+        Err(why) if session.is_owner() && session.access().lock_status().epoch > 0 => {
             session.history().past().await.last_readable().await.ok_or(why)?
         }
         state => state?,
     };
     session.inner.folder.set_profile(&session.inner.profile())?;
-    Ok((session, Recovered { state }))
+    Ok((session, RecoveredVault { state }))
 }
 
 /// Commits the first state unless one exists. Retries for a while, since a new cluster may still be settling.
@@ -362,7 +368,7 @@ async fn commit_first_state(session: &Session) -> Result<(), SessionError> {
                 | SessionError::Contended { .. }),
             ) if Instant::now() < deadline => {
                 tracing::debug!(%error, "the first state is not written yet");
-                tokio::time::sleep(FIRST_STATE_PAUSE).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             result => return result,
         }
@@ -370,7 +376,7 @@ async fn commit_first_state(session: &Session) -> Result<(), SessionError> {
 }
 
 async fn try_first_commit(session: &Session) -> Result<(), SessionError> {
-    session.cluster().heads().begin_vault(session.vault_id()).await;
+    session.cluster().heads().announce_new_vault(session.vault_id()).await;
     let writer = session.writer().await?;
     if writer.base().heads == 0 {
         writer.commit().await?;
@@ -382,15 +388,17 @@ impl SchemeChoice<'_> {
     /// Adopts the scheme recorded in the vault or, if only older programs have written, that of the newest commit.
     pub(super) async fn adopt_scheme(self, heads: &[SignedHead], state: &State) -> Result<(), SessionError> {
         let nodes = self.session.inner.cluster.members().ring().len();
-        match unless_lost(self.noted_scheme(state).await)? {
-            Some(Some(chosen)) => self.adopt_choice(chosen.filter(|chosen| scheme::fits(*chosen, nodes).is_ok()))?,
+        match unless_lost(self.recorded_choice(state).await)? {
+            Some(Some(chosen)) => {
+                self.adopt_choice(chosen.filter(|chosen| scheme::check_cluster_size(*chosen, nodes).is_ok()))?
+            }
             Some(None) => self.adopt_scheme_of_commit(heads, nodes).await?,
             // The record is lost, but the files matter more. Let the cluster's size decide.
             None => {}
         }
         // Data from when the cluster was smaller may be weaker. Leave that unknown if the vault is too large or nodes
         // are offline, so that recovery is not delayed.
-        let weakest = tokio::time::timeout(LOOK_TIME, self.weakest(state)).await;
+        let weakest = tokio::time::timeout(OPTIONAL_WORK_TIMEOUT, self.weakest(state)).await;
         let present = self.session.scheme();
         let coded = weakest.ok().and_then(Result::ok).map(|weakest| {
             // New data will use the current scheme, so count it too.
@@ -402,14 +410,14 @@ impl SchemeChoice<'_> {
     /// Infers the scheme from the stripe of the newest commit. Programs that record no scheme store data and commits in
     /// the same stripes.
     async fn adopt_scheme_of_commit(self, heads: &[SignedHead], nodes: usize) -> Result<(), SessionError> {
-        let owners = heads.iter().filter(|head| !head.is_guests());
+        let owners = heads.iter().filter(|head| !head.is_from_guest());
         let Some(newest) = owners.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
         let root = RootPointer::open(&self.session.inner.keys, &newest.root)?;
         let used = self.session.inner.cluster.reader().header(root.pointer.stripe).await?.scheme;
         // The default of a smaller cluster was not the user's choice.
         let suggested =
             (1..=nodes.min(scheme::COMPUTED_FROM)).any(|nodes| used == scheme::default_scheme(nodes, ASSUMED_UPTIME));
-        let was_chosen = !suggested && scheme::fits(used, nodes).is_ok();
+        let was_chosen = !suggested && scheme::check_cluster_size(used, nodes).is_ok();
         let scheme = was_chosen.then_some(used);
         self.session.change_profile(|profile| VaultSettings { scheme, ..profile })
     }
@@ -419,15 +427,15 @@ impl Connection<'_> {
     /// Fetches the member table from the node that the user named, and saves that node's address for later sessions.
     async fn query_named_node(self, env: &Environment) -> Result<(), JoinError> {
         let inner = &self.session.inner;
-        let contacts = contacts(env, &inner.endpoint, &[]).await?;
+        let contacts = initial_contacts(env, &inner.endpoint, &[]).await?;
         let table = join::fetch_members(&inner.endpoint, self.session.cluster_id(), &contacts).await?;
         inner.cluster.members().merge(&table);
         if let Some((named, found)) = env.node.clone().zip(contacts.first()) {
-            let shortcut = named.of(found.node);
-            if let Err(error) = shortcuts::keep_shortcut(&inner.folder, &shortcut) {
+            let shortcut = named.with_key(found.node);
+            if let Err(error) = shortcuts::save_shortcut(&inner.folder, &shortcut) {
                 tracing::warn!(%error, "cannot save the named node's address");
             }
-            inner.cluster.members().add_shortcuts([shortcut]);
+            inner.cluster.members().add_extra_addresses([shortcut]);
         }
         Ok(())
     }
@@ -437,16 +445,16 @@ impl Connection<'_> {
         if !env.has_dht() || !self.session.cluster().members().table().routes().uses_dht() {
             return None;
         }
-        let hints = NodeAddress::any_of(env.hints(self.session.cluster_id().0).await);
+        let hints = NodeAddress::any_of(env.dht_addresses(self.session.cluster_id().0).await);
         // Only the address at which a member has proved its key is kept.
-        let found = join::find(&self.session.inner.endpoint, &hints).await.ok()?;
-        let proved = NodeAddress::from(Address::Numeric(*found.addresses.first()?)).of(found.node);
+        let found = join::identify_node(&self.session.inner.endpoint, &hints).await.ok()?;
+        let proved = NodeAddress::from(Address::Numeric(*found.addresses.first()?)).with_key(found.node);
         self.query_named_node(&Environment { node: Some(proved), ..env.clone() }).await.ok()?;
         self.session.cluster().connect().await.ok().map(drop)
     }
 
     /// Saves the member table in the vault's folder, and records newly seen nodes.
-    pub(super) fn keep_members(self) {
+    pub(super) fn save_members(self) {
         // The table is only a cache: the next session asks anyway.
         if let Err(error) = self.session.inner.folder.set_members(&self.session.inner.cluster.members().table_bytes()) {
             tracing::warn!(%error, "cannot save the member table");
@@ -456,14 +464,14 @@ impl Connection<'_> {
 }
 
 /// Fetches the member table, authenticating as the device in a token.
-async fn members_for(env: &Environment, token: &DeviceToken) -> Result<wire::Table, SessionError> {
+async fn fetch_members_with_token(env: &Environment, token: &DeviceToken) -> Result<wire::Table, SessionError> {
     let gate = Arc::new(ClientGate::device(token.cluster(), token.cert.clone(), token.vault_cert.clone()));
     let endpoint = (env.bind)(&token.device, gate, env.endpoint_limits())?;
-    let table = match contacts(env, &endpoint, &token.nodes).await {
+    let table = match initial_contacts(env, &endpoint, &token.nodes).await {
         Ok(contacts) => join::fetch_members(&endpoint, token.cluster(), &contacts).await,
         Err(error) => Err(error),
     };
-    endpoint.close(CLOSE_DEADLINE).await;
+    endpoint.close(CLOSE_TIMEOUT).await;
     Ok(table?)
 }
 
@@ -479,7 +487,7 @@ async fn prepare_owner(
     };
     let make = |rng: &mut StdRng| {
         let vault = vault.cloned().unwrap_or_else(|| VaultSecret::generate(rng));
-        DeviceSecrets { device: SecretKey::generate(rng), vault: Access::Owner(vault) }
+        DeviceSecrets { device: SecretKey::generate(rng), vault: KeyAccess::Owner(vault) }
     };
     let secrets = prepare(env, folder, protection, is_same, make).await?;
     let vault = secrets.vault.secret().cloned().ok_or(SessionError::NotOwner)?;
@@ -495,13 +503,13 @@ async fn prepare(
     make: impl FnOnce(&mut StdRng) -> DeviceSecrets,
 ) -> Result<DeviceSecrets, SessionError> {
     if folder.is_set_up() {
-        return Err(HomeError::Taken(folder.name().into()).into());
+        return Err(HomeError::AlreadyExists(folder.name().into()).into());
     }
     folder.make()?;
     let wrap = OwnedProtection::new(&protection);
     if let Some(keyfile) = folder.keyfile()? {
         let is_bare = !keyfile::needs_passphrase(&keyfile)?;
-        let secrets = unwrap(env, keyfile, wrap.passphrase()).await?;
+        let secrets = decrypt_keyfile(env, keyfile, wrap.passphrase()).await?;
         if !is_same(&secrets) {
             return Err(SessionError::Mismatch("the setup of another vault was started here"));
         }
@@ -530,7 +538,7 @@ async fn write_keyfile(
 }
 
 /// Decrypts a key file. This runs on the executor, because deriving the key from a passphrase is slow.
-pub(in crate::session) async fn unwrap(
+pub(in crate::session) async fn decrypt_keyfile(
     env: &Environment,
     keyfile: Vec<u8>,
     passphrase: Option<Zeroizing<String>>,
@@ -540,9 +548,13 @@ pub(in crate::session) async fn unwrap(
 }
 
 /// Returns the nodes to contact first: the one that the user named, if any, and the `given` ones.
-async fn contacts(env: &Environment, endpoint: &Endpoint, given: &[SheetNode]) -> Result<Vec<SheetNode>, JoinError> {
+async fn initial_contacts(
+    env: &Environment,
+    endpoint: &Endpoint,
+    given: &[SheetNode],
+) -> Result<Vec<SheetNode>, JoinError> {
     let Some(named) = &env.node else { return Ok(given.to_vec()) };
-    match join::find(endpoint, named).await {
+    match join::identify_node(endpoint, named).await {
         Ok(node) => Ok([&[node], given].concat()),
         Err(error) if given.is_empty() => Err(error),
         Err(error) => {
@@ -559,7 +571,7 @@ async fn with_named_address(env: &Environment, token: Invitation) -> Invitation 
         Invitation::Short(token) => Invitation::Short(with_named_bootstrap(env, token).await),
         Invitation::Single(mut token) => {
             if let Some(named) = env.node.as_ref().filter(|named| named.key.is_none_or(|key| key == token.inviter)) {
-                token.addresses.splice(..0, named.look_up().await.unwrap_or_default());
+                token.addresses.splice(..0, named.resolve().await.unwrap_or_default());
             }
             Invitation::Single(token)
         }
@@ -569,20 +581,20 @@ async fn with_named_address(env: &Environment, token: Invitation) -> Invitation 
 /// Adds the node address that the user gave to a short token's bootstrap addresses.
 async fn with_named_bootstrap(env: &Environment, mut token: ShortToken) -> ShortToken {
     if let Some(named) = &env.node {
-        token.doors.extend(named.look_up().await.unwrap_or_default().into_iter().map(Address::Numeric));
+        token.addresses.extend(named.resolve().await.unwrap_or_default().into_iter().map(Address::Numeric));
     }
     token
 }
 
 /// Binds an endpoint with a throwaway key.
 fn anonymous_endpoint(env: &Environment, cluster: ClusterId) -> Result<Endpoint, SessionError> {
-    let gate = Arc::new(ClientGate::stranger(cluster));
+    let gate = Arc::new(ClientGate::anonymous(cluster));
     Ok((env.bind)(&SecretKey::generate(&mut env.rng()?), gate, env.endpoint_limits())?)
 }
 
 /// Binds an endpoint that authenticates with the vault's own key.
-fn stranger(env: &Environment, vault: &VaultSecret, cluster: ClusterId) -> Result<Endpoint, SessionError> {
-    let gate = Arc::new(ClientGate::stranger(cluster));
+fn vault_key_endpoint(env: &Environment, vault: &VaultSecret, cluster: ClusterId) -> Result<Endpoint, SessionError> {
+    let gate = Arc::new(ClientGate::anonymous(cluster));
     Ok((env.bind)(&vault.signing(), gate, env.endpoint_limits())?)
 }
 
@@ -597,7 +609,7 @@ fn owner_cert(env: &Environment, folder: &VaultFolder, secrets: &DeviceSecrets, 
 }
 
 /// Connects a vault that was just admitted or recovered. Does not write the profile.
-async fn admitted(
+async fn connect_new_device(
     env: &Environment,
     folder: VaultFolder,
     secrets: DeviceSecrets,
@@ -616,7 +628,7 @@ async fn admitted(
         tracing::debug!(%error, "cannot use the named node");
     }
     session.inner.cluster.connect().await?;
-    session.connection().keep_members();
+    session.connection().save_members();
     Ok(session)
 }
 
@@ -642,30 +654,30 @@ pub(super) fn assemble(
     let gate = Arc::new(ClientGate::device(profile.cluster, cert.clone(), vault_cert));
     let endpoint = (env.bind)(&secrets.device, gate, env.endpoint_limits())?;
     let mut rng = env.rng()?;
-    let cluster = Cluster::new(cluster::Parts {
+    let cluster = Cluster::new(cluster::ClusterOptions {
         endpoint: endpoint.clone(),
         executor: env.executor.clone(),
         cluster: profile.cluster,
         table: table.clone(),
         rng: StdRng::seed_from_u64(rng.next_u64()),
-        download: env.speed.download,
+        download_limit: env.speed.download,
     });
-    cluster.members().add_shortcuts(shortcuts::shortcuts(&folder)?);
-    cluster.feed(Copies::of(&folder).all.into_keys().collect());
-    let outage = Arc::new(Outage::new(cluster.clone()));
+    cluster.members().add_extra_addresses(shortcuts::shortcuts(&folder)?);
+    cluster.set_copies(RegisteredCopies::of(&folder).all.into_keys().collect());
+    let outage = Arc::new(OutagePolicy::new(cluster.clone()));
     let catalog = Catalog::new(folder.catalog(), &keys);
     let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone(), catalog));
-    let readers = Arc::new(super::read::Shared::new(keys.clone(), env.executor.clone(), fetcher.clone()));
+    let readers = Arc::new(super::read::ReaderContext::new(keys.clone(), env.executor.clone(), fetcher.clone()));
     let keyring = Arc::new(Keyring::new(&secrets, keys.clone(), cluster.clone()));
-    if let Err(error) = keyring.follow() {
+    if let Err(error) = keyring.load_roster() {
         tracing::debug!(%error, "the saved charter has no keys for this device: the cluster may have a newer one");
     }
-    let inner = Inner {
+    let inner = SessionState {
         keyring,
         locked: Default::default(),
         folder,
         executor: env.executor.clone(),
-        clock: Arc::new(super::clock::Clock::new(env.clock.clone())),
+        clock: Arc::new(super::clock::SessionClock::new(env.clock.clone())),
         endpoint,
         cluster,
         secrets,
@@ -673,13 +685,13 @@ pub(super) fn assemble(
         cert,
         fetcher,
         readers,
-        former: Default::default(),
+        former_heads: Default::default(),
         names: Default::default(),
         scratch: Default::default(),
-        fallback: Default::default(),
+        fallback_warning: Default::default(),
         outage,
         host: super::host_name(),
-        nightlies: Default::default(),
+        nightly_ids: Default::default(),
         profile: Mutex::new(profile),
         rng: Mutex::new(rng),
     };

@@ -21,11 +21,11 @@ use super::maintenance::pruning;
 use super::*;
 use crate::archive::{Backup, BackupOptions, Event, Phase, Source};
 use crate::cluster::tests::fake::{Fault, World};
-use crate::cluster::{PutError, Stale, WriteHeadError};
+use crate::cluster::{PutError, StaleReason, WriteHeadError};
 use crate::local::home::VaultSettings;
 use crate::session::write::writer;
 use crate::vault::entry::Content;
-use crate::vault::keyfile::Access;
+use crate::vault::keyfile::KeyAccess;
 use crate::vault::keys::VaultSecret;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree;
@@ -78,7 +78,7 @@ impl Setup {
         };
         let keys = vault.keys();
         let signing = vault.signing();
-        let secrets = DeviceSecrets { device: SecretKey::from_seed(&[key; 32]), vault: Access::Owner(vault) };
+        let secrets = DeviceSecrets { device: SecretKey::from_seed(&[key; 32]), vault: KeyAccess::Owner(vault) };
         let device = DeviceId::from(secrets.device.public());
         let cert = DeviceCert::issue(&signing, device, rights, 0, 0);
         let profile = VaultSettings {
@@ -114,7 +114,7 @@ impl Setup {
     }
 
     async fn put_within(&self, name: &'static str, patience: Duration) -> Result<(), SessionError> {
-        let mut writer = writer::writer_within(&self.device, patience).await?;
+        let mut writer = writer::writer_with_timeout(&self.device, patience).await?;
         writer.put_file(name.into(), Meta::default(), Cursor::new(name), &Progress::default()).await?;
         writer.commit().await.map(drop)
     }
@@ -122,12 +122,12 @@ impl Setup {
     /// Puts a file and waits until all reachable replicas have the head.
     async fn put(&self, name: &'static str) {
         self.put_within(name, PATIENCE).await.unwrap();
-        self.device.inner.cluster.settle().await;
+        self.device.inner.cluster.finish_background_calls().await;
     }
 
     /// Runs the first prune and returns its live set. The last two replicas must be up.
     pub(crate) async fn prune(&self) -> Result<(u64, Digest), SessionError> {
-        let writer = writer::writer_within(&self.device, PATIENCE).await?;
+        let writer = writer::writer_with_timeout(&self.device, PATIENCE).await?;
         let plan = self.device.maintenance().plan_prune(writer.base(), 1.0).await?;
         let pruned = pruning::prune(writer, &plan, &Progress::default()).await?;
         let live_set = self.replica(1).heads().iter().map(|head| (head.live_set, head.live_set_hash)).next().unwrap();
@@ -254,7 +254,7 @@ async fn a_minority_commit_is_not_missed_after_a_read_without_a_quorum() {
 async fn a_minority_commit_is_not_reported_as_stored_when_retried() {
     let setup = Setup::new().await;
     setup.put("a").await;
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     setup.set([Fault::None, Fault::HeadsRefused, Fault::HeadsRefused]);
     let progress = Progress::default();
     writer.put_file("b".into(), Meta::default(), Cursor::new("b"), &progress).await.unwrap();
@@ -272,8 +272,8 @@ async fn a_minority_commit_is_not_reported_as_stored_when_retried() {
 async fn an_upload_outlasts_nodes_that_are_away_for_a_while() {
     let setup = Setup::new().await;
     let put = async |outage: Duration| {
-        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
-        setup.device.connection().outlast(outage);
+        let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
+        setup.device.connection().retry_outages_for(outage);
         setup.set([Fault::Stopping; 3]);
         writer.put_file("a".into(), Meta::default(), Cursor::new("a"), &Progress::default()).await.unwrap();
         writer.commit().await.map(drop)
@@ -317,7 +317,7 @@ async fn a_backup_says_once_that_it_waits_for_nodes() {
         let options = BackupOptions { tags: vec![format!("{fault:?}")], ..BackupOptions::default() };
         let backup = Backup::new(&setup.device, &source, options);
         let started = backup.start(&reporter).await.unwrap();
-        let run = backup.run(&started, writer::writer_within(&setup.device, PATIENCE).await.unwrap(), &reporter);
+        let run = backup.run(&started, writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap(), &reporter);
         tokio::time::timeout(PATIENCE, run).await.expect("it waits in silence").unwrap();
         assert_eq!(stalls.into_inner(), 1, "{fault:?}");
     }
@@ -328,8 +328,8 @@ async fn a_backup_says_once_that_it_waits_for_nodes() {
 async fn a_chunk_in_a_stripe_that_is_lost_is_stored_anew() {
     let setup = Setup::new().await;
     let put = async |name: &'static str| {
-        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
-        writer.prove_chunks().await.unwrap();
+        let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
+        writer.audit_known_chunks().await.unwrap();
         let source = Cursor::new(vec![7; 5000]);
         let stored = writer.put_file(name.into(), Meta::default(), source, &Progress::default()).await.unwrap();
         writer.commit().await.unwrap();
@@ -355,7 +355,7 @@ async fn a_chunk_in_a_stripe_that_is_lost_is_stored_anew() {
 #[tokio::test]
 async fn a_stream_takes_more_files_at_its_end_and_after_an_error() {
     let setup = Setup::new().await;
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     for (name, len) in [("a", 3), ("b", 400_000), ("c", 5)] {
         let mut bytes = vec![0; len];
         blake3::Hasher::new().finalize_xof().fill(&mut bytes);
@@ -387,7 +387,7 @@ async fn a_stream_takes_more_files_at_its_end_and_after_an_error() {
 #[tokio::test]
 async fn a_stripe_that_cannot_be_read_is_tried_again_after_a_while_and_not_at_once() {
     let setup = Setup::new().await;
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     // Too large to be fetched along with the tree.
     let mut bytes = vec![0; 400_000];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
@@ -424,12 +424,12 @@ async fn writes_stop_at_the_quota() {
         Cursor::new(bytes)
     };
     let put = async |seed: u8, len: usize| {
-        let mut writer = writer::writer_within(&device, PATIENCE).await?;
+        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await?;
         let name = Bytes::from(vec![b'a' + seed]);
         writer.put_file(name, Meta::default(), noise(seed, len), &Progress::default()).await?;
         writer.commit().await.map(drop)
     };
-    let room = async || device.capacity().quota().await.unwrap().room(scheme);
+    let room = async || device.capacity().quota().await.unwrap().free_bytes(scheme);
     let all = room().await;
     put(0, all as usize / 2).await.unwrap();
     assert!(room().await < all / 2 + 1);
@@ -438,7 +438,7 @@ async fn writes_stop_at_the_quota() {
     // Files can be removed however full the vault is.
     setup.world.set_quota(1);
     device.inner.cluster.refresh().await.unwrap();
-    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
     writer.remove(b"a", false).await.unwrap();
     writer.commit().await.unwrap();
     assert_eq!(device.state().await.unwrap().files, 0);
@@ -469,7 +469,7 @@ async fn a_minority_prune_blocks_nobody_after_the_next_prune() {
         let late = Head { live_set_hash: list, ..(*late).clone() }.sign(&setup.device.inner.secrets.device);
         let replicas = setup.world.head_list(&setup.device.vault_id());
         let mut replica = Replica::default();
-        replica.follow(&replicas, None);
+        replica.switch_list(&replicas, None);
         replica.write(late).unwrap();
         replica.settle(&replicas, false);
         setup.set_replica(0, replica);
@@ -487,7 +487,7 @@ async fn a_minority_prune_blocks_nobody_after_the_next_prune() {
 async fn a_file_that_too_few_replicas_took_is_left_out_once_its_bytes_are_gone() {
     let setup = Setup::new().await;
     setup.put("a").await;
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     let progress = Progress::default();
     let mut put = async |name: &'static str, len| {
         let mut bytes = vec![0; len];
@@ -510,18 +510,18 @@ async fn a_file_that_too_few_replicas_took_is_left_out_once_its_bytes_are_gone()
 async fn what_a_writer_tried_first_does_not_stay_beside_what_it_commits() {
     let setup = Setup::new().await;
     setup.put("a").await;
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     writer.put_file("b".into(), Meta::default(), Cursor::new("b"), &Progress::default()).await.unwrap();
     setup.set([Fault::HeadsAway, Fault::None, Fault::None]);
     let (other, _home) = Setup::device(&setup.world, 9).await;
-    let pruner = writer::writer_within(&other, PATIENCE).await.unwrap();
+    let pruner = writer::writer_with_timeout(&other, PATIENCE).await.unwrap();
     let plan = other.maintenance().plan_prune(pruner.base(), 1.0).await.unwrap();
     assert_eq!(pruning::prune(pruner, &plan, &Progress::default()).await.unwrap().live_set, 1);
     setup.set([Fault::HeadsUntold, Fault::None, Fault::None]);
     // Pretend that the prune happened just after the writer's last read.
-    writer.heard = Some(Instant::now());
+    writer.heads_read_at = Some(Instant::now());
     writer.commit().await.unwrap();
-    setup.device.inner.cluster.settle().await;
+    setup.device.inner.cluster.finish_background_calls().await;
     let heads = |index| setup.replica(index).heads().iter().map(SignedHead::id).collect::<Vec<_>>();
     assert_eq!((heads(0).len(), heads(0)), (1, heads(1)));
     setup.set(ALL);
@@ -538,7 +538,7 @@ async fn a_quorum_that_has_not_settled_and_tells_less_than_was_seen_is_not_built
     let list = setup.world.head_list(&setup.device.vault_id());
     let forgetful = || {
         let mut replica = Replica::default();
-        replica.follow(&list, None);
+        replica.switch_list(&list, None);
         assert!(old.heads().iter().all(|head| replica.write(head.clone()).is_ok()));
         assert!(!replica.settled());
         replica
@@ -550,11 +550,11 @@ async fn a_quorum_that_has_not_settled_and_tells_less_than_was_seen_is_not_built
     let over = Instant::now() + PATIENCE;
     let refused = loop {
         match setup.try_put("c").await.unwrap_err() {
-            SessionError::NoQuorum(Stale::TooFew { .. }) if Instant::now() < over => {}
+            SessionError::NoQuorum(StaleReason::TooFew { .. }) if Instant::now() < over => {}
             refused => break refused,
         }
     };
-    assert!(matches!(refused, SessionError::NoQuorum(Stale::Unsettled { .. })), "{refused}");
+    assert!(matches!(refused, SessionError::NoQuorum(StaleReason::Unsettled { .. })), "{refused}");
     setup.set(ALL);
     setup.comes_to_hold(&["a", "b"]).await;
     setup.put("c").await;
@@ -590,12 +590,12 @@ async fn what_comes_back_after_a_rollback_was_accepted_is_merged() {
 #[tokio::test]
 async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     let setup = Setup::new().await;
-    let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.and(Rights::WRITE)).await;
-    let change = async |device: &Session, changes: Vec<tree::Change>| {
-        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+    let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.union(Rights::WRITE)).await;
+    let change = async |device: &Session, changes: Vec<tree::TreeChange>| {
+        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
         writer.change_snapshots(changes).await.unwrap();
         writer.commit().await.unwrap();
-        device.inner.cluster.settle().await;
+        device.inner.cluster.finish_background_calls().await;
     };
     let backup = async |device: &Session, host: &str, complete| {
         let snapshot = Snapshot { host: host.into(), complete, ..Snapshot::default() };
@@ -619,13 +619,13 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     // The guest forgets every snapshot, including its own, and adds one under the owner's prefix.
     let forged = Snapshot { host: "forged".into(), complete: true, ..Snapshot::default() };
     let all = setup.device.snapshots(&setup.device.state().await.unwrap()).await.unwrap();
-    let mut changes: Vec<tree::Change> = all.into_iter().map(|kept| (kept.key, None)).collect();
+    let mut changes: Vec<tree::TreeChange> = all.into_iter().map(|kept| (kept.key, None)).collect();
     changes.push((forged.key(&nas.inner.keys), Some(forged.entry())));
     change(&nas, changes).await;
     for device in [&setup.device, &nas] {
         assert_eq!(hosts(device).await, are(&["owner", "nas", "half"]));
     }
-    let mut writer = writer::writer_within(&nas, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&nas, PATIENCE).await.unwrap();
     let put = writer.put_file("x".into(), Meta::default(), Cursor::new("x"), &Progress::default()).await;
     assert!(matches!(put.unwrap_err(), SessionError::NoRight(_)));
     drop(writer);
@@ -636,12 +636,12 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
 
     // A dangling head blocks nobody, and the owner's next commit removes it.
     let state = nas.history().read_heads().await.unwrap();
-    let own = state.heads.iter().find(|head| head.is_guests()).unwrap();
+    let own = state.heads.iter().find(|head| head.is_from_guest()).unwrap();
     let mut vector = potluck_proto::head::VersionVector::default();
     vector.set(nas.inner.cert.guest_number().unwrap(), u64::MAX);
     let head = Head { vector, root: b"nowhere".to_vec(), ..(**own).clone() };
     nas.inner.cluster.heads().write_head(&head.sign(&nas.inner.secrets.device)).await.unwrap();
-    nas.inner.cluster.settle().await;
+    nas.inner.cluster.finish_background_calls().await;
     assert_eq!(hosts(&setup.device).await, are(&["owner", "nas", "half"]));
     setup.put("more").await;
     assert_eq!(setup.device.state().await.unwrap().heads, 1);
@@ -654,12 +654,12 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
 #[tokio::test]
 async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     let setup = Setup::new().await;
-    let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.and(Rights::WRITE)).await;
-    let change = async |changes: Vec<tree::Change>| {
-        let mut writer = writer::writer_within(&nas, PATIENCE).await.unwrap();
+    let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.union(Rights::WRITE)).await;
+    let change = async |changes: Vec<tree::TreeChange>| {
+        let mut writer = writer::writer_with_timeout(&nas, PATIENCE).await.unwrap();
         writer.change_snapshots(changes).await.unwrap();
         writer.commit().await.unwrap();
-        nas.inner.cluster.settle().await;
+        nas.inner.cluster.finish_background_calls().await;
     };
     setup.put("file").await;
     let nights =
@@ -679,7 +679,7 @@ async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     assert_eq!(setup.device.inner.cluster.heads().former_heads(setup.device.vault_id()).await, []);
 
     // The same while an owner's device is running a long backup.
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     let wednesday = Snapshot { host: "wednesday".into(), complete: true, ..Snapshot::default() };
     let key = nas.snapshot_list().snapshot_key(&wednesday, None);
     change(vec![(key.clone(), Some(wednesday.entry()))]).await;
@@ -696,15 +696,15 @@ async fn a_guest_that_was_restored_from_an_image_loses_no_snapshot() {
     let setup = Setup::new().await;
     setup.put("file").await;
     let backup = async |host: &str| {
-        let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.and(Rights::WRITE)).await;
+        let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.union(Rights::WRITE)).await;
         let snapshot = Snapshot { host: host.into(), complete: true, ..Snapshot::default() };
-        let mut writer = writer::writer_within(&nas, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(&nas, PATIENCE).await.unwrap();
         writer
             .change_snapshots(vec![(nas.snapshot_list().snapshot_key(&snapshot, None), Some(snapshot.entry()))])
             .await
             .unwrap();
         writer.commit().await.unwrap();
-        nas.inner.cluster.settle().await;
+        nas.inner.cluster.finish_background_calls().await;
     };
     backup("before").await;
     setup.put("the owner takes it in").await;

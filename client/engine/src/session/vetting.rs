@@ -1,7 +1,7 @@
 //! Records when this device first saw each node of the cluster. A node counts as vetted only once it has been known for
 //! a while. See [`Arrivals`].
 
-use potluck_proto::clocks::Stamp;
+use potluck_proto::clocks::DualTimestamp;
 use potluck_proto::member::Arrivals;
 
 use crate::session::outage::Connection;
@@ -18,12 +18,12 @@ impl Connection<'_> {
     /// Records the nodes that are known now, and updates the member table with those that are no longer new.
     pub(crate) fn vet_members(self) {
         // Most nodes may be the very ones being vetted, so their clocks may only lengthen the wait, never shorten it.
-        let own_ms = self.session.inner.clock.own_ms();
+        let own_ms = self.session.inner.clock.local_ms();
         let behind_ms = self.session.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
-        let seen = Stamp { wall_ms: Some(own_ms.saturating_add(behind_ms)), running_ms: 0 };
+        let seen = DualTimestamp { wall_ms: Some(own_ms.saturating_add(behind_ms)), running_ms: 0 };
         let mut arrivals = self.arrivals();
         let members = self.session.cluster().members();
-        if arrivals.follow(&members.table(), seen)
+        if arrivals.observe(&members.table(), seen)
             && let Err(error) = self.session.folder().replace(FILE, &arrivals.encode())
         {
             tracing::warn!(%error, "cannot save the list of arrivals");

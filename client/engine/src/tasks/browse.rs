@@ -14,27 +14,27 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use potluck_proto::text;
 
-pub use self::put_back::{Placing, PutBack};
+pub use self::put_back::{RestorePlacement, SelectionRestore};
 use super::Unobserved;
-use crate::archive::{Unlisted, readable_snapshots};
+use crate::archive::{UnreadableParts, readable_snapshots};
 use crate::computers::coverage::Coverage;
 use crate::computers::history::{Histories, RecoveredPaths, SnapshotOrigin};
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path;
-use crate::vault::tree::Sieve;
+use crate::vault::tree::TreeSearch;
 
 /// The source id of the live files.
-pub const PRESENT: &str = "present";
+pub const LIVE_FILES_ID: &str = "present";
 
 /// The number of snapshots in which a file is looked up concurrently.
 const CONCURRENT_LOOKUPS: usize = 16;
 
 /// A tree of files that can be browsed: a snapshot, or the live files.
 #[derive(Clone)]
-pub struct Source {
-    /// The snapshot's id, or [`PRESENT`].
+pub struct BrowseSource {
+    /// The snapshot's id, or [`LIVE_FILES_ID`].
     pub id: String,
     /// When it was made, in milliseconds since 1970.
     pub time_ms: u64,
@@ -47,13 +47,13 @@ pub struct Source {
 }
 
 /// All browsable sources of a vault.
-pub struct Sources {
+pub struct BrowseSources {
     /// The newest comes first, and the live files last. Snapshots that are dated in the future count as the oldest.
-    pub listed: Vec<Source>,
+    pub listed: Vec<BrowseSource>,
     histories: Histories,
 }
 
-impl Sources {
+impl BrowseSources {
     /// Lists the vault's sources. `recovered` is the path mapping of this computer's recovery, if it had one.
     pub async fn read(session: &Session, recovered: Option<&RecoveredPaths>) -> Result<Self, SessionError> {
         let state = session.state().await?;
@@ -65,11 +65,11 @@ impl Sources {
         snapshots.sort_by_key(|listed| !listed.snapshot.is_ahead(session.now_ms()));
         let histories = Box::pin(Histories::read(session, &state, &snapshots, recovered)).await?;
         let mut listed =
-            Vec::from_iter(snapshots.into_iter().rev().map(|it| Source::of(session, &state, it, &histories)));
+            Vec::from_iter(snapshots.into_iter().rev().map(|it| BrowseSource::of(session, &state, it, &histories)));
         if state.files > 0 {
             let reader = session.reader(&state);
-            listed.push(Source {
-                id: PRESENT.into(),
+            listed.push(BrowseSource {
+                id: LIVE_FILES_ID.into(),
                 time_ms: state.committed_ms,
                 snapshot: None,
                 origin: None,
@@ -80,23 +80,27 @@ impl Sources {
     }
 
     /// Returns the forgotten snapshots that are still within the deletion grace period, newest first.
-    pub async fn forgotten(&self, session: &Session) -> Result<Vec<Source>, SessionError> {
+    pub async fn forgotten(&self, session: &Session) -> Result<Vec<BrowseSource>, SessionError> {
         let (state, past) = tokio::join!(session.state(), session.history().past());
         let state = state?;
         let forgotten = past.forgotten(&state).await?;
-        Ok(forgotten.into_iter().rev().map(|listed| Source::of(session, &state, listed, &self.histories)).collect())
+        Ok(forgotten
+            .into_iter()
+            .rev()
+            .map(|listed| BrowseSource::of(session, &state, listed, &self.histories))
+            .collect())
     }
 }
 
 /// Groups the sources by history, keeping their order. The history with the newest source comes first.
-pub(super) fn histories(sources: &[Source]) -> Vec<Vec<&Source>> {
+pub(super) fn group_by_history(sources: &[BrowseSource]) -> Vec<Vec<&BrowseSource>> {
     let members = BTreeMap::from_iter(sources.iter().map(|source| (source.history(), source)));
     let mut all = Vec::from_iter(members.into_values().map(|member| member.history_in(sources)));
     all.sort_by_key(|history| std::cmp::Reverse(history[0].time_ms));
     all
 }
 
-impl Source {
+impl BrowseSource {
     fn of(session: &Session, state: &State, listed: ListedSnapshot, histories: &Histories) -> Self {
         Self {
             id: listed.id.clone(),
@@ -112,7 +116,7 @@ impl Source {
     pub fn host(&self) -> Option<&str> {
         self.snapshot
             .as_ref()
-            .filter(|listed| !listed.snapshot.is_of_present_files())
+            .filter(|listed| !listed.snapshot.is_of_live_files())
             .map(|listed| &listed.snapshot.host[..])
     }
 
@@ -129,7 +133,7 @@ impl Source {
     }
 
     /// Returns the `sources` that are in the same history as this one. The live files precede their snapshots.
-    pub(super) fn history_in<'a>(&self, sources: &'a [Source]) -> Vec<&'a Source> {
+    pub(super) fn history_in<'a>(&self, sources: &'a [BrowseSource]) -> Vec<&'a BrowseSource> {
         let mut history = Vec::from_iter(sources.iter().filter(|other| other.history() == self.history()));
         history.sort_by_key(|source| source.snapshot.is_some());
         history
@@ -155,7 +159,7 @@ impl Source {
     }
 
     /// Returns the key of the deepest folder that contains all backed-up paths.
-    pub async fn top(&self) -> Result<Bytes, SessionError> {
+    pub async fn common_folder(&self) -> Result<Bytes, SessionError> {
         let paths = self.snapshot.iter().flat_map(|listed| &listed.snapshot.paths);
         let folders = Vec::from_iter(paths.filter(|path| path.starts_with(b"/")).flat_map(path::dir));
         let mut top = folders.first().cloned().unwrap_or_default();
@@ -170,7 +174,7 @@ impl Source {
 
 /// The criteria of a [`search`].
 #[derive(Debug, Clone, Default)]
-pub struct Query {
+pub struct SearchQuery {
     /// A substring of the file name. Case and Unicode normalization are ignored.
     pub part: String,
     /// The key of the folder to look below. The current key also finds the folder in a predecessor's backups.
@@ -181,8 +185,8 @@ pub struct Query {
 
 /// A path that matches a query, with the newest source that contains it.
 #[expect(missing_docs, reason = "the names say it")]
-pub struct Hit<'a> {
-    pub source: &'a Source,
+pub struct SearchHit<'a> {
+    pub source: &'a BrowseSource,
     pub key: Bytes,
     pub entry: Entry,
     pub is_deleted: bool,
@@ -213,9 +217,9 @@ enum FileStatus {
 /// Determines whether a file of the backup `found_in` still exists in the `later` backups, which are sorted newest
 /// first. A backup that is unreadable at that path is ignored.
 async fn status_in_later_backups(
-    found_in: &Source,
+    found_in: &BrowseSource,
     current_key: &Bytes,
-    later: &mut [(&Source, Coverage)],
+    later: &mut [(&BrowseSource, Coverage)],
 ) -> FileStatus {
     let mut status = FileStatus::Unknown;
     for (source, coverage) in later {
@@ -242,20 +246,20 @@ async fn status_in_later_backups(
 /// Calls `found` once for each matching path, newest source first, until it returns `Break`. Returns the parts of the
 /// trees that could not be read.
 pub async fn search(
-    sources: &[Source],
-    query: &Query,
-    mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
-) -> Result<Unlisted, SessionError> {
+    sources: &[BrowseSource],
+    query: &SearchQuery,
+    mut found: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
+) -> Result<UnreadableParts, SessionError> {
     let part = case_folded(query.part.trim().as_bytes());
-    let mut unlisted = Unlisted::default();
-    for history in histories(sources) {
+    let mut unlisted = UnreadableParts::default();
+    for history in group_by_history(sources) {
         let mut seen = HashSet::new();
         let mut later = Vec::new();
         let mut searches = BTreeMap::new();
         for source in history {
             let below = source.stored_key(&query.below).unwrap_or_else(|| query.below.clone());
             let is_match = |key: &[u8]| key != below && name_contains(path::name(key), &part);
-            let sieve = searches.entry(below.clone()).or_insert_with(|| Sieve::new(below.clone()));
+            let sieve = searches.entry(below.clone()).or_insert_with(|| TreeSearch::new(below.clone()));
             let reader = &source.reader;
             sieve.begin(&reader.root, !later.is_empty() || !query.deleted);
             while let Some(batch) = sieve.next(reader, reader.keys(), &is_match).await {
@@ -269,7 +273,7 @@ pub async fn search(
                     };
                     let current = source.current_key(&key);
                     // The folders above a predecessor's home folder do not exist on its successor.
-                    let is_above = || current != key && Attributes::of(&entry).is_ok_and(|it| it.above);
+                    let is_above = || current != key && Attributes::of(&entry).is_ok_and(|it| it.is_ancestor_only);
                     if seen.contains(&current) || is_above() {
                         continue;
                     }
@@ -277,7 +281,7 @@ pub async fn search(
                     let is_deleted = status == FileStatus::Deleted;
                     if is_deleted || (status == FileStatus::Unknown && !query.deleted) {
                         seen.insert(Bytes::copy_from_slice(&current));
-                        if found(Hit { source, key, entry, is_deleted }).is_break() {
+                        if found(SearchHit { source, key, entry, is_deleted }).is_break() {
                             return Ok(unlisted);
                         }
                     }
@@ -293,7 +297,7 @@ pub async fn search(
 /// One version of a file's content.
 pub struct FileVersion<'a> {
     /// The newest source that contains this version.
-    pub source: &'a Source,
+    pub source: &'a BrowseSource,
     /// The file's key in that source.
     pub key: Bytes,
     /// The file's entry in that source.
@@ -304,8 +308,8 @@ pub struct FileVersion<'a> {
 /// number of sources that could not be read.
 pub async fn versions<'a>(
     session: &Session,
-    sources: &'a [Source],
-    selected: &Source,
+    sources: &'a [BrowseSource],
+    selected: &BrowseSource,
     key: &Bytes,
 ) -> (Vec<FileVersion<'a>>, usize) {
     let current = selected.current_key(key);
@@ -318,7 +322,7 @@ pub async fn versions<'a>(
     let found: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
     let unread = found.iter().filter(|version| version.is_err()).count();
     let mut all = Vec::from_iter(found.into_iter().flatten().flatten());
-    all.retain(|version| version.entry.kind != Kind::Dir);
+    all.retain(|version| version.entry.kind != EntryKind::Dir);
     all.dedup_by(|older, newer| session.snapshot_list().same_content(&older.entry, &newer.entry));
     (all, unread)
 }

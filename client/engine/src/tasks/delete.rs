@@ -16,7 +16,7 @@ use crate::session::{Session, SessionError, State, ending};
 
 /// The plan for deleting a vault: what it will remove.
 #[derive(Debug, Serialize)]
-pub struct Deletion {
+pub struct VaultDeletion {
     /// The vault's name on this machine.
     pub name: String,
     /// The number of live files.
@@ -31,18 +31,18 @@ pub struct Deletion {
     pub devices: Vec<String>,
     /// The subset of `devices` that make nightly backups.
     #[serde(skip)]
-    pub nightlies: BTreeMap<String, DeviceId>,
+    pub nightly_devices: BTreeMap<String, DeviceId>,
 }
 
-impl Deletion {
+impl VaultDeletion {
     /// Fails unless this is one of the owner's devices.
-    pub fn check_right(session: &Session) -> Result<(), TaskError> {
+    pub fn check_is_owner(session: &Session) -> Result<(), TaskError> {
         if session.is_owner() { Ok(()) } else { Err(SessionError::NotOwner.into()) }
     }
 
     /// Counts the files, snapshots and devices in `state`, without changing the vault.
     pub async fn plan(session: &Session, state: &State) -> Result<Self, TaskError> {
-        Self::check_right(session)?;
+        Self::check_is_owner(session)?;
         let snapshots = session.snapshots(state).await?.len() as u64;
         let (devices, unlisted) = session.devices().list_readable(state).await?;
         let admitted = devices.iter().filter(|device| !device.revoked && device.cert.device() != session.device());
@@ -53,14 +53,14 @@ impl Deletion {
             bytes: state.bytes,
             snapshots,
             devices: admitted.map(|device| device.name.clone()).chain(unlisted.devices()).collect(),
-            nightlies: nightlies.map(|device| (device.name.clone(), device.cert.device())).collect(),
+            nightly_devices: nightlies.map(|device| (device.name.clone(), device.cert.device())).collect(),
         })
     }
 
     /// Revokes the devices, and then commits an empty state. Returns the options for the prune that follows.
     pub async fn run(&self, session: &Session, observer: &dyn Observer) -> Result<PruneOptions, TaskError> {
         for device in &self.devices {
-            match self.nightlies.get(device) {
+            match self.nightly_devices.get(device) {
                 // Retiring keeps the device's snapshots trusted, so they count for "latest" after an undelete.
                 Some(nightly) if session.devices().retire(*nightly).await? => {}
                 _ => session.devices().revoke(device).await?,
@@ -68,7 +68,7 @@ impl Deletion {
         }
 
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
-        let gifts = GiftRecord::open(session, writer.base()).await?;
+        let gifts = GiftRecord::list_open(session, writer.base()).await?;
         ending::remove_all(&mut writer)?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
         for gift in gifts.iter() {

@@ -10,11 +10,11 @@ use potluck_proto::vault_policy::DEFAULT_DELAY;
 use serde::Serialize;
 
 use crate::known_paths::is_precious;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::local::erasures::Erasures;
-use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};
-use crate::session::{Moment, Past, Session, SessionError, State};
-use crate::vault::snapshot::Identity;
+use crate::loss_rule::{LossCounts, MIN_LOST_FILES, RewrittenPictures, is_ignored};
+use crate::session::{CommitLog, PastCommit, Session, SessionError, State};
+use crate::vault::snapshot::SnapshotIdentity;
 use crate::vault::tree::Difference;
 use crate::{dates, human};
 
@@ -31,14 +31,14 @@ pub struct LargeDeletion {
     /// The time of the last state that had them, in milliseconds since 1970.
     pub since_ms: u64,
     /// The number of deleted snapshots.
-    pub snapshots: u64,
+    pub(crate) snapshots: u64,
     /// The number of live files that were deleted or rewritten. The count stops at 5,000.
     pub files: u64,
     #[serde(skip)]
     is_large: bool,
     /// Many files were rewritten, or no snapshot is left. An owner rarely does either.
     #[serde(skip)]
-    pub(super) is_ruin: bool,
+    pub(super) is_suspicious: bool,
     /// Many files were rewritten, as by ransomware.
     #[serde(skip)]
     is_rewrite: bool,
@@ -48,7 +48,7 @@ pub struct LargeDeletion {
 #[derive(Clone)]
 struct Sample {
     state: State,
-    complete: BTreeSet<Identity>,
+    complete: BTreeSet<SnapshotIdentity>,
 }
 
 impl Sample {
@@ -60,12 +60,12 @@ impl Sample {
 impl LargeDeletion {
     /// Returns the large deletions that have not been undone, earliest first. Searches the deletion grace period or the
     /// last 30 days, whichever is longer.
-    pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Vec<Self>, SessionError> {
-        let delay = session.access().guard().delay;
+    pub async fn find(session: &Session, past: &CommitLog, now: &State) -> Result<Vec<Self>, SessionError> {
+        let delay = session.access().lock_status().grace_period;
         let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
         // Within a grace period, a state is garbage-collected only if the owner asked for that with the recovery
         // phrase.
-        let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_swept));
+        let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_pruned));
         all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
         let loads = Vec::from_iter(sampled_times(&all).into_iter().map(|time_ms| past.at(time_ms)));
         let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
@@ -89,9 +89,9 @@ impl LargeDeletion {
                 if step.is_large && Self::between(session, before, now).await?.is_large {
                     let loss =
                         Self::between(session, &last_intact_state(session, past, before.clone()).await?, now).await?;
-                    let new = Self { is_ruin: false, is_rewrite: false, ..loss };
+                    let new = Self { is_suspicious: false, is_rewrite: false, ..loss };
                     let known = found.entry(loss.since_ms).or_insert(new);
-                    known.is_ruin |= step.is_ruin;
+                    known.is_suspicious |= step.is_suspicious;
                     known.is_rewrite |= step.is_rewrite;
                 }
             }
@@ -100,25 +100,29 @@ impl LargeDeletion {
         // Files may also have been rewritten slowly.
         let slow = Self::between(session, first, now).await?;
         if found.is_empty()
-            && slow.files >= FEW
+            && slow.files >= MIN_LOST_FILES
             && 2 * slow.files >= first.state.files.min(2 * MAX_COUNTED_FILES as u64)
         {
-            return Ok(vec![Self { is_ruin: false, ..slow }]);
+            return Ok(vec![Self { is_suspicious: false, ..slow }]);
         }
 
         // Drop a later loss that is only the remainder of an earlier one: within a day, no larger, and no more
         // suspicious.
         let mut found = Vec::from_iter(found.into_values());
         found.dedup_by(|later, earlier| {
-            let is_remainder =
-                later.since_ms < earlier.since_ms.saturating_add(DAY_MS) && (earlier.is_ruin || !later.is_ruin);
+            let is_remainder = later.since_ms < earlier.since_ms.saturating_add(DAY_MS)
+                && (earlier.is_suspicious || !later.is_suspicious);
             is_remainder && later.files <= earlier.files && later.snapshots <= earlier.snapshots
         });
         Ok(found)
     }
 
     /// Returns whether a detected mass rewrite has changed the files that the vault had at `since_ms`.
-    pub async fn has_mass_rewrite_since(session: &Session, past: &Past, since_ms: u64) -> Result<bool, SessionError> {
+    pub(crate) async fn has_mass_rewrite_since(
+        session: &Session,
+        past: &CommitLog,
+        since_ms: u64,
+    ) -> Result<bool, SessionError> {
         let Some(first_ms) = past.begins_ms() else { return Ok(false) };
         let then = Sample { state: past.at(since_ms.max(first_ms)).await?, complete: BTreeSet::new() };
         let now = Sample { state: session.state().await?, complete: BTreeSet::new() };
@@ -141,7 +145,7 @@ impl LargeDeletion {
         if lost.loss.is_large(had) {
             let [older, newer] = [before, after].map(|state| session.reader(state));
             // A photo manager that only adds tags rewrites many pictures without destroying them.
-            if Box::pin(lost.pictures.are_tagged(&older, &newer)).await? {
+            if Box::pin(lost.pictures.have_only_new_tags(&older, &newer)).await? {
                 lost = LostFiles::between(session, before, after, PictureRewrites::Ignore).await?;
             }
         }
@@ -158,7 +162,7 @@ impl LargeDeletion {
             snapshots,
             files,
             is_large,
-            is_ruin: is_rewrite || (snapshots > 0 && new.is_empty()),
+            is_suspicious: is_rewrite || (snapshots > 0 && new.is_empty()),
             is_rewrite,
         })
     }
@@ -184,7 +188,7 @@ impl LargeDeletion {
 }
 
 /// Chooses the commit times whose states are compared. A step is the span from one commit to the next.
-fn sampled_times(all: &[&Moment]) -> BTreeSet<u64> {
+fn sampled_times(all: &[&PastCommit]) -> BTreeSet<u64> {
     let mut steps = Vec::from_iter(all.windows(2).map(|pair| (pair[0].time_ms, pair[1].time_ms)));
     let mut times = BTreeSet::from_iter(steps.iter().rev().take(EXTRA_SAMPLES).chain(steps.first()).map(|step| step.0));
     times.extend(steps.iter().filter(|(start_ms, end_ms)| start_ms / DAY_MS != end_ms / DAY_MS).map(|step| step.0));
@@ -194,7 +198,7 @@ fn sampled_times(all: &[&Moment]) -> BTreeSet<u64> {
 }
 
 /// Finds, by binary search, the last state that still has everything in the sample `intact`.
-async fn last_intact_state(session: &Session, past: &Past, mut intact: Sample) -> Result<Sample, SessionError> {
+async fn last_intact_state(session: &Session, past: &CommitLog, mut intact: Sample) -> Result<Sample, SessionError> {
     let mut later = &past.moments()[past.moments().partition_point(|it| it.time_ms <= intact.state.committed_ms)..];
     while let (first, [middle, rest @ ..]) = later.split_at(later.len() / 2) {
         later = first;
@@ -219,9 +223,9 @@ enum PictureRewrites {
 /// The live files that one state has and a later one lacks.
 #[derive(Default)]
 struct LostFiles {
-    loss: Loss,
+    loss: LossCounts,
     /// The part of `loss` that was overwritten rather than deleted.
-    rewritten: Loss,
+    rewritten: LossCounts,
     /// The number of changed or deleted files that the loss alarm ignores.
     ignored: u64,
     pictures: RewrittenPictures,
@@ -241,7 +245,7 @@ impl LostFiles {
             return Ok(found);
         }
         let [before, after] = [before, after].map(|state| session.reader(state));
-        let choices = Choices::of(session.folder());
+        let choices = UserChoices::of(session.folder());
         let mut differences = before.differences(&after);
         // For each content id: how many more files had it before than after, and whether one of those was precious.
         let mut balance = BTreeMap::<_, (i64, bool)>::new();
@@ -250,13 +254,15 @@ impl LostFiles {
         while lost < MAX_COUNTED_FILES as i64 {
             let Difference { key, left, right } = match differences.next().await {
                 Ok(None) => break,
-                Ok(Some(it)) if it.key.ends_with(b"/") || choices.rotates(&it.key) => continue,
+                Ok(Some(it)) if it.key.ends_with(b"/") || choices.is_in_rotating_folder(&it.key) => continue,
                 Ok(Some(it)) if is_ignored(&it, &[]) => {
                     found.ignored += u64::from(it.left.is_some());
                     continue;
                 }
                 Ok(Some(difference)) => difference,
-                Err(error @ SessionError::Read(_)) if !session.cluster().silent().is_empty() => return Err(error),
+                Err(error @ SessionError::Read(_)) if !session.cluster().unresponsive_nodes().is_empty() => {
+                    return Err(error);
+                }
                 Err(error) => {
                     unread = unread.saturating_add(differences.skip().ok_or(error)?.entries);
                     continue;

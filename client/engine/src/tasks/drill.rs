@@ -19,7 +19,7 @@ use crate::human;
 use crate::local::home::Home;
 use crate::os::{FileMetadata, names};
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// Below this sample size, round trips dominate, so the measured speed does not predict a full restore.
 const MIN_BYTES_FOR_ESTIMATE: u64 = 16 << 20;
@@ -34,9 +34,9 @@ pub struct Drill {
 
 /// The outcome of a drill.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Drilled {
+pub struct DrillReport {
     /// The snapshot's id.
-    pub snapshot: String,
+    pub(crate) snapshot: String,
     /// The number of restored files.
     pub files: u64,
     /// The total size of the restored files.
@@ -53,7 +53,7 @@ pub struct Drilled {
     pub seconds_for_all: Option<f64>,
 }
 
-impl Drilled {
+impl DrillReport {
     /// Returns the exit code for this outcome.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
@@ -67,7 +67,7 @@ impl Drilled {
 
 impl Drill {
     /// Picks up to `files` random files of at most `largest` bytes each.
-    pub async fn draw(
+    pub async fn plan(
         session: &Session,
         state: &State,
         files: usize,
@@ -102,11 +102,11 @@ impl Drill {
         scratch: &Path,
         started: Instant,
         observer: &dyn Observer,
-    ) -> Result<Drilled, TaskError> {
+    ) -> Result<DrillReport, TaskError> {
         let folder = tempfile::tempdir_in(scratch)?;
         let restored_path = &folder.path().join("file");
         let mut restore_time = Duration::ZERO;
-        let mut report = Drilled { snapshot: self.snapshot.id.clone(), ..Drilled::default() };
+        let mut report = DrillReport { snapshot: self.snapshot.id.clone(), ..DrillReport::default() };
         for (key, entry) in &self.sample {
             // The journal of an earlier sample may still be in the folder.
             let options = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
@@ -115,7 +115,7 @@ impl Drill {
             // The copy must be readable, whatever the original's mode is.
             match restore.get(key.clone(), Entry { mode: 0o600, ..entry.clone() }, restored_path).await {
                 Ok(stats) if stats.files > 0 => restore_time += started.elapsed(),
-                Err(error) if error.is_disk_full() => return Err(TaskError::NoScratchRoom(error.into())),
+                Err(error) if error.is_disk_full() => return Err(TaskError::ScratchDiskFull(error.into())),
                 failed => {
                     observer.notice(Notice::NotRestored { key, why: failed.err() });
                     report.unreadable += 1;
@@ -136,7 +136,7 @@ impl Drill {
 
         let scale = self.snapshot.snapshot.size() as f64 / report.bytes as f64;
         let seconds_for_all = (report.bytes >= MIN_BYTES_FOR_ESTIMATE).then_some(restore_time.as_secs_f64() * scale);
-        Ok(Drilled { seconds: started.elapsed().as_secs_f64(), seconds_for_all, ..report })
+        Ok(DrillReport { seconds: started.elapsed().as_secs_f64(), seconds_for_all, ..report })
     }
 }
 
@@ -146,7 +146,7 @@ async fn sample(reader: &Reader, count: usize, largest: u64) -> Result<Vec<(Byte
     let mut drawn = Vec::new();
     let mut seen = 0;
     while let Some((key, entry)) = scan.next().await? {
-        if entry.kind == Kind::File && (1..=largest).contains(&entry.size) {
+        if entry.kind == EntryKind::File && (1..=largest).contains(&entry.size) {
             seen += 1;
             if drawn.len() < count {
                 drawn.push((key, entry));

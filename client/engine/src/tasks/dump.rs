@@ -20,11 +20,11 @@ use self::contents::ContentReader;
 use self::formats::{Archive, ArchiveMember, ArchiveOutput, Tar, Zip};
 use super::lookup::link_target;
 use super::{Notice, Observer, TaskError};
-use crate::archive::{Event, FileError, Unlisted};
+use crate::archive::{Event, FileError, UnreadableParts};
 use crate::os::{NameBytes, simulated};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path;
 
 /// Files are fetched in batches, which end at this many bytes or files.
@@ -48,13 +48,13 @@ pub enum ArchiveFormat {
 
 /// What is missing from a finished dump.
 #[derive(Debug, Default)]
-pub struct Dumped {
+pub struct DumpReport {
     /// The number of entries that the archive format cannot represent.
     pub left_out: u64,
     /// The number of unreadable files. Each was reported as [`Event::LeftOut`] or [`Notice::PackedWithZeros`].
     pub lost: u64,
     /// The parts of the folder that cannot be listed.
-    pub unlisted: Unlisted,
+    pub unlisted: UnreadableParts,
 }
 
 /// Writes the entry at `key` to `to`, which may block. Reports progress as [`Event::Advanced`].
@@ -64,12 +64,12 @@ pub async fn dump(
     format: ArchiveFormat,
     to: Box<dyn Write + Send>,
     observer: &dyn Observer,
-) -> Result<Dumped, TaskError> {
-    let mut dumper = Dumper { reader, observer, dumped: Dumped::default(), lost_files: HashSet::new() };
+) -> Result<DumpReport, TaskError> {
+    let mut dumper = Dumper { reader, observer, dumped: DumpReport::default(), lost_files: HashSet::new() };
     let out = BufWriter::with_capacity(1 << 20, to);
     let mut out = match (entry.kind, format) {
-        (Kind::Dir, ArchiveFormat::Tar) => dumper.archive(key, Tar::new(out)).await?,
-        (Kind::Dir, ArchiveFormat::Zip) => dumper.archive(key, Zip::new(out)).await?,
+        (EntryKind::Dir, ArchiveFormat::Tar) => dumper.archive(key, Tar::new(out)).await?,
+        (EntryKind::Dir, ArchiveFormat::Zip) => dumper.archive(key, Zip::new(out)).await?,
         _ => dumper.file(entry, out).await?,
     };
     simulated::block_in_place(|| out.flush())?;
@@ -82,7 +82,7 @@ pub async fn zip(
     mut parts: Vec<(Reader, Bytes)>,
     to: Box<dyn Write + Send>,
     observer: &dyn Observer,
-) -> Result<Dumped, TaskError> {
+) -> Result<DumpReport, TaskError> {
     parts.sort_by(|left, right| left.1.cmp(&right.1));
     parts.dedup_by(|(_, key), (_, before)| key == before || (before.ends_with(b"/") && key.starts_with(before)));
     let mut common_parent = parts.first().map_or(&[][..], |(_, key)| path::parent(key));
@@ -90,7 +90,7 @@ pub async fn zip(
         common_parent = path::parent(common_parent);
     }
     let mut archive = Zip::new(BufWriter::with_capacity(1 << 20, to));
-    let mut dumped = Dumped::default();
+    let mut dumped = DumpReport::default();
     for (reader, key) in &parts {
         let mut dumper = Dumper { reader, observer, dumped, lost_files: HashSet::new() };
         dumper.add(key.clone(), common_parent.len(), &mut archive).await?;
@@ -104,7 +104,7 @@ pub async fn zip(
 struct Dumper<'a> {
     reader: &'a Reader,
     observer: &'a dyn Observer,
-    dumped: Dumped,
+    dumped: DumpReport,
     /// The keys of the lost files that may have hard links.
     lost_files: HashSet<Bytes>,
 }
@@ -133,7 +133,7 @@ impl Dumper<'_> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         loop {
-            let next = self.dumped.unlisted.entry(&mut scan).await?.filter(|(key, _)| is_folder || *key == top);
+            let next = self.dumped.unlisted.next_entry(&mut scan).await?.filter(|(key, _)| is_folder || *key == top);
             let ended = next.is_none();
             if let Some((key, entry)) = next.filter(|(key, _)| !key.is_empty()) {
                 let attributes =
@@ -167,7 +167,7 @@ impl Dumper<'_> {
             self.reader.may_have_lost(files().filter(|file| file.size > MAX_BUFFERED_BYTES).collect()).await;
         let mut contents = ContentReader::new(self.reader.stream_all(files()));
         for member in batch {
-            let truncated = |error| TaskError::ArchiveCut(member.key.clone(), error);
+            let truncated = |error| TaskError::ArchiveTruncated(member.key.clone(), error);
             contents.begin_file(member.bytes()).await.map_err(truncated)?;
             let loss = if self.is_link_to_lost_file(&member) {
                 self.first_loss(&member).await.map_err(truncated)?
@@ -198,7 +198,8 @@ impl Dumper<'_> {
     }
 
     fn is_link_to_lost_file(&self, member: &ArchiveMember) -> bool {
-        member.entry.kind == Kind::File && member.link.as_ref().is_some_and(|first| self.lost_files.contains(first))
+        member.entry.kind == EntryKind::File
+            && member.link.as_ref().is_some_and(|first| self.lost_files.contains(first))
     }
 
     /// Reads a file and discards the data. Returns the first error that means data loss, if any.
@@ -239,8 +240,8 @@ impl Dumper<'_> {
                 self.dumped.left_out += 1;
                 self.observer.notice(Notice::NotPackable(&member.key));
             }
-            (Err(_), Some(error)) => return Err(TaskError::ArchiveCut(member.key, error)),
-            (Err(error), None) => return Err(TaskError::ArchiveUnwritten(error)),
+            (Err(_), Some(error)) => return Err(TaskError::ArchiveTruncated(member.key, error)),
+            (Err(error), None) => return Err(TaskError::ArchiveWrite(error)),
         }
 
         let Some(note) = contents.damage_note() else { return Ok(()) };
@@ -251,6 +252,6 @@ impl Dumper<'_> {
         let entry = Entry { size: note.len() as u64, ..member.entry };
         let note_file = ArchiveMember { key, entry, attributes: Attributes::default(), link: None };
         let added = simulated::block_in_place(|| archive.add(&note_file, &mut note.as_bytes()));
-        added.map(drop).map_err(TaskError::ArchiveUnwritten)
+        added.map(drop).map_err(TaskError::ArchiveWrite)
     }
 }

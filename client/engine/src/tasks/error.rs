@@ -10,7 +10,7 @@ use potluck_proto::text::excerpt;
 use crate::archive::RestoreError;
 use crate::exit::ExitCode;
 use crate::human;
-use crate::session::{Absent, SessionError};
+use crate::session::{SessionError, UnavailableNodes};
 use crate::vault::VaultError;
 use crate::vault::snapshot::{TAG_LIMIT, TAGS_LIMIT};
 
@@ -63,13 +63,13 @@ pub enum TaskError {
     Behind,
     /// The state that was committed at `committed_ms` is unreadable. The `absent` nodes may hold it.
     #[error("nothing was pruned: the vault's newest state, of {}, cannot be read", human::date(*committed_ms))]
-    LostState { committed_ms: u64, absent: Absent, is_partial: bool },
+    LostState { committed_ms: u64, absent: UnavailableNodes, is_partial: bool },
     /// Data that was unreadable while the prune was planned has become readable again.
     #[error("some of that can be read by now: nothing was pruned")]
-    LossPassed,
+    LossWasTemporary,
     /// Parts of the vault are unreadable, and the `absent` nodes may have them. A prune must `accept` these losses.
     #[error("nothing was pruned")]
-    Losses { accept: Vec<String>, absent: Absent },
+    Losses { accept: Vec<String>, absent: UnavailableNodes },
     /// Too few nodes answer to tell whether the vault was rolled back.
     #[error("cannot tell now whether the newest state of the vault is lost ({0}). Nothing was changed")]
     RollbackUnknown(String),
@@ -81,7 +81,7 @@ pub enum TaskError {
     NoSample { snapshot: String, largest: ByteSize },
     /// The local disk is too full for a drill's file.
     #[error(transparent)]
-    NoScratchRoom(Box<RestoreError>),
+    ScratchDiskFull(Box<RestoreError>),
     /// No other device has this name.
     #[error("the vault has no other device called {0:?}. Nothing was revoked")]
     UnknownDevice(String),
@@ -96,19 +96,19 @@ pub enum TaskError {
     NotCopied(Bytes),
     /// The vault was not read within this time.
     #[error("the vault was not read within {}", human::span(*.0))]
-    Late(Duration),
+    TimedOut(Duration),
     /// Two clocks disagree, and it is unknown which one is right.
     #[error("this computer's clock and another machine's differ by more than a day")]
-    ClockInDoubt,
+    ClockUncertain,
     /// The attributes of this path are malformed.
     #[error("{}: {}", human::name(.0), .1)]
     Attributes(Bytes, String),
     /// The contents of this path cannot be read, so the archive is incomplete.
     #[error("the archive ends before {}", human::name(.0))]
-    ArchiveCut(Bytes, #[source] SessionError),
+    ArchiveTruncated(Bytes, #[source] SessionError),
     /// Writing to the archive's destination failed.
     #[error("cannot write the archive")]
-    ArchiveUnwritten(#[source] io::Error),
+    ArchiveWrite(#[source] io::Error),
 }
 
 impl TaskError {
@@ -118,9 +118,9 @@ impl TaskError {
         match self {
             // An invalid path is the caller's mistake, wherever it was noticed.
             Self::Session(SessionError::Vault(VaultError::Path(_))) => ExitCode::Usage,
-            Self::Session(error) | Self::ArchiveCut(_, error) => error.exit(),
+            Self::Session(error) | Self::ArchiveTruncated(_, error) => error.exit(),
             Self::Io(error) if error.kind() == io::ErrorKind::NotFound => ExitCode::Missing,
-            Self::Io(_) | Self::NoScratchRoom(_) | Self::Attributes(..) | Self::ArchiveUnwritten(_) => ExitCode::Fault,
+            Self::Io(_) | Self::ScratchDiskFull(_) | Self::Attributes(..) | Self::ArchiveWrite(_) => ExitCode::Fault,
             Self::NoMatch(_) | Self::NoSnapshot | Self::NoneForgotten | Self::UnknownId(_) | Self::NoSample { .. } => {
                 ExitCode::Missing
             }
@@ -132,15 +132,15 @@ impl TaskError {
             | Self::NamesAndRules
             | Self::KeepsNothing { .. }
             | Self::Behind => ExitCode::Usage,
-            Self::Losses { absent: Absent::Nobody, .. } | Self::NotCopied(_) => ExitCode::Damaged,
+            Self::Losses { absent: UnavailableNodes::AllAvailable, .. } | Self::NotCopied(_) => ExitCode::Damaged,
             Self::Losses { .. }
             | Self::LostState { .. }
-            | Self::LossPassed
+            | Self::LossWasTemporary
             | Self::PartlyListed
             | Self::TooFullToPrune
             | Self::RollbackUnknown(_)
-            | Self::ClockInDoubt
-            | Self::Late(_) => ExitCode::Unavailable,
+            | Self::ClockUncertain
+            | Self::TimedOut(_) => ExitCode::Unavailable,
         }
     }
 }

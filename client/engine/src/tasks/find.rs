@@ -14,17 +14,17 @@ use serde::{Serialize, Serializer};
 use super::json::entry_object;
 use super::selection::SnapshotFilter;
 use super::{Observer, TaskError};
-use crate::archive::{Patterns, Unlisted, readable_snapshots};
+use crate::archive::{Patterns, UnreadableParts, readable_snapshots};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
 
 /// The maximum number of matches, which bounds memory use for any pattern.
-pub const FOUND_LIMIT: usize = 100_000;
+pub const MAX_MATCHES: usize = 100_000;
 
 /// One version of a matching path.
 #[derive(Debug, Clone)]
-pub struct Match {
+pub struct FindMatch {
     /// The path.
     pub key: Bytes,
     /// The entry's metadata, without its content.
@@ -39,7 +39,7 @@ pub struct Match {
     states: Range<usize>,
 }
 
-impl Match {
+impl FindMatch {
     /// Returns the ids of the snapshots that contain this version, oldest first. A live file has none.
     #[must_use]
     pub fn snapshots(&self) -> &[String] {
@@ -47,7 +47,7 @@ impl Match {
     }
 }
 
-impl Serialize for Match {
+impl Serialize for FindMatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut value = entry_object(&self.key, &self.entry, None);
         value["snapshots"] = self.snapshots().into();
@@ -101,12 +101,12 @@ pub async fn find(
     patterns: &mut Patterns,
     filter: &SnapshotFilter,
     observer: &dyn Observer,
-) -> Result<(Vec<Match>, Unlisted), TaskError> {
-    let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
+) -> Result<(Vec<FindMatch>, UnreadableParts), TaskError> {
+    let listed = filter.apply(&readable_snapshots(session, state, observer).await?)?;
     let state = &state.with_catalog();
     let past = session.history().past().await.with_catalog();
     let mut all_series = group_into_series(state, &listed, &[]);
-    if filter.is_any() {
+    if filter.matches_all() {
         let mut states = past.versions().await;
         states.push(state.clone());
         all_series.push(StateSeries { states, ids: Arc::default(), searched: state.at(&Snapshot::default()) });
@@ -118,13 +118,15 @@ pub async fn find(
     let (mut found, unlisted) = search_all(session, &all_series, patterns).await?;
 
     // Unreadable parts of forgotten snapshots are not a loss, so they are not reported.
-    let forgotten = filter.among(&past.forgotten(state).await?).unwrap_or_default();
-    let forgotten = group_into_series(state, &forgotten, if unlisted.why.is_none() { &listed } else { &[] });
+    let forgotten = filter.apply(&past.forgotten(state).await?).unwrap_or_default();
+    let forgotten = group_into_series(state, &forgotten, if unlisted.last_error.is_none() { &listed } else { &[] });
     let (mut in_forgotten, _) = search_all(session, &forgotten, patterns).await?;
-    let version = |one: &Match| (one.key.clone(), one.entry.size, one.entry.mtime_ns);
+    let version = |one: &FindMatch| (one.key.clone(), one.entry.size, one.entry.mtime_ns);
     let known: HashSet<_> = if in_forgotten.is_empty() { HashSet::new() } else { found.iter().map(version).collect() };
     in_forgotten.retain(|one| !known.contains(&version(one)));
-    found.extend(in_forgotten.into_iter().map(|one| Match { forgotten: true, ..one }).take(FOUND_LIMIT - found.len()));
+    found.extend(
+        in_forgotten.into_iter().map(|one| FindMatch { forgotten: true, ..one }).take(MAX_MATCHES - found.len()),
+    );
     found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
     Ok((found, unlisted))
 }
@@ -134,14 +136,14 @@ async fn search_all(
     session: &Session,
     all_series: &[StateSeries],
     patterns: &Patterns,
-) -> Result<(Vec<Match>, Unlisted), SessionError> {
+) -> Result<(Vec<FindMatch>, UnreadableParts), SessionError> {
     let mut found = Vec::new();
-    let mut unlisted = Unlisted::default();
+    let mut unlisted = UnreadableParts::default();
     for series in all_series {
         let before = found.len();
-        let mut gaps = Unlisted::default();
+        let mut gaps = UnreadableParts::default();
         search(session, series, 0..series.states.len(), patterns, &mut found, &mut gaps).await?;
-        if gaps.why.is_some() {
+        if gaps.last_error.is_some() {
             // An unreadable part of one state also hides that part of its neighbours' diffs, so read each state alone.
             found.truncate(before);
             // Skip the earlier states of the live files: they overlap too much, and their unreadable parts are no loss.
@@ -160,23 +162,23 @@ async fn search(
     series: &StateSeries,
     range: Range<usize>,
     patterns: &Patterns,
-    found: &mut Vec<Match>,
-    unlisted: &mut Unlisted,
+    found: &mut Vec<FindMatch>,
+    unlisted: &mut UnreadableParts,
 ) -> Result<(), SessionError> {
     // The matches in the previous state, each with the index of the first state that had it.
     let mut open_matches: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
     let mut add = |key: Bytes, entry: Entry, states: Range<usize>| {
-        if found.len() < FOUND_LIMIT {
+        if found.len() < MAX_MATCHES {
             let at_ms = (series.ids.is_empty() && states.end < series.states.len())
                 .then(|| series.states[states.end - 1].committed_ms);
-            found.push(Match { key, entry, at_ms, forgotten: false, series: series.ids.clone(), states });
+            found.push(FindMatch { key, entry, at_ms, forgotten: false, series: series.ids.clone(), states });
         }
     };
     let mut before = session.reader(&series.searched);
     for (index, state) in range.clone().zip(&series.states[range.clone()]) {
         let reader = session.reader(state);
         let mut differences = before.differences(&reader);
-        while let Some(difference) = unlisted.difference(&mut differences).await? {
+        while let Some(difference) = unlisted.next_difference(&mut differences).await? {
             if !patterns.matches(&difference.key) {
                 continue;
             }
@@ -189,7 +191,7 @@ async fn search(
             if let Some((entry, since)) = open_matches.remove(&difference.key) {
                 add(difference.key.clone(), entry, since..index);
             }
-            if let Some(entry) = difference.right.filter(|_| open_matches.len() < FOUND_LIMIT) {
+            if let Some(entry) = difference.right.filter(|_| open_matches.len() < MAX_MATCHES) {
                 // There may be thousands, so keep only the fields that are shown.
                 let shown = Entry {
                     size: entry.size,

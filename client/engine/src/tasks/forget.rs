@@ -11,7 +11,7 @@ use potluck_proto::id::DeviceId;
 use serde::Serialize;
 
 use super::observer::NEWEST_STATE;
-use super::retention::{Dated, Policy};
+use super::retention::{DatedSnapshot, RetentionPolicy};
 use super::selection::{SnapshotFilter, pick};
 use super::tags::has_tag;
 use super::{Notice, Observer, TaskError, waiting};
@@ -38,7 +38,7 @@ pub struct ForgetOptions {
     /// Snapshot names, as for [`pick`]. They cannot be combined with a policy or a filter.
     pub ids: Vec<String>,
     /// The retention rules. A policy that would keep no snapshot of some group is refused.
-    pub policy: Policy,
+    pub policy: RetentionPolicy,
     /// The snapshots that the rules apply to.
     pub filter: SnapshotFilter,
     /// The properties that define a group. The default is the host and the paths.
@@ -51,7 +51,7 @@ impl Default for ForgetOptions {
     fn default() -> Self {
         Self {
             ids: Vec::new(),
-            policy: Policy::default(),
+            policy: RetentionPolicy::default(),
             filter: SnapshotFilter::default(),
             group_by: vec![GroupBy::Host, GroupBy::Paths],
             dry_run: false,
@@ -61,25 +61,25 @@ impl Default for ForgetOptions {
 
 /// Whether one snapshot was kept or forgotten, and why.
 #[derive(Debug, Clone, Serialize)]
-pub struct Decision {
+pub struct ForgetDecision {
     /// The snapshot.
     #[serde(flatten)]
     pub snapshot: ListedSnapshot,
     /// The rules that keep it. Without any, it is forgotten or would be.
     pub kept_as: Vec<&'static str>,
     /// Whether the snapshot was forgotten. Always false in a dry run.
-    pub forgotten: bool,
+    pub(crate) forgotten: bool,
 }
 
-/// The outcome of [`forget`].
+/// The outcome of [`forget_snapshots`].
 #[derive(Debug, Clone)]
-pub struct Forgotten {
+pub struct ForgetOutcome {
     /// The snapshots that were named, or that the rules were applied to.
-    pub decisions: Vec<Decision>,
+    pub decisions: Vec<ForgetDecision>,
     /// The number of snapshots that were forgotten, or would be in a dry run.
-    pub gone: usize,
+    pub forgotten_count: usize,
     /// The number of snapshots that remain in the vault.
-    pub left: usize,
+    pub remaining_count: usize,
     /// How many groups the rules were applied to.
     pub groups: usize,
     /// A snapshot that was forgotten by its id, and was the last of its paths.
@@ -93,9 +93,9 @@ pub async fn forget(
     session: &Session,
     options: &ForgetOptions,
     observer: &dyn Observer,
-) -> Result<Forgotten, TaskError> {
+) -> Result<ForgetOutcome, TaskError> {
     let ForgetOptions { ids, policy, filter, group_by, dry_run } = options;
-    let has_rules = !policy.is_empty() || !filter.is_any();
+    let has_rules = !policy.is_empty() || !filter.matches_all();
     if has_rules && !ids.is_empty() {
         return Err(TaskError::NamesAndRules);
     }
@@ -106,7 +106,7 @@ pub async fn forget(
     let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
     if !dry_run {
         // An undelete finds only snapshots that one of the owner's commits has listed.
-        pruning::settle(&mut writer).await?;
+        pruning::commit_pending_merge(&mut writer).await?;
     }
     observer.notice(Notice::BuildsOn(writer.base()));
     let all = readable_snapshots(session, writer.base(), observer).await?;
@@ -114,7 +114,7 @@ pub async fn forget(
     let chosen;
     let mut exit = ExitCode::Success;
     let (keep_reasons, groups) = if ids.is_empty() {
-        chosen = filter.among(&all).unwrap_or_else(|why| {
+        chosen = filter.apply(&all).unwrap_or_else(|why| {
             exit = why.exit();
             observer.notice(Notice::NoMatch(why));
             Vec::new()
@@ -133,27 +133,35 @@ pub async fn forget(
         (picked.into_iter().filter(|listed| named.insert(&listed.key)).map(|listed| (listed, Vec::new())).collect(), 1)
     };
 
-    let gone: Vec<&ListedSnapshot> =
+    let forgotten_count: Vec<&ListedSnapshot> =
         keep_reasons.iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| *listed).collect();
     if !dry_run {
-        writer.forget(Vec::from_iter(gone.iter().map(|listed| listed.key.clone()))).await?;
+        writer.forget_snapshots(Vec::from_iter(forgotten_count.iter().map(|listed| listed.key.clone()))).await?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     }
 
-    let stays = |other: &&ListedSnapshot| !gone.iter().any(|gone| gone.key == other.key);
+    let stays =
+        |other: &&ListedSnapshot| !forgotten_count.iter().any(|forgotten_count| forgotten_count.key == other.key);
     let is_last = |one: &&ListedSnapshot| {
         !all.iter().filter(|other| other.snapshot.paths == one.snapshot.paths).any(|other| stays(&other))
     };
     let last_of_paths =
-        if ids.is_empty() || *dry_run { None } else { gone.iter().copied().rev().find(is_last).cloned() };
-    let to_decision = |(snapshot, kept_as): (&ListedSnapshot, Vec<_>)| Decision {
+        if ids.is_empty() || *dry_run { None } else { forgotten_count.iter().copied().rev().find(is_last).cloned() };
+    let to_decision = |(snapshot, kept_as): (&ListedSnapshot, Vec<_>)| ForgetDecision {
         snapshot: snapshot.clone(),
         forgotten: kept_as.is_empty() && !dry_run,
         kept_as,
     };
-    let gone = gone.len();
+    let forgotten_count = forgotten_count.len();
     let decisions = keep_reasons.into_iter().map(to_decision).collect();
-    Ok(Forgotten { decisions, gone, left: all.len() - gone, groups, last_of_paths, exit })
+    Ok(ForgetOutcome {
+        decisions,
+        forgotten_count,
+        remaining_count: all.len() - forgotten_count,
+        groups,
+        last_of_paths,
+        exit,
+    })
 }
 
 /// The properties that the snapshots of one group share. A property that is not grouped by is `None`.
@@ -173,7 +181,7 @@ type KeepReasons<'k> = Vec<(&'k ListedSnapshot, Vec<&'static str>)>;
 /// displace all others, so the rules ignore it and it can be forgotten only by id.
 fn apply_policy<'k>(
     snapshots: &[&'k ListedSnapshot],
-    policy: &Policy,
+    policy: &RetentionPolicy,
     group_by: &[GroupBy],
     now_ms: u64,
 ) -> Result<(KeepReasons<'k>, usize), TaskError> {
@@ -201,8 +209,10 @@ fn apply_policy<'k>(
         // Trust the dates of the owner's devices. After a fast clock, `made_ms` lumps later snapshots together.
         let time_ms =
             |listed: &ListedSnapshot| if listed.by.is_some() { made_ms(listed) } else { listed.snapshot.time_ms };
-        let dated: Vec<Dated<'_>> =
-            group.iter().map(|listed| Dated { time_ms: time_ms(listed), tags: &listed.snapshot.tags }).collect();
+        let dated: Vec<DatedSnapshot<'_>> = group
+            .iter()
+            .map(|listed| DatedSnapshot { time_ms: time_ms(listed), tags: &listed.snapshot.tags })
+            .collect();
         let reasons = policy.reasons(&dated, &zone);
         let keeps_nothing = reasons.iter().all(Vec::is_empty);
         if keeps_nothing && let Some(ListedSnapshot { snapshot, .. }) = group.last() {
@@ -225,7 +235,7 @@ mod tests {
     #[test]
     fn a_rule_counts_for_each_group() {
         let all = [listed("1", 1, "a"), listed("2", 2, "b"), listed("3", 3, "a")];
-        let policy = Policy { keep_last: Some(1), ..Policy::default() };
+        let policy = RetentionPolicy { keep_last: Some(1), ..RetentionPolicy::default() };
         let all: Vec<&ListedSnapshot> = all.iter().collect();
         let gone = |all: &[&ListedSnapshot], group_by: &[GroupBy]| -> Vec<String> {
             let keep_reasons = apply_policy(all, &policy, group_by, 3).unwrap().0;
@@ -249,7 +259,7 @@ mod tests {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let named = ForgetOptions { ids: vec!["latest".into()], dry_run: true, ..ForgetOptions::default() };
         let filter = SnapshotFilter { host: Some("another".into()), ..SnapshotFilter::default() };
-        let policy = Policy { keep_last: Some(1), ..Policy::default() };
+        let policy = RetentionPolicy { keep_last: Some(1), ..RetentionPolicy::default() };
         for options in [ForgetOptions { filter, ..named.clone() }, ForgetOptions { policy, ..named }] {
             let forgotten = forget(&session, &options, &crate::tasks::Unobserved).await;
             assert!(matches!(forgotten, Err(TaskError::NamesAndRules)), "{options:?}");
@@ -260,7 +270,7 @@ mod tests {
     #[test]
     fn backdated_snapshots_do_not_take_the_place_of_true_ones() {
         const DAY: u64 = 86_400_000;
-        let policy = Policy { keep_daily: Some(30), ..Policy::default() };
+        let policy = RetentionPolicy { keep_daily: Some(30), ..RetentionPolicy::default() };
         let mut all: Vec<ListedSnapshot> =
             (1..=5).map(|day| listed(&format!("true {day}"), day * DAY + DAY / 2, "a")).collect();
         all.extend((1..=5).map(|day| listed(&format!("junk {day}"), day * DAY + DAY / 2 + 1, "a")));
@@ -282,16 +292,18 @@ mod tests {
         let mut all: Vec<ListedSnapshot> = Vec::new();
         for (id, day) in [("ahead", 9), ("1", 1), ("2", 2), ("3", 3), ("4", 4)] {
             let mut next = listed(id, day * DAY, "a");
-            next.snapshot.after(all.iter().map(|listed| &listed.snapshot));
+            next.snapshot.order_after(all.iter().map(|listed| &listed.snapshot));
             all.push(next);
         }
-        let gone = |policy: Policy, now: u64| -> Vec<String> {
+        let gone = |policy: RetentionPolicy, now: u64| -> Vec<String> {
             let keep_reasons = apply_policy(&all.iter().collect::<Vec<_>>(), &policy, &[], now * DAY).unwrap().0;
             keep_reasons.into_iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| listed.id.clone()).collect()
         };
         for now in [4, 9, 20] {
-            assert_eq!(gone(Policy { keep_daily: Some(9), ..Policy::default() }, now), [""; 0]);
-            assert!(!gone(Policy { keep_last: Some(1), ..Policy::default() }, now).contains(&"4".into()));
+            assert_eq!(gone(RetentionPolicy { keep_daily: Some(9), ..RetentionPolicy::default() }, now), [""; 0]);
+            assert!(
+                !gone(RetentionPolicy { keep_last: Some(1), ..RetentionPolicy::default() }, now).contains(&"4".into())
+            );
         }
     }
 }

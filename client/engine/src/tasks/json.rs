@@ -6,8 +6,8 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::human;
-use crate::session::{Broken, Checked, Lacking, ListedSnapshot, Loss, Plan};
-use crate::vault::entry::{Entry, Kind};
+use crate::session::{CheckReport, DegradedStripe, ListedSnapshot, PrunePlan, TreeLoss, UnreadablePart};
+use crate::vault::entry::{Entry, EntryKind};
 
 impl Serialize for ListedSnapshot {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -34,22 +34,22 @@ impl Serialize for ListedSnapshot {
     }
 }
 
-impl Serialize for Loss {
+impl Serialize for TreeLoss {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         json!({ "of": self.whose.name(), "entries": self.entries, "bytes": self.bytes, "why": self.why })
             .serialize(serializer)
     }
 }
 
-impl Serialize for Broken {
+impl Serialize for UnreadablePart {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut value = json!({ "why": self.why.to_string(), "of": self.whose.name() });
+        let mut value = json!({ "why": self.error.to_string(), "of": self.tree.name() });
         set_path(&mut value, "path", &self.near);
         value.serialize(serializer)
     }
 }
 
-impl Serialize for Lacking {
+impl Serialize for DegradedStripe {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (needed, shards) = self.scheme.map(|scheme| (scheme.k(), scheme.n())).unzip();
         json!({ "stripe": self.stripe.to_string(), "proved": self.proved, "needed": needed, "shards": shards })
@@ -57,29 +57,29 @@ impl Serialize for Lacking {
     }
 }
 
-impl Serialize for Checked {
+impl Serialize for CheckReport {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         json!({
             "entries": self.entries,
             "stripes": self.stripes,
-            "whole": self.whole,
-            "lacking": self.lacking,
+            "whole": self.complete_stripes,
+            "lacking": self.degraded,
             "unproved": self.unproved,
-            "nodes_away": self.away,
-            "read_bytes": self.read,
-            "wrong": self.wrong,
+            "nodes_away": self.unavailable_nodes,
+            "read_bytes": self.bytes_read,
+            "wrong": self.broken,
             "lost": self.losses.all,
         })
         .serialize(serializer)
     }
 }
 
-impl Serialize for Plan {
+impl Serialize for PrunePlan {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         json!({
             "stripes": self.stripes,
             "needed_bytes": self.needed,
-            "moved_bytes": self.moves,
+            "moved_bytes": self.bytes_to_move,
             "freed_by_moving_bytes": self.freed,
             "lost": self.losses.all,
         })
@@ -111,17 +111,17 @@ pub fn set_path(value: &mut Value, field: &str, path: &[u8]) {
 }
 
 /// Returns the name of an entry kind, as it appears in JSON.
-pub fn kind_name(kind: Kind) -> &'static str {
+pub fn kind_name(kind: EntryKind) -> &'static str {
     match kind {
-        Kind::File => "file",
-        Kind::Dir => "dir",
-        Kind::Symlink => "symlink",
-        Kind::Fifo => "fifo",
-        Kind::Socket => "socket",
-        Kind::CharDevice => "character device",
-        Kind::BlockDevice => "block device",
-        Kind::Snapshot => "snapshot",
-        Kind::Other(_) => "other",
+        EntryKind::File => "file",
+        EntryKind::Dir => "dir",
+        EntryKind::Symlink => "symlink",
+        EntryKind::Fifo => "fifo",
+        EntryKind::Socket => "socket",
+        EntryKind::CharDevice => "character device",
+        EntryKind::BlockDevice => "block device",
+        EntryKind::Snapshot => "snapshot",
+        EntryKind::Other(_) => "other",
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     async fn a_path_that_is_not_utf8_also_appears_in_hex() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let state = session.state().await.unwrap();
-        let mut part = session.maintenance().check(&state, None, &Progress::default()).await.unwrap().wrong.remove(0);
+        let mut part = session.maintenance().check(&state, None, &Progress::default()).await.unwrap().broken.remove(0);
         assert!(json!(part).get("path_hex").is_none());
         part.near = Bytes::from_static(b"a\xff");
         assert_eq!(json!(part)["path_hex"], "61ff");

@@ -12,7 +12,7 @@ use crate::file_group::JOURNAL_SUFFIXES;
 use crate::human;
 use crate::os::{NameBytes, names};
 use crate::session::{Reader, SessionError};
-use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
+use crate::vault::entry::{Entry, EntryKind, TARGET_LIMIT};
 use crate::vault::path;
 
 /// Looks up a path exactly as typed, and then in its other spellings. Fails with `NotFound` if it is missing.
@@ -27,7 +27,7 @@ pub async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), Sessi
 }
 
 /// Like [`find`], but also accepts a relative local path or one through symbolic links, as `backup` does.
-pub async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
+pub async fn find_local_path(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
     match find(reader, path).await {
         Err(SessionError::NotFound(_) | SessionError::Path(_)) => {
             let [_, followed] = paths::absolute(Path::new(path));
@@ -40,7 +40,7 @@ pub async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, En
 /// Returns the target of a symbolic link, or `None` for any other entry.
 pub async fn link_target(reader: &Reader, entry: &Entry) -> Result<Option<Bytes>, SessionError> {
     Ok(match entry.kind {
-        Kind::Symlink => Some(reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?),
+        EntryKind::Symlink => Some(reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?),
         _ => None,
     })
 }
@@ -72,7 +72,7 @@ async fn stored_spelling(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, Sessi
 
 /// Returns whether a file may be an SQLite database and has a non-empty journal next to it.
 pub async fn has_log(reader: &Reader, key: &[u8], entry: &Entry) -> Result<bool, SessionError> {
-    if !databases::may_be_one(entry.size) {
+    if !databases::may_be_database(entry.size) {
         return Ok(false);
     }
     for log in JOURNAL_SUFFIXES.iter() {

@@ -16,15 +16,15 @@ use serde::Serialize;
 
 pub use self::predecessors::predecessors;
 use super::TaskError;
-use crate::local::catalog::journal::Journal;
+use crate::local::catalog::journal::JobJournal;
 use crate::session::write::{copying, unfinished};
 use crate::session::{
-    CHECKPOINT_INTERVAL, Chunks, Copying, Differences, Draft, FileStream, ListedSnapshot, Progress, Reader, Session,
-    SessionError, State, Taken, Writer,
+    CHECKPOINT_INTERVAL, Differences, FileChunks, FileStream, ListedSnapshot, PackedFile, Progress, Reader, Session,
+    SessionError, SnapshotDraft, State, StreamedFile, Writer,
 };
 use crate::vault::entry::{Content, Entry};
 use crate::vault::snapshot::Snapshot;
-use crate::vault::tree::Change;
+use crate::vault::tree::TreeChange;
 
 /// The tag of a partly copied snapshot.
 const PARTIAL_COPY_TAG: &str = "being-copied";
@@ -37,7 +37,7 @@ const MAX_BATCH_FILES: usize = 1024;
 
 /// What the comparison has verified in the new vault.
 #[derive(Debug, Serialize)]
-pub struct Copied {
+pub struct MoveReport {
     /// The number of snapshots.
     pub snapshots: u64,
     /// The number of live files and folders.
@@ -45,7 +45,7 @@ pub struct Copied {
 }
 
 /// A planned move of one vault's state into another vault.
-pub struct Move<'a> {
+pub struct VaultMove<'a> {
     from: &'a Session,
     state: &'a State,
     to: &'a Session,
@@ -67,7 +67,7 @@ fn find_copy<'a>(original: &Snapshot, among: &'a [ListedSnapshot]) -> Option<&'a
 }
 
 /// Returns the next batch of changed entries, or `None` at the end.
-async fn next_batch(differences: &mut Differences<'_>) -> Result<Option<Vec<Change>>, SessionError> {
+async fn next_batch(differences: &mut Differences<'_>) -> Result<Option<Vec<TreeChange>>, SessionError> {
     let mut batch = Vec::new();
     let mut bytes = 0;
     while batch.len() < MAX_BATCH_FILES
@@ -81,7 +81,7 @@ async fn next_batch(differences: &mut Differences<'_>) -> Result<Option<Vec<Chan
 }
 
 /// Streams the contents of the batch's small files.
-fn stream_small(reader: &Reader, batch: &[Change]) -> FileStream {
+fn stream_small(reader: &Reader, batch: &[TreeChange]) -> FileStream {
     reader
         .stream_all(batch.iter().filter_map(|(_, entry)| entry.clone()).filter(|entry| entry.size <= LARGE_FILE_BYTES))
 }
@@ -89,7 +89,7 @@ fn stream_small(reader: &Reader, batch: &[Change]) -> FileStream {
 /// Copies one tree: a snapshot, or the live files.
 struct Copier<'a> {
     writer: &'a mut Writer,
-    journal: &'a Journal,
+    journal: &'a JobJournal,
     progress: &'a Progress,
     source: Reader,
     /// `None` when the live files are copied.
@@ -98,7 +98,7 @@ struct Copier<'a> {
 
 /// A snapshot that is being copied.
 struct PartialSnapshot {
-    draft: Draft,
+    draft: SnapshotDraft,
     /// The record under which checkpoints list the partial copy.
     start: Snapshot,
     /// The key of the last checkpoint's snapshot, which the next one replaces.
@@ -110,7 +110,7 @@ struct PartialSnapshot {
 }
 
 impl Copier<'_> {
-    async fn copy(&mut self, batch: Vec<Change>) -> Result<(), SessionError> {
+    async fn copy(&mut self, batch: Vec<TreeChange>) -> Result<(), SessionError> {
         let mut small = stream_small(&self.source, &batch);
         for (key, entry) in batch {
             let file = match &entry {
@@ -119,11 +119,11 @@ impl Copier<'_> {
             };
             match (&mut self.snapshot, entry.zip(file)) {
                 (Some(it), Some((entry, file))) => {
-                    self.writer.draw_file(&mut it.draft, key.clone(), entry, file).await?
+                    self.writer.add_file_to_draft(&mut it.draft, key.clone(), entry, file).await?
                 }
-                (Some(it), None) => self.writer.draw(&mut it.draft, key.clone(), None).await?,
+                (Some(it), None) => self.writer.set_in_draft(&mut it.draft, key.clone(), None).await?,
                 (None, Some((mut entry, file))) => {
-                    unfinished::fill_in(&mut self.writer, &mut entry, file).await?;
+                    unfinished::set_content(&mut self.writer, &mut entry, file).await?;
                     self.writer.put_entry(key.clone(), entry).await?;
                 }
                 (None, None) => {}
@@ -139,18 +139,19 @@ impl Copier<'_> {
     }
 
     /// Copies one file's content. A small file is read from `small`; a large one resumes where the journal says.
-    async fn file(&mut self, file: &Entry, small: &mut FileStream) -> Result<Taken, SessionError> {
+    async fn file(&mut self, file: &Entry, small: &mut FileStream) -> Result<PackedFile, SessionError> {
         let name = self.journal.name(&[&file.identity()]);
         let mut own_stream = None;
-        let mut chunks = Chunks::default();
+        let mut chunks = FileChunks::default();
         if file.size > LARGE_FILE_BYTES {
             chunks = unfinished::saved_chunks(&mut self.writer, self.journal, name, self.progress).await?;
             own_stream = Some(self.source.open(file.clone()).stream(chunks.size()..u64::MAX));
         }
-        let mut copying = Copying::after(chunks, file);
+        let mut copying = StreamedFile::resume(chunks, file);
         let stream = own_stream.as_mut().unwrap_or(small);
         loop {
-            if let Some(taken) = copying::copy_in(&mut self.writer, (file, &mut copying), stream, self.progress).await?
+            if let Some(taken) =
+                copying::upload_streamed(&mut self.writer, (file, &mut copying), stream, self.progress).await?
             {
                 return Ok(taken);
             }
@@ -161,7 +162,7 @@ impl Copier<'_> {
 
     async fn checkpoint(&mut self) -> Result<(), SessionError> {
         if let Some(PartialSnapshot { draft, start, listed, copied_through, before }) = &mut self.snapshot {
-            let record = self.writer.keep(draft, start.clone(), listed.take()).await?;
+            let record = self.writer.save_snapshot(draft, start.clone(), listed.take()).await?;
             self.journal.set(self.journal.name(&[record.id.as_bytes(), before]), copied_through);
             self.journal.save();
             *listed = Some(record.key);
@@ -170,7 +171,7 @@ impl Copier<'_> {
     }
 }
 
-impl<'a> Move<'a> {
+impl<'a> VaultMove<'a> {
     /// Lists the snapshots to copy, without changing either vault.
     pub async fn plan(from: &'a Session, state: &'a State, to: &'a Session) -> Result<Self, TaskError> {
         to.may_change()?;
@@ -193,7 +194,7 @@ impl<'a> Move<'a> {
         self.from.reader(&self.state.at(snapshot)).with_catalog()
     }
 
-    fn journal(&self, step: &[u8]) -> Journal {
+    fn journal(&self, step: &[u8]) -> JobJournal {
         self.to.journal(&[b"move", self.from.vault_id().as_bytes(), step])
     }
 
@@ -211,7 +212,7 @@ impl<'a> Move<'a> {
     pub async fn copy(&self, progress: &Progress) -> Result<(), TaskError> {
         let mut writer = self.to.writer().await?;
         let journal = self.journal(b"copy");
-        writer.know_chunks(true).await?;
+        writer.load_chunk_index(true).await?;
         progress.total.store(self.bytes(), Ordering::Relaxed);
         let mut existing = self.to.snapshots(writer.base()).await?;
         for (before, record @ ListedSnapshot { snapshot, .. }) in &self.snapshots {
@@ -227,7 +228,8 @@ impl<'a> Move<'a> {
             let listed = existing.iter().find(|it| is_start(&it.snapshot));
             let checkpoint =
                 listed.and_then(|it| Some((&it.snapshot, journal.note(journal.name(&[it.id.as_bytes(), &base]))?)));
-            let draft = Draft::after(checkpoint.as_ref().map(|(start, _)| *start).or(find_copy(before, &existing)));
+            let draft =
+                SnapshotDraft::based_on(checkpoint.as_ref().map(|(start, _)| *start).or(find_copy(before, &existing)));
             let copied_through = Bytes::from(checkpoint.map(|(_, key)| key).unwrap_or_default());
             let unfinished = PartialSnapshot {
                 draft,
@@ -250,7 +252,7 @@ impl<'a> Move<'a> {
             if let Some(PartialSnapshot { mut draft, listed, .. }) = copier.snapshot {
                 // A snapshot of an untrusted guest must stay untrusted, or it could become "latest".
                 let by = record.by.filter(|_| !self.from.snapshot_list().owns(record));
-                writer.keep_as(by, &mut draft, snapshot.clone().clipped(), listed).await?;
+                writer.save_snapshot_as(by, &mut draft, snapshot.clone().clipped(), listed).await?;
             }
             writer.checkpoint(progress).await?;
             existing = self.to.snapshots(writer.base()).await?;
@@ -265,7 +267,7 @@ impl<'a> Move<'a> {
         })
         .await?;
         writer.commit().await?;
-        journal.end();
+        journal.clear();
         Ok(())
     }
 
@@ -290,8 +292,8 @@ impl<'a> Move<'a> {
     }
 
     /// Reads both vaults, and fails unless the new one has every name, attribute and byte.
-    pub async fn compare(&self, progress: &Progress) -> Result<Copied, TaskError> {
-        let state = self.to.history().state_onwards().await?;
+    pub async fn compare(&self, progress: &Progress) -> Result<MoveReport, TaskError> {
+        let state = self.to.history().confirmed_state().await?;
         let existing = self.to.snapshots(&state).await?;
         let journal = self.journal(b"compare");
         progress.total.store(self.bytes(), Ordering::Relaxed);
@@ -304,8 +306,8 @@ impl<'a> Move<'a> {
             comparer(self.source(snapshot), &state.at(copy)).compare(&self.source(before)).await?;
         }
         comparer(self.live_files(), &state).compare(&self.source(&Snapshot::default())).await?;
-        journal.end();
-        Ok(Copied { snapshots: self.snapshots.len() as u64, files: self.state.files })
+        journal.clear();
+        Ok(MoveReport { snapshots: self.snapshots.len() as u64, files: self.state.files })
     }
 }
 
@@ -313,7 +315,7 @@ impl<'a> Move<'a> {
 struct Comparer<'a> {
     original: Reader,
     copy: Reader,
-    journal: &'a Journal,
+    journal: &'a JobJournal,
     progress: &'a Progress,
 }
 
@@ -344,7 +346,7 @@ impl Comparer<'_> {
         self.journal.name(&[&original, &copy, key, &range.start.to_le_bytes(), &range.end.to_le_bytes()])
     }
 
-    async fn compare_batch(&self, batch: &[Change]) -> Result<(), TaskError> {
+    async fn compare_batch(&self, batch: &[TreeChange]) -> Result<(), TaskError> {
         let mut copied = Vec::new();
         for (key, _) in batch {
             copied.push((key.clone(), self.copy.get(key).await?));
@@ -393,7 +395,11 @@ async fn digest(stream: &mut FileStream, mut left: u64) -> Result<blake3::Hash, 
 }
 
 /// Returns the batch's entries with each content replaced by its hash. Large files are hashed as if they were empty.
-async fn digests(reader: &Reader, batch: &[Change], progress: &Progress) -> Result<Vec<Option<Entry>>, SessionError> {
+async fn digests(
+    reader: &Reader,
+    batch: &[TreeChange],
+    progress: &Progress,
+) -> Result<Vec<Option<Entry>>, SessionError> {
     let mut stream = stream_small(reader, batch);
     let mut digests = Vec::from_iter(batch.iter().map(|it| it.1.clone()));
     for entry in digests.iter_mut().flatten() {

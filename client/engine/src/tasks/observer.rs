@@ -10,7 +10,7 @@ use crate::session::{ListedSnapshot, Progress, Session, State};
 use crate::vault::merge::Conflict;
 
 /// After a wait of this length, the user is told what the task is waiting for.
-pub const PATIENCE: Duration = Duration::from_secs(3);
+pub const SLOW_WAIT_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Receives a task's notices, and the events of the backups and restores that it runs.
 pub trait Observer: Reporter {
@@ -65,13 +65,13 @@ pub enum Notice<'a> {
     /// A recode has stored its data, and commits now.
     Committing,
     /// A prune found lost data. The text says what it has repaired, and what remains damaged.
-    Mended(&'a str),
+    TreesRepaired(&'a str),
     /// This gift was ended before its expiry.
     GiftEnded(&'a str),
     /// A prune has kept the data of this gift, which ends at `until_ms`.
     GiftHolds { gift: &'a str, until_ms: u64 },
     /// A prune has published its live set, and waits for the nodes to apply it.
-    Swept,
+    LiveSetPublished,
     /// The archive's format cannot hold this path.
     NotPackable(&'a [u8]),
     /// A file proved partly lost while it was being packed, so the archive has zeros in place of those bytes. A member
@@ -85,7 +85,7 @@ pub enum Notice<'a> {
 
 /// Awaits `work`. If that takes long, reports to the observer that the task is waiting for `what`.
 pub async fn waiting<T>(observer: &dyn Observer, what: &str, work: impl Future<Output = T>) -> T {
-    notify_if_slow(PATIENCE, work, || observer.waiting_for(what)).await
+    notify_if_slow(SLOW_WAIT_THRESHOLD, work, || observer.waiting_for(what)).await
 }
 
 /// The description of the wait for a writer, for [`waiting`].

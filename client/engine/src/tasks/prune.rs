@@ -18,7 +18,9 @@ use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
 use crate::session::maintenance::{losses, pruning};
 use crate::session::write::writer;
-use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError, State, Writer, is_loss};
+use crate::session::{
+    Progress, PrunePlan, Session, SessionError, State, TreeLoss, UnavailableNodes, VaultLosses, Writer, is_loss,
+};
 
 /// The default of [`PruneOptions::max_unused`].
 pub const MAX_UNUSED: u8 = 30;
@@ -56,7 +58,12 @@ impl PruneOptions {
     }
 
     /// Computes what a prune of `state` would do, without changing the vault.
-    pub async fn plan(&self, session: &Session, state: &State, observer: &dyn Observer) -> Result<Plan, SessionError> {
+    pub async fn plan(
+        &self,
+        session: &Session,
+        state: &State,
+        observer: &dyn Observer,
+    ) -> Result<PrunePlan, SessionError> {
         let plan = session.maintenance().plan_prune(state, f64::from(self.max_unused) / 100.0);
         waiting(observer, "nodes to report the vault's size", plan).await
     }
@@ -64,7 +71,7 @@ impl PruneOptions {
 
 /// A planned prune, whose losses have not been accepted yet.
 pub struct Prune {
-    plan: Plan,
+    plan: PrunePlan,
     writer: Writer,
     /// The writer's state is uncommitted, and may refer to stripes that the last live set has moved to the trash.
     must_hold_stripes: bool,
@@ -79,15 +86,15 @@ pub struct AcceptedPrune(Prune);
 #[derive(Debug, Serialize)]
 pub struct PruneOutcome {
     /// The stripes that files and snapshots need.
-    pub stripes: u64,
+    pub(crate) stripes: u64,
     /// Their live bytes.
-    pub needed_bytes: u64,
+    pub(crate) needed_bytes: u64,
     /// Chunks that have moved to new stripes.
-    pub moved_chunks: u64,
+    pub(crate) moved_chunks: u64,
     /// What the prune has uploaded.
-    pub stored_bytes: u64,
+    pub(crate) stored_bytes: u64,
     /// The vault's shards in the nodes' trash.
-    pub trash_shards: u64,
+    pub(crate) trash_shards: u64,
     /// Their size.
     pub trash_bytes: u64,
     /// Bytes of shards that stay until the deletion grace period ends.
@@ -116,7 +123,7 @@ impl Prune {
         let (mut writer, abandons_state) = open_writer(session, options, observer).await?;
 
         // A merge across live sets reads all trees, so it can be committed only after their losses are accepted.
-        let merge_error = if abandons_state { None } else { pruning::settle(&mut writer).await.err() };
+        let merge_error = if abandons_state { None } else { pruning::commit_pending_merge(&mut writer).await.err() };
         let blocking_loss = match merge_error {
             Some(error) if !is_loss(&error) => return Err(error.into()),
             loss => loss,
@@ -133,9 +140,9 @@ impl Prune {
         // A repair commits, which a writer that abandons a state or has a blocked merge may not do before the losses
         // are accepted.
         if plan.lacks_data && !abandons_state && !is_merging {
-            let repaired = mending::mend(&mut writer, observer).await?;
-            if let Some(text) = mending::told(&repaired) {
-                observer.notice(Notice::Mended(&text));
+            let repaired = mending::repair_trees(&mut writer, observer).await?;
+            if let Some(text) = mending::describe_repair(&repaired) {
+                observer.notice(Notice::TreesRepaired(&text));
                 plan = options.plan(session, writer.base(), observer).await?;
             }
         }
@@ -163,7 +170,7 @@ impl Prune {
 
     /// Returns the plan, including the losses that were found.
     #[must_use]
-    pub fn planned(&self) -> &Plan {
+    pub fn planned(&self) -> &PrunePlan {
         &self.plan
     }
 
@@ -171,8 +178,12 @@ impl Prune {
     pub async fn accept(mut self) -> Result<AcceptedPrune, TaskError> {
         let losses = &self.plan.losses;
         if !losses.all.is_empty() {
-            check_losses_accepted(losses, &self.accept_loss, Absent::of(self.writer.session(), losses.away))?;
-            losses::let_go(&mut self.writer, losses).await?;
+            check_losses_accepted(
+                losses,
+                &self.accept_loss,
+                UnavailableNodes::of(self.writer.session(), losses.unavailable_nodes),
+            )?;
+            losses::drop_lost_parts(&mut self.writer, losses).await?;
         }
         Ok(AcceptedPrune(self))
     }
@@ -181,7 +192,7 @@ impl Prune {
 impl AcceptedPrune {
     /// Returns the plan.
     #[must_use]
-    pub fn planned(&self) -> &Plan {
+    pub fn planned(&self) -> &PrunePlan {
         &self.0.plan
     }
 
@@ -192,7 +203,7 @@ impl AcceptedPrune {
         if must_hold_stripes {
             pruning::hold_all(&mut writer).await?;
         }
-        let (pruned, gifts) = match pruning::prune_naming_gifts(writer, &plan, progress).await {
+        let (pruned, gifts) = match pruning::prune_and_list_gifts(writer, &plan, progress).await {
             Err(SessionError::Put(error)) if error.is_for_space() => return Err(TaskError::TooFullToPrune),
             pruned => pruned?,
         };
@@ -203,10 +214,10 @@ impl AcceptedPrune {
             observer.notice(Notice::GiftEnded(&gift.label()));
         }
         if now {
-            session.access().free(pruned.live_set).await?;
+            session.access().end_grace_period(pruned.live_set).await?;
         }
 
-        observer.notice(Notice::Swept);
+        observer.notice(Notice::LiveSetPublished);
         let started = Instant::now();
         let (replies, done) = loop {
             let replies = session.liveness().follow_live_set(pruned.live_set).await;
@@ -230,7 +241,7 @@ impl AcceptedPrune {
             waiting_bytes: sum(|reply| reply.waiting),
             done,
             degraded: pruned.committed.degraded,
-            unmoved: pruned.moved.why.map(|why| (pruned.moved.left, why)),
+            unmoved: pruned.moved.error.map(|why| (pruned.moved.unreadable, why)),
         })
     }
 }
@@ -247,23 +258,23 @@ async fn open_writer(
         writer => return Ok((writer?, false)),
     };
     let Some(lost) = session.history().lost_state().await? else { return Err(error.into()) };
-    let absent = Absent::of(session, lost.away);
-    if matches!(absent, Absent::Silent(_)) || !options.accepts(STATE) {
+    let absent = UnavailableNodes::of(session, lost.absent_nodes);
+    if matches!(absent, UnavailableNodes::Unreachable(_)) || !options.accepts(STATE) {
         return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent, is_partial: lost.is_partial() });
     }
-    let mut writer = waiting(observer, "the vault's other states", writer::writer_without(session, &lost)).await?;
-    writer.count_given_up();
+    let mut writer = waiting(observer, "the vault's other states", writer::writer_abandoning(session, &lost)).await?;
+    writer.record_abandoned_data();
     Ok((writer, true))
 }
 
 /// Fails unless every loss was `accepted`.
-fn check_losses_accepted(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(), TaskError> {
-    if losses.passing {
-        return Err(TaskError::LossPassed);
+fn check_losses_accepted(losses: &VaultLosses, accepted: &[String], absent: UnavailableNodes) -> Result<(), TaskError> {
+    if losses.is_transient {
+        return Err(TaskError::LossWasTemporary);
     }
     // A script may always pass the flag without a value, so that must not cover a backup that an offline node may hold.
-    let covers = |name: &str, loss: &Loss| {
-        loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.away == 0)
+    let covers = |name: &str, loss: &TreeLoss| {
+        loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.unavailable_nodes == 0)
     };
     if losses.all.iter().all(|loss| accepted.iter().any(|name| covers(name, loss))) {
         return Ok(());
@@ -284,14 +295,14 @@ mod tests {
     async fn losses_need_acceptance_even_if_all_nodes_are_online() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let losses = session.maintenance().plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
-        assert!(losses.are_final());
+        assert!(losses.appear_permanent());
         let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
-        let wanted = |given: &[String]| match check_losses_accepted(&losses, given, Absent::Nobody) {
+        let wanted = |given: &[String]| match check_losses_accepted(&losses, given, UnavailableNodes::AllAvailable) {
             Err(TaskError::Losses { accept, .. }) => accept,
             other => panic!("{other:?}"),
         };
         assert_eq!(wanted(&names[1..]), names);
-        check_losses_accepted(&losses, &names, Absent::Nobody).unwrap();
+        check_losses_accepted(&losses, &names, UnavailableNodes::AllAvailable).unwrap();
         assert_eq!(wanted(&[STATE.into()]), [&[STATE.into()], &names[..]].concat());
     }
 }

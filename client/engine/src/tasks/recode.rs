@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
 use crate::session::maintenance::recoding;
-use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer};
+use crate::session::{Progress, RepackReport, Session, SessionError, State, WeakStripes, Writer};
 
 /// A nightly recode stops after this long, so that it does not delay the next backup. The limit is in wall-clock time,
 /// so a laptop that sleeps meanwhile stops soon after it wakes.
@@ -17,25 +17,25 @@ const NIGHTLY_TIME_LIMIT_MS: u64 = 16 * HOUR_MS;
 /// A planned recode: the weak stripes of a vault, as of the last scan.
 pub struct Recode<'a> {
     session: &'a Session,
-    weak: Weak,
+    weak: WeakStripes,
     is_nightly: bool,
 }
 
 /// The outcome of a recode.
 #[derive(Debug, Serialize)]
-pub struct Recoded {
+pub struct RecodeOutcome {
     /// Chunks that have moved to new stripes.
-    pub chunks: u64,
+    pub(crate) chunks: u64,
     /// Chunks and parts of trees that could not be read, and stay as they were.
     pub left: u64,
     /// The stripes that are still weak.
     pub weak: u64,
     /// What the recode has uploaded.
-    pub stored_bytes: u64,
+    pub(crate) stored_bytes: u64,
     /// The scheme of the new stripes, as "k+m".
-    pub scheme: String,
+    pub(crate) scheme: String,
     /// How many node failures the new stripes tolerate.
-    pub losses_survived: usize,
+    pub(crate) losses_survived: usize,
     /// Why that is less than the scheme promises, if it is.
     #[serde(skip)]
     pub degraded: Option<String>,
@@ -44,7 +44,7 @@ pub struct Recoded {
     pub why_left: Option<SessionError>,
 }
 
-impl Recoded {
+impl RecodeOutcome {
     /// Returns the exit code for this outcome.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
@@ -65,15 +65,15 @@ impl<'a> Recode<'a> {
         state: &State,
         observer: &dyn Observer,
     ) -> Result<Option<Self>, TaskError> {
-        let budget = session.capacity().room_to_recode(session.maintenance().steady_growth(state).await).await;
-        if budget == 0 || session.scheme_choice().for_now() != session.scheme() {
+        let budget = session.capacity().recode_budget(session.maintenance().steady_growth(state).await).await;
+        if budget == 0 || session.scheme_choice().effective() != session.scheme() {
             return Ok(None);
         }
         let planned = Self::plan_within(session, state, Some(budget), observer).await?;
         let weak = &planned.weak;
         let nodes = session.cluster().members().ring().len();
-        let has_work_left =
-            weak.unread > 0 || weak.rest.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
+        let has_work_left = weak.unreadable_parts > 0
+            || weak.weakest_remaining.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
         Ok((!weak.is_empty() || !has_work_left).then_some(planned))
     }
 
@@ -87,7 +87,7 @@ impl<'a> Recode<'a> {
         let weak = waiting(
             observer,
             "nodes to tell how everything is coded",
-            session.maintenance().weak_within(state, budget),
+            session.maintenance().find_weak_within(state, budget),
         )
         .await?;
         Ok(Self { session, weak, is_nightly: budget.is_some() })
@@ -95,7 +95,7 @@ impl<'a> Recode<'a> {
 
     /// Returns the stripes that remain to be recoded.
     #[must_use]
-    pub fn weak(&self) -> &Weak {
+    pub fn weak(&self) -> &WeakStripes {
         &self.weak
     }
 
@@ -105,17 +105,18 @@ impl<'a> Recode<'a> {
         mut writer: Writer,
         progress: &Progress,
         observer: &dyn Observer,
-    ) -> Result<Recoded, TaskError> {
+    ) -> Result<RecodeOutcome, TaskError> {
         let until_ms =
             if self.is_nightly { self.session.now_ms().saturating_add(NIGHTLY_TIME_LIMIT_MS) } else { u64::MAX };
-        let Moved { chunks, left, why } = recoding::recode_until(&mut writer, &self.weak, until_ms, progress).await?;
+        let RepackReport { chunks, unreadable: left, error } =
+            recoding::recode_until(&mut writer, &self.weak, until_ms, progress).await?;
         observer.notice(Notice::Committing);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
         // Another device may have written with the old scheme meanwhile.
         *self = Self::plan_within(self.session, &self.session.state().await?, self.is_nightly.then_some(0), observer)
             .await?;
-        Ok(Recoded {
+        Ok(RecodeOutcome {
             chunks,
             left,
             weak: self.weak.stripes(),
@@ -123,14 +124,14 @@ impl<'a> Recode<'a> {
             scheme: self.session.scheme().to_string(),
             losses_survived: committed.losses_survived,
             degraded: committed.degraded,
-            why_left: why,
+            why_left: error,
         })
     }
 
     /// Records the weakest remaining scheme, if it is known. Call this after the prune, because the recode is retried
     /// each night until then.
     pub fn finish(self) -> Result<(), TaskError> {
-        if self.weak.is_empty() && self.weak.unread == 0 {
+        if self.weak.is_empty() && self.weak.unreadable_parts == 0 {
             self.session.scheme_choice().set_recoded(&self.weak)?;
         }
         Ok(())

@@ -23,7 +23,7 @@ pub struct RetagOptions {
 
 /// One snapshot before and after.
 #[derive(Debug, Clone)]
-pub struct Retagged {
+pub struct RetaggedSnapshot {
     /// The snapshot before the change, which is no longer listed.
     pub old: ListedSnapshot,
     /// The snapshot with its new tags and id.
@@ -35,7 +35,7 @@ pub async fn retag(
     session: &Session,
     RetagOptions { ids, add, remove }: &RetagOptions,
     observer: &dyn Observer,
-) -> Result<Vec<Retagged>, TaskError> {
+) -> Result<Vec<RetaggedSnapshot>, TaskError> {
     let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
     let all = readable_snapshots(session, writer.base(), observer).await?;
     let mut changed = Vec::new();
@@ -46,8 +46,8 @@ pub async fn retag(
         }
         let staying = each_tag(&old.snapshot.tags).filter(|tag| !tag.is_empty() && !has_tag(remove, tag));
         let tags = normalized(staying.chain(each_tag(add)))?;
-        let new = writer.replace(old, Snapshot { tags, ..old.snapshot.clone() }).await?;
-        changed.push(Retagged { old: old.clone(), new });
+        let new = writer.replace_snapshot(old, Snapshot { tags, ..old.snapshot.clone() }).await?;
+        changed.push(RetaggedSnapshot { old: old.clone(), new });
     }
     observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     Ok(changed)

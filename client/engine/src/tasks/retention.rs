@@ -9,14 +9,14 @@ use jiff::tz::TimeZone;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 
 use super::tags::{each_tag, has_tag};
-use crate::dates::{Within, utc};
+use crate::dates::{CalendarDuration, utc};
 
 /// A gap this long between two snapshots suggests a wrong clock.
 const CLOCK_JUMP_MS: u64 = 5 * 365 * DAY_MS;
 
 /// The retention rules. A snapshot stays if any rule keeps it. Hours, days and so on are in local time.
 #[derive(Debug, Clone, Default)]
-pub struct Policy {
+pub struct RetentionPolicy {
     /// Keeps this many of the newest snapshots.
     pub keep_last: Option<u32>,
     /// Keeps the newest snapshot of each hour, for this many of the most recent hours that have one.
@@ -30,14 +30,14 @@ pub struct Policy {
     /// The same for years.
     pub keep_yearly: Option<u32>,
     /// Keeps all snapshots within this time of the newest.
-    pub keep_within: Option<Within>,
+    pub keep_within: Option<CalendarDuration>,
     /// Keeps all snapshots with one of these tags.
     pub keep_tag: Vec<String>,
 }
 
 /// The parts of a snapshot that the rules use.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Dated<'a> {
+pub(super) struct DatedSnapshot<'a> {
     /// Milliseconds since 1970.
     pub(super) time_ms: u64,
     pub(super) tags: &'a [String],
@@ -51,7 +51,7 @@ struct PeriodRule {
     period_of: fn(u64) -> u64,
 }
 
-impl Policy {
+impl RetentionPolicy {
     /// Returns whether the policy keeps nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -83,7 +83,7 @@ impl Policy {
 
     /// Returns, for each snapshot, the names of the rules that keep it. A snapshot without any is to be forgotten. The
     /// snapshots must be in order of creation.
-    pub(super) fn reasons(&self, snapshots: &[Dated<'_>], zone: &TimeZone) -> Vec<Vec<&'static str>> {
+    pub(super) fn reasons(&self, snapshots: &[DatedSnapshot<'_>], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); snapshots.len()];
         for PeriodRule { count, name, period_of } in self.period_rules() {
             let mut left = count.unwrap_or(0);
@@ -129,10 +129,10 @@ mod tests {
     use super::*;
 
     /// Which of these times are kept. Each is a day and an hour of 2026.
-    fn kept(policy: &Policy, times: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    fn kept(policy: &RetentionPolicy, times: &[(u64, u64)]) -> Vec<(u64, u64)> {
         // 2026 began 20,454 days after 1970, on a Thursday.
         let time = |(day, hour): &(u64, u64)| (20_453 + day) * DAY_MS + hour * HOUR_MS;
-        let dated: Vec<_> = times.iter().map(|at| Dated { time_ms: time(at), tags: &[] }).collect();
+        let dated: Vec<_> = times.iter().map(|at| DatedSnapshot { time_ms: time(at), tags: &[] }).collect();
         let reasons = policy.reasons(&dated, &TimeZone::UTC);
         times.iter().zip(reasons).filter(|(_, reasons)| !reasons.is_empty()).map(|(at, _)| *at).collect()
     }
@@ -141,48 +141,62 @@ mod tests {
     fn the_last_snapshot_of_each_period_is_kept() {
         let times = [(1, 5), (1, 9), (4, 1), (5, 1), (5, 2), (40, 7), (41, 1), (41, 2)];
         let some = Some(2);
-        let with = |policy: Policy| kept(&policy, &times);
-        assert_eq!(with(Policy { keep_last: some, ..Policy::default() }), [(41, 1), (41, 2)]);
-        assert_eq!(with(Policy { keep_hourly: Some(3), ..Policy::default() }), [(40, 7), (41, 1), (41, 2)]);
-        assert_eq!(with(Policy { keep_daily: some, ..Policy::default() }), [(40, 7), (41, 2)]);
+        let with = |policy: RetentionPolicy| kept(&policy, &times);
+        assert_eq!(with(RetentionPolicy { keep_last: some, ..RetentionPolicy::default() }), [(41, 1), (41, 2)]);
+        assert_eq!(
+            with(RetentionPolicy { keep_hourly: Some(3), ..RetentionPolicy::default() }),
+            [(40, 7), (41, 1), (41, 2)]
+        );
+        assert_eq!(with(RetentionPolicy { keep_daily: some, ..RetentionPolicy::default() }), [(40, 7), (41, 2)]);
         // The 4th of January 2026 was a Sunday.
-        assert_eq!(with(Policy { keep_weekly: Some(9), ..Policy::default() }), [(4, 1), (5, 2), (41, 2)]);
-        assert_eq!(with(Policy { keep_monthly: some, ..Policy::default() }), [(5, 2), (41, 2)]);
-        assert_eq!(with(Policy { keep_yearly: some, ..Policy::default() }), [(41, 2)]);
-        let within = |text: &str| with(Policy { keep_within: Some(text.parse().unwrap()), ..Policy::default() });
+        assert_eq!(
+            with(RetentionPolicy { keep_weekly: Some(9), ..RetentionPolicy::default() }),
+            [(4, 1), (5, 2), (41, 2)]
+        );
+        assert_eq!(with(RetentionPolicy { keep_monthly: some, ..RetentionPolicy::default() }), [(5, 2), (41, 2)]);
+        assert_eq!(with(RetentionPolicy { keep_yearly: some, ..RetentionPolicy::default() }), [(41, 2)]);
+        let within = |text: &str| {
+            with(RetentionPolicy { keep_within: Some(text.parse().unwrap()), ..RetentionPolicy::default() })
+        };
         assert_eq!(within("2d"), [(40, 7), (41, 1), (41, 2)]);
         assert_eq!(within("1m"), times[5..]);
         assert_eq!(within("1m1w"), times[2..]);
         assert_eq!(within("1y"), times);
-        assert_eq!(with(Policy::default()), []);
+        assert_eq!(with(RetentionPolicy::default()), []);
     }
 
     #[test]
     fn a_clock_jump_does_not_expire_recent_snapshots() {
         let within = Some("30d".parse().unwrap());
         let times = [(1, 0), (100, 0), (110, 0), (18_000, 0), (18_001, 0)];
-        assert_eq!(kept(&Policy { keep_within: within, ..Policy::default() }, &times), times[1..]);
+        assert_eq!(kept(&RetentionPolicy { keep_within: within, ..RetentionPolicy::default() }, &times), times[1..]);
     }
 
     #[test]
     fn days_and_months_are_in_local_time() {
-        let stay = |policy: Policy, zone: &str, times: [&str; 3]| {
-            let dated = times.map(|time| Dated { time_ms: crate::dates::parse(time).unwrap(), tags: &[] });
+        let stay = |policy: RetentionPolicy, zone: &str, times: [&str; 3]| {
+            let dated = times.map(|time| DatedSnapshot { time_ms: crate::dates::parse(time).unwrap(), tags: &[] });
             policy.reasons(&dated, &TimeZone::posix(zone).unwrap()).iter().map(Vec::len).collect::<Vec<_>>()
         };
         let evenings = ["2026-12-01T20:00-05:00", "2026-12-02T12:00-05:00", "2026-12-02T20:00-05:00"];
-        assert_eq!(stay(Policy { keep_daily: Some(2), ..Policy::default() }, "EST5", evenings), [1, 0, 1]);
+        assert_eq!(
+            stay(RetentionPolicy { keep_daily: Some(2), ..RetentionPolicy::default() }, "EST5", evenings),
+            [1, 0, 1]
+        );
         let months = ["2026-11-20T12:00+01:00", "2026-12-01T00:30+01:00", "2026-12-05T12:00+01:00"];
-        assert_eq!(stay(Policy { keep_monthly: Some(2), ..Policy::default() }, "CET-1", months), [1, 0, 1]);
+        assert_eq!(
+            stay(RetentionPolicy { keep_monthly: Some(2), ..RetentionPolicy::default() }, "CET-1", months),
+            [1, 0, 1]
+        );
     }
 
     #[test]
     fn a_tag_protects_and_zero_is_nothing() {
         let tags = ["final".to_string()];
-        let policy = Policy { keep_tag: vec!["final".into()], ..Policy::default() };
-        let dated = [Dated { time_ms: 0, tags: &tags }, Dated { time_ms: 1, tags: &[] }];
+        let policy = RetentionPolicy { keep_tag: vec!["final".into()], ..RetentionPolicy::default() };
+        let dated = [DatedSnapshot { time_ms: 0, tags: &tags }, DatedSnapshot { time_ms: 1, tags: &[] }];
         assert_eq!(policy.reasons(&dated, &TimeZone::UTC), [vec!["tag"], vec![]]);
         assert!(!policy.is_empty());
-        assert!(Policy { keep_last: Some(0), ..Policy::default() }.is_empty());
+        assert!(RetentionPolicy { keep_last: Some(0), ..RetentionPolicy::default() }.is_empty());
     }
 }

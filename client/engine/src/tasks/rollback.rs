@@ -8,15 +8,15 @@ use super::{Observer, TaskError, waiting};
 use crate::session::{Freshness, Rollback, Session, State};
 
 /// The state that the cluster serves, compared with what this device and its nightly device have seen.
-pub struct Comparison<'a> {
+pub struct RollbackCheck<'a> {
     session: &'a Session,
     shown: State,
     nightly: Option<Rollback>,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> RollbackCheck<'a> {
     /// Reads the newest state. Fails if it finds no rollback, and too few nodes answer to rule one out.
-    pub async fn make(session: &'a Session, observer: &dyn Observer) -> Result<Self, TaskError> {
+    pub async fn run(session: &'a Session, observer: &dyn Observer) -> Result<Self, TaskError> {
         let shown = waiting(observer, NEWEST_STATE, session.state()).await?;
         let nightly = waiting(observer, NEWEST_STATE, session.history().nightly_rollback()).await;
         // A rollback is certain even if some commit cannot be read.

@@ -14,7 +14,7 @@ use super::{Notice, Observer, TaskError};
 use crate::archive::paths::{absolute, as_stored, composed, folded};
 use crate::archive::{SnapshotIdError, find_by_id, hosts};
 use crate::computers::facts::signer_of;
-use crate::computers::{CURRENT_MS, own_devices};
+use crate::computers::{CURRENT_BACKUP_AGE_MS, own_devices};
 use crate::human;
 use crate::local::recovery;
 use crate::os::NameBytes;
@@ -40,12 +40,12 @@ impl SnapshotFilter {
     }
 
     /// Returns whether the filter matches every snapshot.
-    pub(super) fn is_any(&self) -> bool {
+    pub(super) fn matches_all(&self) -> bool {
         self.host().is_none() && self.tag.is_empty() && self.path.is_empty()
     }
 
     /// Returns the matching snapshots. If there are snapshots but none matches, fails with the criteria.
-    pub fn among(&self, all: &[ListedSnapshot]) -> Result<Vec<ListedSnapshot>, TaskError> {
+    pub fn apply(&self, all: &[ListedSnapshot]) -> Result<Vec<ListedSnapshot>, TaskError> {
         let mut matching = all.to_vec();
         let mut criteria = Vec::new();
         if let Some(host) = self.host() {
@@ -116,7 +116,7 @@ fn overlaps_all(snapshot: &Snapshot, typed: &[[PathBuf; 2]]) -> bool {
 }
 
 /// If `name` is "latest", keeps only the snapshots that overlap each of `paths`, unless there are none.
-pub fn keep_those_of(snapshots: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
+pub fn narrow_latest_to_paths(snapshots: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
     let forms: Vec<_> = paths.iter().map(forms).collect();
     if name == "latest" && snapshots.iter().any(|listed| overlaps_all(&listed.snapshot, &forms)) {
         snapshots.retain(|listed| overlaps_all(&listed.snapshot, &forms));
@@ -138,7 +138,7 @@ pub fn pick_for<'k>(
     let mut candidates = current_backups(session, snapshots, paths);
     if candidates.is_empty() {
         candidates = snapshots.to_vec();
-        keep_those_of(&mut candidates, name, paths);
+        narrow_latest_to_paths(&mut candidates, name, paths);
     }
     let picked = pick(observer, session, &candidates, name)?;
     snapshots.iter().find(|listed| listed.key == picked.key).ok_or(TaskError::NoSnapshot)
@@ -158,22 +158,22 @@ fn current_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsS
                 && session.snapshot_list().owns(listed)
                 && listed.snapshot.host == session.host()
         }
-        None => hosts::is_noted(session, &listed.snapshot.host),
+        None => hosts::has_used_host_name(session, &listed.snapshot.host),
     };
     let is_inherited = |listed: &ListedSnapshot| {
         session.snapshot_list().owns(listed) && signer_of(listed).is_some_and(|it| predecessors.contains(&it))
     };
     let made_ms = |listed: &ListedSnapshot| {
         let snapshot = &listed.snapshot;
-        (snapshot.complete && !snapshot.is_ahead(now_ms) && !snapshot.is_of_present_files())
+        (snapshot.complete && !snapshot.is_ahead(now_ms) && !snapshot.is_of_live_files())
             .then(|| snapshot.made_ms(now_ms))
     };
 
     // Only with a schedule does a later backup show that the computer has stopped backing up other folders.
     let mut current_since_ms = 0;
-    if session.folder().owners_or_own().nightly_profile().exists() {
+    if session.folder().shared_folder().nightly_profile().exists() {
         let last_ms = snapshots.iter().filter(|listed| is_own(listed)).filter_map(made_ms).max();
-        current_since_ms = last_ms.unwrap_or(0).saturating_sub(CURRENT_MS);
+        current_since_ms = last_ms.unwrap_or(0).saturating_sub(CURRENT_BACKUP_AGE_MS);
     }
 
     let forms: Vec<_> = paths.iter().map(forms).collect();
@@ -231,7 +231,7 @@ fn explain_latest(observer: &dyn Observer, session: &Session, snapshots: &[Liste
 }
 
 /// Finds the same device's newest snapshot before `current` in which the file did not change while it was read.
-pub async fn last_quiet_version<'k>(
+pub async fn last_stable_version<'k>(
     session: &Session,
     state: &State,
     (all, current): (&'k [ListedSnapshot], &ListedSnapshot),
@@ -242,7 +242,7 @@ pub async fn last_quiet_version<'k>(
         earlier.iter().rev().filter(|older| (older.by, older.snapshot.device) == (current.by, current.snapshot.device))
     {
         let found = session.reader(&state.at(&older.snapshot)).lookup(path).await;
-        if matches!(found, Ok(Some((_, entry))) if Attributes::doubt(&entry).is_none()) {
+        if matches!(found, Ok(Some((_, entry))) if Attributes::changed_while_read(&entry).is_none()) {
             return Some(older);
         }
     }
@@ -265,7 +265,7 @@ fn pick_by_id<'k>(snapshots: &'k [ListedSnapshot], name: &str) -> Result<&'k Lis
 }
 
 /// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to checkpoints.
-pub fn pick_forgotten<'k>(
+pub(crate) fn pick_forgotten<'k>(
     forgotten: &'k [ListedSnapshot],
     name: &str,
     now_ms: u64,
@@ -283,7 +283,7 @@ pub fn pick_forgotten<'k>(
 /// "latest" contains everything. A new computer may have the name and folders of a lost one, so a far larger snapshot
 /// of another device is included too. Returns none if the `asked` paths all lie within `picked`.
 #[must_use]
-pub fn others<'k>(
+pub fn other_latest_snapshots<'k>(
     snapshots: &'k [ListedSnapshot],
     picked: &'k ListedSnapshot,
     asked: &[OsString],
@@ -325,7 +325,7 @@ mod tests {
             let snapshot = Snapshot { host: host.into(), tags: vec![tag.into()], ..Snapshot::default() };
             ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
         });
-        let count = |filter: SnapshotFilter| filter.among(&all).map_or(0, |matching| matching.len());
+        let count = |filter: SnapshotFilter| filter.apply(&all).map_or(0, |matching| matching.len());
         let host = |host: &str| count(SnapshotFilter { host: Some(host.into()), ..SnapshotFilter::default() });
         assert_eq!(["nas", "Nas", "Büro ", "attic"].map(host), [1, 2, 1, 0]);
         assert_eq!(["", " "].map(host), [3, 3]);

@@ -7,23 +7,23 @@ mod computer;
 use serde::Serialize;
 
 pub use self::computer::{LargestChildren, LastBackups, SizedPath};
-use super::browse::{Source, histories};
+use super::browse::{BrowseSource, group_by_history};
 use crate::session::{Session, SessionError};
 
 /// A vault's stored bytes, after compression and deduplication, and without parity.
 #[derive(Serialize)]
-pub struct RoomUse {
+pub struct SpaceBreakdown {
     /// The bytes of the latest backups and the live files.
-    pub present: u64,
+    pub(crate) present: u64,
     /// The bytes that only earlier backups refer to.
-    pub old_versions: u64,
+    pub(crate) old_versions: u64,
     /// The bytes that the nodes keep for the deletion grace period.
-    pub deleted: u64,
+    pub(crate) deleted: u64,
     /// When the last of the deleted data expires, in milliseconds since 1970.
-    pub deleted_until_ms: Option<u64>,
+    pub(crate) deleted_until_ms: Option<u64>,
 }
 
-impl Source {
+impl BrowseSource {
     /// Returns the total size of the files below a folder's key.
     pub async fn size_of(&self, folder: &[u8]) -> Result<u64, SessionError> {
         self.reader.clone().with_catalog().size_below(folder).await
@@ -31,9 +31,9 @@ impl Source {
 }
 
 /// Returns the latest backups of each computer, and the live files.
-pub async fn computers(sources: &[Source]) -> Result<Vec<LastBackups<'_>>, SessionError> {
+pub async fn computers(sources: &[BrowseSource]) -> Result<Vec<LastBackups<'_>>, SessionError> {
     let mut all = Vec::new();
-    for history in histories(sources) {
+    for history in group_by_history(sources) {
         all.extend(LastBackups::of(&history).await?);
     }
     Ok(all)
@@ -41,16 +41,17 @@ pub async fn computers(sources: &[Source]) -> Result<Vec<LastBackups<'_>>, Sessi
 
 /// Returns the latest backups of the computer that made the source `selected`.
 pub async fn computer_of<'a>(
-    sources: &'a [Source],
-    selected: &Source,
+    sources: &'a [BrowseSource],
+    selected: &BrowseSource,
 ) -> Result<Option<LastBackups<'a>>, SessionError> {
     LastBackups::of(&selected.history_in(sources)).await
 }
 
 /// Computes how much of the vault's space is current, old and deleted data.
-pub async fn room_use(session: &Session, sources: &[Source]) -> Result<RoomUse, SessionError> {
+pub async fn space_breakdown(session: &Session, sources: &[BrowseSource]) -> Result<SpaceBreakdown, SessionError> {
     let state = session.state().await?;
-    let root = |source: &Source| source.snapshot.as_ref().map_or(&state.root, |listed| &listed.snapshot.files).clone();
+    let root =
+        |source: &BrowseSource| source.snapshot.as_ref().map_or(&state.root, |listed| &listed.snapshot.files).clone();
     let last = computers(sources).await?.iter().flat_map(LastBackups::sources).map(root).collect();
     let all = sources.iter().map(root).collect();
     let present = session.liveness().stored_bytes(&state, last).await?;
@@ -59,8 +60,9 @@ pub async fn room_use(session: &Session, sources: &[Source]) -> Result<RoomUse, 
     let mut replies = session.liveness().follow_live_set(0).await;
     replies.retain(|reply| reply.waiting > 0);
     let shard_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
-    let left_s = replies.iter().map(|reply| reply.waits_s.min(session.access().guard().delay.as_secs())).max();
-    Ok(RoomUse {
+    let left_s =
+        replies.iter().map(|reply| reply.waits_s.min(session.access().lock_status().grace_period.as_secs())).max();
+    Ok(SpaceBreakdown {
         present,
         old_versions,
         deleted: shard_bytes / session.scheme().n() as u64 * session.scheme().k() as u64,

@@ -22,6 +22,6 @@ pub fn normalized<'a>(typed: impl Iterator<Item = &'a str>) -> Result<Vec<String
 }
 
 /// Returns whether `tag` is among `tags` in any spelling. The match is lenient, so that `--keep-tag` errs on keeping.
-pub fn has_tag(tags: &[String], tag: &str) -> bool {
+pub(crate) fn has_tag(tags: &[String], tag: &str) -> bool {
     each_tag(tags).any(|other| text::same_name(other, tag))
 }

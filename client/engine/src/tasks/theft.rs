@@ -7,31 +7,31 @@ mod exposure;
 use std::collections::BTreeSet;
 
 use potluck_proto::cert::Rights;
-use potluck_proto::member::Standing;
+use potluck_proto::member::MemberStatus;
 use serde::Serialize;
 
-pub use self::exposure::{Exposed, Exposure};
+pub use self::exposure::{ExposedFile, PhraseExposure};
 use super::deletions::LargeDeletion;
 use super::{Observer, TaskError, waiting};
-use crate::session::{Device, Past, Session, SessionError, Undo, Undone};
+use crate::session::{CommitLog, Device, Session, SessionError, UndoOptions, UndoReport};
 
 /// The vault's other devices, from which the user selects the stolen ones.
-pub struct Theft<'a> {
+pub struct TheftResponse<'a> {
     session: &'a Session,
     devices: Vec<Device>,
 }
 
-/// The outcome of [`Theft::lock_out`].
+/// The outcome of [`TheftResponse::lock_out`].
 #[derive(Debug, Serialize)]
-pub struct LockedOut {
+pub struct LockOutReport {
     /// The devices that were revoked now.
     pub revoked: Vec<String>,
     /// The other devices that have the new keys.
     pub remaining: Vec<String>,
     /// The epoch of the new keys.
-    pub epoch: u16,
+    pub(crate) epoch: u16,
     /// What was restored, or `None` if no node keeps a history.
-    pub undone: Option<Undone>,
+    pub undone: Option<UndoReport>,
     /// The number of snapshots that are in the history but still not in the vault. `None` if that is unknown.
     pub still_missing: Option<u64>,
     /// The large deletions that were not undone, because they precede the given time of the theft.
@@ -44,7 +44,7 @@ pub struct LockedOut {
     pub admitted: Vec<String>,
 }
 
-impl<'a> Theft<'a> {
+impl<'a> TheftResponse<'a> {
     /// Reads the list of devices, without changing the vault. The session's computer must be locked.
     pub async fn survey(session: &'a Session) -> Result<Self, TaskError> {
         let mut devices = session.devices().list(&session.offline().blank_state().await?).await?;
@@ -59,7 +59,7 @@ impl<'a> Theft<'a> {
 
     /// Returns whether a device is likely to be on one of the owner's own computers.
     #[must_use]
-    pub fn suspects(device: &Device) -> bool {
+    pub fn is_likely_owners(device: &Device) -> bool {
         device.is_nightly() || device.cert.rights() == Rights::ALL
     }
 
@@ -70,7 +70,7 @@ impl<'a> Theft<'a> {
         revoked: Vec<String>,
         since_ms: Option<u64>,
         observer: &dyn Observer,
-    ) -> Result<LockedOut, TaskError> {
+    ) -> Result<LockOutReport, TaskError> {
         let session = self.session;
         let names = Vec::from_iter(revoked.iter().map(String::as_str));
         if let Some(unknown) = names.iter().find(|name| self.devices.iter().all(|device| device.name != **name)) {
@@ -90,14 +90,15 @@ impl<'a> Theft<'a> {
         let has_unlisted = past.moments().iter().any(|it| !it.is_guests() && !listed.contains(&it.device()));
         let is_stolen = |device: &&Device| revoked.contains(&device.name);
         // A second run finds the stolen devices revoked.
-        let was_stolen = |it: &&Device| is_stolen(it) || (revoked.is_empty() && it.revoked && Self::suspects(it));
+        let was_stolen =
+            |it: &&Device| is_stolen(it) || (revoked.is_empty() && it.revoked && Self::is_likely_owners(it));
         let was_locked = self.devices.iter().filter(was_stolen).any(|device| !device.is_nightly());
 
         let left = waiting(observer, "the vault's history", remaining_losses(session)).await.ok();
         let (still_missing, still_lost) = left.unzip();
         let table = session.cluster().members().table();
         let node = table.admin_records().owner(&session.vault_id()).and_then(|owner| owner.node);
-        let node = node.filter(|node| table.standing(node) != Some(Standing::Evicted));
+        let node = node.filter(|node| table.status(node) != Some(MemberStatus::Evicted));
         let mut labels = table.names().labels();
         let admitted = node
             .iter()
@@ -106,10 +107,10 @@ impl<'a> Theft<'a> {
             .collect();
         let node = node.and_then(|node| Some((labels.remove(&node)?, node.short())));
         let remaining = self.devices().filter(|device| !is_stolen(device)).map(|device| device.name.clone()).collect();
-        Ok(LockedOut {
+        Ok(LockOutReport {
             remaining,
             revoked,
-            epoch: session.access().guard().epoch,
+            epoch: session.access().lock_status().epoch,
             undone,
             still_missing,
             still_lost: still_lost.unwrap_or_default(),
@@ -128,17 +129,17 @@ async fn remaining_losses(session: &Session) -> Result<(u64, Vec<LargeDeletion>)
 }
 
 /// Undoes the thief's changes. Without `since_ms`, reverts to just before the first suspicious deletion, if any.
-async fn undo(session: &Session, past: &Past, since_ms: Option<u64>) -> Result<Undone, SessionError> {
-    let mut undo = Undo { distrusts: true, ..Undo::since(since_ms.unwrap_or(0)) };
+async fn undo(session: &Session, past: &CommitLog, since_ms: Option<u64>) -> Result<UndoReport, SessionError> {
+    let mut undo = UndoOptions { distrust: true, ..UndoOptions::since(since_ms.unwrap_or(0)) };
     if since_ms.is_none() {
         let now = match past.last_readable().await {
             Some(now) => now,
             None => past.at(u64::MAX).await?,
         };
         let large = LargeDeletion::find(session, past, &now).await?;
-        undo.since_ms = large.iter().find(|large| large.is_ruin).map_or(now.committed_ms, |large| large.since_ms);
+        undo.since_ms = large.iter().find(|large| large.is_suspicious).map_or(now.committed_ms, |large| large.since_ms);
         undo.deleted_since_ms =
-            Some(session.now_ms().saturating_sub(session.access().guard().delay.as_millis() as u64));
+            Some(session.now_ms().saturating_sub(session.access().lock_status().grace_period.as_millis() as u64));
     }
     session.maintenance().undo(past, &undo).await
 }

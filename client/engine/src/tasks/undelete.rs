@@ -6,7 +6,7 @@ use super::observer::NEWEST_STATE;
 use super::selection::pick_forgotten;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::session::maintenance::pruning;
-use crate::session::{ListedSnapshot, Session, SessionError, Undo, Undone};
+use crate::session::{ListedSnapshot, Session, SessionError, UndoOptions, UndoReport};
 
 /// Lists the `forgotten` snapshots named by `ids` again, in one commit. If one has lost data, none is restored.
 pub async fn undelete(
@@ -19,8 +19,8 @@ pub async fn undelete(
     let mut restored = Vec::new();
     for id in ids {
         let snapshot = pick_forgotten(forgotten, id, session.now_ms())?;
-        waiting(observer, "nodes to tell what is left of it", pruning::check_left(&writer, snapshot)).await?;
-        restored.push(pruning::bring_back(&mut writer, snapshot).await?);
+        waiting(observer, "nodes to tell what is left of it", pruning::check_restorable(&writer, snapshot)).await?;
+        restored.push(pruning::restore_forgotten(&mut writer, snapshot).await?);
     }
     observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     Ok(restored)
@@ -36,10 +36,10 @@ pub enum Revert {
 }
 
 /// Restores the snapshots and files that were deleted after `since_ms`, in milliseconds since 1970.
-pub async fn undelete_since(session: &Session, since_ms: u64, revert: Revert) -> Result<Undone, SessionError> {
+pub async fn undelete_since(session: &Session, since_ms: u64, revert: Revert) -> Result<UndoReport, SessionError> {
     let past = session.history().past().await;
     // If the history cannot be compared, the changed files stay, and the result counts them.
     let reverts = revert == Revert::Always
         || LargeDeletion::has_mass_rewrite_since(session, &past, since_ms).await.unwrap_or(false);
-    session.maintenance().undo(&past, &Undo { reverts, ..Undo::since(since_ms) }).await
+    session.maintenance().undo(&past, &UndoOptions { revert: reverts, ..UndoOptions::since(since_ms) }).await
 }

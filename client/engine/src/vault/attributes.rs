@@ -54,7 +54,7 @@ impl Provenance {
     }
 
     /// Adds these attributes to a new entry.
-    pub(crate) fn give(&self, entry: &mut Entry) {
+    pub(crate) fn write_to(&self, entry: &mut Entry) {
         if let Some(altered_ns) = self.altered_ns {
             entry.other.push((TAG_ALTERED, Bytes::copy_from_slice(&altered_ns.to_le_bytes())));
         }
@@ -71,32 +71,32 @@ impl Provenance {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attributes {
     /// User and group, as numbers.
-    pub owner: Option<(u32, u32)>,
+    pub(crate) owner: Option<(u32, u32)>,
     /// Status change time in nanoseconds since 1970; 0 if unknown. Programs cannot set it, so it is the best sign of a
     /// change.
-    pub ctime_ns: i64,
+    pub(crate) ctime_ns: i64,
     /// The inode number; 0 if unknown.
-    pub inode: u64,
+    pub(crate) inode: u64,
     /// For a hard link, the number of its file system within the backup, from 1. Entries that share this number and the
     /// inode are the same file.
-    pub linked: Option<u64>,
+    pub(crate) linked: Option<u64>,
     /// A device file's device number. For a folder, 1 marks the root of another file system.
-    pub device: u64,
+    pub(crate) device: u64,
     /// Extended attributes, including ACLs, sorted by name.
-    pub xattrs: Vec<(Bytes, Bytes)>,
+    pub(crate) xattrs: Vec<(Bytes, Bytes)>,
     /// The file has holes.
-    pub sparse: bool,
+    pub(crate) sparse: bool,
     /// The file had further extended attributes, which were too long or could not be read.
-    pub lacks_xattrs: bool,
+    pub(crate) lacks_xattrs: bool,
     /// The folder is only an ancestor of the backed-up paths.
-    pub above: bool,
+    pub(crate) is_ancestor_only: bool,
     /// The access time in nanoseconds since 1970, if a program has set one through a mount.
-    pub atime_ns: Option<i64>,
+    pub(crate) atime_ns: Option<i64>,
 }
 
 impl Attributes {
     /// Decodes an entry's attributes.
-    pub fn of(entry: &Entry) -> Result<Self, DecodeError> {
+    pub(crate) fn of(entry: &Entry) -> Result<Self, DecodeError> {
         let mut attributes = Self::default();
         for (tag, value) in &entry.other {
             let mut decoder = Decoder::new(value);
@@ -118,7 +118,7 @@ impl Attributes {
                 }
                 TAG_SPARSE => attributes.sparse = true,
                 TAG_LACKS_XATTRS => attributes.lacks_xattrs = true,
-                TAG_ANCESTOR => attributes.above = true,
+                TAG_ANCESTOR => attributes.is_ancestor_only = true,
                 TAG_ATIME => attributes.atime_ns = Some(i64::from_le_bytes(decoder.array("atime")?)),
                 _ => continue,
             }
@@ -134,7 +134,7 @@ impl Attributes {
     }
 
     /// Adds Windows attribute flags to a new entry.
-    pub(crate) fn give_flags(entry: &mut Entry, flags: u32) {
+    pub(crate) fn write_flags(entry: &mut Entry, flags: u32) {
         let mut encoder = Encoder::new();
         encoder.varint(flags.into());
         entry.other.push((TAG_FLAGS, encoder.into_bytes().into()));
@@ -143,18 +143,18 @@ impl Attributes {
     /// Returns `Some` if the file kept changing while it was read. The value says whether an earlier snapshot has a
     /// version that was read without changes.
     #[must_use]
-    pub fn doubt(entry: &Entry) -> Option<bool> {
+    pub fn changed_while_read(entry: &Entry) -> Option<bool> {
         entry.other.iter().find(|(tag, _)| *tag == TAG_CHANGED_WHILE_READ).map(|(_, value)| value.first() == Some(&1))
     }
 
     /// Marks a finished entry as changed while it was read.
-    pub(crate) fn give_doubt(entry: &mut Entry, has_stable_version: bool) {
+    pub(crate) fn mark_changed_while_read(entry: &mut Entry, has_stable_version: bool) {
         entry.other.push((TAG_CHANGED_WHILE_READ, vec![has_stable_version.into()].into()));
         entry.other.sort_by_key(|(tag, _)| *tag);
     }
 
     /// Replaces an entry's attributes with these.
-    pub fn give(&self, entry: &mut Entry) {
+    pub(crate) fn write_to(&self, entry: &mut Entry) {
         entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKS_XATTRS | TAG_ANCESTOR | TAG_ATIME));
         let mut put = |tag: u64, write: &dyn Fn(&mut Encoder)| {
             let mut encoder = Encoder::new();
@@ -188,7 +188,7 @@ impl Attributes {
             });
         }
         for (tag, is_set) in
-            [(TAG_SPARSE, self.sparse), (TAG_LACKS_XATTRS, self.lacks_xattrs), (TAG_ANCESTOR, self.above)]
+            [(TAG_SPARSE, self.sparse), (TAG_LACKS_XATTRS, self.lacks_xattrs), (TAG_ANCESTOR, self.is_ancestor_only)]
         {
             if is_set {
                 put(tag, &|_| {});
@@ -201,8 +201,8 @@ impl Attributes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vault::entry::Kind;
-    use crate::vault::pointer::{Anywhere, StripeRef};
+    use crate::vault::entry::EntryKind;
+    use crate::vault::pointer::{PlaceholderTarget, StripeRef};
 
     fn all() -> Attributes {
         Attributes {
@@ -214,7 +214,7 @@ mod tests {
             xattrs: vec![("user.a".into(), "x".into())],
             sparse: true,
             lacks_xattrs: true,
-            above: true,
+            is_ancestor_only: true,
             atime_ns: None,
         }
     }
@@ -222,9 +222,9 @@ mod tests {
     /// Golden: FORMAT.md, "Entry".
     #[test]
     fn attributes_are_as_documented() {
-        let mut entry = Entry::inline(Kind::File, "ab");
-        all().give(&mut entry);
-        let bytes = entry.encode(&Anywhere).unwrap();
+        let mut entry = Entry::inline(EntryKind::File, "ab");
+        all().write_to(&mut entry);
+        let bytes = entry.encode(&PlaceholderTarget).unwrap();
         let expected = [
             &[1, 1, 1, 2, 1, 2, 5, 2, b'a', b'b'][..],
             &[8, 3, 0xe8, 7, 5, 9, 8, 2, 1, 0, 0, 0, 0, 0, 0, 10, 1, 7, 11, 1, 1, 12, 1, 9],
@@ -240,8 +240,8 @@ mod tests {
     #[test]
     fn writing_replaces_known_attributes_and_keeps_unknown_ones() {
         let mut entry = Entry { other: vec![(99, "new".into())], ..Entry::dir() };
-        all().give(&mut entry);
-        Attributes::default().give(&mut entry);
+        all().write_to(&mut entry);
+        Attributes::default().write_to(&mut entry);
         assert_eq!(entry.other, [(99, Bytes::from("new"))]);
         entry.other = vec![(TAG_INODE, "\u{1}\u{1}".into())];
         assert!(Attributes::of(&entry).is_err(), "more than a number");

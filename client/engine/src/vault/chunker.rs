@@ -11,13 +11,13 @@ use fastcdc::v2020::{Normalization, cut_gear, select_masks};
 pub const CHUNK_FIRST: usize = 64 << 10;
 
 /// Shortest chunk other than the first and the last, in bytes: 256 KiB.
-pub const CHUNK_MIN: usize = 256 << 10;
+pub(crate) const CHUNK_MIN: usize = 256 << 10;
 
 /// Length from which cuts become more likely, in bytes: 512 KiB.
-pub const CHUNK_AVG: usize = 512 << 10;
+pub(crate) const CHUNK_AVG: usize = 512 << 10;
 
 /// Longest chunk, in bytes: 2 MiB.
-pub const CHUNK_MAX: usize = 2 << 20;
+pub(crate) const CHUNK_MAX: usize = 2 << 20;
 
 const GEAR_LEN: usize = 256;
 

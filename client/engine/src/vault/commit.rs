@@ -12,32 +12,32 @@ use zeroize::Zeroizing;
 
 use super::cipher::{self, NONCE_LEN};
 use super::keys::{EpochKeys, KEY_LEN, VaultKeys};
-use super::pointer::{PendingPointer, Place, Pointer, StripeRef, Unsealed};
+use super::pointer::{EncodingTarget, PendingPointer, Pointer, StripeRef, Unsealed};
 use super::subtree::{Root, Subtree};
 use super::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 
 /// Newest format version of a commit.
-pub const COMMIT_VERSION: u16 = 1;
+pub(crate) const COMMIT_VERSION: u16 = 1;
 
 /// The format version of a root pointer in epoch 0.
-pub const ROOT_VERSION: u8 = 1;
+pub(crate) const ROOT_VERSION: u8 = 1;
 
 /// The format version of a root pointer in later epochs. It makes older programs ask for an upgrade.
 const EPOCH_ROOT_VERSION: u8 = 2;
 
 /// Most parents: as many heads as can be concurrent.
-pub const PARENTS_LIMIT: usize = 64;
+pub(crate) const PARENTS_LIMIT: usize = 64;
 
 /// Longest host name, in bytes.
 pub const HOST_LIMIT: usize = 255;
 
 /// A commit from which another one descends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parent {
+pub(crate) struct CommitParent {
     /// The head that pointed to it.
-    pub head: HeadId,
+    pub(crate) head: HeadId,
     /// Where its commit is.
-    pub commit: RootPointer,
+    pub(crate) commit: RootPointer,
 }
 
 /// A vault's state.
@@ -48,25 +48,25 @@ pub struct Commit {
     /// The snapshots, a tree of their own.
     pub snapshots: Root,
     /// None for the first commit, several after a merge, and at most [`PARENTS_LIMIT`].
-    pub parents: Vec<Parent>,
+    pub(crate) parents: Vec<CommitParent>,
     /// The version vector, equal to the head's.
-    pub vector: VersionVector,
+    pub(crate) vector: VersionVector,
     /// Milliseconds since 1970 by the writer's clock. Used for display and to order conflicting changes.
-    pub time_ms: u64,
+    pub(crate) time_ms: u64,
     /// The writer's host name, for display. Clipped to [`HOST_LIMIT`].
-    pub host: String,
+    pub(crate) host: String,
 }
 
 /// A reference to a commit. A head carries it encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RootPointer {
     /// The commit's id.
-    pub id: ChunkId,
+    pub(crate) id: ChunkId,
     /// Its location.
     pub pointer: Pointer,
 }
 
-fn write_root(encoder: &mut Encoder, root: &Root, place: &dyn Place) -> Result<(), Unsealed> {
+fn write_root(encoder: &mut Encoder, root: &Root, place: &dyn EncodingTarget) -> Result<(), Unsealed> {
     match root {
         None => {
             encoder.u8(0);
@@ -98,7 +98,7 @@ impl Commit {
             let pointer = PendingPointer::decode(&mut decoder, container)?
                 .sealed()
                 .map_err(|_| DecodeError::Invalid { field: "parent commit", why: "in an open stripe" })?;
-            parents.push(Parent { head, commit: RootPointer { id, pointer } });
+            parents.push(CommitParent { head, commit: RootPointer { id, pointer } });
         }
         let vector = VersionVector::decode(&mut decoder)?;
         let time_ms = decoder.u64("time")?;
@@ -138,13 +138,13 @@ impl StoredObject for Commit {
         ChunkId(*blake3::keyed_hash(&keys.tree_id, encoder.as_slice()).as_bytes())
     }
 
-    fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
+    fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         let mut encoder = Encoder::new();
         encoder.u16(COMMIT_VERSION);
         write_root(&mut encoder, &self.files, place)?;
         write_root(&mut encoder, &self.snapshots, place)?;
         encoder.varint(self.parents.len() as u64);
-        for Parent { head, commit } in &self.parents {
+        for CommitParent { head, commit } in &self.parents {
             encoder.raw(head.as_bytes()).raw(commit.id.as_bytes());
             PendingPointer::from(commit.pointer).encode(&mut encoder, place)?;
         }
@@ -166,8 +166,8 @@ fn root_key(keys: &EpochKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN
 
 impl RootPointer {
     /// Encrypts the pointer for a head's `root` field, so that nodes cannot read it.
-    pub fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
-        let keys = &keys.newest();
+    pub(crate) fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
+        let keys = &keys.newest_epoch();
         let mut plain = Encoder::new();
         let (version, epoch) = match keys.epoch {
             0 => (ROOT_VERSION, Vec::new()),
@@ -209,7 +209,7 @@ impl RootPointer {
             _ => return Err(newer("root pointer", version.into(), EPOCH_ROOT_VERSION.into())),
         };
         // An unknown epoch is reported as a newer version and not as damage, so that no prune skips the commit.
-        let keys = &keys.of_epoch(epoch).ok_or_else(|| newer("key epoch", epoch, keys.newest().epoch))?;
+        let keys = &keys.of_epoch(epoch).ok_or_else(|| newer("key epoch", epoch, keys.newest_epoch().epoch))?;
         let rest = decoder.raw("root pointer", decoder.left()).map_err(&malformed)?;
         let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[version], rest)
             .map_err(|_| VaultError::Open(super::seal::OpenError::Tag))?;
@@ -233,11 +233,11 @@ mod tests {
     use potluck_proto::head::VersionVector;
     use potluck_proto::id::{ChunkId, Digest, HeadId, StripeId};
 
-    use super::{Commit, Parent, RootPointer};
+    use super::{Commit, CommitParent, RootPointer};
     use crate::vault::entry::Entry;
     use crate::vault::keys::VaultSecret;
     use crate::vault::memory::{MemoryStore, now};
-    use crate::vault::pointer::{Anywhere, Pointer};
+    use crate::vault::pointer::{PlaceholderTarget, Pointer};
     use crate::vault::tree::apply;
     use crate::vault::{NodeStore, StoredObject};
 
@@ -253,7 +253,7 @@ mod tests {
         let files = now(apply(&mut store, &keys, &None, [("a/".into(), Some(Entry::dir()))])).unwrap();
         let mut vector = VersionVector::default();
         vector.set(7, 9);
-        let parents = vec![Parent { head: HeadId([1; 32]), commit: pointer(2) }];
+        let parents = vec![CommitParent { head: HeadId([1; 32]), commit: pointer(2) }];
         let commit = Commit { files, snapshots: None, parents, vector, time_ms: 5, host: "host".into() };
         let (id, pending) = now(store.store(&commit)).unwrap();
         store.finish_stripe().unwrap();
@@ -271,7 +271,7 @@ mod tests {
     /// Golden: FORMAT.md, "Commit".
     #[test]
     fn bytes_are_as_documented() {
-        let parents = vec![Parent { head: HeadId([1; 32]), commit: pointer(2) }];
+        let parents = vec![CommitParent { head: HeadId([1; 32]), commit: pointer(2) }];
         let mut vector = VersionVector::default();
         vector.set(7, 9);
         let commit = Commit { files: None, snapshots: None, parents, vector, time_ms: 5, host: "h".into() };
@@ -285,7 +285,7 @@ mod tests {
             &[2; 32],
             &[1, 7, 0, 0, 0, 0, 0, 0, 0, 9, 5, 0, 0, 0, 0, 0, 0, 0, 1, b'h'],
         ];
-        assert_eq!(commit.encode(&Anywhere).unwrap(), golden.concat());
+        assert_eq!(commit.encode(&PlaceholderTarget).unwrap(), golden.concat());
     }
 
     #[test]

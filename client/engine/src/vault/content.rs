@@ -12,16 +12,16 @@ use futures_util::future::BoxFuture;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::ChunkId;
 
-use super::entry::{ChunkRef, Content, DIRECT_LIMIT, Entry, INLINE_LIMIT, Kind, LIST_DEPTH_LIMIT, total};
+use super::entry::{ChunkRef, Content, DIRECT_LIMIT, Entry, EntryKind, INLINE_LIMIT, LIST_DEPTH_LIMIT, total_size};
 use super::keys::VaultKeys;
-use super::pointer::{Place, StripeRef, Unsealed};
+use super::pointer::{EncodingTarget, StripeRef, Unsealed};
 use super::{NodeStore, Relocate, StoredObject, VaultError, unreadable, unwritable};
 
 /// References in a full list: about 500 MiB of file.
-pub const LIST_LEN: usize = 1000;
+pub(crate) const LIST_LEN: usize = 1000;
 
 /// Newest format version of a list.
-pub const LIST_VERSION: u16 = 1;
+pub(crate) const LIST_VERSION: u16 = 1;
 
 /// References to chunks, or to lists one level down.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl ChunkList {
         let count = decoder.count("list", LIST_LEN)?;
         let refs = (0..count).map(|_| ChunkRef::decode(&mut decoder, container)).collect::<Result<Vec<_>, _>>()?;
         decoder.finish()?;
-        total(&refs)?;
+        total_size(&refs)?;
         Ok(Self { depth, refs })
     }
 
@@ -46,7 +46,7 @@ impl ChunkList {
     async fn load<S: NodeStore>(store: &S, keys: &VaultKeys, list: &ChunkRef, depth: u8) -> Result<Self, VaultError> {
         let bytes = store.load(&list.pointer).await?;
         let loaded = Self::decode(&bytes, list.pointer.stripe).map_err(unreadable("a chunk list"))?;
-        let size = total(&loaded.refs).map_err(unreadable("a chunk list"))?;
+        let size = total_size(&loaded.refs).map_err(unreadable("a chunk list"))?;
         if loaded.depth != depth || size != list.size || loaded.id(keys) != list.id {
             return Err(VaultError::WrongId("a chunk list"));
         }
@@ -64,7 +64,7 @@ impl StoredObject for ChunkList {
         ChunkId(*hasher.finalize().as_bytes())
     }
 
-    fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
+    fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         let mut encoder = Encoder::new();
         encoder.u16(LIST_VERSION).u8(self.depth).varint(self.refs.len() as u64);
         self.refs.iter().try_for_each(|item| item.encode(&mut encoder, place))?;
@@ -97,7 +97,12 @@ impl ContentBuilder {
     }
 
     /// Adds a stored list of this depth with all its chunks, or a chunk at depth 0.
-    pub async fn push_at<S: NodeStore>(&mut self, store: &mut S, item: ChunkRef, depth: u8) -> Result<(), VaultError> {
+    pub(crate) async fn push_at<S: NodeStore>(
+        &mut self,
+        store: &mut S,
+        item: ChunkRef,
+        depth: u8,
+    ) -> Result<(), VaultError> {
         let depth = usize::from(depth);
         // Earlier chunks and lower lists must come before it.
         for level in 0..depth {
@@ -122,7 +127,7 @@ impl ContentBuilder {
 
     /// Whether nothing has been added.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.levels.is_empty()
     }
 
@@ -132,7 +137,7 @@ impl ContentBuilder {
     }
 
     /// Counts the references that `finish` will have to store in lists. Returns 0 if they fit into the entry.
-    pub(crate) fn unlisted(&self) -> usize {
+    pub(crate) fn pending_refs(&self) -> usize {
         match &self.levels[..] {
             [chunks] if chunks.len() <= DIRECT_LIMIT => 0,
             levels => levels.iter().map(Vec::len).sum(),
@@ -172,7 +177,7 @@ impl ContentBuilder {
     /// Stores the pending references of a level as a list, and adds that list to the level above.
     async fn flush<S: NodeStore>(&mut self, store: &mut S, level: usize) -> Result<(), VaultError> {
         let list = ChunkList { depth: level as u8 + 1, refs: std::mem::take(&mut self.levels[level]) };
-        let size = total(&list.refs).map_err(unreadable("a chunk list"))?;
+        let size = total_size(&list.refs).map_err(unreadable("a chunk list"))?;
         let (id, pointer) = store.store(&list).await?;
         self.add(level + 1, ChunkRef { id, size, pointer });
         Ok(())
@@ -181,13 +186,13 @@ impl ContentBuilder {
 
 /// Returns an entry that holds the file's bytes itself, or `None` if they are too many for that.
 #[must_use]
-pub fn inline_file(bytes: &[u8]) -> Option<Entry> {
-    (bytes.len() <= INLINE_LIMIT).then(|| Entry::inline(Kind::File, Bytes::copy_from_slice(bytes)))
+pub(crate) fn inline_file(bytes: &[u8]) -> Option<Entry> {
+    (bytes.len() <= INLINE_LIMIT).then(|| Entry::inline(EntryKind::File, Bytes::copy_from_slice(bytes)))
 }
 
 /// A part of a file's bytes, as a read gets it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Piece {
+pub(crate) enum FilePart {
     /// Bytes that are stored in the entry.
     Inline(Bytes),
     /// A range of a chunk's plaintext. The reader must fetch and open the chunk.
@@ -201,7 +206,7 @@ pub enum Piece {
     },
 }
 
-impl Piece {
+impl FilePart {
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Inline(bytes) => bytes.len(),
@@ -212,17 +217,17 @@ impl Piece {
 
 /// Iterates over the parts of a file's byte range in order, and loads chunk lists as they are needed.
 #[derive(Debug, Clone)]
-pub struct Pieces {
+pub(crate) struct FileParts {
     range: Range<u64>,
     inline: Option<Bytes>,
     /// Pending references, next on top, each with its depth (0 for a chunk) and file offset.
     stack: Vec<(ChunkRef, u8, u64)>,
 }
 
-impl Pieces {
+impl FileParts {
     /// Starts at `range`, which is clipped to the end of the file.
     #[must_use]
-    pub fn new(entry: &Entry, range: Range<u64>) -> Self {
+    pub(crate) fn new(entry: &Entry, range: Range<u64>) -> Self {
         let range = range.start.min(entry.size)..range.end.min(entry.size);
         let mut pieces = Self { range: range.clone(), inline: None, stack: Vec::new() };
         if range.is_empty() {
@@ -242,14 +247,18 @@ impl Pieces {
 
     /// Covers the whole file.
     #[must_use]
-    pub fn whole(entry: &Entry) -> Self {
+    pub(crate) fn whole(entry: &Entry) -> Self {
         Self::new(entry, 0..u64::MAX)
     }
 
     /// Returns the next part, or `None` at the end. May be retried after an error.
-    pub async fn next<S: NodeStore>(&mut self, store: &S, keys: &VaultKeys) -> Result<Option<Piece>, VaultError> {
+    pub(crate) async fn next<S: NodeStore>(
+        &mut self,
+        store: &S,
+        keys: &VaultKeys,
+    ) -> Result<Option<FilePart>, VaultError> {
         if let Some(bytes) = self.inline.take() {
-            return Ok(Some(Piece::Inline(bytes)));
+            return Ok(Some(FilePart::Inline(bytes)));
         }
         while let Some((item, depth, start)) = self.stack.last().cloned() {
             if depth == 0 {
@@ -259,7 +268,7 @@ impl Pieces {
                 let (Ok(from), Ok(to)) = (usize::try_from(from), usize::try_from(to)) else {
                     return Err(VaultError::WrongId("a chunk longer than memory"));
                 };
-                return Ok(Some(Piece::Chunk { chunk: item, from, to }));
+                return Ok(Some(FilePart::Chunk { chunk: item, from, to }));
             }
             let list = ChunkList::load(store, keys, &item, depth).await?;
             self.stack.pop();
@@ -276,7 +285,7 @@ impl Pieces {
 
     /// Returns the next chunk list and its depth without loading it, if it lies wholly in the range. The range's last
     /// list is never returned, so that appended chunks can join it.
-    pub async fn next_list<S: NodeStore>(
+    pub(crate) async fn next_list<S: NodeStore>(
         &mut self,
         store: &S,
         keys: &VaultKeys,
@@ -319,9 +328,9 @@ pub(crate) async fn list_items<S: NodeStore>(
 
 /// Iterates over all chunk lists and chunks of a file, in pre-order.
 #[derive(Debug, Clone)]
-pub struct References(Vec<(ChunkRef, u8)>);
+pub struct ContentRefs(Vec<(ChunkRef, u8)>);
 
-impl References {
+impl ContentRefs {
     /// Starts at an entry's content.
     #[must_use]
     pub fn of(entry: &Entry) -> Self {
@@ -407,12 +416,12 @@ mod tests {
     use potluck_proto::id::{ChunkId, Digest};
     use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 
-    use super::{ChunkList, ContentBuilder, Piece, Pieces};
+    use super::{ChunkList, ContentBuilder, FilePart, FileParts};
     use crate::vault::StoredObject;
-    use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
+    use crate::vault::entry::{ChunkRef, Content, Entry, EntryKind};
     use crate::vault::keys::VaultSecret;
     use crate::vault::memory::{MemoryStore, now};
-    use crate::vault::pointer::{Anywhere, PendingPointer, StripeRef};
+    use crate::vault::pointer::{PendingPointer, PlaceholderTarget, StripeRef};
 
     fn chunk(number: u64, size: u64) -> ChunkRef {
         let mut id = [0; 32];
@@ -427,14 +436,14 @@ mod tests {
             now(builder.push_ref(store, chunk(number, size))).unwrap();
         }
         let (size, content) = now(builder.finish(store)).unwrap();
-        Entry { size, content, ..Entry::inline(Kind::File, &b""[..]) }
+        Entry { size, content, ..Entry::inline(EntryKind::File, &b""[..]) }
     }
 
     /// Golden: FORMAT.md, "Chunk list".
     #[test]
     fn a_list_is_as_documented() {
         let list = ChunkList { depth: 1, refs: vec![chunk(9, 300)] };
-        let bytes = list.encode(&Anywhere).unwrap();
+        let bytes = list.encode(&PlaceholderTarget).unwrap();
         let id = [&[9][..], &[0; 31]].concat();
         let pointer = [&[1][..], &[0; 32], &[0, 0, 0, 0, 1, 0, 0, 0], &[0; 32]].concat();
         assert_eq!(bytes, [&[1, 0, 1, 1][..], &id, &[0xac, 2], &pointer].concat());
@@ -451,12 +460,12 @@ mod tests {
             store.take_counts();
             let mut file = ContentBuilder::new();
             for (range, new) in [(0..at, Some(chunk(u64::MAX, 1))), (at..old.size, None)] {
-                let mut pieces = Pieces::new(&old, range);
+                let mut pieces = FileParts::new(&old, range);
                 loop {
                     while let Some((list, depth)) = now(pieces.next_list(&store, &keys)).unwrap() {
                         now(file.push_at(&mut store, list, depth)).unwrap();
                     }
-                    let Some(Piece::Chunk { chunk, .. }) = now(pieces.next(&store, &keys)).unwrap() else { break };
+                    let Some(FilePart::Chunk { chunk, .. }) = now(pieces.next(&store, &keys)).unwrap() else { break };
                     now(file.push_ref(&mut store, chunk)).unwrap();
                 }
                 new.into_iter().for_each(|new| now(file.push_ref(&mut store, new)).unwrap());
@@ -464,10 +473,10 @@ mod tests {
             let (size, content) = now(file.finish(&mut store)).unwrap();
             let counts = store.take_counts();
             assert!(counts.0.max(counts.1) <= 5, "{counts:?} of 21 lists");
-            let mut pieces = Pieces::whole(&Entry { size, content, ..old.clone() });
+            let mut pieces = FileParts::whole(&Entry { size, content, ..old.clone() });
             for number in (0..at).chain([u64::MAX]).chain(at..old.size) {
                 let piece = now(pieces.next(&store, &keys)).unwrap();
-                assert!(matches!(piece, Some(Piece::Chunk { chunk: found, .. }) if found.id == chunk(number, 1).id));
+                assert!(matches!(piece, Some(FilePart::Chunk { chunk: found, .. }) if found.id == chunk(number, 1).id));
             }
             assert_eq!(size, old.size + 1);
         }
@@ -484,7 +493,7 @@ mod tests {
             };
             assert_eq!(depth, expected, "{count}");
         }
-        assert_eq!(build(&mut store, 0, 3), Entry::inline(Kind::File, &b""[..]));
+        assert_eq!(build(&mut store, 0, 3), Entry::inline(EntryKind::File, &b""[..]));
     }
 
     proptest! {
@@ -495,9 +504,9 @@ mod tests {
             let mut store = MemoryStore::new(&keys);
             let entry = build(&mut store, count, 3);
             prop_assert_eq!(entry.size, count * 3);
-            let mut pieces = Pieces::new(&entry, from..from + len);
+            let mut pieces = FileParts::new(&entry, from..from + len);
             let mut at = from.min(entry.size);
-            while let Some(Piece::Chunk { chunk: found, from, to }) = now(pieces.next(&store, &keys)).unwrap() {
+            while let Some(FilePart::Chunk { chunk: found, from, to }) = now(pieces.next(&store, &keys)).unwrap() {
                 prop_assert_eq!(found.id, chunk(at / 3, 3).id);
                 prop_assert_eq!(from as u64, at % 3);
                 prop_assert!(from < to && to <= 3);
@@ -512,10 +521,10 @@ mod tests {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         let store = MemoryStore::new(&keys);
         let entry = super::inline_file(b"hello").unwrap();
-        let mut pieces = Pieces::new(&entry, 1..99);
-        assert_eq!(now(pieces.next(&store, &keys)).unwrap(), Some(Piece::Inline((&b"ello"[..]).into())));
+        let mut pieces = FileParts::new(&entry, 1..99);
+        assert_eq!(now(pieces.next(&store, &keys)).unwrap(), Some(FilePart::Inline((&b"ello"[..]).into())));
         assert_eq!(now(pieces.next(&store, &keys)).unwrap(), None);
-        assert_eq!(now(Pieces::new(&entry, 9..99).next(&store, &keys)).unwrap(), None);
+        assert_eq!(now(FileParts::new(&entry, 9..99).next(&store, &keys)).unwrap(), None);
         assert_eq!(super::inline_file(&[0; 257]), None);
     }
 }

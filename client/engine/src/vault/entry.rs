@@ -9,29 +9,29 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 
 use super::keys::VaultKeys;
-use super::pointer::{Anywhere, PendingPointer, Place, StripeRef, Unsealed};
+use super::pointer::{EncodingTarget, PendingPointer, PlaceholderTarget, StripeRef, Unsealed};
 
 /// Longest encoded entry, in bytes.
-pub const ENTRY_LIMIT: usize = 16 << 10;
+pub(crate) const ENTRY_LIMIT: usize = 16 << 10;
 
 /// The prefix of the keys of partly uploaded files.
 pub(crate) const HALF_SENT_PREFIX: &str = ".potluck-half-sent-";
 
 /// Files up to this many bytes live in their entry.
-pub const INLINE_LIMIT: usize = 256;
+pub(crate) const INLINE_LIMIT: usize = 256;
 
 /// Longest target of a symbolic link, in bytes.
 pub const TARGET_LIMIT: usize = 4096;
 
 /// Most references in an entry. A file with more chunks uses a chunk list.
-pub const DIRECT_LIMIT: usize = 8;
+pub(crate) const DIRECT_LIMIT: usize = 8;
 
 /// Deepest nesting of lists. No file has 1000^5 chunks.
-pub const LIST_DEPTH_LIMIT: u8 = 5;
+pub(crate) const LIST_DEPTH_LIMIT: u8 = 5;
 
 /// An entry's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
+pub enum EntryKind {
     /// A file.
     File,
     /// A directory; its key ends in `/`.
@@ -52,35 +52,35 @@ pub enum Kind {
     Other(u8),
 }
 
-impl Kind {
+impl EntryKind {
     /// The chunks that an incomplete backup has uploaded of a large file. Readers never show such an entry.
     pub(crate) const HALF_SENT: Self = Self::Other(9);
 
     fn code(self) -> u8 {
         match self {
-            Kind::File => 1,
-            Kind::Dir => 2,
-            Kind::Symlink => 3,
-            Kind::Fifo => 4,
-            Kind::Socket => 5,
-            Kind::CharDevice => 6,
-            Kind::BlockDevice => 7,
-            Kind::Snapshot => 8,
-            Kind::Other(code) => code,
+            EntryKind::File => 1,
+            EntryKind::Dir => 2,
+            EntryKind::Symlink => 3,
+            EntryKind::Fifo => 4,
+            EntryKind::Socket => 5,
+            EntryKind::CharDevice => 6,
+            EntryKind::BlockDevice => 7,
+            EntryKind::Snapshot => 8,
+            EntryKind::Other(code) => code,
         }
     }
 
     fn from_code(code: u8) -> Self {
         match code {
-            1 => Kind::File,
-            2 => Kind::Dir,
-            3 => Kind::Symlink,
-            4 => Kind::Fifo,
-            5 => Kind::Socket,
-            6 => Kind::CharDevice,
-            7 => Kind::BlockDevice,
-            8 => Kind::Snapshot,
-            other => Kind::Other(other),
+            1 => EntryKind::File,
+            2 => EntryKind::Dir,
+            3 => EntryKind::Symlink,
+            4 => EntryKind::Fifo,
+            5 => EntryKind::Socket,
+            6 => EntryKind::CharDevice,
+            7 => EntryKind::BlockDevice,
+            8 => EntryKind::Snapshot,
+            other => EntryKind::Other(other),
         }
     }
 }
@@ -116,7 +116,7 @@ pub enum Content {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Its type.
-    pub kind: Kind,
+    pub kind: EntryKind,
     /// Bytes of content.
     pub size: u64,
     /// Unix permission bits; 0 where unknown.
@@ -143,7 +143,7 @@ const TYPICAL_ENTRY_LEN: usize = 192;
 /// Whether references are encoded with their locations.
 #[derive(Clone, Copy)]
 enum RefEncoding<'a> {
-    Located(&'a dyn Place),
+    Located(&'a dyn EncodingTarget),
     Identity,
 }
 
@@ -157,12 +157,12 @@ impl ChunkRef {
     }
 
     /// Encodes the reference for an object stored at `place`.
-    pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
+    pub(crate) fn encode(&self, encoder: &mut Encoder, place: &dyn EncodingTarget) -> Result<(), Unsealed> {
         self.write(encoder, RefEncoding::Located(place))
     }
 
     /// Decodes a reference from an object stored in `container`.
-    pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         Ok(Self {
             id: decoder.id("chunk id")?,
             size: decoder.varint("size")?,
@@ -172,19 +172,19 @@ impl ChunkRef {
 }
 
 /// Adds up the sizes of references.
-pub(crate) fn total(refs: &[ChunkRef]) -> Result<u64, DecodeError> {
+pub(crate) fn total_size(refs: &[ChunkRef]) -> Result<u64, DecodeError> {
     refs.iter()
         .try_fold(0u64, |sum, item| sum.checked_add(item.size))
         .ok_or(DecodeError::Invalid { field: "size", why: "the sum is over 64 bits" })
 }
 
 /// Reusable buffers for encoding entries: one for the whole entry, and one for an attribute's value.
-pub(crate) struct Scratch {
+pub(crate) struct EntryBuffers {
     all: Encoder,
     value: Encoder,
 }
 
-impl Default for Scratch {
+impl Default for EntryBuffers {
     fn default() -> Self {
         Self { all: Encoder::with_capacity(TYPICAL_ENTRY_LEN), value: Encoder::with_capacity(TYPICAL_ENTRY_LEN) }
     }
@@ -193,7 +193,7 @@ impl Default for Scratch {
 impl Entry {
     /// Creates an entry with inline content. Its mode and time are 0.
     #[must_use]
-    pub fn inline(kind: Kind, bytes: impl Into<Bytes>) -> Self {
+    pub fn inline(kind: EntryKind, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         let size = bytes.len() as u64;
         Self { kind, size, mode: 0, mtime_ns: 0, content: Content::Inline(bytes), other: Vec::new() }
@@ -202,13 +202,13 @@ impl Entry {
     /// Creates a directory's entry.
     #[must_use]
     pub fn dir() -> Self {
-        Self::inline(Kind::Dir, Bytes::new())
+        Self::inline(EntryKind::Dir, Bytes::new())
     }
 
     /// Creates a symbolic link to `target`, which may have at most [`TARGET_LIMIT`] bytes.
     #[must_use]
     pub fn symlink(target: impl Into<Bytes>) -> Self {
-        Self::inline(Kind::Symlink, target)
+        Self::inline(EntryKind::Symlink, target)
     }
 
     /// Returns the modification time, if one was recorded. Data from a pipe has neither a time nor a mode.
@@ -218,15 +218,15 @@ impl Entry {
     }
 
     /// Encodes the entry for a tree node stored at `place`.
-    pub fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
+    pub(crate) fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         self.write(RefEncoding::Located(place))
     }
 
     /// Checks that the entry can be read back once it is written.
     pub fn check(&self) -> Result<(), DecodeError> {
         let anywhere = StripeRef::Sealed(StripeId([0; 32]));
-        // Cannot fail: `Anywhere` names every stripe.
-        let bytes = self.encode(&Anywhere).unwrap_or_default();
+        // Cannot fail: `PlaceholderTarget` names every stripe.
+        let bytes = self.encode(&PlaceholderTarget).unwrap_or_default();
         if bytes.len() > ENTRY_LIMIT {
             return Err(DecodeError::Invalid { field: "entry", why: "longer than its limit" });
         }
@@ -241,7 +241,7 @@ impl Entry {
     }
 
     /// Like `identity`, but reuses a buffer, for many entries in a row.
-    pub(crate) fn identity_in<'a>(&self, scratch: &'a mut Scratch) -> &'a [u8] {
+    pub(crate) fn identity_in<'a>(&self, scratch: &'a mut EntryBuffers) -> &'a [u8] {
         // Cannot fail without locations.
         let _ = self.write_in(RefEncoding::Identity, scratch);
         scratch.all.as_slice()
@@ -249,19 +249,23 @@ impl Entry {
 
     /// Returns a keyed hash of the content, independent of name, times and location.
     #[must_use]
-    pub fn content_id(&self, keys: &VaultKeys) -> Digest {
+    pub(crate) fn content_id(&self, keys: &VaultKeys) -> Digest {
         let bare = Self { mode: 0, mtime_ns: 0, other: Vec::new(), ..self.clone() };
         let bytes = [&b"content"[..], &bare.identity()].concat();
         Digest(*blake3::keyed_hash(&keys.tree_id, &bytes).as_bytes())
     }
 
     fn write(&self, encoding: RefEncoding<'_>) -> Result<Vec<u8>, Unsealed> {
-        let mut scratch = Scratch::default();
+        let mut scratch = EntryBuffers::default();
         self.write_in(encoding, &mut scratch)?;
         Ok(scratch.all.into_bytes())
     }
 
-    fn write_in(&self, encoding: RefEncoding<'_>, Scratch { all, value }: &mut Scratch) -> Result<(), Unsealed> {
+    fn write_in(
+        &self,
+        encoding: RefEncoding<'_>,
+        EntryBuffers { all, value }: &mut EntryBuffers,
+    ) -> Result<(), Unsealed> {
         all.clear();
         all.varint(TAG_KIND).bytes(&[self.kind.code()]);
         for (tag, number) in [(TAG_SIZE, self.size), (TAG_MODE, self.mode.into())] {
@@ -298,7 +302,7 @@ impl Entry {
 
     /// Decodes an entry from a tree node stored in `container`.
     pub fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
-        let mut entry = Self::inline(Kind::Other(0), Bytes::new());
+        let mut entry = Self::inline(EntryKind::Other(0), Bytes::new());
         let mut decoder = Decoder::new(bytes);
         let mut last_tag = 0;
         let mut contents = 0;
@@ -313,15 +317,15 @@ impl Entry {
             entry.decode_attribute(tag, value, container)?;
         }
 
-        if entry.kind == Kind::Other(0) {
+        if entry.kind == EntryKind::Other(0) {
             return Err(DecodeError::Invalid { field: "entry kind", why: "missing" });
         }
         let size = match &entry.content {
             Content::Inline(bytes) => bytes.len() as u64,
-            Content::Chunks(chunks) => total(chunks)?,
+            Content::Chunks(chunks) => total_size(chunks)?,
             Content::List { list, .. } => list.size,
         };
-        if contents > 1 || (size != entry.size && !matches!(entry.kind, Kind::Other(_))) {
+        if contents > 1 || (size != entry.size && !matches!(entry.kind, EntryKind::Other(_))) {
             return Err(DecodeError::Invalid { field: "content", why: "given twice, or not of the entry's size" });
         }
         Ok(entry)
@@ -334,7 +338,7 @@ impl Entry {
         let is_invalid = match tag {
             TAG_KIND => {
                 let code = decoder.u8("entry kind")?;
-                self.kind = Kind::from_code(code);
+                self.kind = EntryKind::from_code(code);
                 code == 0
             }
             TAG_SIZE => {

@@ -31,7 +31,7 @@ impl VaultSecret {
     #[must_use]
     pub fn keys_until(&self, epoch: u16) -> VaultKeys {
         let keys = self.keys();
-        keys.learn(epoch, &self.epoch_seed(epoch));
+        keys.add_epoch(epoch, &self.epoch_seed(epoch));
         keys
     }
 
@@ -43,9 +43,9 @@ impl VaultSecret {
 
 impl VaultKeys {
     /// Adds the keys of an epoch and of all before it. New data is sealed in the newest known epoch.
-    pub(crate) fn learn(&self, epoch: u16, seed: &Key) {
+    pub(crate) fn add_epoch(&self, epoch: u16, seed: &Key) {
         let seeds = std::iter::successors(Some(seed.clone()), |seed| Some(previous_seed(seed)));
-        let mut later = self.later.write().unwrap_or_else(PoisonError::into_inner);
+        let mut later = self.later_epochs.write().unwrap_or_else(PoisonError::into_inner);
         let new = (1..=epoch).skip(later.len()).rev().zip(seeds).map(|(epoch, seed)| EpochKeys {
             epoch,
             content: derive("potluck 2026 vault 1 epoch content key", &seed),
@@ -55,15 +55,15 @@ impl VaultKeys {
     }
 
     /// Returns the keys of the newest known epoch.
-    pub(crate) fn newest(&self) -> EpochKeys {
-        let last = self.later.read().unwrap_or_else(PoisonError::into_inner).last().cloned();
+    pub(crate) fn newest_epoch(&self) -> EpochKeys {
+        let last = self.later_epochs.read().unwrap_or_else(PoisonError::into_inner).last().cloned();
         last.unwrap_or_else(|| self.original())
     }
 
     /// Returns an epoch's keys, or `None` if this device does not have them.
     pub(crate) fn of_epoch(&self, epoch: u16) -> Option<EpochKeys> {
         let Some(index) = usize::from(epoch).checked_sub(1) else { return Some(self.original()) };
-        self.later.read().unwrap_or_else(PoisonError::into_inner).get(index).cloned()
+        self.later_epochs.read().unwrap_or_else(PoisonError::into_inner).get(index).cloned()
     }
 
     fn original(&self) -> EpochKeys {
@@ -72,7 +72,7 @@ impl VaultKeys {
 }
 
 /// Writes an epoch's number into a pointer's hash.
-pub(super) fn marked(mut hash: Digest, epoch: u16) -> Digest {
+pub(super) fn with_epoch(mut hash: Digest, epoch: u16) -> Digest {
     if epoch > 0 {
         let (marker, number) = hash.0[MARKER_OFFSET..].split_at_mut(EPOCH_MARKER.len());
         marker.copy_from_slice(EPOCH_MARKER);
@@ -98,14 +98,14 @@ mod tests {
         let writer = secret.keys();
         let mut sealer = Sealer::new(&writer).unwrap();
         for written in 0..4 {
-            writer.learn(written, &secret.epoch_seed(written));
+            writer.add_epoch(written, &secret.epoch_seed(written));
             for plain in [&b"short"[..], &[0; 1000]] {
                 let chunk = sealer.seal(plain).unwrap();
                 assert_eq!(epoch_of(&chunk.hash), written);
                 for (known, claimed) in (0..4).flat_map(|known| (known..4).map(move |claimed| (known, claimed))) {
                     // A thief may try its seed as that of a later epoch.
                     let reader = secret.keys();
-                    reader.learn(claimed, &secret.epoch_seed(known));
+                    reader.add_epoch(claimed, &secret.epoch_seed(known));
                     let opened =
                         Opener::new(&reader).unwrap().open_chunk(&chunk.id, &chunk.hash, &chunk.stored().unwrap());
                     assert_eq!(opened.is_ok(), written == 0 || (written <= known && claimed == known));

@@ -107,9 +107,10 @@ pub struct Gap {
     /// The number of paths. A folder that could not be listed counts as one.
     pub count: u64,
     /// Their size in bytes, as far as it is known.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// How many of them the snapshot has in an earlier version instead.
-    pub stand_ins: u64,
+    #[serde(rename = "stand_ins")]
+    pub(crate) earlier_versions: u64,
     /// The user has accepted the gap permanently.
     pub accepted: bool,
 }
@@ -127,7 +128,7 @@ impl Gap {
     /// Creates an open gap for one path.
     pub(crate) fn new(kind: GapKind, path: &[u8], bytes: u64, has_earlier_version: bool) -> Self {
         let path = String::from_utf8_lossy(path).into();
-        Self { kind, path, count: 1, bytes, stand_ins: has_earlier_version.into(), accepted: false }
+        Self { kind, path, count: 1, bytes, earlier_versions: has_earlier_version.into(), accepted: false }
     }
 
     fn has_same_class(&self, other: &Self) -> bool {
@@ -143,7 +144,7 @@ impl Gap {
     fn absorb(&mut self, other: &Self) {
         self.count = self.count.saturating_add(other.count);
         self.bytes = self.bytes.saturating_add(other.bytes);
-        self.stand_ins = self.stand_ins.saturating_add(other.stand_ins);
+        self.earlier_versions = self.earlier_versions.saturating_add(other.earlier_versions);
     }
 
     /// Whether the gap is at or below this path, or is a folder above it.
@@ -172,7 +173,7 @@ impl Gaps {
 
     /// Returns the gaps that a backup has accepted automatically, marked as open. The user is notified of each once.
     #[must_use]
-    pub fn remarks(&self) -> Self {
+    pub fn auto_accepted(&self) -> Self {
         let remarks = self
             .0
             .iter()
@@ -224,7 +225,7 @@ impl Gaps {
         let shared = |pair: &[Gap]| {
             let mut folders = std::iter::successors(Some(&pair[0].path[..]), |it| (*it != "/").then(|| parent(it)));
             let path = folders.find(|folder| is_within(&pair[1].path, folder)).unwrap_or("/").into();
-            Gap { path, count: 0, bytes: 0, stand_ins: 0, ..pair[0] }
+            Gap { path, count: 0, bytes: 0, earlier_versions: 0, ..pair[0] }
         };
         let folders = self.0.windows(2).filter(|pair| pair[0].has_same_class(&pair[1])).map(shared);
         let Some(folder) = folders.max_by_key(|folder| folder.path.split_terminator('/').count()) else { return false };
@@ -234,7 +235,7 @@ impl Gaps {
     }
 
     /// Stores the record in a folder's entry, for the snapshot of this time. Gaps are merged until the record fits.
-    pub(crate) fn give(&self, entry: &mut Entry, time_ms: u64) {
+    pub(crate) fn write_to(&self, entry: &mut Entry, time_ms: u64) {
         entry.other.retain(|(tag, _)| *tag != TAG_GAPS);
         let mut gaps = self.clone();
         let available = ENTRY_LIMIT.saturating_sub(entry.identity().len() + RECORD_OVERHEAD);
@@ -247,9 +248,9 @@ impl Gaps {
         }
         let mut encoder = Encoder::new();
         encoder.u64(time_ms).varint(gaps.0.len() as u64);
-        for Gap { kind, path, count, bytes, stand_ins, accepted } in &gaps.0 {
+        for Gap { kind, path, count, bytes, earlier_versions, accepted } in &gaps.0 {
             encoder.u8(KINDS.iter().position(|known| known == kind).unwrap_or(0) as u8).u8((*accepted).into());
-            encoder.varint(*count).varint(*bytes).varint(*stand_ins).bytes(path.as_bytes());
+            encoder.varint(*count).varint(*bytes).varint(*earlier_versions).bytes(path.as_bytes());
         }
         if fits(&gaps) {
             entry.other.push((TAG_GAPS, encoder.into_bytes().into()));
@@ -258,7 +259,7 @@ impl Gaps {
     }
 
     /// Whether a folder's entry has a record that names this path or one below it, even an earlier snapshot's record.
-    pub(crate) fn names(entry: &Entry, path: &str) -> bool {
+    pub(crate) fn mentions(entry: &Entry, path: &str) -> bool {
         let record = entry.other.iter().find(|(tag, _)| *tag == TAG_GAPS).and_then(|(_, value)| value.get(8..));
         record.and_then(|it| Self::decode(it).ok()).is_some_and(|it| it.0.iter().any(|gap| is_within(&gap.path, path)))
     }
@@ -279,15 +280,15 @@ impl Gaps {
             let accepted = decoder.u8("flags")? & 1 == 1;
             let count = decoder.varint("count")?;
             let bytes = decoder.varint("bytes")?;
-            let stand_ins = decoder.varint("stand-ins")?;
+            let earlier_versions = decoder.varint("stand-ins")?;
             let path = decoder.text("path", ENTRY_LIMIT)?.into();
-            gaps.add(Gap { kind, path, count, bytes, stand_ins, accepted });
+            gaps.add(Gap { kind, path, count, bytes, earlier_versions, accepted });
         }
         Ok(gaps)
     }
 
     /// Creates the record for a snapshot that has none, and that only states how many paths it has left out.
-    pub(crate) fn unnamed(count: u64) -> Self {
+    pub(crate) fn from_count(count: u64) -> Self {
         Self::from_iter((count > 0).then(|| Gap { count, ..Gap::new(GapKind::Unknown, b"/", 0, false) }))
     }
 }
@@ -317,7 +318,7 @@ mod tests {
     fn a_record_is_as_documented() {
         let gaps = of(GapKind::Cloud, ["/a"]);
         let mut entry = Entry::dir();
-        gaps.give(&mut entry, 258);
+        gaps.write_to(&mut entry, 258);
         assert_eq!(
             entry.other.last(),
             Some(&(23, Bytes::from_static(b"\x02\x01\0\0\0\0\0\0\x01\x05\0\x01\x05\x01\x02/a")))
@@ -356,7 +357,7 @@ mod tests {
                 ..Gap::new(KINDS[kind], (path + &"x".repeat(long)).as_bytes(), 3, false)
             }));
             let mut entry = Entry { other: vec![(99, vec![0; taken].into())], ..Entry::dir() };
-            Gaps::from_iter(all.clone()).give(&mut entry, 1);
+            Gaps::from_iter(all.clone()).write_to(&mut entry, 1);
             prop_assert!(entry.check().is_ok());
             let read = Gaps::of(&entry, 1).unwrap_or_default();
             prop_assert_eq!(read.all().iter().map(|gap| gap.count).sum::<u64>(), all.len() as u64);

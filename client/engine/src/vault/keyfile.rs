@@ -16,16 +16,16 @@ use super::cipher::{self, NONCE_LEN, TAG_LEN};
 use super::keys::{KEY_LEN, KEYS_LEN, VaultKeys, VaultSecret};
 
 /// First bytes of every key file.
-pub const MAGIC: [u8; 8] = *b"potluckK";
+pub(crate) const MAGIC: [u8; 8] = *b"potluckK";
 
 /// Newest format version of a key file.
-pub const KEYFILE_VERSION: u16 = 2;
+pub(crate) const KEYFILE_VERSION: u16 = 2;
 
 /// Format version of an owner's key file.
 const OWNER_VERSION: u16 = 1;
 
 /// Longest key file, in bytes.
-pub const KEYFILE_LIMIT: usize = 4096;
+pub(crate) const KEYFILE_LIMIT: usize = 4096;
 
 const SALT_LEN: usize = 16;
 const CHECKSUM_LEN: usize = 16;
@@ -35,24 +35,24 @@ const BARE_CONTEXT: &str = "potluck 2026 key file 1 without passphrase";
 
 /// Argon2id's parameters, which set the cost of guessing a passphrase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cost {
+pub struct KdfCost {
     memory_kib: u32,
     passes: u32,
     lanes: u32,
 }
 
-impl Cost {
+impl KdfCost {
     /// 64 MiB, three passes, one lane: about a tenth of a second.
-    pub const DEFAULT: Cost = Cost { memory_kib: 64 << 10, passes: 3, lanes: 1 };
+    pub const DEFAULT: KdfCost = KdfCost { memory_kib: 64 << 10, passes: 3, lanes: 1 };
 
     /// Most memory that a file may ask for: 1 GiB.
-    pub const MEMORY_LIMIT_KIB: u32 = 1 << 20;
+    pub(crate) const MEMORY_LIMIT_KIB: u32 = 1 << 20;
 
     /// Most passes that a file may ask for.
-    pub const PASSES_LIMIT: u32 = 16;
+    pub(crate) const PASSES_LIMIT: u32 = 16;
 
     /// Most lanes that a file may ask for.
-    pub const LANES_LIMIT: u32 = 16;
+    pub(crate) const LANES_LIMIT: u32 = 16;
 
     /// Returns a cost, or `None` if it is outside the limits or below 8 KiB of memory per lane.
     #[must_use]
@@ -67,7 +67,7 @@ impl Cost {
 /// How a key file is protected.
 pub enum Protection<'a> {
     /// A passphrase.
-    Passphrase(&'a str, Cost),
+    Passphrase(&'a str, KdfCost),
     /// No protection: anyone who can read the file has the secrets.
     Bare,
 }
@@ -78,22 +78,22 @@ pub struct DeviceSecrets {
     /// The device's key.
     pub device: SecretKey,
     /// Its access to the vault.
-    pub vault: Access,
+    pub vault: KeyAccess,
 }
 
 /// A device's access to its vault.
 #[derive(Clone)]
-pub enum Access {
+pub enum KeyAccess {
     /// The vault's secret. The device is the owner's and has all rights.
     Owner(VaultSecret),
     /// Only the content keys. Nodes enforce the rights in the device's certificate.
     Keys(Box<VaultKeys>),
 }
 
-impl Access {
+impl KeyAccess {
     /// Returns the keys that open the vault's contents.
     #[must_use]
-    pub fn keys(&self) -> VaultKeys {
+    pub(crate) fn keys(&self) -> VaultKeys {
         match self {
             Self::Owner(secret) => secret.keys(),
             Self::Keys(keys) => (**keys).clone(),
@@ -139,7 +139,7 @@ pub enum KeyfileError {
 /// The unencrypted start of a key file. `cost` is `None` without a passphrase.
 struct KeyfileHeader {
     version: u16,
-    cost: Option<Cost>,
+    cost: Option<KdfCost>,
     salt: [u8; SALT_LEN],
     nonce: [u8; NONCE_LEN],
 }
@@ -164,7 +164,7 @@ impl KeyfileHeader {
         let lanes = decoder.u32("lanes")?;
         let cost = match kdf {
             KDF_NONE => None,
-            KDF_ARGON2ID => Some(Cost::new(memory, passes, lanes).ok_or(KeyfileError::Cost)?),
+            KDF_ARGON2ID => Some(KdfCost::new(memory, passes, lanes).ok_or(KeyfileError::Cost)?),
             other => return Err(KeyfileError::Kdf(other)),
         };
         Ok(Self { version, cost, salt: decoder.array("salt")?, nonce: decoder.array("nonce")? })
@@ -194,7 +194,7 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
 /// Normalises a passphrase: trims it, and unifies Unicode letters and spaces. A file, an environment variable and any
 /// keyboard then produce the same bytes.
 #[must_use]
-pub fn spelling(passphrase: &str) -> Zeroizing<String> {
+pub fn normalize_passphrase(passphrase: &str) -> Zeroizing<String> {
     let is_odd_space = |letter: char| letter.is_whitespace() && !letter.is_ascii();
     let spaced = Zeroizing::new(trimmed(passphrase).replace(is_odd_space, " "));
     Zeroizing::new(composed(&spaced).into_owned())
@@ -203,7 +203,7 @@ pub fn spelling(passphrase: &str) -> Zeroizing<String> {
 /// Returns the spellings of a passphrase to try, likeliest first. Old key files were made from the raw passphrase,
 /// including invisible characters that an editor or a shell had added.
 fn spellings(passphrase: &str) -> Vec<Zeroizing<String>> {
-    let plain = spelling(passphrase);
+    let plain = normalize_passphrase(passphrase);
     let added = [("\u{feff}", ""), ("", "\n"), ("", "\r"), ("", "\r\n"), ("", " ")];
     let added = added.map(|(before, behind)| [before, &plain, behind].concat());
     let mut all = vec![plain.clone()];
@@ -230,11 +230,11 @@ pub fn write(
     let mut secret = Zeroizing::new(Vec::with_capacity(KEY_LEN + KEYS_LEN));
     secret.extend_from_slice(&*secrets.device.seed());
     let version = match &secrets.vault {
-        Access::Owner(vault) => {
+        KeyAccess::Owner(vault) => {
             secret.extend_from_slice(vault.as_bytes());
             OWNER_VERSION
         }
-        Access::Keys(keys) => {
+        KeyAccess::Keys(keys) => {
             secret.extend_from_slice(&*keys.to_bytes());
             KEYFILE_VERSION
         }
@@ -243,7 +243,7 @@ pub fn write(
     let mut header = KeyfileHeader { version, cost, salt: [0; SALT_LEN], nonce: [0; NONCE_LEN] };
     rng.fill_bytes(&mut header.salt);
     rng.fill_bytes(&mut header.nonce);
-    let key = header.key(&spelling(passphrase))?;
+    let key = header.key(&normalize_passphrase(passphrase))?;
     let mut file = header.encode();
     let tag = cipher::encrypt(&key, header.nonce, file.as_slice(), &mut secret)
         .map_err(|_| KeyfileError::Derivation("the cipher failed".into()))?;
@@ -298,11 +298,11 @@ pub fn read(file: &[u8], passphrase: Option<&str>) -> Result<DeviceSecrets, Keyf
     let vault = if header.version == OWNER_VERSION {
         let mut vault = Zeroizing::new([0; KEY_LEN]);
         vault.copy_from_slice(&secret[KEY_LEN..]);
-        Access::Owner(VaultSecret::from_bytes(*vault))
+        KeyAccess::Owner(VaultSecret::from_bytes(*vault))
     } else {
         let mut keys = Zeroizing::new([0; KEYS_LEN]);
         keys.copy_from_slice(&secret[KEY_LEN..]);
-        Access::Keys(Box::new(VaultKeys::from_bytes(&keys)))
+        KeyAccess::Keys(Box::new(VaultKeys::from_bytes(&keys)))
     };
     Ok(DeviceSecrets { device: SecretKey::from_seed(&device), vault })
 }
@@ -319,20 +319,20 @@ mod tests {
     use rand::SeedableRng;
 
     use super::{
-        Access, Cost, DeviceSecrets, KeyfileError, MAGIC, Protection, checksum, needs_passphrase, read, write,
+        DeviceSecrets, KdfCost, KeyAccess, KeyfileError, MAGIC, Protection, checksum, needs_passphrase, read, write,
     };
     use crate::vault::keys::VaultSecret;
 
-    const CHEAP: Cost = Cost { memory_kib: 8, passes: 1, lanes: 1 };
+    const CHEAP: KdfCost = KdfCost { memory_kib: 8, passes: 1, lanes: 1 };
 
     fn secrets() -> DeviceSecrets {
-        let vault = Access::Owner(VaultSecret::from_bytes([2; 32]));
+        let vault = KeyAccess::Owner(VaultSecret::from_bytes([2; 32]));
         DeviceSecrets { device: SecretKey::from_seed(&[1; 32]), vault }
     }
 
     fn guest() -> DeviceSecrets {
         let keys = secrets().vault.keys();
-        DeviceSecrets { vault: Access::Keys(Box::new(keys)), ..secrets() }
+        DeviceSecrets { vault: KeyAccess::Keys(Box::new(keys)), ..secrets() }
     }
 
     fn file_of(secrets: &DeviceSecrets, protection: &Protection<'_>) -> Vec<u8> {
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn each_spelling_opens_new_files_and_files_made_from_the_raw_passphrase() {
-        assert_eq!(*super::spelling("a\u{a0} b"), "a  b");
+        assert_eq!(*super::normalize_passphrase("a\u{a0} b"), "a  b");
         for typed in ["\u{feff}süßer Brei", "süßer Brei\n", "süßer Brei\r", "süßer Brei ", "su\u{308}ßer Brei"]
         {
             let new = file(&Protection::Passphrase(typed, CHEAP));
@@ -417,7 +417,7 @@ mod tests {
         }
         assert_eq!(read(&forged(&whole, 10, &[7]), Some("x")).unwrap_err(), KeyfileError::Kdf(7));
         assert!(matches!(read(&forged(&whole, 8, &[9, 0]), Some("x")), Err(KeyfileError::Damaged(_))));
-        assert_eq!(Cost::new(64 << 10, 3, 1), Some(Cost::DEFAULT));
+        assert_eq!(KdfCost::new(64 << 10, 3, 1), Some(KdfCost::DEFAULT));
     }
 
     /// Golden: FORMAT.md, "Key file".

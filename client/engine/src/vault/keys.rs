@@ -12,10 +12,10 @@ use potluck_proto::text::phrase::{self, PhraseError};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 /// Length of the secret and of each key, in bytes.
-pub const KEY_LEN: usize = 32;
+pub(crate) const KEY_LEN: usize = 32;
 
 /// Length of a vault's id and derived keys together, in bytes.
-pub const KEYS_LEN: usize = 8 * KEY_LEN;
+pub(crate) const KEYS_LEN: usize = 8 * KEY_LEN;
 
 /// Words in a recovery phrase.
 pub const WORD_COUNT: usize = 24;
@@ -33,7 +33,7 @@ impl VaultSecret {
 
     /// Generates a new secret from `rng`.
     #[must_use]
-    pub fn generate(rng: &mut impl rand::Rng) -> Self {
+    pub(crate) fn generate(rng: &mut impl rand::Rng) -> Self {
         let mut secret = Self([0; KEY_LEN]);
         rng.fill_bytes(&mut secret.0);
         secret
@@ -41,7 +41,7 @@ impl VaultSecret {
 
     /// Returns the secret's bytes.
     #[must_use]
-    pub fn as_bytes(&self) -> &[u8; KEY_LEN] {
+    pub(crate) fn as_bytes(&self) -> &[u8; KEY_LEN] {
         &self.0
     }
 
@@ -90,7 +90,7 @@ impl VaultSecret {
             tree_cut: derive("potluck 2026 vault 1 tree cut key"),
             tree_id: derive("potluck 2026 vault 1 tree id key"),
             root_pointer: derive("potluck 2026 vault 1 root pointer key"),
-            later: LaterEpochs::default(),
+            later_epochs: LaterEpochs::default(),
         }
     }
 }
@@ -122,7 +122,7 @@ pub struct VaultKeys {
     pub(crate) tree_id: Key,
     /// Encrypts the heads' root pointers in epoch 0.
     pub(crate) root_pointer: Key,
-    pub(super) later: LaterEpochs,
+    pub(super) later_epochs: LaterEpochs,
 }
 
 /// The keys that change with the epoch.
@@ -145,7 +145,7 @@ impl VaultKeys {
 
     /// Encodes the vault's id and its keys of epoch 0, for a device that does not get the secret.
     #[must_use]
-    pub fn to_bytes(&self) -> Zeroizing<[u8; KEYS_LEN]> {
+    pub(crate) fn to_bytes(&self) -> Zeroizing<[u8; KEYS_LEN]> {
         let keys = [
             &self.content,
             &self.chunk_id,
@@ -165,7 +165,7 @@ impl VaultKeys {
 
     /// Decodes [`VaultKeys::to_bytes`].
     #[must_use]
-    pub fn from_bytes(bytes: &[u8; KEYS_LEN]) -> Self {
+    pub(crate) fn from_bytes(bytes: &[u8; KEYS_LEN]) -> Self {
         let part = |index: usize| {
             let mut key = Zeroizing::new([0; KEY_LEN]);
             key.copy_from_slice(&bytes[index * KEY_LEN..][..KEY_LEN]);
@@ -180,7 +180,7 @@ impl VaultKeys {
             tree_cut: part(5),
             tree_id: part(6),
             root_pointer: part(7),
-            later: LaterEpochs::default(),
+            later_epochs: LaterEpochs::default(),
         }
     }
 

@@ -8,7 +8,7 @@ use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::stripe::Scheme;
 
 use super::keys::VaultKeys;
-use super::pack::{OpenStripe, Packer, Placed};
+use super::pack::{ClosedStripe, PackOutcome, Packer};
 use super::pointer::{PendingPointer, Pointer, Unsealed};
 use super::seal::{Opener, ReadyChunk, SealError, Sealer};
 use super::{NodeStore, StoredObject, VaultError};
@@ -65,10 +65,10 @@ impl MemoryStore {
         (std::mem::take(&mut self.stored), loaded)
     }
 
-    fn keep(&mut self, closed: OpenStripe) -> Result<(), SealError> {
+    fn keep(&mut self, closed: ClosedStripe) -> Result<(), SealError> {
         let (sequence, data) = closed.into_data()?;
         let id = StripeId(*blake3::hash(&sequence.to_le_bytes()).as_bytes());
-        self.packer.finished(sequence, id);
+        self.packer.record_id(sequence, id);
         self.stripes.insert(id, data.into());
         Ok(())
     }
@@ -104,9 +104,9 @@ impl NodeStore for MemoryStore {
         let id = object.id(self.sealer.keys());
         loop {
             match self.packer.place(&mut self.sealer, id, object)? {
-                Placed::At(pointer) => return Ok((id, pointer)),
-                Placed::Full => self.finish_stripe()?,
-                Placed::Waits(unsealed) => return Err(unsealed.into()),
+                PackOutcome::At(pointer) => return Ok((id, pointer)),
+                PackOutcome::Full => self.finish_stripe()?,
+                PackOutcome::NeedsStripeId(unsealed) => return Err(unsealed.into()),
             }
         }
     }

@@ -22,13 +22,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use self::groups::GroupMerger;
-pub(crate) use self::history::{History, UNKNOWN_WRITER};
+pub(crate) use self::history::{CommitHistory, UNKNOWN_WRITER};
 use self::renames::OrphanedEdit;
 pub(crate) use self::renames::RenameSearch;
 use super::entry::Entry;
 use super::keys::VaultKeys;
 use super::path::{self, PATH_LIMIT};
-use super::tree::{Change, Diff, Difference, Root, Scan, get};
+use super::tree::{Diff, Difference, Root, Scan, TreeChange, get};
 use super::{NodeStore, VaultError};
 use crate::dates::utc;
 use crate::file_group::FileGroup;
@@ -44,32 +44,32 @@ const CONFLICT_MARKER: &str = " (conflict ";
 
 /// One of the two states that are merged.
 #[derive(Debug, Clone)]
-pub struct Side {
+pub(crate) struct MergeSide {
     /// Its files.
-    pub files: Root,
+    pub(crate) files: Root,
     /// The name of the device that wrote it.
-    pub device: String,
+    pub(crate) device: String,
     /// When it was committed, milliseconds since 1970.
-    pub time_ms: u64,
+    pub(crate) time_ms: u64,
 }
 
 /// The common ancestor of both sides.
 #[derive(Debug, Clone)]
-pub enum Base {
+pub(crate) enum MergeBase {
     /// One commit's tree. The empty tree stands for no common ancestor.
     Tree(Root),
     /// Two common ancestors of which neither includes the other, followed by their own base. Both sides have merged
     /// them, so either one alone would make the other's changes look new.
-    Merged(Box<[Base; 3]>),
+    Merged(Box<[MergeBase; 3]>),
 }
 
-impl From<&Root> for Base {
+impl From<&Root> for MergeBase {
     fn from(root: &Root) -> Self {
         Self::Tree(root.clone())
     }
 }
 
-impl Base {
+impl MergeBase {
     /// Returns the entry at a key. A merged base is computed only for the keys that are asked for, without conflict
     /// copies.
     fn get<'a, S: NodeStore>(
@@ -146,39 +146,39 @@ impl ConflictKind {
 struct ResultEntry<'s> {
     key: Bytes,
     entry: Entry,
-    side: &'s Side,
+    side: &'s MergeSide,
 }
 
 /// The result of a merge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Merged {
+pub(crate) struct MergeResult {
     /// Changes to apply to our files, sorted by path. Their number grows with the difference.
-    pub changes: Vec<Change>,
+    pub(crate) changes: Vec<TreeChange>,
     /// Conflicts for the user to review, sorted by path.
-    pub conflicts: Vec<Conflict>,
+    pub(crate) conflicts: Vec<Conflict>,
 }
 
 /// Merges two descendants of `base`. Pass the empty tree if they have no common ancestor.
-pub async fn merge<S: NodeStore>(
+pub(crate) async fn merge<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
-    base: impl Into<Base>,
-    ours: &Side,
-    theirs: &Side,
-) -> Result<Merged, VaultError> {
-    merge_by(store, keys, base.into(), [ours, theirs], None).await
+    base: impl Into<MergeBase>,
+    ours: &MergeSide,
+    theirs: &MergeSide,
+) -> Result<MergeResult, VaultError> {
+    merge_with_history(store, keys, base.into(), [ours, theirs], None).await
 }
 
 /// Like [`merge`]. Given the sides' `history`, a conflict copy is named after the file's writer instead of its side.
-pub(crate) async fn merge_by<S: NodeStore>(
+pub(crate) async fn merge_with_history<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
-    base: Base,
-    [ours, theirs]: [&Side; 2],
-    history: Option<&History<'_>>,
-) -> Result<Merged, VaultError> {
-    let mut copies: Vec<(Bytes, Entry, &Side)> = Vec::new();
-    let mut changes: Vec<Change> = Vec::new();
+    base: MergeBase,
+    [ours, theirs]: [&MergeSide; 2],
+    history: Option<&CommitHistory<'_>>,
+) -> Result<MergeResult, VaultError> {
+    let mut copies: Vec<(Bytes, Entry, &MergeSide)> = Vec::new();
+    let mut changes: Vec<TreeChange> = Vec::new();
     // Result files whose keys are prefixes of the current key, shortest first. Neither side has a file and a directory
     // of one name, so both halves of such a clash appear in the diff.
     let mut files: Vec<ResultEntry<'_>> = Vec::new();
@@ -262,7 +262,7 @@ pub(crate) async fn merge_by<S: NodeStore>(
 
     conflicts.sort_by(|a, b| (&a.path, &a.copy).cmp(&(&b.path, &b.copy)));
     changes.sort_by(|a, b| a.0.cmp(&b.0));
-    Ok(Merged { changes, conflicts })
+    Ok(MergeResult { changes, conflicts })
 }
 
 /// Which side's entry keeps a path.
@@ -318,7 +318,7 @@ async fn free_name<S: NodeStore>(
     keys: &VaultKeys,
     path: &[u8],
     entry: &Entry,
-    side: &Side,
+    side: &MergeSide,
     sides: [&Root; 2],
     taken: &BTreeSet<Bytes>,
 ) -> Result<Bytes, VaultError> {
@@ -353,15 +353,15 @@ pub(crate) async fn is_free<S: NodeStore>(
 }
 
 /// Returns `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
-pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) -> Bytes {
+pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &MergeSide, number: u64) -> Bytes {
     let changed_ms = if entry.mtime_ns > 0 { entry.mtime_ns as u64 / 1_000_000 } else { side.time_ms };
     let count = if number > 1 { format!(" {number}") } else { String::new() };
     let suffix = format!("{CONFLICT_MARKER}{} {}{count})", label(&side.device), utc(changed_ms).date());
-    marked_name(path, &suffix)
+    name_with_suffix(path, &suffix)
 }
 
 /// Inserts a suffix before a path's extension, and shortens the name if necessary.
-pub(crate) fn marked_name(path: &[u8], suffix: &str) -> Bytes {
+pub(crate) fn name_with_suffix(path: &[u8], suffix: &str) -> Bytes {
     let dir = path::parent(path);
     let slash = if path.ends_with(b"/") { &b"/"[..] } else { b"" };
     let name = path::name(path);

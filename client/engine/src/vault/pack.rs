@@ -8,15 +8,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use potluck_proto::blocks::{BLOCK_LEN, TreeBuilder};
+use potluck_proto::blocks::{BLOCK_LEN, BlockTreeBuilder};
 use potluck_proto::cert::DeviceCert;
 use potluck_proto::codec::{Codec, CodecError};
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, SignedHeader, StripeHeader, padded_len, shard_len};
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
-use super::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
+use super::pointer::{EncodingTarget, PendingPointer, StoredStripeRef, StripeRef, Unsealed};
 use super::seal::{ReadyChunk, SealError, Sealer};
 use super::{StoredObject, VaultError};
 
@@ -26,71 +26,71 @@ const POOL_LIMIT: usize = 56 << 20;
 /// Returns the scheme for a vault's metadata, such as tree nodes and commits: the same n as `data`, but half the k. The
 /// metadata is then never lost before the data that depends on it.
 #[must_use]
-pub fn spine_scheme(data: Scheme) -> Scheme {
+pub fn metadata_scheme(data: Scheme) -> Scheme {
     let k = data.k().div_ceil(2);
     // Cannot fail: n stays the same.
     Scheme::new(k, data.n() - k).unwrap_or(data)
 }
 
 /// Collects chunks into stripes of one scheme.
-pub struct Packer {
+pub(crate) struct Packer {
     scheme: Scheme,
     sequence: u64,
     /// The increment between sequence numbers.
     step: u64,
     chunks: PackedChunks,
-    buffers: Pool,
-    finished: BTreeMap<u64, StripeId>,
+    buffers: BufferPool,
+    record_id: BTreeMap<u64, StripeId>,
 }
 
 /// The result of packing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Placed {
+pub(crate) enum PackOutcome {
     /// The object is in the open stripe.
     At(PendingPointer),
     /// The object does not fit into the open stripe. Call [`Packer::close`], then try again.
     Full,
     /// The object points into a closed stripe that has no id yet. Retry once that id has been recorded.
-    Waits(Unsealed),
+    NeedsStripeId(Unsealed),
 }
 
 impl Packer {
     /// Creates an empty packer.
     #[must_use]
-    pub fn new(scheme: Scheme) -> Self {
+    pub(crate) fn new(scheme: Scheme) -> Self {
         let chunks = PackedChunks::default();
-        let buffers = Pool::new(POOL_LIMIT);
-        Self { scheme, sequence: 0, step: 1, chunks, buffers, finished: BTreeMap::new() }
+        let buffers = BufferPool::new(POOL_LIMIT);
+        Self { scheme, sequence: 0, step: 1, chunks, buffers, record_id: BTreeMap::new() }
     }
 
     /// Creates two packers with disjoint sequence numbers, so that objects in one can point into the other's stripes.
     #[must_use]
-    pub fn pair(first: Scheme, second: Scheme) -> [Self; 2] {
+    pub(crate) fn pair(first: Scheme, second: Scheme) -> [Self; 2] {
         let first = Self { step: 2, ..Self::new(first) };
         let second = Self { step: 2, sequence: 1, buffers: first.buffers.clone(), ..Self::new(second) };
         [first, second]
     }
 
     /// Swaps open stripes with the other packer of a pair. Each stripe is then coded with its new packer's scheme.
-    pub fn swap_open(&mut self, other: &mut Self) {
+    pub(crate) fn swap_open(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.sequence, &mut other.sequence);
         std::mem::swap(&mut self.chunks, &mut other.chunks);
     }
 
     /// Returns the open stripe's sequence number. [`Packer::close`] advances it unless the stripe is empty.
     #[must_use]
-    pub fn sequence(&self) -> u64 {
+    pub(crate) fn sequence(&self) -> u64 {
         self.sequence
     }
 
     /// Returns the bytes in the open stripe.
     #[must_use]
-    pub fn open_len(&self) -> usize {
+    pub(crate) fn open_len(&self) -> usize {
         self.chunks.len
     }
 
     /// Appends a chunk to the open stripe. Returns `None` if it does not fit: close the stripe and retry.
-    pub fn append(&mut self, chunk: &ReadyChunk) -> Option<PendingPointer> {
+    pub(crate) fn append(&mut self, chunk: &ReadyChunk) -> Option<PendingPointer> {
         if self.chunks.len + chunk.stored_len() > DATA_LIMIT {
             return None;
         }
@@ -102,63 +102,68 @@ impl Packer {
     }
 
     /// Encodes an object, checks that it decodes, seals it and appends it to the open stripe.
-    pub fn place(&mut self, sealer: &mut Sealer, id: ChunkId, object: &dyn StoredObject) -> Result<Placed, VaultError> {
+    pub(crate) fn place(
+        &mut self,
+        sealer: &mut Sealer,
+        id: ChunkId,
+        object: &dyn StoredObject,
+    ) -> Result<PackOutcome, VaultError> {
         let plain = match object.encode(self) {
             Ok(plain) => plain,
-            Err(unsealed) => return Ok(Placed::Waits(unsealed)),
+            Err(unsealed) => return Ok(PackOutcome::NeedsStripeId(unsealed)),
         };
         object.read_back(&plain, StripeRef::Open(self.sequence))?;
         let chunk = sealer.seal_object(id, &plain)?;
-        Ok(self.append(&chunk).map_or(Placed::Full, Placed::At))
+        Ok(self.append(&chunk).map_or(PackOutcome::Full, PackOutcome::At))
     }
 
     /// Closes the open stripe and starts the next. Returns `None` if it is empty. The caller must seal the stripe, and
     /// pass its id to `record_id`.
-    pub fn close(&mut self) -> Option<OpenStripe> {
+    pub(crate) fn close(&mut self) -> Option<ClosedStripe> {
         if self.chunks.len == 0 {
             return None;
         }
         let chunks = std::mem::take(&mut self.chunks);
         let buffers = self.buffers.clone();
-        let closed = OpenStripe { sequence: self.sequence, scheme: self.scheme, chunks, buffers };
+        let closed = ClosedStripe { sequence: self.sequence, scheme: self.scheme, chunks, buffers };
         self.sequence += self.step;
         Some(closed)
     }
 
     /// Returns the chunk at `pointer`, if it is in the open stripe.
     #[must_use]
-    pub fn read_open(&self, pointer: &PendingPointer) -> Option<&ReadyChunk> {
+    pub(crate) fn read_open(&self, pointer: &PendingPointer) -> Option<&ReadyChunk> {
         let chunk = self.chunks.at(pointer.offset as usize)?;
         (pointer.stripe == StripeRef::Open(self.sequence) && chunk.stored_len() == pointer.len as usize)
             .then_some(chunk)
     }
 
     /// Records the id of a closed and sealed stripe.
-    pub fn finished(&mut self, sequence: u64, id: StripeId) {
-        self.finished.insert(sequence, id);
+    pub(crate) fn record_id(&mut self, sequence: u64, id: StripeId) {
+        self.record_id.insert(sequence, id);
     }
 
     /// Returns the id of the stripe with this sequence number, if it is known.
     #[must_use]
-    pub fn resolve(&self, sequence: u64) -> Option<StripeId> {
-        self.finished.get(&sequence).copied()
+    pub(crate) fn resolve(&self, sequence: u64) -> Option<StripeId> {
+        self.record_id.get(&sequence).copied()
     }
 }
 
 /// Encodes objects for the open stripe.
-impl Place for Packer {
-    fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
+impl EncodingTarget for Packer {
+    fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed> {
         match stripe {
-            StripeRef::Sealed(id) => Ok(Location::Stripe(id)),
-            StripeRef::Open(sequence) if sequence == self.sequence => Ok(Location::Own),
-            StripeRef::Open(sequence) => self.resolve(sequence).map(Location::Stripe).ok_or(Unsealed(sequence)),
+            StripeRef::Sealed(id) => Ok(StoredStripeRef::Stripe(id)),
+            StripeRef::Open(sequence) if sequence == self.sequence => Ok(StoredStripeRef::Own),
+            StripeRef::Open(sequence) => self.resolve(sequence).map(StoredStripeRef::Stripe).ok_or(Unsealed(sequence)),
         }
     }
 }
 
 /// The identity and live set that go into each stripe's header.
 #[derive(Clone)]
-pub struct Writer {
+pub struct StripeSigner {
     /// The device's certificate.
     pub cert: DeviceCert,
     /// The device's key, the one that the certificate names.
@@ -195,11 +200,11 @@ impl PackedChunks {
 }
 
 /// A stripe that takes no more chunks and is not coded yet.
-pub struct OpenStripe {
+pub(crate) struct ClosedStripe {
     sequence: u64,
     scheme: Scheme,
     chunks: PackedChunks,
-    buffers: Pool,
+    buffers: BufferPool,
 }
 
 /// Why a closed stripe could not be coded. Neither error depends on the data.
@@ -215,16 +220,16 @@ pub enum CloseError {
 
 /// A coded stripe, ready to send.
 #[derive(Debug, Clone)]
-pub struct SealedStripe {
+pub(crate) struct SealedStripe {
     /// Its sequence number in the packer.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// The signed header.
-    pub header: SignedHeader,
+    pub(crate) header: SignedHeader,
     /// All n shards, data first: slices of one buffer.
-    pub shards: Vec<Bytes>,
+    pub(crate) shards: Vec<Bytes>,
 }
 
-impl OpenStripe {
+impl ClosedStripe {
     /// Returns the sequence number and the packed chunks, without padding.
     #[cfg(test)]
     pub(super) fn into_data(self) -> Result<(u64, Vec<u8>), SealError> {
@@ -234,7 +239,7 @@ impl OpenStripe {
     }
 
     /// Encrypts, pads, codes, hashes and signs, in milliseconds of CPU time. `created_ms` is only for display.
-    pub fn seal(self, writer: &Writer, created_ms: u64) -> Result<SealedStripe, CloseError> {
+    pub(crate) fn seal(self, writer: &StripeSigner, created_ms: u64) -> Result<SealedStripe, CloseError> {
         let Self { sequence, scheme, chunks, buffers } = self;
         let (header, shards) = code(scheme, &buffers, chunks.len, |buffer| chunks.write(buffer), writer, created_ms)?;
         Ok(SealedStripe { sequence, header, shards })
@@ -245,23 +250,23 @@ impl OpenStripe {
 pub fn plain_stripe(
     scheme: Scheme,
     data: &[u8],
-    writer: &Writer,
+    writer: &StripeSigner,
     created_ms: u64,
 ) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
     let write = |buffer: &mut [u8]| {
         buffer.copy_from_slice(data);
         Ok(())
     };
-    code(scheme, &Pool::new(0), data.len(), write, writer, created_ms)
+    code(scheme, &BufferPool::new(0), data.len(), write, writer, created_ms)
 }
 
 /// Pads, codes, hashes and signs the `len` bytes that `write` produces.
 fn code(
     scheme: Scheme,
-    buffers: &Pool,
+    buffers: &BufferPool,
     len: usize,
     write: impl FnOnce(&mut [u8]) -> Result<(), SealError>,
-    writer: &Writer,
+    writer: &StripeSigner,
     created_ms: u64,
 ) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
     let data_len = padded_len(len);
@@ -274,7 +279,7 @@ fn code(
     write(packed)?;
     padding.fill(0);
 
-    let mut trees = vec![TreeBuilder::new(shard as u64); distinct.n()];
+    let mut trees = vec![BlockTreeBuilder::new(shard as u64); distinct.n()];
     // Hash the blocks while they are in the CPU cache.
     Codec::new(distinct).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
     let buffer = buffer.freeze();
@@ -304,9 +309,9 @@ mod tests {
     use potluck_proto::key::SecretKey;
     use potluck_proto::stripe::{DATA_LIMIT, Scheme, SignedHeader};
 
-    use super::{Packer, Placed, Writer, plain_stripe};
+    use super::{PackOutcome, Packer, StripeSigner, plain_stripe};
     use crate::vault::keys::VaultSecret;
-    use crate::vault::pointer::{PendingPointer, Place, StripeRef, Unsealed};
+    use crate::vault::pointer::{EncodingTarget, PendingPointer, StripeRef, Unsealed};
     use crate::vault::seal::{Opener, Sealer};
     use crate::vault::{StoredObject, VaultError, VaultKeys};
 
@@ -319,7 +324,7 @@ mod tests {
             PARENT
         }
 
-        fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
+        fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
             let mut encoder = potluck_proto::encoding::Encoder::new();
             self.0.encode(&mut encoder, place)?;
             Ok(encoder.into_bytes())
@@ -330,11 +335,11 @@ mod tests {
         }
     }
 
-    fn writer() -> Writer {
+    fn writer() -> StripeSigner {
         let vault = VaultSecret::from_bytes([3; 32]).signing();
         let key = SecretKey::from_seed(&[8; 32]);
         let device = DeviceId::from(key.public());
-        Writer { cert: DeviceCert::issue(&vault, device, Rights::ALL, 1, 0), key, born: 0 }
+        StripeSigner { cert: DeviceCert::issue(&vault, device, Rights::ALL, 1, 0), key, born: 0 }
     }
 
     fn noise(seed: u8, len: usize) -> Vec<u8> {
@@ -367,7 +372,7 @@ mod tests {
         assert_eq!(stripes.len(), 2);
         for stripe in &stripes {
             assert_eq!(SignedHeader::decode(stripe.header.bytes().clone()).unwrap(), stripe.header);
-            packer.finished(stripe.sequence, stripe.header.id());
+            packer.record_id(stripe.sequence, stripe.header.id());
             let rest = [(1, &stripe.shards[1][..]), (3, &stripe.shards[3]), (4, &stripe.shards[4])];
             assert_eq!(Codec::new(scheme).rebuild(&rest, &[0]).unwrap()[0], stripe.shards[0]);
         }
@@ -385,11 +390,11 @@ mod tests {
         for (data, metadata) in
             [("1+0", "1+0"), ("1+3", "1+3"), ("2+2", "1+3"), ("4+4", "2+6"), ("5+3", "3+5"), ("10+4", "5+9")]
         {
-            assert_eq!(super::spine_scheme(data.parse().unwrap()).to_string(), metadata);
+            assert_eq!(super::metadata_scheme(data.parse().unwrap()).to_string(), metadata);
         }
         for k in 1..=20 {
             let data = Scheme::new(k, 3).unwrap();
-            let metadata = super::spine_scheme(data);
+            let metadata = super::metadata_scheme(data);
             assert!(
                 metadata.n() == data.n() && metadata.m() >= 3 && metadata.degraded_minimum() <= data.degraded_minimum()
             );
@@ -402,9 +407,12 @@ mod tests {
         let mut sealer = Sealer::new(&keys).unwrap();
         let [mut data, mut metadata] = Packer::pair(Scheme::new(2, 2).unwrap(), Scheme::new(1, 3).unwrap());
         let child = data.append(&sealer.seal(b"child").unwrap()).unwrap();
-        assert_eq!(metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap(), Placed::Waits(Unsealed(0)));
+        assert_eq!(
+            metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap(),
+            PackOutcome::NeedsStripeId(Unsealed(0))
+        );
         data.swap_open(&mut metadata);
-        let Placed::At(near) = metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
+        let PackOutcome::At(near) = metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
             panic!("it is there")
         };
         assert_eq!((near.stripe, data.open_len()), (child.stripe, 0));
@@ -441,7 +449,7 @@ mod tests {
         let mut sealer = Sealer::new(&keys).unwrap();
         let mut packer = Packer::new(Scheme::new(1, 1).unwrap());
         let child = packer.append(&sealer.seal(b"child").unwrap()).unwrap();
-        let Placed::At(near) = packer.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
+        let PackOutcome::At(near) = packer.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
             panic!("there is room")
         };
         assert_eq!(near.stripe, StripeRef::Open(0));
@@ -450,11 +458,11 @@ mod tests {
         }
         let rest = DATA_LIMIT - packer.open_len() - crate::vault::seal::OVERHEAD;
         packer.append(&sealer.seal(&noise(2, rest)).unwrap()).unwrap();
-        assert_eq!(packer.place(&mut sealer, PARENT, &Parent(child)).unwrap(), Placed::Full);
+        assert_eq!(packer.place(&mut sealer, PARENT, &Parent(child)).unwrap(), PackOutcome::Full);
         packer.close().unwrap();
-        assert_eq!(packer.place(&mut sealer, PARENT, &Parent(child)).unwrap(), Placed::Waits(Unsealed(0)));
-        packer.finished(0, StripeId([4; 32]));
-        let Placed::At(far) = packer.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
+        assert_eq!(packer.place(&mut sealer, PARENT, &Parent(child)).unwrap(), PackOutcome::NeedsStripeId(Unsealed(0)));
+        packer.record_id(0, StripeId([4; 32]));
+        let PackOutcome::At(far) = packer.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
             panic!("the id is known")
         };
         assert_eq!((far.stripe, far.offset), (StripeRef::Open(1), 0));

@@ -20,13 +20,13 @@ const SEALED_PAGE_LEN: usize = PAGE_LEN + TAG_LEN;
 
 /// Encrypts and decrypts the pages of one cached item.
 #[derive(Clone)]
-pub(crate) struct Pages {
+pub(crate) struct PageCipher {
     key: Zeroizing<[u8; KEY_LEN]>,
     /// Identifies the item in the cache's index, and reveals nothing about it.
     pub(crate) label: u64,
 }
 
-impl Pages {
+impl PageCipher {
     /// Derives the key for a chunk's plaintext.
     pub(crate) fn of_chunk(keys: &VaultKeys, id: &ChunkId) -> Self {
         Self::derive(keys, b"cached chunk", id.as_bytes())
@@ -101,20 +101,21 @@ mod tests {
     #[test]
     fn a_page_opens_alone_and_only_in_its_place() {
         let keys = VaultSecret::from_bytes([7; 32]).keys();
-        let pages = Pages::of_chunk(&keys, &ChunkId([1; 32]));
+        let pages = PageCipher::of_chunk(&keys, &ChunkId([1; 32]));
         let len = 2 * PAGE_LEN + 1;
         let mut buffer = [0; 3 * PAGE_LEN];
         let plain: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let sealed = pages.seal(&plain, &mut buffer).unwrap();
         assert_eq!(sealed.len(), 2 * 4112 + 17);
         for range in [0..1, 0..len, PAGE_LEN - 1..PAGE_LEN + 1, PAGE_LEN..2 * PAGE_LEN, len - 1..len] {
-            assert_eq!(pages.open(len, &range, &sealed[Pages::span(len, &range)]).unwrap(), plain[range]);
+            assert_eq!(pages.open(len, &range, &sealed[PageCipher::span(len, &range)]).unwrap(), plain[range]);
         }
         let first = &sealed[..SEALED_PAGE_LEN];
         assert_eq!(pages.open(len, &(PAGE_LEN..PAGE_LEN + 1), first), None, "another page");
         assert_eq!(pages.open(PAGE_LEN, &(0..PAGE_LEN), first), None, "a shortened plaintext");
         assert_eq!(pages.open(0, &(0..0), &[]), None, "no tag vouches for an empty plaintext");
-        for other in [Pages::of_chunk(&keys, &ChunkId([2; 32])), Pages::of_area(&keys, &StripeId([1; 32]), 0)] {
+        for other in [PageCipher::of_chunk(&keys, &ChunkId([2; 32])), PageCipher::of_area(&keys, &StripeId([1; 32]), 0)]
+        {
             assert_eq!(other.open(len, &(0..1), first), None);
         }
     }

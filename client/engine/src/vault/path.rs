@@ -9,7 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 /// Longest path, in bytes.
-pub const PATH_LIMIT: usize = 4096;
+pub(crate) const PATH_LIMIT: usize = 4096;
 
 /// Why a path is not a valid key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum PathError {
 }
 
 /// Checks the tree's only rule for keys: 1 to [`PATH_LIMIT`] bytes.
-pub fn check_key(key: &[u8]) -> Result<(), PathError> {
+pub(crate) fn check_key(key: &[u8]) -> Result<(), PathError> {
     match key.len() {
         0 => Err(PathError::Empty),
         len if len > PATH_LIMIT => Err(PathError::TooLong(len)),
@@ -84,7 +84,7 @@ pub fn parent(key: &[u8]) -> &[u8] {
 
 /// Strips `outer` from a key or absolute path that equals it or lies in it. The rest is empty or begins with a slash,
 /// unless `outer` is the root.
-pub(crate) fn behind<'a>(inner: &'a [u8], outer: &[u8]) -> Option<&'a [u8]> {
+pub(crate) fn strip_ancestor<'a>(inner: &'a [u8], outer: &[u8]) -> Option<&'a [u8]> {
     let inner = inner.strip_prefix(b"/").unwrap_or(inner);
     let outer = outer.strip_prefix(b"/").unwrap_or(outer);
     let outer = outer.strip_suffix(b"/").unwrap_or(outer);
@@ -93,7 +93,7 @@ pub(crate) fn behind<'a>(inner: &'a [u8], outer: &[u8]) -> Option<&'a [u8]> {
 
 /// Whether the key or absolute path `inner` equals `outer` or lies in it.
 pub(crate) fn is_within(inner: &[u8], outer: &[u8]) -> bool {
-    behind(inner, outer).is_some()
+    strip_ancestor(inner, outer).is_some()
 }
 
 /// Returns the first key after all keys that start with `prefix`, or `None` if the prefix is empty or all 0xff.

@@ -58,7 +58,7 @@ pub struct Unsealed(pub u64);
 
 /// How a stored object refers to a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Location {
+pub enum StoredStripeRef {
     /// The stripe that contains the object.
     Own,
     /// Another stripe.
@@ -66,21 +66,21 @@ pub enum Location {
 }
 
 /// The stripe that an object is being encoded for. It decides how the object's pointers are written.
-pub trait Place {
+pub trait EncodingTarget {
     /// Returns how an object in this stripe refers to `stripe`. Fails if that is another stripe without an id.
-    fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed>;
+    fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed>;
 }
 
 /// A placeholder stripe that gives every stripe a full-length id, made up if needed. It serves to check and measure an
 /// encoding before the real stripe is known.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Anywhere;
+pub(crate) struct PlaceholderTarget;
 
-impl Place for Anywhere {
-    fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
+impl EncodingTarget for PlaceholderTarget {
+    fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed> {
         match stripe {
-            StripeRef::Sealed(id) => Ok(Location::Stripe(id)),
-            StripeRef::Open(_) => Ok(Location::Stripe(StripeId([0; 32]))),
+            StripeRef::Sealed(id) => Ok(StoredStripeRef::Stripe(id)),
+            StripeRef::Open(_) => Ok(StoredStripeRef::Stripe(StripeId([0; 32]))),
         }
     }
 }
@@ -104,17 +104,17 @@ impl PendingPointer {
     }
 
     /// Encodes the pointer for an object stored at `place`.
-    pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
+    pub(crate) fn encode(&self, encoder: &mut Encoder, place: &dyn EncodingTarget) -> Result<(), Unsealed> {
         match place.name(self.stripe)? {
-            Location::Own => encoder.u8(KIND_OWN_STRIPE),
-            Location::Stripe(id) => encoder.u8(KIND_OTHER_STRIPE).raw(id.as_bytes()),
+            StoredStripeRef::Own => encoder.u8(KIND_OWN_STRIPE),
+            StoredStripeRef::Stripe(id) => encoder.u8(KIND_OTHER_STRIPE).raw(id.as_bytes()),
         };
         encoder.u32(self.offset).u32(self.len).raw(self.hash.as_bytes());
         Ok(())
     }
 
     /// Decodes a pointer from an object stored in `container`.
-    pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         let stripe = match decoder.u8("pointer kind")? {
             KIND_OWN_STRIPE => container,
             KIND_OTHER_STRIPE => StripeRef::Sealed(decoder.id("stripe")?),
@@ -136,16 +136,16 @@ mod tests {
     use potluck_proto::encoding::{Decoder, Encoder};
     use potluck_proto::id::{Digest, StripeId};
 
-    use super::{Location, PendingPointer, Place, StripeRef, Unsealed};
+    use super::{EncodingTarget, PendingPointer, StoredStripeRef, StripeRef, Unsealed};
 
     struct InStripe7;
 
-    impl Place for InStripe7 {
-        fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
+    impl EncodingTarget for InStripe7 {
+        fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed> {
             match stripe {
-                StripeRef::Open(7) => Ok(Location::Own),
+                StripeRef::Open(7) => Ok(StoredStripeRef::Own),
                 StripeRef::Open(other) => Err(Unsealed(other)),
-                StripeRef::Sealed(id) => Ok(Location::Stripe(id)),
+                StripeRef::Sealed(id) => Ok(StoredStripeRef::Stripe(id)),
             }
         }
     }

@@ -33,9 +33,9 @@ pub struct Roster {
 
 /// The key that opens a roster.
 #[derive(Clone, Copy)]
-pub enum Bearer<'a> {
+pub enum RosterKey<'a> {
     /// The vault's secret, from the recovery phrase.
-    Words(&'a VaultSecret),
+    Owner(&'a VaultSecret),
     /// A device's key.
     Device(&'a SecretKey),
 }
@@ -88,17 +88,17 @@ impl Roster {
     }
 
     /// Decrypts a roster, and returns it with the epoch's seed. Returns `None` for a device without access.
-    pub fn open(sealed: &[u8], epoch: u16, opener: Bearer<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
+    pub fn open(sealed: &[u8], epoch: u16, opener: RosterKey<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
         let mut decoder = Decoder::new(sealed);
         let mut roster = Self::default();
         let mut seed =
-            if let Bearer::Words(vault_secret) = opener { Some(vault_secret.epoch_seed(epoch)) } else { None };
+            if let RosterKey::Owner(vault_secret) = opener { Some(vault_secret.epoch_seed(epoch)) } else { None };
         decoder.version("roster", VERSION)?;
         for _ in 0..decoder.count("holders", sealed.len())? {
             let device: DeviceId = decoder.id("device")?;
             roster.holders.insert(device, decoder.array("escrow")?);
             let masked = Zeroizing::new(decoder.array("seed")?);
-            if let Bearer::Device(key) = opener
+            if let RosterKey::Device(key) = opener
                 && device == key.public().into()
             {
                 seed = Some(mask(&device_secret(key), &epoch.to_le_bytes(), masked));
@@ -136,13 +136,13 @@ mod tests {
             );
         }
         let (mut roster, _) =
-            Roster::open(&roster.seal(&vault_secret, 1), 1, Bearer::Words(&vault_secret)).unwrap().unwrap();
+            Roster::open(&roster.seal(&vault_secret, 1), 1, RosterKey::Owner(&vault_secret)).unwrap().unwrap();
         roster.holders.remove(&goes.public().into());
         let sealed = roster.seal(&vault_secret, 2);
 
-        let (read, seed) = Roster::open(&sealed, 2, Bearer::Device(&stays)).unwrap().unwrap();
+        let (read, seed) = Roster::open(&sealed, 2, RosterKey::Device(&stays)).unwrap().unwrap();
         assert!(read.devices == roster.devices && seed == vault_secret.epoch_seed(2));
-        assert!(Roster::open(&sealed, 2, Bearer::Device(&goes)).unwrap().is_none());
+        assert!(Roster::open(&sealed, 2, RosterKey::Device(&goes)).unwrap().is_none());
         for secret in [&b"stays"[..], &*seed, &*device_secret(&stays)] {
             assert!(!sealed.windows(secret.len()).any(|window| window == secret));
         }

@@ -11,15 +11,15 @@ use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
 use potluck_proto::id::{ChunkId, Digest};
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 use zeroize::Zeroizing;
 
 use super::cipher::{self, Cipher, NONCE_LEN, TAG_LEN};
-use super::epochs::{epoch_of, marked};
+use super::epochs::{epoch_of, with_epoch};
 use super::keys::{EpochKeys, KEY_LEN, VaultKeys};
 
 /// Longest plaintext of a chunk, in bytes. Data chunks stay below 2 MiB; a tree node of very long paths may be larger.
-pub const PLAIN_LIMIT: usize = 8 << 20;
+pub(crate) const PLAIN_LIMIT: usize = 8 << 20;
 
 /// Most bytes that sealing adds: the form byte and the tag.
 pub const OVERHEAD: usize = 1 + TAG_LEN;
@@ -51,7 +51,7 @@ const MIN_POOLED_LEN: usize = 64 << 10;
 /// Most bytes of idle buffers kept for reuse.
 const POOL_LIMIT: usize = 48 << 20;
 
-static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
 /// Why a chunk could not be sealed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -93,7 +93,7 @@ pub struct ReadyChunk {
     /// The plaintext's id.
     pub id: ChunkId,
     /// Bytes of plaintext.
-    pub plain_len: u32,
+    pub(crate) plain_len: u32,
     /// Keyed BLAKE3 of the message, for the pointer.
     pub hash: Digest,
     /// The message without its trailing form byte.
@@ -199,14 +199,14 @@ impl Sealer {
     }
 
     /// Creates a sealer with the given zstd level.
-    pub fn with_level(keys: &VaultKeys, level: i32) -> Result<Self, SealError> {
+    pub(crate) fn with_level(keys: &VaultKeys, level: i32) -> Result<Self, SealError> {
         let zstd = zstd::bulk::Compressor::new(level).map_err(|_| SealError::Library("compressor"))?;
         Ok(Self { keys: keys.clone(), zstd, scratch: Vec::new() })
     }
 
     /// Returns the vault's keys.
     #[must_use]
-    pub fn keys(&self) -> &VaultKeys {
+    pub(crate) fn keys(&self) -> &VaultKeys {
         &self.keys
     }
 
@@ -216,7 +216,7 @@ impl Sealer {
     }
 
     /// Seals a data chunk. `id` must be its [`chunk_id`].
-    pub fn seal_chunk(&mut self, id: ChunkId, plain: Bytes) -> Result<ReadyChunk, SealError> {
+    pub(crate) fn seal_chunk(&mut self, id: ChunkId, plain: Bytes) -> Result<ReadyChunk, SealError> {
         let plain_len = plain_len(&plain)?;
         match self.compress(&plain, plain_len) {
             Some(body) => Ok(self.prepare(id, plain_len, hash_of(&self.keys, &body, FORM_ZSTD), body, FORM_ZSTD)),
@@ -236,8 +236,8 @@ impl Sealer {
 
     /// Derives a message's key and nonce in the newest epoch.
     fn prepare(&self, id: ChunkId, plain_len: u32, hash: Digest, body: Bytes, form: u8) -> ReadyChunk {
-        let keys = self.keys.newest();
-        let hash = marked(hash, keys.epoch);
+        let keys = self.keys.newest_epoch();
+        let hash = with_epoch(hash, keys.epoch);
         let (key, nonce) = key_and_nonce(&keys, &hash);
         ReadyChunk { id, plain_len, hash, body, form, key, nonce }
     }
@@ -311,7 +311,7 @@ impl Opener {
     }
 
     /// Opens a chunk of a gift from another vault. Its keyed hashes cannot be checked, so only the cipher's tag is.
-    pub(crate) fn open_given(&mut self, key: &ChunkKey, stored: &[u8]) -> Result<Bytes, OpenError> {
+    pub(crate) fn open_gift_chunk(&mut self, key: &ChunkKey, stored: &[u8]) -> Result<Bytes, OpenError> {
         let plain = match decrypt(&key.key, key.nonce, stored)? {
             (body, FORM_CHUNK | FORM_OBJECT) => body,
             (body, FORM_ZSTD) => self.decompress(&body)?,
@@ -327,12 +327,12 @@ impl Opener {
         let (body, form) = decrypt(&key, nonce, stored)?;
         if form == FORM_CHUNK {
             let id = chunk_id(&self.keys, &body);
-            if marked(hash_of(&self.keys, id.as_bytes(), form), epoch) != *hash {
+            if with_epoch(hash_of(&self.keys, id.as_bytes(), form), epoch) != *hash {
                 return Err(OpenError::Hash);
             }
             return Ok((body, Some(id)));
         }
-        if marked(hash_of(&self.keys, &body, form), epoch) != *hash {
+        if with_epoch(hash_of(&self.keys, &body, form), epoch) != *hash {
             return Err(OpenError::Hash);
         }
         match form {

@@ -25,9 +25,9 @@ const ENTRY_OVERHEAD: usize = 64;
 /// lacks the other's times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Trail(Vec<u64>);
+pub(crate) struct BackupTimes(Vec<u64>);
 
-impl Trail {
+impl BackupTimes {
     /// Most times that are kept.
     pub(crate) const LIMIT: usize = 32;
 
@@ -62,13 +62,13 @@ impl Trail {
 
     /// Whether the other computer has backed up after the two diverged. A computer that was restored from a disk image
     /// also diverges from its former self, but that one never backs up again.
-    pub(crate) fn is_rivalled_by(&self, other: &Self) -> bool {
+    pub(crate) fn is_active_clone(&self, other: &Self) -> bool {
         let Some(&last) = other.0.last() else { return false };
         self.lacks(last) && self.0.iter().any(|own| *own < last && other.lacks(*own))
     }
 
     /// Whether each list has a backup that the other lacks.
-    pub(crate) fn has_parted_from(&self, other: &Self) -> bool {
+    pub(crate) fn has_diverged_from(&self, other: &Self) -> bool {
         let is_unknown_to = |one: &Self, other: &Self| one.0.last().is_some_and(|last| other.lacks(*last));
         is_unknown_to(self, other) && is_unknown_to(other, self)
     }
@@ -87,17 +87,17 @@ pub struct RecordedCopy {
 /// A computer's set-up. Its reader must not trust it: a thief can write one too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Setup {
+pub struct ComputerSetup {
     /// The user's home folder, in the form of a snapshot's paths.
-    pub home: String,
+    pub(crate) home: String,
     /// The ids of the computer's devices.
-    pub devices: Vec<String>,
+    pub(crate) devices: Vec<String>,
     /// The id of the paths and tags that the schedule has backed up. A backup with others has inherited the record.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub selection: Option<String>,
+    pub(crate) selection: Option<String>,
     /// Whether the computer may prune without a passphrase.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub prunes: Option<bool>,
+    pub(crate) prunes: Option<bool>,
     /// Whether the computer runs a node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_node: Option<bool>,
@@ -114,8 +114,8 @@ pub struct Setup {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) disks: BTreeMap<String, FolderOnDisk>,
     /// When the computer's last nightly backups began.
-    #[serde(skip_serializing_if = "Trail::is_empty")]
-    pub(crate) trail: Trail,
+    #[serde(skip_serializing_if = "BackupTimes::is_empty")]
+    pub(crate) trail: BackupTimes,
     /// The computer knows that it has been replaced, and stops backing up if this backup is complete and has no open
     /// gap. A run sets this for its final backup, and that backup clears it unless it finds a successor.
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
@@ -134,7 +134,8 @@ pub(crate) struct FolderOnDisk {
     pub(crate) is_external: bool,
     /// A snapshot of the previous computer that has the folder. It counts until the disk has been connected here.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) stand_in: Option<String>,
+    #[serde(rename = "stand_in")]
+    pub(crate) predecessor_snapshot: Option<String>,
 }
 
 impl FolderOnDisk {
@@ -143,7 +144,7 @@ impl FolderOnDisk {
     }
 }
 
-impl Setup {
+impl ComputerSetup {
     /// Encodes the record, and returns whether it is complete. If it would be too long, the longest texts are left out.
     #[must_use]
     pub fn encode(mut self) -> (Bytes, bool) {
@@ -151,7 +152,7 @@ impl Setup {
         loop {
             let record = serde_json::to_vec(&self).unwrap_or_default();
             let texts = [&mut self.agent, &mut self.choices, &mut self.profile].into_iter().filter(|it| it.is_some());
-            let is_too_long = record.len() + Trail::MAX_ENCODED_LEN > RECORD_LIMIT;
+            let is_too_long = record.len() + BackupTimes::MAX_ENCODED_LEN > RECORD_LIMIT;
             match texts.max_by_key(|text| text.as_ref().map(String::len)) {
                 Some(longest) if is_too_long => {
                     *longest = None;
@@ -170,8 +171,8 @@ impl Setup {
         serde_json::from_slice(&record).map_or(record, |setup| Self { selection, ..setup }.encode().0)
     }
 
-    /// Encodes the record with the backup times, for which [`Setup::encode`] has left space.
-    pub(crate) fn with_trail(self, trail: Trail) -> Bytes {
+    /// Encodes the record with the backup times, for which [`ComputerSetup::encode`] has left space.
+    pub(crate) fn with_backup_times(self, trail: BackupTimes) -> Bytes {
         serde_json::to_vec(&Self { trail, ..self }).unwrap_or_default().into()
     }
 
@@ -187,7 +188,7 @@ impl Setup {
     }
 
     /// Stores an encoded record in an entry, if it fits.
-    pub(crate) fn give(record: Bytes, entry: &mut Entry) {
+    pub(crate) fn write_to(record: Bytes, entry: &mut Entry) {
         entry.other.retain(|(tag, _)| *tag != TAG_SETUP);
         if entry.identity().len() + record.len() + ENTRY_OVERHEAD <= ENTRY_LIMIT {
             entry.other.push((TAG_SETUP, record));
@@ -216,42 +217,47 @@ mod tests {
     /// Golden: FORMAT.md, "A computer's set-up".
     #[test]
     fn a_record_is_as_documented() {
-        let setup = Setup { home: "/people/a".into(), profile: Some("p".into()), ..Setup::default() };
+        let setup = ComputerSetup { home: "/people/a".into(), profile: Some("p".into()), ..ComputerSetup::default() };
         let mut entry = Entry::dir();
-        Setup::give(setup.clone().encode().0, &mut entry);
+        ComputerSetup::write_to(setup.clone().encode().0, &mut entry);
         let json = r#"{"home":"/people/a","devices":[],"agent":null,"choices":null,"profile":"p"}"#;
         assert_eq!(entry.other, [(25, Bytes::from(json))]);
-        assert_eq!(Setup::of(&entry), Some(setup));
+        assert_eq!(ComputerSetup::of(&entry), Some(setup));
     }
 
     #[test]
     fn copies_and_the_trail_are_as_documented() {
         let copies = vec![RecordedCopy { path: "/disk".into(), updated_ms: Some(1) }];
-        let record = Setup { copies, is_last: true, ..Setup::default() }.with_trail(Trail(vec![2, 3]));
+        let record = ComputerSetup { copies, is_last: true, ..ComputerSetup::default() }
+            .with_backup_times(BackupTimes(vec![2, 3]));
         assert!(record.ends_with(br#""copies":[{"path":"/disk","updated_ms":1}],"trail":[2,3],"last":true}"#));
     }
 
     #[test]
     fn backup_times_diverge_only_if_both_computers_continue() {
-        let mut states = vec![Trail::default()];
+        let mut states = vec![BackupTimes::default()];
         for time_ms in (1..50).chain([9000, 50, 2]).chain(51..100) {
             let mut next = states[states.len() - 1].clone();
             next.push(time_ms);
-            assert!(states.iter().all(|earlier| !next.has_parted_from(earlier)), "a wrong clock makes no twin");
+            assert!(states.iter().all(|earlier| !next.has_diverged_from(earlier)), "a wrong clock makes no twin");
             states.push(next);
         }
-        assert!(Trail(vec![1, 2]).has_parted_from(&Trail(vec![1, 3])));
-        assert!(!Trail(vec![1, 2]).has_parted_from(&Trail(vec![3])), "it has only lost its file");
-        assert!(Trail(vec![1, 2]).is_rivalled_by(&Trail(vec![1, 3])));
-        assert!(!Trail(vec![1, 4, 5]).is_rivalled_by(&Trail(vec![1, 2, 3])), "the old one has not run since the move");
+        assert!(BackupTimes(vec![1, 2]).has_diverged_from(&BackupTimes(vec![1, 3])));
+        assert!(!BackupTimes(vec![1, 2]).has_diverged_from(&BackupTimes(vec![3])), "it has only lost its file");
+        assert!(BackupTimes(vec![1, 2]).is_active_clone(&BackupTimes(vec![1, 3])));
+        assert!(
+            !BackupTimes(vec![1, 4, 5]).is_active_clone(&BackupTimes(vec![1, 2, 3])),
+            "the old one has not run since the move"
+        );
     }
 
     #[test]
     fn a_long_profile_does_not_displace_the_agents_settings() {
-        let setup = Setup { agent: Some("a".into()), profile: Some("p".repeat(20_000)), ..Setup::default() };
+        let setup =
+            ComputerSetup { agent: Some("a".into()), profile: Some("p".repeat(20_000)), ..ComputerSetup::default() };
         let (record, is_complete) = setup.clone().encode();
         let mut entry = Entry::dir();
-        Setup::give(record, &mut entry);
-        assert_eq!((Setup::of(&entry), is_complete), (Some(Setup { profile: None, ..setup }), false));
+        ComputerSetup::write_to(record, &mut entry);
+        assert_eq!((ComputerSetup::of(&entry), is_complete), (Some(ComputerSetup { profile: None, ..setup }), false));
     }
 }

@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-use potluck_proto::human::{Address, HumanError, NODE_PORT};
+use potluck_proto::human::{Address, NODE_PORT, ParseValueError};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::phrase::PhraseError;
@@ -20,7 +20,7 @@ use super::keys::VaultSecret;
 pub const NODES_LIMIT: usize = 3;
 
 /// Most addresses per node: a local and a public one.
-pub const ADDRESSES_LIMIT: usize = 2;
+pub(crate) const ADDRESSES_LIMIT: usize = 2;
 
 /// Digits of a key in text.
 const KEY_DIGITS: usize = 64;
@@ -31,7 +31,7 @@ pub struct SheetNode {
     /// Its key, which it has to prove.
     pub node: NodeId,
     /// Its addresses; at most [`ADDRESSES_LIMIT`] are printed.
-    pub addresses: Vec<SocketAddr>,
+    pub(crate) addresses: Vec<SocketAddr>,
     /// A DNS name, for when the addresses are outdated.
     pub name: Option<Address>,
 }
@@ -46,7 +46,7 @@ impl SheetNode {
 
 /// Returns the DNS name to print for a member.
 pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
-    let mut names = table.advertisement(node)?.said.names.iter();
+    let mut names = table.advertisement(node)?.content.names.iter();
     names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
 }
 
@@ -82,10 +82,10 @@ impl RecoverySheet {
             Vec::from_iter(node.name.clone().into_iter().chain(numeric))
         };
         let mut all = Vec::from_iter(self.nodes.iter().take(NODES_LIMIT).flat_map(hosts));
-        all.sort_by_key(Address::is_inner);
-        let has_public = all.iter().any(|it| !it.is_inner());
+        all.sort_by_key(Address::is_lan_only);
+        let has_public = all.iter().any(|it| !it.is_lan_only());
         all.iter()
-            .map(|it| format!("{it}{}", if has_public && it.is_inner() { " (only in its own house)" } else { "" }))
+            .map(|it| format!("{it}{}", if has_public && it.is_lan_only() { " (only in its own house)" } else { "" }))
             .collect()
     }
 }
@@ -117,7 +117,7 @@ pub enum NodeError {
     Key,
     /// The part after the `@` is wrong.
     #[error(transparent)]
-    Address(#[from] HumanError),
+    Address(#[from] ParseValueError),
 }
 
 impl fmt::Display for SheetNode {

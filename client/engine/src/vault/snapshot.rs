@@ -10,7 +10,7 @@ use potluck_proto::text::clip;
 use potluck_proto::time_units::HOUR_MS;
 
 use super::commit::HOST_LIMIT;
-use super::entry::{ChunkRef, Content, ENTRY_LIMIT, Entry, Kind};
+use super::entry::{ChunkRef, Content, ENTRY_LIMIT, Entry, EntryKind};
 use super::keys::VaultKeys;
 use super::path::PATH_LIMIT;
 use super::subtree::{HEIGHT_LIMIT, Root, Subtree};
@@ -20,13 +20,13 @@ const TAG_DEVICE: u64 = 17;
 const TAG_AFTER: u64 = 18;
 
 /// The [`Snapshot::after_ms`] of a snapshot dated in the future, whose time is never trusted.
-pub const NEVER: u64 = u64::MAX;
+pub(crate) const NEVER: u64 = u64::MAX;
 
 /// Most tags per snapshot.
-pub const TAGS_LIMIT: usize = 64;
+pub(crate) const TAGS_LIMIT: usize = 64;
 
 /// Longest tag, in bytes.
-pub const TAG_LIMIT: usize = 100;
+pub(crate) const TAG_LIMIT: usize = 100;
 
 /// A snapshot dated more than this far ahead, in milliseconds, comes from a wrong clock.
 const MAX_CLOCK_LEAD_MS: u64 = 24 * HOUR_MS;
@@ -64,16 +64,16 @@ pub struct Snapshot {
 }
 
 /// The only path of a snapshot of the vault's live files.
-pub const PRESENT_FILES: &str = "(present files)";
+pub(crate) const LIVE_FILES: &str = "(present files)";
 
 /// A snapshot's time, host and root id. Unlike its id, these stay the same when its tags change.
-pub(crate) type Identity = (u64, String, Option<ChunkId>);
+pub(crate) type SnapshotIdentity = (u64, String, Option<ChunkId>);
 
 impl Snapshot {
     /// Whether the snapshot holds the vault's live files, and not a computer's.
     #[must_use]
-    pub fn is_of_present_files(&self) -> bool {
-        self.paths == [PRESENT_FILES]
+    pub fn is_of_live_files(&self) -> bool {
+        self.paths == [LIVE_FILES]
     }
 
     /// Returns the total size of the files, in bytes.
@@ -84,7 +84,7 @@ impl Snapshot {
 
     /// Encodes the snapshot as an entry. [`Entry::check`] refuses one with too many paths.
     #[must_use]
-    pub fn entry(&self) -> Entry {
+    pub(crate) fn entry(&self) -> Entry {
         let mut metadata = Encoder::new();
         let (height, count) = self.files.as_ref().map_or((0, 0), |root| (root.height, root.count));
         metadata.u8(height).varint(count).u8(u8::from(self.complete));
@@ -110,7 +110,7 @@ impl Snapshot {
         if self.after_ms > 0 {
             other.push((TAG_AFTER, Bytes::copy_from_slice(&self.after_ms.to_le_bytes())));
         }
-        Entry { size, content, other, ..Entry::inline(Kind::Snapshot, Bytes::new()) }
+        Entry { size, content, other, ..Entry::inline(EntryKind::Snapshot, Bytes::new()) }
     }
 
     /// Like `entry`, but keeps the attributes of `old` that this version does not know.
@@ -121,7 +121,7 @@ impl Snapshot {
     }
 
     /// Checks that every version of Potluck can decode the snapshot's entry.
-    pub fn check(&self) -> Result<(), DecodeError> {
+    pub(crate) fn check(&self) -> Result<(), DecodeError> {
         let too_long = |field| Err(DecodeError::Invalid { field, why: "longer than its limit" });
         if self.host.len() > HOST_LIMIT {
             return too_long("host");
@@ -134,7 +134,7 @@ impl Snapshot {
 
     /// Truncates host and paths to their limits. File names are unaffected.
     #[must_use]
-    pub fn clipped(mut self) -> Self {
+    pub(crate) fn clipped(mut self) -> Self {
         self.host.truncate(clip(&self.host, HOST_LIMIT).len());
         for path in &mut self.paths {
             path.truncate(PATH_LIMIT);
@@ -176,13 +176,13 @@ impl Snapshot {
         Ok(Self { files, time_ms, host, device, paths, tags, complete, left_out, new_bytes, took_ms, after_ms })
     }
 
-    pub(crate) fn identity(&self) -> Identity {
+    pub(crate) fn identity(&self) -> SnapshotIdentity {
         (self.time_ms, clip(&self.host, HOST_LIMIT).into(), self.files.as_ref().map(|root| root.id))
     }
 
     /// Whether one computer made both snapshots. A host name may change from day to day, so it counts only if the user
     /// chose it.
-    pub(crate) fn is_of_same_machine(&self, other: &Self) -> bool {
+    pub(crate) fn is_of_same_computer(&self, other: &Self) -> bool {
         self.device == other.device && (self.device.is_some() || self.host == other.host)
     }
 
@@ -201,7 +201,7 @@ impl Snapshot {
 
     /// Orders the snapshot after `older` even if the clock was set back. Retention would otherwise drop the newest
     /// snapshot.
-    pub fn after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
+    pub(crate) fn order_after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
         let made = older.into_iter().map(|older| older.made_ms(NEVER)).filter(|&made_ms| made_ms < NEVER - 1);
         self.after_ms = made.max().filter(|&made_ms| made_ms >= self.time_ms).map_or(0, |made_ms| made_ms + 1);
     }
@@ -216,7 +216,7 @@ impl Snapshot {
 
     /// Returns the key in the tree of snapshots. Keys sort by time, and different snapshots have different keys.
     #[must_use]
-    pub fn key(&self, keys: &VaultKeys) -> Bytes {
+    pub(crate) fn key(&self, keys: &VaultKeys) -> Bytes {
         format!("{:016x}-{}", self.time_ms, &self.id(keys)[..KEY_DIGITS]).into()
     }
 }
@@ -231,7 +231,7 @@ mod tests {
 
     use super::*;
     use crate::vault::keys::VaultSecret;
-    use crate::vault::pointer::{Anywhere, PendingPointer, StripeRef};
+    use crate::vault::pointer::{PendingPointer, PlaceholderTarget, StripeRef};
 
     fn snapshot() -> Snapshot {
         let stripe = StripeRef::Sealed(StripeId([7; 32]));
@@ -260,7 +260,7 @@ mod tests {
         let after = [3, 1, 0, 0, 0, 0, 0, 0];
         let other = [(16, &metadata[..]), (17, &device[..]), (18, &after[..])];
         assert_eq!(entry.other, other.map(|(tag, value)| (tag, Bytes::copy_from_slice(value))));
-        let bytes = entry.encode(&Anywhere).unwrap();
+        let bytes = entry.encode(&PlaceholderTarget).unwrap();
         let read = Entry::decode(&bytes, StripeRef::Open(0)).unwrap();
         assert_eq!(Snapshot::of(&read), Ok(snapshot()));
         let keys = VaultSecret::from_bytes([3; 32]).keys();
@@ -286,13 +286,13 @@ mod tests {
         let old = at(100 * HOUR);
         let now_ms = 101 * HOUR;
         let [mut back, mut next, mut right] = [99 * HOUR, 99 * HOUR + 1, now_ms].map(at);
-        back.after([&old]);
-        next.after([&back, &old]);
+        back.order_after([&old]);
+        next.order_after([&back, &old]);
         assert!(old.made_ms(now_ms) < back.made_ms(now_ms) && back.made_ms(now_ms) < next.made_ms(now_ms));
-        right.after([&old, &back, &next]);
+        right.order_after([&old, &back, &next]);
         assert_eq!((right.after_ms, right.made_ms(now_ms)), (0, now_ms));
         // A clock that was years ahead does not affect other snapshots' times.
-        right.after([&at(u64::MAX), &at(10_000 * HOUR)]);
+        right.order_after([&at(u64::MAX), &at(10_000 * HOUR)]);
         assert_eq!(right.made_ms(now_ms), now_ms);
     }
 

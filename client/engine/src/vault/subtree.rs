@@ -6,10 +6,10 @@
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::ChunkId;
 
-use super::pointer::{PendingPointer, Place, StripeRef, Unsealed};
+use super::pointer::{EncodingTarget, PendingPointer, StripeRef, Unsealed};
 
 /// Greatest height of a tree: one more than the levels that 64 hash bits allow.
-pub const HEIGHT_LIMIT: u8 = 13;
+pub(crate) const HEIGHT_LIMIT: u8 = 13;
 
 /// A whole tree. `None` is the empty tree.
 pub type Root = Option<Subtree>;
@@ -20,7 +20,7 @@ pub struct Subtree {
     /// Hash of its contents, independent of their locations.
     pub id: ChunkId,
     /// 0 for a leaf, otherwise one more than its children's.
-    pub height: u8,
+    pub(crate) height: u8,
     /// The node's location.
     pub pointer: PendingPointer,
     /// The number of entries in the subtree.
@@ -31,13 +31,13 @@ pub struct Subtree {
 
 impl Subtree {
     /// Encodes the reference for an object stored at `place`.
-    pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
+    pub(crate) fn encode(&self, encoder: &mut Encoder, place: &dyn EncodingTarget) -> Result<(), Unsealed> {
         encoder.u8(self.height).raw(self.id.as_bytes()).varint(self.count).varint(self.size);
         self.pointer.encode(encoder, place)
     }
 
     /// Decodes a reference from an object stored in `container`.
-    pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         let height = decoder.u8("height")?;
         if height > HEIGHT_LIMIT {
             return Err(DecodeError::Invalid { field: "height", why: "higher than its limit" });

@@ -7,8 +7,8 @@ use proptest::prelude::{ProptestConfig, prop_assert_eq, proptest};
 
 use super::chunker::Chunker;
 use super::commit::{Commit, RootPointer};
-use super::content::{ContentBuilder, Piece, Pieces, inline_file};
-use super::entry::{ChunkRef, Entry, Kind};
+use super::content::{ContentBuilder, FilePart, FileParts, inline_file};
+use super::entry::{ChunkRef, Entry, EntryKind};
 use super::keys::VaultSecret;
 use super::memory::{MemoryStore, now};
 use super::tree::{apply, lookup};
@@ -36,7 +36,7 @@ fn put(store: &mut MemoryStore, chunker: &Chunker, data: &[u8]) -> Entry {
         ahead = behind;
     }
     let (size, content) = now(builder.finish(store)).unwrap();
-    Entry { size, content, mode: 0o644, ..Entry::inline(Kind::File, Bytes::new()) }
+    Entry { size, content, mode: 0o644, ..Entry::inline(EntryKind::File, Bytes::new()) }
 }
 
 proptest! {
@@ -69,12 +69,12 @@ proptest! {
         let commit = now(Commit::load(&store, &keys, &root)).unwrap();
         for (name, data) in &files {
             let entry = now(lookup(&store, &keys, &commit.files, name)).unwrap().and_then(|(_, entry)| entry).unwrap();
-            let mut pieces = Pieces::new(&entry, from as u64..to as u64);
+            let mut pieces = FileParts::new(&entry, from as u64..to as u64);
             let mut read = Vec::new();
             while let Some(piece) = now(pieces.next(&store, &keys)).unwrap() {
                 match piece {
-                    Piece::Inline(bytes) => read.extend_from_slice(&bytes),
-                    Piece::Chunk { chunk, from, to } => {
+                    FilePart::Inline(bytes) => read.extend_from_slice(&bytes),
+                    FilePart::Chunk { chunk, from, to } => {
                         prop_assert_eq!(chunk.pointer.sealed().is_ok(), true);
                         let plain = now(store.load(&chunk.pointer)).unwrap();
                         read.extend_from_slice(&plain[from..to]);

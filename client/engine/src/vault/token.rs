@@ -15,7 +15,7 @@ use potluck_proto::cert::{CERT_LIMIT, DeviceCert, VaultCert};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, DeviceId};
-use potluck_proto::invite::{Opens, SECRET_LEN, ShortToken};
+use potluck_proto::invite::{SECRET_LEN, ShortToken, TokenScope};
 use potluck_proto::key::SecretKey;
 use potluck_proto::text::{has_token_prefix, tokens};
 use zeroize::Zeroizing;
@@ -36,15 +36,15 @@ const CHECKSUM_LEN: usize = 16;
 #[derive(Clone)]
 pub struct DeviceToken {
     /// The device's key.
-    pub device: SecretKey,
+    pub(crate) device: SecretKey,
     /// The keys for the vault's contents.
-    pub keys: VaultKeys,
+    pub(crate) keys: VaultKeys,
     /// The device's rights, signed by the vault.
     pub cert: DeviceCert,
     /// The vault's admission to its cluster.
-    pub vault_cert: VaultCert,
+    pub(crate) vault_cert: VaultCert,
     /// Nodes to ask; at most [`NODES_LIMIT`] are written.
-    pub nodes: Vec<SheetNode>,
+    pub(crate) nodes: Vec<SheetNode>,
 }
 
 /// Why a text is not a device token.
@@ -69,25 +69,25 @@ pub enum DeviceTokenError {
 impl DeviceToken {
     /// Returns the cluster that stores the vault.
     #[must_use]
-    pub fn cluster(&self) -> ClusterId {
+    pub(crate) fn cluster(&self) -> ClusterId {
         self.vault_cert.cluster()
     }
 
     /// Returns the short token that opens this token's key bundle. A device always gets the same secret.
     #[must_use]
-    pub fn short(&self, doors: Vec<Address>) -> ShortToken {
+    pub(crate) fn short(&self, addresses: Vec<Address>) -> ShortToken {
         let secret = Zeroizing::new(blake3::derive_key("potluck 2026 token 1 device secret", &*self.device.seed()));
         ShortToken {
-            opens: Opens::Device,
+            scope: TokenScope::Device,
             cluster: self.cluster(),
             secret: secret.as_chunks::<SECRET_LEN>().0[0],
-            doors,
+            addresses,
         }
     }
 
     /// Encrypts the token into a key bundle. `nonce` must be random. Returns `None` if the cipher fails.
     #[must_use]
-    pub fn seal(&self, nonce: [u8; NONCE_LEN]) -> Option<Vec<u8>> {
+    pub(crate) fn seal(&self, nonce: [u8; NONCE_LEN]) -> Option<Vec<u8>> {
         let mut text = Zeroizing::new(self.to_string().into_bytes());
         let tag = cipher::encrypt(&self.short(Vec::new()).sealing_key(), nonce, &[], &mut text).ok()?;
         Some([&nonce[..], &text, &tag].concat())
@@ -95,7 +95,7 @@ impl DeviceToken {
 
     /// Decrypts a key bundle. Returns `None` if it was not made for this short token.
     #[must_use]
-    pub fn unseal(short: &ShortToken, key_bundle: &[u8]) -> Option<Self> {
+    pub(crate) fn unseal(short: &ShortToken, key_bundle: &[u8]) -> Option<Self> {
         let (nonce, sealed) = key_bundle.split_first_chunk()?;
         let text = Zeroizing::new(cipher::decrypt(&short.sealing_key(), *nonce, &[], sealed).ok()?);
         str::from_utf8(&text).ok()?.parse().ok()

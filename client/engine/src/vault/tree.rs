@@ -19,24 +19,28 @@ mod sieve;
 
 use bytes::Bytes;
 
-pub use self::apply::{Change, apply};
+pub use self::apply::{TreeChange, apply};
 pub use self::cache::NodeCache;
-pub use self::diff::{Diff, Difference};
+pub(crate) use self::diff::Diff;
+pub use self::diff::Difference;
 pub(crate) use self::group_state::GroupState;
-pub use self::missing::{Missing, without};
-use self::node::Items;
-pub use self::node::NODE_VERSION;
-pub use self::relocate::{Relocated, relocate};
-pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
-pub use self::seek::{Absent, Detail, Loaded};
-pub(crate) use self::sieve::Sieve;
+pub(crate) use self::missing::{LostEntries, without_lost};
+pub(crate) use self::node::NODE_VERSION;
+use self::node::NodeItems;
+pub(crate) use self::relocate::{Relocated, relocate};
+pub use self::scan::{ListedChild, Scan, SkippedSubtree};
+pub(crate) use self::scan::{Listing, TreeItem, Walk};
+pub use self::seek::UnloadedNode;
+pub(crate) use self::seek::{EntryDetail, PinnedNodes};
+pub(crate) use self::sieve::TreeSearch;
 use super::entry::Entry;
 use super::keys::VaultKeys;
-pub use super::subtree::{HEIGHT_LIMIT, Root, Subtree};
+pub(crate) use super::subtree::HEIGHT_LIMIT;
+pub use super::subtree::{Root, Subtree};
 use super::{NodeStore, VaultError, path};
 
 /// Returns the entry at exactly this key.
-pub async fn get<S: NodeStore>(
+pub(crate) async fn get<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     root: &Root,
@@ -45,11 +49,11 @@ pub async fn get<S: NodeStore>(
     let mut next = root.clone();
     while let Some(subtree) = next.take() {
         match &cache::load(store, keys, &subtree).await?.items {
-            Items::Entries(entries) => {
+            NodeItems::Entries(entries) => {
                 let found = entries.binary_search_by(|(other, _)| other[..].cmp(key));
                 return Ok(found.ok().map(|index| entries[index].1.clone()));
             }
-            Items::Children(children) => {
+            NodeItems::Children(children) => {
                 let index = children.partition_point(|(last, _)| last[..] < *key);
                 next = children.get(index).map(|(_, child)| child.clone());
             }
@@ -60,7 +64,7 @@ pub async fn get<S: NodeStore>(
 
 /// Resolves a path to a file or, failing that, a directory, and returns its key and entry. The entry is `None` for a
 /// directory that only its contents imply.
-pub async fn lookup<S: NodeStore>(
+pub(crate) async fn lookup<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     root: &Root,
@@ -96,11 +100,11 @@ pub(crate) async fn size_below<S: NodeStore>(
             continue;
         }
         match &cache::load(store, keys, &subtree).await?.items {
-            Items::Entries(entries) => {
+            NodeItems::Entries(entries) => {
                 let within = entries.iter().filter(|(key, _)| key.starts_with(prefix));
                 bytes = within.fold(bytes, |sum, (_, entry)| sum.saturating_add(entry.size));
             }
-            Items::Children(children) => {
+            NodeItems::Children(children) => {
                 for (last, child) in children.iter().skip_while(|(last, _)| last[..] < *prefix) {
                     pending.push((child.clone(), begins_within, last.starts_with(prefix)));
                     begins_within = last.starts_with(prefix);

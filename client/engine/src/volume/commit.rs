@@ -25,36 +25,36 @@ use bytes::Bytes;
 
 pub use self::error::UploadError;
 use self::groups::GroupOutcome;
-use self::moves::storable;
+use self::moves::storable_key;
 use self::unpublished::UploadedDraft;
 use super::redirects::MovedTree;
-use super::search::Search;
-use super::staging::{Change, Draft, Frozen, Landed, Origin, Scope, Version};
-use super::view::Base;
+use super::search::ChunkSearch;
+use super::staging::{CommitOutcome, ContentVersion, Draft, DraftOrigin, FrozenChanges, StagedChange, UploadScope};
+use super::view::BaseState;
 use crate::cluster::ReadError;
 use crate::file_group::FileGroup;
 use crate::human;
-use crate::session::read::reader::{Found, Salvage};
+use crate::session::read::reader::{ChunkLocations, SalvageOptions};
 use crate::session::write::{earlier, splice};
-use crate::session::{Former, Progress, Session, SessionError, UnpublishedUpload, Writer, is_loss};
-use crate::vault::entry::{Content, Entry, Kind};
-use crate::vault::merge::{Conflict, Side, copy_name};
+use crate::session::{Progress, Session, SessionError, StoredVersion, UnpublishedUpload, Writer, is_loss};
+use crate::vault::entry::{Content, Entry, EntryKind};
+use crate::vault::merge::{Conflict, MergeSide, copy_name};
 
 /// The mode of a recreated folder whose original mode is unknown. It must not expose files that were private.
 const PRIVATE_MODE: u32 = 0o700;
 
 /// A summary of what the writer is about to commit.
 #[derive(Default)]
-pub(super) struct Commit {
+pub(super) struct PreparedCommit {
     /// The version that the commit gives each key; `None` for a removal.
-    versions: BTreeMap<Bytes, Option<Version>>,
+    versions: BTreeMap<Bytes, Option<ContentVersion>>,
     /// The versions that the vault does not have at their keys yet.
-    pub(super) news: Vec<(Bytes, Version)>,
+    pub(super) new_versions: Vec<(Bytes, ContentVersion)>,
     pub(super) conflicts: Vec<Conflict>,
     /// The keys whose changes are left out.
     pub(super) held: BTreeSet<Bytes>,
     /// The keys that are held because they failed or are outside the upload's scope, and not just as dependents.
-    pub(super) stuck: BTreeSet<Bytes>,
+    pub(super) failed: BTreeSet<Bytes>,
     /// The drafts that are uploaded but not published.
     uploaded: Vec<UploadedDraft>,
     /// The keys of all unpublished uploads that the staging has after the commit.
@@ -62,18 +62,18 @@ pub(super) struct Commit {
     /// The file groups in which another device's version wins.
     yielded: BTreeSet<FileGroup>,
     /// The error of the first change that failed.
-    pub(super) why: Option<UploadError>,
+    pub(super) first_error: Option<UploadError>,
     /// The files in which lost bytes were replaced by zeros, each with the number of those bytes.
     pub(super) zeroed: Vec<(Bytes, u64)>,
 }
 
 /// What one staged change does to the vault.
-enum Step {
+enum CommitStep {
     /// Nothing: another device's version stays.
-    Yield,
+    KeepTheirs,
     Remove,
     /// The mount has renamed a file to this key, and another device has edited it under its old name. Stores that edit.
-    Follow(Entry),
+    FollowRename(Entry),
     Put {
         entry: Entry,
         /// The vault does not have this version at this key yet.
@@ -84,29 +84,29 @@ enum Step {
 }
 
 /// The working state of `PreparedCommit::prepare`.
-struct Preparing<'a> {
-    commit: Commit,
+struct CommitBuilder<'a> {
+    commit: PreparedCommit,
     session: &'a Session,
     writer: &'a mut Writer,
     /// The writer's base with the frozen moves applied, but without the frozen changes.
     before: MovedTree,
-    frozen: &'a Frozen,
-    scope: Scope,
+    frozen: &'a FrozenChanges,
+    scope: UploadScope,
     /// The new locations of the chunks that a prune has moved since the drafts were made.
-    found: Arc<Found>,
+    found: Arc<ChunkLocations>,
     progress: &'a Progress,
     /// The file groups among the changes.
     groups: BTreeMap<FileGroup, GroupOutcome>,
 }
 
-impl Commit {
+impl PreparedCommit {
     /// Uploads the data of the `frozen` changes and applies them to `writer`. The caller then commits the writer.
     pub(super) async fn prepare(
         session: &Session,
-        search: &Search,
+        search: &ChunkSearch,
         writer: &mut Writer,
-        frozen: &Frozen,
-        scope: Scope,
+        frozen: &FrozenChanges,
+        scope: UploadScope,
         progress: &Progress,
     ) -> Result<Self, UploadError> {
         let mut before = MovedTree::new(session.reader(writer.base()));
@@ -114,10 +114,10 @@ impl Commit {
         let commit = Self::default();
         let found = Arc::default();
         let mut builder =
-            Preparing { commit, session, writer, before, frozen, scope, found, progress, groups: BTreeMap::new() };
+            CommitBuilder { commit, session, writer, before, frozen, scope, found, progress, groups: BTreeMap::new() };
         builder.decide_groups().await?;
         builder.find_origins(search).await?;
-        let mut steps = builder.steps().await?;
+        let mut steps = builder.plan_steps().await?;
         builder.follow_renames(&mut steps).await?;
         Box::pin(builder.upload_unpublished()).await?;
         Box::pin(builder.move_entries()).await?;
@@ -129,24 +129,30 @@ impl Commit {
     }
 
     /// Looks up the committed drafts in the new base. A merge with a concurrent commit may have displaced some of them.
-    pub(super) async fn landed(self, session: &Session, frozen: &Frozen, base: &Base) -> Result<Landed, SessionError> {
+    pub(super) async fn into_outcome(
+        self,
+        session: &Session,
+        frozen: &FrozenChanges,
+        base: &BaseState,
+    ) -> Result<CommitOutcome, SessionError> {
         let mut drafts = HashMap::new();
         for (key, change) in &frozen.changes {
             if let (Some(draft), Some(Some(version))) = (&change.draft, self.versions.get(key))
-                && let Some(entry) = base.reader.get(&storable(key)).await?
-                && Version::of(&entry) == *version
+                && let Some(entry) = base.reader.get(&storable_key(key)).await?
+                && ContentVersion::of(&entry) == *version
             {
-                let origin = Origin { key: storable(key), live_set: base.state.live_set, entry };
+                let origin = DraftOrigin { key: storable_key(key), live_set: base.state.live_set, entry };
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
         for UploadedDraft { id, source, record } in self.uploaded {
             if let Some(entry) = UnpublishedUpload::get(session, &base.state, &record).await? {
-                drafts.insert(id, Arc::new(Draft::of(Origin { key: source, live_set: base.state.live_set, entry })));
+                drafts
+                    .insert(id, Arc::new(Draft::of(DraftOrigin { key: source, live_set: base.state.live_set, entry })));
             }
         }
         let Self { versions, held, yielded, unpublished, .. } = self;
-        Ok(Landed { versions, drafts, held, yielded, unpublished, retained: BTreeSet::new() })
+        Ok(CommitOutcome { versions, drafts, held, yielded, unpublished, retained: BTreeSet::new() })
     }
 }
 
@@ -157,7 +163,7 @@ fn concerns_one_file(error: &SessionError) -> bool {
 
 /// Returns the keys of the puts that are impossible while the vault has a file at `key`: a file that replaces one of
 /// its parent folders, and everything inside a folder that replaces the file.
-fn clashing_puts<'f>(frozen: &'f Frozen, key: &Bytes) -> Vec<&'f Bytes> {
+fn clashing_puts<'f>(frozen: &'f FrozenChanges, key: &Bytes) -> Vec<&'f Bytes> {
     let above =
         (0..key.len()).filter(|end| key[*end] == b'/').filter_map(|end| frozen.changes.get_key_value(&key[..end]));
     let folder = Bytes::from([&key[..], b"/"].concat());
@@ -165,15 +171,15 @@ fn clashing_puts<'f>(frozen: &'f Frozen, key: &Bytes) -> Vec<&'f Bytes> {
     above.chain(below).filter(|(_, change)| change.draft.is_some()).map(|(key, _)| key).collect()
 }
 
-impl Preparing<'_> {
-    /// Whether `entry` was written by another device after `change` began.
-    fn is_foreign(&self, key: &Bytes, change: &Change, entry: &Entry) -> bool {
-        let version = Version::of(entry);
-        entry.kind != Kind::Dir && Some(version) != change.based && !self.frozen.has_sent(key, version)
+impl CommitBuilder<'_> {
+    /// Whether `upload_content` was written by another device after `change` began.
+    fn is_foreign(&self, key: &Bytes, change: &StagedChange, entry: &Entry) -> bool {
+        let version = ContentVersion::of(entry);
+        entry.kind != EntryKind::Dir && Some(version) != change.base_version && !self.frozen.has_sent(key, version)
     }
 
     /// Searches the vault, in one pass, for all origins whose chunks a prune has moved.
-    async fn find_origins(&mut self, search: &Search) -> Result<(), SessionError> {
+    async fn find_origins(&mut self, search: &ChunkSearch) -> Result<(), SessionError> {
         let mut moved = Vec::new();
         for (key, change) in &self.frozen.changes {
             for draft in change.drafts() {
@@ -190,7 +196,7 @@ impl Preparing<'_> {
     }
 
     /// Uploads the data, and returns the steps of the changes that are not held.
-    async fn steps(&mut self) -> Result<BTreeMap<Bytes, Step>, UploadError> {
+    async fn plan_steps(&mut self) -> Result<BTreeMap<Bytes, CommitStep>, UploadError> {
         let frozen = self.frozen;
         let unfinished = self.unfinished_groups();
         let members = unfinished.iter().flat_map(|group| group.members_in(&frozen.changes));
@@ -200,13 +206,13 @@ impl Preparing<'_> {
             if self.commit.held.contains(key) {
                 continue;
             }
-            match self.step(key, change).await {
+            match self.plan_step(key, change).await {
                 Ok(Some(step)) => _ = steps.insert(key.clone(), step),
-                Ok(None) => _ = self.commit.stuck.insert(key.clone()),
-                Err(error) => self.note_failure(key, change.draft.as_deref(), error).await?,
+                Ok(None) => _ = self.commit.failed.insert(key.clone()),
+                Err(error) => self.record_failure(key, change.draft.as_deref(), error).await?,
             }
         }
-        self.hold(frozen.changes.keys().filter(|key| self.commit.stuck.contains(*key)).collect());
+        self.hold(frozen.changes.keys().filter(|key| self.commit.failed.contains(*key)).collect());
         steps.retain(|key, _| !self.commit.held.contains(key));
         self.commit.zeroed.retain(|(key, _)| steps.contains_key(key));
         Ok(steps)
@@ -236,7 +242,7 @@ impl Preparing<'_> {
     }
 
     /// Records that a draft cannot be stored. Returns the error if it affects more than this file.
-    async fn note_failure(
+    async fn record_failure(
         &mut self,
         key: &Bytes,
         draft: Option<&Draft>,
@@ -245,10 +251,10 @@ impl Preparing<'_> {
         if !concerns_one_file(&error) {
             return Err(error.into());
         }
-        if self.commit.why.is_none() {
-            self.commit.why = Some(self.explain(key, draft, error).await);
+        if self.commit.first_error.is_none() {
+            self.commit.first_error = Some(self.explain(key, draft, error).await);
         }
-        self.commit.stuck.insert(key.clone());
+        self.commit.failed.insert(key.clone());
         Ok(())
     }
 
@@ -261,7 +267,7 @@ impl Preparing<'_> {
         let is_nowhere = self.found.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
         match (human::name(key), source) {
             (path, SessionError::Source(source)) => UploadError::Damaged { path, source },
-            (path, _) if is_pruned && (is_nowhere || self.session.cluster().silent().is_empty()) => {
+            (path, _) if is_pruned && (is_nowhere || self.session.cluster().unresponsive_nodes().is_empty()) => {
                 UploadError::Pruned { path }
             }
             (path, source) => UploadError::Unreadable { path, source },
@@ -269,53 +275,69 @@ impl Preparing<'_> {
     }
 
     /// Decides what a change does to the vault, and uploads its data. Returns `None` if it is outside the scope.
-    async fn step(&mut self, key: &Bytes, change: &Change) -> Result<Option<Step>, SessionError> {
+    async fn plan_step(&mut self, key: &Bytes, change: &StagedChange) -> Result<Option<CommitStep>, SessionError> {
         let outcome = self.outcome_of(key);
         if outcome == Some(GroupOutcome::Theirs) {
-            return Ok(Some(Step::Yield));
+            return Ok(Some(CommitStep::KeepTheirs));
         }
         let old = self.before.get(key).await?;
-        let was = old.as_ref().map(Version::of);
+        let was = old.as_ref().map(ContentVersion::of);
         let foreign = old.clone().filter(|old| outcome.is_none() && self.is_foreign(key, change, old)).map(Box::new);
         let Some(draft) = &change.draft else {
-            return Ok(Some(if old.is_some() && foreign.is_none() { Step::Remove } else { Step::Yield }));
+            return Ok(Some(if old.is_some() && foreign.is_none() {
+                CommitStep::Remove
+            } else {
+                CommitStep::KeepTheirs
+            }));
         };
-        if foreign.is_some() && draft.is_unwritten() && change.based == Some(Version::of(&draft.origin.entry)) {
-            return Ok(Some(Step::Yield));
+        if foreign.is_some()
+            && draft.is_unwritten()
+            && change.base_version == Some(ContentVersion::of(&draft.origin.entry))
+        {
+            return Ok(Some(CommitStep::KeepTheirs));
         }
         let entry = match old {
-            Some(old) if self.frozen.has_sent_all(key, change, Version::of(&old)) => Some(old),
-            _ => self.entry(key, draft, old.as_ref()).await?,
+            Some(old) if self.frozen.has_sent_all(key, change, ContentVersion::of(&old)) => Some(old),
+            _ => self.upload_content(key, draft, old.as_ref()).await?,
         };
         Ok(entry.map(|entry| {
-            let is_new = was != Some(Version::of(&entry));
-            Step::Put { entry: draft.metadata.onto(entry), is_new, foreign: foreign.filter(|_| is_new) }
+            let is_new = was != Some(ContentVersion::of(&entry));
+            CommitStep::Put { entry: draft.metadata.apply_to(entry), is_new, foreign: foreign.filter(|_| is_new) }
         }))
     }
 
     /// Uploads a draft's new bytes and returns an entry with its content, or `None` if the scope excludes data.
-    async fn entry(&mut self, key: &Bytes, draft: &Draft, old: Option<&Entry>) -> Result<Option<Entry>, SessionError> {
+    async fn upload_content(
+        &mut self,
+        key: &Bytes,
+        draft: &Draft,
+        old: Option<&Entry>,
+    ) -> Result<Option<Entry>, SessionError> {
         let live_entry = self.live_entry(key, &draft.origin).await?;
         if live_entry.is_some() && draft.is_unwritten() {
             return Ok(live_entry);
         }
-        if self.scope == Scope::NoData {
+        if self.scope == UploadScope::NoData {
             return Ok(None);
         }
         let former =
-            Former { entry: live_entry.as_ref().unwrap_or(&draft.origin.entry), is_alive: live_entry.is_some() };
-        let mut salvage = Salvage { found: Some(&self.found), accepts_loss: self.scope == Scope::AcceptLoss, lost: 0 };
+            StoredVersion { entry: live_entry.as_ref().unwrap_or(&draft.origin.entry), is_alive: live_entry.is_some() };
+        let mut salvage = SalvageOptions {
+            locations: Some(&self.found),
+            accepts_loss: self.scope == UploadScope::AcceptLoss,
+            lost_bytes: 0,
+        };
         let spans = draft.spans(0..draft.size);
         let (size, content) =
-            splice::splice_with(&mut self.writer, &mut salvage, former, spans, old, self.progress).await?;
-        if salvage.lost > 0 {
-            self.commit.zeroed.push((key.clone(), salvage.lost));
+            splice::splice_with_salvage(&mut self.writer, &mut salvage, former, spans, old, self.progress).await?;
+        if salvage.lost_bytes > 0 {
+            self.commit.zeroed.push((key.clone(), salvage.lost_bytes));
         }
         Ok(Some(Entry { size, content, ..former.entry.clone() }))
     }
 
     /// Applies the removals, each folder after its contents. They precede the puts, as a file may take a folder's name.
-    async fn apply_removals(&mut self, steps: &BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
+    async fn apply_removals(&mut self, steps: &BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
         let mut removed = HashSet::new();
         let frozen = self.frozen;
         for (key, step) in steps.iter().rev().filter(|(key, _)| frozen.changes[*key].draft.is_none()) {
@@ -324,11 +346,11 @@ impl Preparing<'_> {
                 self.commit.held.insert(key.clone());
                 continue;
             }
-            if matches!(step, Step::Remove) && (!is_folder || self.becomes_empty(key, &removed).await?) {
-                self.writer.remove_entry(storable(key)).await?;
+            if matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed).await?) {
+                self.writer.remove_entry(storable_key(key)).await?;
                 removed.insert(key.clone());
                 if self.outcome_of(key).is_some() {
-                    self.commit.news.push((key.clone(), Version::ABSENT));
+                    self.commit.new_versions.push((key.clone(), ContentVersion::ABSENT));
                 }
             }
             self.commit.versions.insert(key.clone(), None);
@@ -336,22 +358,22 @@ impl Preparing<'_> {
         Ok(())
     }
 
-    async fn apply_puts(&mut self, steps: BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
+    async fn apply_puts(&mut self, steps: BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
         let mut folders = HashSet::new();
         for (key, step) in steps {
             let (entry, is_new, foreign) = match step {
-                Step::Put { entry, is_new, foreign } => (entry, is_new, foreign),
+                CommitStep::Put { entry, is_new, foreign } => (entry, is_new, foreign),
                 // This is another device's content, so open files and later changes must not be based on it.
-                Step::Follow(theirs) => {
+                CommitStep::FollowRename(theirs) => {
                     self.put(&key, theirs).await?;
                     continue;
                 }
-                Step::Yield | Step::Remove => continue,
+                CommitStep::KeepTheirs | CommitStep::Remove => continue,
             };
-            self.commit.versions.insert(key.clone(), Some(Version::of(&entry)));
+            self.commit.versions.insert(key.clone(), Some(ContentVersion::of(&entry)));
             if is_new {
-                self.commit.news.push((key.clone(), Version::of(&entry)));
-                self.revive_folders(&key, &mut folders).await?;
+                self.commit.new_versions.push((key.clone(), ContentVersion::of(&entry)));
+                self.recreate_parents(&key, &mut folders).await?;
             }
             if let Some(theirs) = foreign {
                 let writer = self.writer_of(&key, &theirs).await;
@@ -375,13 +397,13 @@ impl Preparing<'_> {
     }
 
     /// Recreates the parent folders of `key` that another device has removed, with their former metadata.
-    async fn revive_folders(&mut self, key: &Bytes, seen: &mut HashSet<Bytes>) -> Result<(), SessionError> {
+    async fn recreate_parents(&mut self, key: &Bytes, seen: &mut HashSet<Bytes>) -> Result<(), SessionError> {
         for folder in (1..key.len()).filter(|end| key[end - 1] == b'/').map(|end| key.slice(..end)) {
             if !self.frozen.changes.contains_key(&folder)
                 && seen.insert(folder.clone())
                 && matches!(self.before.has_name(&folder).await, Ok(false))
             {
-                let former = earlier::former_folder(&self.writer, &folder).await;
+                let former = earlier::deleted_folder_entry(&self.writer, &folder).await;
                 self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE_MODE, ..Entry::dir() })).await?;
             }
         }
@@ -389,7 +411,7 @@ impl Preparing<'_> {
     }
 
     async fn put(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
-        let key = storable(key);
+        let key = storable_key(key);
         match self.writer.put_entry(key.clone(), entry.clone()).await {
             Err(SessionError::WrongKind { .. }) => self.put_colliding(&key, entry).await,
             put => put,
@@ -398,17 +420,17 @@ impl Preparing<'_> {
 
     /// Returns the name of the device that stored an entry.
     async fn writer_of(&mut self, key: &Bytes, entry: &Entry) -> String {
-        earlier::writer_of(&self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
+        earlier::last_writing_host(&self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
     }
 
     /// Returns an entry with the origin's content whose chunks are all in the live set, if there is one.
-    async fn live_entry(&self, key: &Bytes, origin: &Origin) -> Result<Option<Entry>, SessionError> {
+    async fn live_entry(&self, key: &Bytes, origin: &DraftOrigin) -> Result<Option<Entry>, SessionError> {
         if matches!(origin.entry.content, Content::Inline(_)) {
             return Ok(Some(origin.entry.clone()));
         }
         for key in [Some(origin.key.clone()), self.before.stored_key(key)].into_iter().flatten() {
             if let Some(entry) = self.before.stored.get(&key).await?
-                && Version::of(&entry) == Version::of(&origin.entry)
+                && ContentVersion::of(&entry) == ContentVersion::of(&origin.entry)
             {
                 return Ok(Some(entry));
             }
@@ -419,7 +441,7 @@ impl Preparing<'_> {
 
     /// Stores an entry that collides with a file at a parent's path, or with a folder at its own path.
     async fn put_colliding(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
-        if self.put_aside_file_above(key).await? {
+        if self.displace_file_above(key).await? {
             self.writer.put_entry(key.clone(), entry).await
         } else {
             self.put_conflict_copy(key, entry, self.session.host().into()).await
@@ -427,7 +449,7 @@ impl Preparing<'_> {
     }
 
     /// Turns a file at the path of one of `key`'s parent folders into a conflict copy. Returns whether there was one.
-    async fn put_aside_file_above(&mut self, key: &Bytes) -> Result<bool, SessionError> {
+    async fn displace_file_above(&mut self, key: &Bytes) -> Result<bool, SessionError> {
         for above in (0..key.len()).filter(|end| key[*end] == b'/').map(|end| key.slice(..end)) {
             if let Some(file) = self.writer.get(&above).await? {
                 self.writer.remove_entry(above.clone()).await?;
@@ -439,9 +461,9 @@ impl Preparing<'_> {
         Ok(false)
     }
 
-    /// Stores `entry`, which `device` wrote, as a conflict copy of `path`.
+    /// Stores `upload_content`, which `device` wrote, as a conflict copy of `path`.
     async fn put_conflict_copy(&mut self, path: &Bytes, entry: Entry, device: String) -> Result<(), SessionError> {
-        let side = Side { files: None, device, time_ms: self.session.now_ms() };
+        let side = MergeSide { files: None, device, time_ms: self.session.now_ms() };
         let mut number = 0;
         loop {
             number += 1;
@@ -451,7 +473,7 @@ impl Preparing<'_> {
                 || self.before.has_name(&copy).await?;
             if !is_taken {
                 self.commit.conflicts.push(Conflict { path: path.clone(), copy: copy.clone() });
-                return self.writer.put_entry(storable(&copy), entry).await;
+                return self.writer.put_entry(storable_key(&copy), entry).await;
             }
         }
     }

@@ -48,7 +48,7 @@ pub async fn new_conflicts(before: &Reader, after: &Reader) -> Vec<Conflict> {
 
 /// A conflict that a mount on this computer has detected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct NotedConflict {
+pub(crate) struct SavedConflict {
     /// The names of the file and of its conflict copy, safe to print.
     pub(crate) path: String,
     pub(crate) copy: String,
@@ -58,20 +58,20 @@ pub(crate) struct NotedConflict {
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct NotedConflicts(Vec<NotedConflict>);
+struct SavedConflicts(Vec<SavedConflict>);
 
-impl StateFile for NotedConflicts {
+impl StateFile for SavedConflicts {
     const NAME: &str = "conflicts.json";
     const IS_DECISION: bool = false;
 }
 
 /// Saves conflicts for `potluck status`. A failure is only logged, since the copies themselves are in the vault.
-pub fn note_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) {
-    let noted = vault.change_state(|NotedConflicts(all)| {
+pub fn save_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) {
+    let noted = vault.change_state(|SavedConflicts(all)| {
         for Conflict { path, copy } in conflicts {
             let key = copy.to_vec();
             if all.iter().all(|noted| noted.key != key) {
-                all.push(NotedConflict { path: human::name(path), copy: human::name(copy), key, found_ms: now_ms });
+                all.push(SavedConflict { path: human::name(path), copy: human::name(copy), key, found_ms: now_ms });
             }
             all.drain(..all.len().saturating_sub(MAX_SAVED_CONFLICTS));
         }
@@ -82,9 +82,9 @@ pub fn note_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) 
 }
 
 /// Returns the saved conflicts whose copies still exist in `files`. Removing or renaming a copy resolves a conflict.
-pub(crate) async fn open_conflicts(vault: &VaultFolder, files: &Reader) -> Vec<NotedConflict> {
+pub(crate) async fn open_conflicts(vault: &VaultFolder, files: &Reader) -> Vec<SavedConflict> {
     let mut open = Vec::new();
-    for noted in vault.read_state::<NotedConflicts>().unwrap_or_default().0 {
+    for noted in vault.read_state::<SavedConflicts>().unwrap_or_default().0 {
         if !matches!(files.lookup(&noted.key).await, Ok(None)) {
             open.push(noted);
         }

@@ -4,12 +4,12 @@
 use bytes::Bytes;
 use tokio::sync::MutexGuard;
 
-use super::view::{Listing, ROOT, Stat};
+use super::view::{ListRequest, ROOT, Stat};
 use super::{Staging, UploadError, Volume, VolumeError};
-use crate::archive::databases::{self, HEADER};
+use crate::archive::databases::{self, SQLITE_HEADER};
 use crate::erase::{LivePath, is_version_of};
 use crate::file_group::COMPANION_SUFFIXES;
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 
 /// The directory handle for this module's listings. The kernel's handles count up from 1, so they never reach it.
 const LISTING_HANDLE: u64 = u64::MAX;
@@ -76,7 +76,7 @@ impl Volume {
                     if names.peek().is_none() {
                         eraser.remove_journals_of(&found).await?;
                         eraser.remove_tree(found).await?;
-                    } else if found.stat.kind == Kind::Dir {
+                    } else if found.stat.kind == EntryKind::Dir {
                         folders.push(found.stat.ino);
                         folders_above.push(found);
                     }
@@ -109,7 +109,7 @@ impl Eraser<'_> {
         let mut offset = 0;
         let listed = loop {
             let start = offset;
-            let listed = self.volume.list(Listing::new(folder, LISTING_HANDLE, start, false), |line| {
+            let listed = self.volume.list(ListRequest::new(folder, LISTING_HANDLE, start, false), |line| {
                 offset = line.offset;
                 if !matches!(line.name, b"." | b"..") && is_wanted(line.name) {
                     names.push(Bytes::copy_from_slice(line.name));
@@ -126,7 +126,7 @@ impl Eraser<'_> {
     }
 
     async fn look_up(&self, parent: u64, name: Bytes) -> Result<Option<InodeRef<'_>>, VolumeError> {
-        match self.volume.with(|view| view.lookup(parent, &name)).await {
+        match self.volume.with_view(|view| view.lookup(parent, &name)).await {
             Ok(stat) => Ok(Some(InodeRef { volume: self.volume, parent, name, stat })),
             Err(VolumeError::NotFound | VolumeError::NameTooLong) => Ok(None),
             Err(error) => Err(error),
@@ -135,12 +135,12 @@ impl Eraser<'_> {
 
     /// Removes the journals of a SQLite database, since they contain its newest rows.
     async fn remove_journals_of(&self, file: &InodeRef<'_>) -> Result<(), VolumeError> {
-        if file.stat.kind != Kind::File || !databases::may_be_one(file.stat.size) {
+        if file.stat.kind != EntryKind::File || !databases::may_be_database(file.stat.size) {
             return Ok(());
         }
         for suffix in COMPANION_SUFFIXES {
-            if let Some(journal) = self.look_up(file.parent, databases::key_of(&file.name, suffix)).await?
-                && self.volume.read(file.stat.ino, None, 0..HEADER.len() as u64).await? == HEADER
+            if let Some(journal) = self.look_up(file.parent, databases::key_with_suffix(&file.name, suffix)).await?
+                && self.volume.read(file.stat.ino, None, 0..SQLITE_HEADER.len() as u64).await? == SQLITE_HEADER
             {
                 self.remove_tree(journal).await?;
             }
@@ -153,11 +153,11 @@ impl Eraser<'_> {
         let mut stack = vec![top];
         while let Some(next) = stack.pop() {
             let ino = next.stat.ino;
-            let is_folder = next.stat.kind == Kind::Dir;
+            let is_folder = next.stat.kind == EntryKind::Dir;
             let children = if is_folder { self.names_in(ino, |_| true).await? } else { Vec::new() };
             if children.is_empty() {
                 self.volume
-                    .with(|view| view.remove(next.parent, &next.name, is_folder).map(|()| view.revoke(ino)))
+                    .with_view(|view| view.remove(next.parent, &next.name, is_folder).map(|()| view.revoke(ino)))
                     .await?;
                 continue;
             }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use potluck_proto::sync::Mutex;
 use tokio::sync::mpsc;
 
-use super::conflicts::note_conflicts;
-use super::{VolumeError, off_thread};
+use super::conflicts::save_conflicts;
+use super::{VolumeError, run_blocking};
 use crate::local::home::is_full;
 use crate::lru::Lru;
 use crate::session::Session;
@@ -18,7 +18,7 @@ const MAX_REPORTED_CONFLICTS: usize = 10_000;
 
 /// Something that the user should be notified of. Events are dropped while their channel is full.
 #[derive(Debug)]
-pub enum Event {
+pub enum VolumeEvent {
     /// A program got an error, for this reason.
     Failed(String),
     /// An upload failed for this reason, and will be retried.
@@ -36,21 +36,21 @@ pub enum Event {
 }
 
 /// Sends a volume's events, and saves its conflicts for `potluck status`.
-pub(super) struct Notifier {
+pub(super) struct EventNotifier {
     session: Session,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<VolumeEvent>,
     /// The keys of the conflict copies that have been reported.
     reported: Mutex<Lru<Bytes, ()>>,
     /// The reported conflicts that have not been saved yet.
     unsaved: Mutex<Vec<Conflict>>,
 }
 
-impl Notifier {
-    pub(super) fn new(session: Session, events: mpsc::Sender<Event>) -> Self {
+impl EventNotifier {
+    pub(super) fn new(session: Session, events: mpsc::Sender<VolumeEvent>) -> Self {
         Self { session, events, reported: Mutex::new(Lru::new(MAX_REPORTED_CONFLICTS)), unsaved: Mutex::default() }
     }
 
-    pub(super) fn send(&self, event: Event) {
+    pub(super) fn send(&self, event: VolumeEvent) {
         let _ = self.events.try_send(event);
     }
 
@@ -60,7 +60,7 @@ impl Notifier {
         if reported.get(&conflict.copy).is_none() {
             reported.insert(conflict.copy.clone(), (), 1);
             self.unsaved.lock().push(conflict.clone());
-            self.send(Event::Conflict(conflict));
+            self.send(VolumeEvent::Conflict(conflict));
         }
     }
 
@@ -73,17 +73,17 @@ impl Notifier {
         let session = self.session.clone();
         let now_ms = self.session.now_ms();
         let save = move || {
-            note_conflicts(session.folder(), &unsaved, now_ms);
+            save_conflicts(session.folder(), &unsaved, now_ms);
             Ok(())
         };
-        let _ = off_thread(save).await;
+        let _ = run_blocking(save).await;
     }
 
     /// Reports why a program gets an I/O error, and returns that error.
     pub(super) fn fail(&self, why: impl ToString) -> VolumeError {
         let why = why.to_string();
         tracing::warn!(why, "a request of the mount failed");
-        self.send(Event::Failed(why));
+        self.send(VolumeEvent::Failed(why));
         VolumeError::Failed
     }
 

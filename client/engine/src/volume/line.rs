@@ -10,7 +10,7 @@ use potluck_proto::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::ExitCode;
-use crate::cluster::{ReadError, Stale};
+use crate::cluster::{ReadError, StaleReason};
 use crate::session::{Session, SessionError};
 
 /// How long after the last contact operations still wait for the cluster.
@@ -42,14 +42,14 @@ impl ContactHistory {
 }
 
 /// A volume's knowledge of whether the cluster is reachable.
-pub(super) struct Line {
+pub(super) struct Connectivity {
     session: Session,
     contact: Mutex<ContactHistory>,
     /// Held during a probe, so that all waiting operations share one.
     probe_lock: tokio::sync::Mutex<()>,
 }
 
-impl Line {
+impl Connectivity {
     pub(super) fn new(session: Session, is_up: bool) -> Self {
         let now = Instant::now();
         let contact = ContactHistory { last: is_up.then_some(now), is_up, reconnected: None, last_probe: now };
@@ -61,19 +61,19 @@ impl Line {
     }
 
     /// Whether the cluster is unreachable, and operations still wait for it.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn is_in_grace_period(&self) -> bool {
         let contact = self.contact();
         !contact.is_up && contact.deadline().is_some()
     }
 
     /// Whether the cluster has been unreachable for so long that operations fail immediately.
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(super) fn is_offline(&self) -> bool {
         let contact = self.contact();
         !contact.is_up && contact.deadline().is_none()
     }
 
     /// Records whether a quorum has just answered.
-    pub(super) fn note_contact(&self, is_up: bool) {
+    pub(super) fn record_contact(&self, is_up: bool) {
         let mut contact = self.contact.lock();
         let now = Instant::now();
         if is_up {
@@ -84,11 +84,11 @@ impl Line {
         }
         contact.is_up = is_up;
         contact.last_probe = now;
-        self.session.cluster().spare_absent_nodes(!is_up);
+        self.session.cluster().skip_down_nodes(!is_up);
     }
 
     /// Checks whether a quorum answers, unless a concurrent probe has just done so.
-    pub(super) async fn look_at_line(&self) {
+    pub(super) async fn probe(&self) {
         let asked = Instant::now();
         let _guard = self.probe_lock.lock().await;
         if self.contact().last_probe > asked {
@@ -99,22 +99,22 @@ impl Line {
             cluster.try_refresh().await;
         }
         let stale = cluster.heads().read_heads(self.session.vault_id()).await.stale;
-        self.note_contact(!matches!(stale, Some(Stale::TooFew { .. })));
+        self.record_contact(!matches!(stale, Some(StaleReason::TooFew { .. })));
     }
 
     /// Waits for the cluster after an operation has failed, and returns whether to retry the operation. If the cluster
     /// was reachable all along, the failure has another cause, and the result is `false`.
-    pub(super) async fn awaits_cluster(&self) -> bool {
+    pub(super) async fn wait_for_retry(&self) -> bool {
         loop {
-            let is_revoked = self.session.cluster().members().cut_off().is_some_and(|reason| reason.revoked);
+            let is_revoked = self.session.cluster().members().disconnection().is_some_and(|reason| reason.revoked);
             if is_revoked {
                 return false;
             }
 
             let contact = self.contact();
             match contact.deadline() {
-                Some(deadline) => _ = timeout_at(deadline, self.look_at_line()).await,
-                None if contact.is_up => self.look_at_line().await,
+                Some(deadline) => _ = timeout_at(deadline, self.probe()).await,
+                None if contact.is_up => self.probe().await,
                 None => return false,
             }
 
@@ -135,7 +135,7 @@ impl Line {
 }
 
 /// Whether unreachable nodes could be the cause of an error.
-pub(super) fn may_be_absence(error: &SessionError) -> bool {
+pub(super) fn may_be_outage(error: &SessionError) -> bool {
     matches!(error, SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. }))
         || error.exit() == ExitCode::Unavailable
 }

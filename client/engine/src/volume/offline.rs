@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::rebase::IfUnreadable;
-use super::{Base, Shows, Staging, Volume};
+use super::{BaseState, Staging, Volume, VolumeContent};
 use crate::session::{Session, SessionError, State, pin_bases};
 
 /// The first and the longest delay before a failed fetch of the tree is retried.
@@ -64,7 +64,7 @@ impl Volume {
     }
 
     /// The background task that caches the tree of each new state.
-    pub(super) async fn keep_names(&self) {
+    pub(super) async fn keep_tree_cached(&self) {
         self.session.offline().leave_names_to_mount();
         let mut newest = self.newest.subscribe();
         let mut retry_delay = MIN_RETRY_DELAY;
@@ -87,14 +87,15 @@ impl Volume {
 
     /// Switches to the last fully cached state, if the cluster went offline before the current base was cached. That
     /// state includes all of this mount's commits. Returns whether the base has changed.
-    pub(super) async fn fall_back(&self) -> bool {
+    pub(super) async fn fall_back_to_cached_state(&self) -> bool {
         let before = self.base();
-        if !self.line.is_given_up() || self.settings.shows != Shows::Files || before.state.is_recalled() {
+        if !self.connectivity.is_offline() || self.settings.content != VolumeContent::Files || before.state.is_cached()
+        {
             return false;
         }
         let Some(state) = self.session.offline().last_state().await else { return false };
         self.pin_base(&state);
-        let base = Base::of(&self.session, state, Some(&before)).await;
+        let base = BaseState::of(&self.session, state, Some(&before)).await;
         Box::pin(self.rebaser().switch_base(&before, base, IfUnreadable::AssumeConflict)).await.is_ok()
     }
 }

@@ -2,9 +2,9 @@
 
 use std::io;
 
-use super::view::{Access, Caller, New, ROOT};
+use super::view::{Caller, NewEntry, OpenMode, ROOT};
 use super::{Volume, VolumeError};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 impl Volume {
     /// Appends bytes to a file, which is created if necessary. Returns the file's previous length.
@@ -15,20 +15,20 @@ impl Volume {
             let mut names = path.split('/');
             let name = names.next_back().unwrap_or_default();
             for folder in names {
-                parent = self.with(|view| view.lookup(parent, folder.as_bytes())).await?.ino;
+                parent = self.with_view(|view| view.lookup(parent, folder.as_bytes())).await?.ino;
             }
-            self.make_room(bytes.len() as u64).await?;
-            let file = match self.with(|view| view.lookup(parent, name.as_bytes())).await {
+            self.wait_for_space(bytes.len() as u64).await?;
+            let file = match self.with_view(|view| view.lookup(parent, name.as_bytes())).await {
                 Err(VolumeError::NotFound) => {
-                    let entry = Entry::inline(Kind::File, "");
-                    let new = New { parent, name: name.into(), entry, caller: Caller::default() };
-                    self.with(|view| view.create(&new)).await?
+                    let entry = Entry::inline(EntryKind::File, "");
+                    let new = NewEntry { parent, name: name.into(), entry, caller: Caller::default() };
+                    self.with_view(|view| view.create(&new)).await?
                 }
                 found => found?,
             };
-            self.with(|view| view.open(file.ino, Access::Writes)).await?;
-            let written = self.with(|view| view.write(file.ino, file.size, bytes)).await;
-            self.view().close(file.ino, Access::Writes);
+            self.with_view(|view| view.open(file.ino, OpenMode::Write)).await?;
+            let written = self.with_view(|view| view.write(file.ino, file.size, bytes)).await;
+            self.view().close(file.ino, OpenMode::Write);
             written.map(|()| file.size)
         };
         appended.await.map_err(io::Error::other::<VolumeError>)

@@ -7,34 +7,36 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::line::may_be_absence;
-use super::staging::{Origin, Version};
-use super::view::Access;
+use super::line::may_be_outage;
+use super::staging::{ContentVersion, DraftOrigin};
+use super::view::OpenMode;
 use super::{Volume, VolumeError};
-use crate::session::{ReadAhead, SessionError, Span, is_loss};
+use crate::session::{FileSpan, ReadAhead, SessionError, is_loss};
 use crate::vault::entry::Entry;
 
 /// The read-ahead state of one file handle, and the origin that it reads from.
-pub(super) struct Reading {
-    origin: Arc<Origin>,
+pub(super) struct HandleReader {
+    origin: Arc<DraftOrigin>,
     reader: Arc<ReadAhead>,
 }
 
 impl Volume {
     /// Reads a range of a file or of a symlink's target. The result is shorter if the range extends past the end.
     pub async fn read(&self, ino: u64, handle: Option<u64>, range: Range<u64>) -> Result<Bytes, VolumeError> {
-        let (spans, origin) = self.with(|view| view.spans(ino, range.clone())).await?;
+        let (spans, origin) = self.with_view(|view| view.spans(ino, range.clone())).await?;
         let stored = OriginReader { volume: self, handle, origin: &origin };
-        if let [Span::Stored(range)] = &spans[..] {
-            return self.in_time(stored.fetch(range)).await;
+        if let [FileSpan::Stored(range)] = &spans[..] {
+            return self.with_fetch_timeout(stored.fetch(range)).await;
         }
         let mut bytes = Vec::new();
         for span in spans {
             let start = bytes.len();
             match span {
-                Span::Stored(range) => bytes.extend_from_slice(&self.in_time(stored.fetch(&range)).await?),
-                Span::Zeros(len) => bytes.resize(start + len as usize, 0),
-                Span::Local(mut data, len) => {
+                FileSpan::Stored(range) => {
+                    bytes.extend_from_slice(&self.with_fetch_timeout(stored.fetch(&range)).await?)
+                }
+                FileSpan::Zeros(len) => bytes.resize(start + len as usize, 0),
+                FileSpan::Local(mut data, len) => {
                     bytes.resize(start + len as usize, 0);
                     data.read_exact(&mut bytes[start..]).map_err(|error| self.notifier.disk_failed(&error))?;
                 }
@@ -44,8 +46,8 @@ impl Volume {
     }
 
     /// Releases a handle that was opened with this `access`.
-    pub fn close(&self, ino: u64, handle: u64, access: Access) {
-        self.readings.lock().remove(&handle);
+    pub fn close(&self, ino: u64, handle: u64, access: OpenMode) {
+        self.readers.lock().remove(&handle);
         self.view().close(ino, access);
     }
 }
@@ -54,7 +56,7 @@ impl Volume {
 struct OriginReader<'a> {
     volume: &'a Volume,
     handle: Option<u64>,
-    origin: &'a Arc<Origin>,
+    origin: &'a Arc<DraftOrigin>,
 }
 
 impl OriginReader<'_> {
@@ -64,13 +66,13 @@ impl OriginReader<'_> {
         let offset = range.start;
         let len = (range.end - range.start) as usize;
         let existing = handle.and_then(|handle| {
-            let is_same = |reading: &&Reading| reading.origin.entry.content == origin.entry.content;
-            self.volume.readings.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
+            let is_same = |reading: &&HandleReader| reading.origin.entry.content == origin.entry.content;
+            self.volume.readers.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
         });
         let reader = existing.unwrap_or_else(|| self.begin_reading(origin.entry.clone()));
         let read = loop {
             match reader.read_at(offset, len).await {
-                Err(error) if may_be_absence(&error) && Box::pin(self.volume.line.awaits_cluster()).await => {}
+                Err(error) if may_be_outage(&error) && Box::pin(self.volume.connectivity.wait_for_retry()).await => {}
                 read => break read,
             }
         };
@@ -78,16 +80,21 @@ impl OriginReader<'_> {
             Err(error) if is_loss(&error) => Box::pin(self.fetch_moved(offset, len)).await.unwrap_or(Err(error)),
             read => read,
         };
-        read.map_err(|error| self.volume.fail(self.volume.cause(error)))
+        read.map_err(|error| self.volume.fail(self.volume.explain_revocation(error)))
     }
 
     /// Retries a read after a prune may have moved the file's chunks. Returns `None` if they have not moved.
     async fn fetch_moved(&self, offset: u64, len: usize) -> Option<Result<Bytes, SessionError>> {
         let origin = self.origin;
         let base = self.volume.base();
-        let current =
-            self.volume.with(|view| view.overlay.stored(&origin.key)).await.ok().flatten().map(|current| current.entry);
-        let entry = match current.filter(|current| Version::of(current) == Version::of(&origin.entry)) {
+        let current = self
+            .volume
+            .with_view(|view| view.overlay.base_entry(&origin.key))
+            .await
+            .ok()
+            .flatten()
+            .map(|current| current.entry);
+        let entry = match current.filter(|current| ContentVersion::of(current) == ContentVersion::of(&origin.entry)) {
             Some(entry) => entry,
             None if origin.live_set.is_some() && origin.live_set == base.state.live_set => return None,
             None => {
@@ -109,7 +116,10 @@ impl OriginReader<'_> {
     fn begin_reading(&self, entry: Entry) -> Arc<ReadAhead> {
         let reader = Arc::new(ReadAhead::new(self.volume.base().reader.open(entry)));
         if let Some(handle) = self.handle {
-            self.volume.readings.lock().insert(handle, Reading { origin: self.origin.clone(), reader: reader.clone() });
+            self.volume
+                .readers
+                .lock()
+                .insert(handle, HandleReader { origin: self.origin.clone(), reader: reader.clone() });
         }
         reader
     }

@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use self::comparison::{ComparedBase, Comparison};
 pub(super) use self::plan::RebasePlan;
-use super::staging::{Frozen, Landed};
-use super::view::{Base, View};
+use super::staging::{CommitOutcome, FrozenChanges};
+use super::view::{BaseState, View};
 use super::{UploadError, Volume};
 use crate::file_group::FileGroup;
 use crate::session::{SessionError, State, is_loss};
@@ -72,8 +72,9 @@ impl Rebaser<'_> {
         };
         let was_pruned = old.as_ref().is_some_and(|old| old.state.live_set != new.live_set);
         // Without a prune, a tree that is missing may still be on the nodes that are down.
-        let is_gone =
-            |error: &SessionError| is_loss(error) && (was_pruned || self.volume.session.cluster().silent().is_empty());
+        let is_gone = |error: &SessionError| {
+            is_loss(error) && (was_pruned || self.volume.session.cluster().unresponsive_nodes().is_empty())
+        };
         let is_fatal = |error: &SessionError| if_unreadable == IfUnreadable::Fail && !is_gone(error);
         let new = ComparedBase::new(self.volume, new);
         let mut comparison =
@@ -136,27 +137,27 @@ impl Rebaser<'_> {
         let recorded =
             self.volume.view().overlay.staging.as_ref().and_then(|staging| staging.resumed_base(&self.volume.session));
         if self.volume.view().overlay.changes().is_empty() || recorded.as_ref() == Some(&heads) {
-            return self.volume.view().overlay.set_base(Base::clone(&opened));
+            return self.volume.view().overlay.set_base(BaseState::clone(&opened));
         }
         let old = match recorded {
             Some(recorded) => self.volume.session.offline().files_of_heads(&recorded).await.unwrap_or_default(),
             None => None,
         };
         // Offline, only the tree of the opened state is certain to be cached.
-        let is_offline = opened.state.is_recalled();
+        let is_offline = opened.state.is_cached();
         let if_unreadable = if is_offline || old.is_none() { IfUnreadable::AssumeConflict } else { IfUnreadable::Fail };
         let resumed = async {
             let old = old.as_ref().map_or(OldBase::Unknown, OldBase::Known);
             let plan = self.plan_rebase(old, &opened.state, 0, if_unreadable).await?;
             let mut view = self.volume.view();
             plan.apply(&mut view, self.volume.session.now_ms())?;
-            view.overlay.set_base(Base::clone(&opened));
+            view.overlay.set_base(BaseState::clone(&opened));
             Ok::<_, UploadError>(())
         };
         if let Err(error) = resumed.await {
             tracing::warn!(%error, "the staged changes stay on the state that they were made on");
             if let Some(old) = old {
-                let base = Base::of(&self.volume.session, old, Some(&opened)).await;
+                let base = BaseState::of(&self.volume.session, old, Some(&opened)).await;
                 self.volume.view().overlay.set_base(base);
             }
         }
@@ -165,11 +166,11 @@ impl Rebaser<'_> {
     /// Replaces the base `before` with `base`. Does nothing if the view's base is no longer `before`.
     pub(super) async fn switch_base(
         &self,
-        before: &Arc<Base>,
-        base: Base,
+        before: &Arc<BaseState>,
+        base: BaseState,
         if_unreadable: IfUnreadable,
     ) -> Result<(), UploadError> {
-        let _guard = self.volume.rebasing.lock().await;
+        let _guard = self.volume.rebase_lock.lock().await;
         if !Arc::ptr_eq(&self.volume.base(), before) {
             return Ok(());
         }
@@ -190,10 +191,10 @@ impl Rebaser<'_> {
     /// staged, all members do. Otherwise the group is retained in memory if it is an open database.
     pub(super) fn settle(
         &self,
-        frozen: Frozen,
-        mut landed: Landed,
+        frozen: FrozenChanges,
+        mut landed: CommitOutcome,
         mut plan: RebasePlan,
-        base: Base,
+        base: BaseState,
     ) -> io::Result<()> {
         let mut view = self.volume.view();
         if let Some(staging) = &view.overlay.staging {

@@ -11,17 +11,17 @@ use bytes::Bytes;
 
 use super::staging::FolderMove;
 use crate::file_group::FileGroup;
-use crate::session::{Reader, Scan, Session, SessionError, is_loss};
+use crate::session::{EntryScan, Reader, Session, SessionError, is_loss};
 use crate::vault::entry::Entry;
 use crate::vault::path;
-use crate::vault::tree::{Absent, Detail, GroupState, Loaded};
+use crate::vault::tree::{EntryDetail, GroupState, PinnedNodes, UnloadedNode};
 
 /// Maps the shown key of each folder that a move has affected to its stored key, or to `None` if it was moved away.
 #[derive(Default)]
 pub(super) struct Redirects(BTreeMap<Bytes, Option<Bytes>>);
 
 /// A range of shown keys that one redirect covers.
-pub(super) struct Region {
+pub(super) struct KeyRegion {
     /// The shown key of the folder that contains the region.
     folder: Bytes,
     /// The stored key of that folder.
@@ -31,7 +31,7 @@ pub(super) struct Region {
     pub(super) end: Option<Bytes>,
 }
 
-impl Region {
+impl KeyRegion {
     /// Returns the stored key at which the region starts.
     pub(super) fn stored_start(&self) -> Option<Bytes> {
         Some(replace_prefix(&self.start, self.folder.len(), self.source.as_ref()?))
@@ -58,7 +58,7 @@ fn innermost_folder<'m, V>(map: &'m BTreeMap<Bytes, V>, key: &[u8]) -> Option<(&
 }
 
 /// The result of looking for the first stored key at or after a given one.
-pub(super) enum Probe {
+pub(super) enum ProbeResult {
     Key(Bytes),
     End,
     /// The tree node at that position is lost.
@@ -75,16 +75,16 @@ impl Redirects {
     }
 
     /// Returns the region that starts at the shown key `start`. It ends at the latest with the folder `within`.
-    pub(super) fn region(&self, within: &Bytes, start: Bytes) -> Region {
+    pub(super) fn region(&self, within: &Bytes, start: Bytes) -> KeyRegion {
         let redirected = innermost_folder(&self.0, &start).map(|(folder, _)| folder);
         let folder = redirected.filter(|folder| folder.len() > within.len()).unwrap_or(within).clone();
         let next_redirect = self.0.range::<[u8], _>((Excluded(&start[..]), Unbounded)).next();
         let end = next_redirect.map(|(key, _)| key.clone()).into_iter().chain(path::after_prefix(&folder)).min();
-        Region { source: self.stored_key(&folder), folder, start, end }
+        KeyRegion { source: self.stored_key(&folder), folder, start, end }
     }
 
     /// Returns the regions that make up a folder, in order.
-    fn regions(&self, folder: &Bytes) -> impl Iterator<Item = Region> {
+    fn regions(&self, folder: &Bytes) -> impl Iterator<Item = KeyRegion> {
         std::iter::successors(Some(self.region(folder, folder.clone())), move |region| {
             region.end.clone().filter(|end| end.starts_with(folder)).map(|end| self.region(folder, end))
         })
@@ -94,15 +94,15 @@ impl Redirects {
     pub(super) fn has_entries<E>(
         &self,
         folder: &Bytes,
-        probe: &mut impl FnMut(&[u8]) -> Result<Probe, E>,
+        probe: &mut impl FnMut(&[u8]) -> Result<ProbeResult, E>,
     ) -> Result<Option<bool>, E> {
         let mut answer = Some(false);
         for region in self.regions(folder) {
             let Some(start) = region.stored_start() else { continue };
             match probe(&start)? {
-                Probe::Key(first) if region.shown_key(&first).is_some() => return Ok(Some(true)),
-                Probe::Lost => answer = None,
-                Probe::Key(_) | Probe::End => {}
+                ProbeResult::Key(first) if region.shown_key(&first).is_some() => return Ok(Some(true)),
+                ProbeResult::Lost => answer = None,
+                ProbeResult::Key(_) | ProbeResult::End => {}
             }
         }
         Ok(answer)
@@ -115,7 +115,7 @@ impl Redirects {
     pub(super) fn apply<E>(
         &mut self,
         folder_move: &FolderMove,
-        probe: &mut impl FnMut(&[u8]) -> Result<Probe, E>,
+        probe: &mut impl FnMut(&[u8]) -> Result<ProbeResult, E>,
     ) -> Result<(), E> {
         if !folder_move.moves_stored || self.has_entries(&folder_move.source, probe)? == Some(false) {
             return Ok(());
@@ -160,13 +160,15 @@ impl MovedTree {
     /// Applies further moves.
     pub(super) async fn apply(&mut self, session: &Session, moves: &[FolderMove]) -> Result<(), SessionError> {
         for folder_move in moves {
-            let mut loaded = Loaded::default();
-            let mut lost: Vec<Absent> = Vec::new();
+            let mut loaded = PinnedNodes::default();
+            let mut lost: Vec<UnloadedNode> = Vec::new();
             while let Err(node) =
                 self.redirects.apply(folder_move, &mut |key| probe(&self.stored, &mut loaded, &lost, key))
             {
                 match self.stored.load_node(&mut loaded, &node).await {
-                    Err(error) if is_loss(&error) && session.cluster().silent().is_empty() => lost.push(*node),
+                    Err(error) if is_loss(&error) && session.cluster().unresponsive_nodes().is_empty() => {
+                        lost.push(*node)
+                    }
                     loaded => loaded?,
                 }
             }
@@ -247,10 +249,15 @@ impl MovedTree {
     }
 }
 
-fn probe(reader: &Reader, loaded: &mut Loaded, lost: &[Absent], key: &[u8]) -> Result<Probe, Box<Absent>> {
-    match reader.seek(loaded, &reader.root, key, Detail::Kind) {
-        Ok(found) => Ok(found.map_or(Probe::End, |(key, _)| Probe::Key(key))),
-        Err(node) if lost.contains(&node) => Ok(Probe::Lost),
+fn probe(
+    reader: &Reader,
+    loaded: &mut PinnedNodes,
+    lost: &[UnloadedNode],
+    key: &[u8],
+) -> Result<ProbeResult, Box<UnloadedNode>> {
+    match reader.seek(loaded, &reader.root, key, EntryDetail::Kind) {
+        Ok(found) => Ok(found.map_or(ProbeResult::End, |(key, _)| ProbeResult::Key(key))),
+        Err(node) if lost.contains(&node) => Ok(ProbeResult::Lost),
         Err(node) => Err(node),
     }
 }
@@ -265,9 +272,9 @@ pub(super) struct MovedEntry {
 /// Entries of a [`MovedTree`], in the order of their shown keys.
 pub(super) struct MovedScan<'t> {
     stored: &'t Reader,
-    regions: VecDeque<Region>,
+    regions: VecDeque<KeyRegion>,
     /// The scan of the first region.
-    scan: Option<Scan<'t>>,
+    scan: Option<EntryScan<'t>>,
 }
 
 impl MovedScan<'_> {
@@ -298,6 +305,6 @@ impl MovedScan<'_> {
 
     /// Skips the unreadable part after an error. Returns whether there was such a part.
     pub(super) fn skip(&mut self) -> bool {
-        self.scan.as_mut().and_then(Scan::skip).is_some()
+        self.scan.as_mut().and_then(EntryScan::skip).is_some()
     }
 }

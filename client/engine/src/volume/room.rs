@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::staging::Staging;
 use super::{Volume, VolumeError};
-use crate::session::{Quota, Session, room_on_nodes};
+use crate::session::{Quota, Session, free_on_nodes};
 
 /// How often the nodes are asked for their free space.
 const SPACE_QUERY_INTERVAL: Duration = Duration::from_secs(30);
@@ -56,7 +56,7 @@ pub struct VolumeTotals {
 
 /// The space that is available to the vault, in bytes of files without parity.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Space {
+pub(super) struct SpaceEstimate {
     quota: Option<QuotaSpace>,
     /// The free space on the nodes' disks.
     on_nodes: u64,
@@ -66,27 +66,28 @@ pub(super) struct Space {
     estimated: Option<Instant>,
 }
 
-impl Space {
+impl SpaceEstimate {
     /// Makes the initial estimate. Only the quota is queried, because mounting waits for this.
-    pub(super) async fn first(session: &Session) -> Self {
-        let on_nodes = session.capacity().room_for_puts(None);
+    pub(super) async fn initial(session: &Session) -> Self {
+        let on_nodes = session.capacity().free_for_puts(None);
         let space = Self {
             quota: None,
             on_nodes,
-            with_reduced_parity: on_nodes.saturating_sub(session.capacity().room_by_records()),
+            with_reduced_parity: on_nodes.saturating_sub(session.capacity().free_by_member_table()),
             estimated: None,
         };
-        Self { estimated: Some(Instant::now()), ..space.after(session, 0).await }
+        Self { estimated: Some(Instant::now()), ..space.after_upload(session, 0).await }
     }
 
     /// Returns the space that remains after `stored` bytes of shards have been uploaded.
-    pub(super) async fn after(self, session: &Session, stored: u64) -> Self {
+    pub(super) async fn after_upload(self, session: &Session, stored: u64) -> Self {
         let scheme = session.scheme();
         let taken = stored / scheme.n() as u64 * scheme.k() as u64;
         let quota = match session.capacity().quota().await {
-            Some(quota) => {
-                Some(QuotaSpace { total: Quota { used: 0, ..quota }.room(scheme), free: quota.room(scheme) })
-            }
+            Some(quota) => Some(QuotaSpace {
+                total: Quota { used: 0, ..quota }.free_bytes(scheme),
+                free: quota.free_bytes(scheme),
+            }),
             // No node reported the usage, so subtract the upload from the last known figure.
             None if session.capacity().has_quota() => {
                 self.quota.map(|last| QuotaSpace { free: last.free.saturating_sub(taken), ..last })
@@ -105,14 +106,14 @@ impl Space {
         staged > MAX_BYTES_ON_ESTIMATE && self.estimated.is_some_and(|at| at.elapsed() < ESTIMATE_TIMEOUT)
     }
 
-    fn room(self) -> u64 {
+    fn available(self) -> u64 {
         self.quota.map_or(self.on_nodes, |quota| quota.free.min(self.on_nodes))
     }
 
     /// Returns the space that remains once the staged changes are stored. It is an underestimate, so that they fit.
     fn free(self, staging: Option<&Staging>) -> u64 {
         let cost = |staging: &Staging| padded(staging.bytes()) + staging.changes().len() as u64 * ENTRY_COST;
-        self.room().saturating_sub(staging.map_or(0, cost))
+        self.available().saturating_sub(staging.map_or(0, cost))
     }
 }
 
@@ -141,18 +142,18 @@ impl Volume {
     pub fn totals(&self) -> VolumeTotals {
         let space = *self.space.lock();
         self.space_monitor()
-            .totals_of(Space { on_nodes: space.on_nodes.saturating_sub(space.with_reduced_parity), ..space })
+            .totals_of(SpaceEstimate { on_nodes: space.on_nodes.saturating_sub(space.with_reduced_parity), ..space })
     }
 
     /// Whether `wait_for_space` would succeed immediately.
-    pub fn has_room(&self, len: u64) -> bool {
-        !self.space_monitor().is_crowded() && self.space_monitor().admit(len) == Ok(Admission::Accepted)
+    pub fn has_space(&self, len: u64) -> bool {
+        !self.space_monitor().is_over_memory_limit() && self.space_monitor().admit(len) == Ok(Admission::Accepted)
     }
 
     /// Waits until `len` bytes can be staged. Fails with `NoSpace` if no upload can free enough. The wait is bounded,
     /// because each step of an upload has its own timeout.
-    pub async fn make_room(&self, len: u64) -> Result<(), VolumeError> {
-        self.make_memory().await;
+    pub async fn wait_for_space(&self, len: u64) -> Result<(), VolumeError> {
+        self.wait_for_memory().await;
         let began = Instant::now();
         let reason = loop {
             // Check this first, so that an upload which ends between the two checks is not missed.
@@ -184,18 +185,18 @@ impl Volume {
 
     /// Waits for space before a program truncates a file to rewrite it. On a local disk, the old content makes space
     /// for the new. Here it does not, and a failed save would leave an empty file.
-    pub async fn make_room_to_save(&self, ino: u64) -> Result<(), VolumeError> {
-        match self.with(|view| view.stat(ino)).await?.size {
+    pub async fn wait_for_space_to_rewrite(&self, ino: u64) -> Result<(), VolumeError> {
+        match self.with_view(|view| view.stat(ino)).await?.size {
             0 => Ok(()),
-            size => self.make_room(size.min(MAX_REWRITE_RESERVE)).await,
+            size => self.wait_for_space(size.min(MAX_REWRITE_RESERVE)).await,
         }
     }
 
     /// Waits while the staged changes use too much memory and an upload is about to free it. Operations without data
     /// only need this call, and so still work when the staging is full.
-    pub async fn make_memory(&self) {
-        while self.space_monitor().is_crowded() && !self.space_monitor().is_stuck() {
-            self.pressed.notify_waiters();
+    pub async fn wait_for_memory(&self) {
+        while self.space_monitor().is_over_memory_limit() && !self.space_monitor().is_stuck() {
+            self.upload_requested.notify_waiters();
             tokio::time::sleep(SPACE_POLL_INTERVAL).await;
         }
     }
@@ -220,12 +221,12 @@ impl SpaceMonitor<'_> {
             tokio::time::sleep(SPACE_QUERY_INTERVAL).await;
             // A mount lives for weeks, while members and quotas change.
             self.volume.session.cluster().try_refresh().await;
-            self.volume.line.look_at_line().await;
+            self.volume.connectivity.probe().await;
         }
     }
 
     async fn query_space(&self) {
-        if self.volume.session.cluster().members().cut_off().is_some() {
+        if self.volume.session.cluster().members().disconnection().is_some() {
             self.volume.space.lock().estimated = None;
             return;
         }
@@ -234,14 +235,14 @@ impl SpaceMonitor<'_> {
         // The member records are too coarse to show that a large disk is full.
         let known = *self.volume.space.lock();
         let (nodes, space) =
-            tokio::join!(self.volume.session.cluster().reports().status(), known.after(&self.volume.session, 0));
-        let on_nodes = self.volume.session.capacity().room_for_puts(Some(&nodes));
-        let with_reduced_parity = on_nodes.saturating_sub(room_on_nodes(&nodes, self.volume.session.scheme()));
-        *self.volume.space.lock() = Space { on_nodes, with_reduced_parity, estimated: None, ..space };
+            tokio::join!(self.volume.session.cluster().reports().status(), known.after_upload(&self.volume.session, 0));
+        let on_nodes = self.volume.session.capacity().free_for_puts(Some(&nodes));
+        let with_reduced_parity = on_nodes.saturating_sub(free_on_nodes(&nodes, self.volume.session.scheme()));
+        *self.volume.space.lock() = SpaceEstimate { on_nodes, with_reduced_parity, estimated: None, ..space };
     }
 
-    fn totals_of(&self, space: Space) -> VolumeTotals {
-        let lacks_room = self.volume.uploads.lock().lacks_room;
+    fn totals_of(&self, space: SpaceEstimate) -> VolumeTotals {
+        let lacks_room = self.volume.uploads.lock().is_out_of_space;
         let view = self.volume.view();
         let state = &view.overlay.base.state;
         VolumeTotals {
@@ -260,33 +261,33 @@ impl SpaceMonitor<'_> {
         if used + len <= limit && self.volume.space.lock().is_too_rough_for(used + len) {
             return Ok(Admission::Throttled);
         }
-        self.volume.growing.notify_one();
+        self.volume.write_admitted.notify_one();
         if used + len <= limit / 2 {
             return Ok(Admission::Accepted);
         }
         // The first half is uploaded while the second fills at the same rate, so no write waits for a whole upload.
-        self.volume.pressed.notify_waiters();
+        self.volume.upload_requested.notify_waiters();
         let uploads = self.volume.uploads.lock();
-        Ok(match uploads.read() {
+        Ok(match uploads.bytes_read() {
             _ if used + len > limit => Admission::StagingFull,
             Some(read) if read > 0 && used + len > limit / 2 + read => Admission::Throttled,
             _ => Admission::Accepted,
         })
     }
 
-    fn is_crowded(&self) -> bool {
-        self.volume.view().overlay.staging.as_ref().is_some_and(Staging::is_crowded)
+    fn is_over_memory_limit(&self) -> bool {
+        self.volume.view().overlay.staging.as_ref().is_some_and(Staging::is_over_memory_limit)
     }
 
     /// Whether no upload is about to free space in the staging.
     fn is_stuck(&self) -> bool {
-        let is_empty = self.volume.news().is_none();
+        let is_empty = self.volume.unhandled_position().is_none();
         let uploads = self.volume.uploads.lock();
         // A failure that only concerns held changes does not stop the upload of the others.
         let has_failed_long = uploads.held.is_none()
             && uploads.failure.as_ref().is_some_and(|failure| failure.since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD);
-        let is_failing = has_failed_long && !self.volume.line.is_awaited();
-        match uploads.read() {
+        let is_failing = has_failed_long && !self.volume.connectivity.is_in_grace_period();
+        match uploads.bytes_read() {
             Some(bytes_read) => is_failing && bytes_read == 0,
             None => is_failing || is_empty,
         }

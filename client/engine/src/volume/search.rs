@@ -3,22 +3,22 @@
 
 use std::sync::Arc;
 
-use crate::session::read::reader::Found;
+use crate::session::read::reader::ChunkLocations;
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::Entry;
 
 /// One search runs at a time, and the callers that wait for it share its result.
 #[derive(Default)]
-pub(super) struct Search(tokio::sync::Mutex<Arc<Found>>);
+pub(super) struct ChunkSearch(tokio::sync::Mutex<Arc<ChunkLocations>>);
 
-impl Search {
+impl ChunkSearch {
     /// Locates the chunks of `entries` in `state`, unless the last search has covered them.
     pub(super) async fn find(
         &self,
         session: &Session,
         state: &State,
         entries: &[&Entry],
-    ) -> Result<Arc<Found>, SessionError> {
+    ) -> Result<Arc<ChunkLocations>, SessionError> {
         let mut last = self.0.lock().await;
         if !last.covers(state, entries) {
             *last = Arc::new(Box::pin(session.snapshot_list().find_chunks(state, entries)).await?);

@@ -6,7 +6,7 @@ use crate::os::process;
 
 /// What a mount's root folder contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shows {
+pub enum VolumeContent {
     /// The vault's live files.
     Files,
     /// The files of the snapshot whose state was given.
@@ -17,9 +17,9 @@ pub enum Shows {
 
 /// A mount's settings.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct VolumeSettings {
     /// What the root folder contains.
-    pub shows: Shows,
+    pub content: VolumeContent,
     /// `fsync` waits for the cluster, not only for the local disk.
     pub sync_cluster: bool,
     /// Changes of other devices appear within this time.
@@ -36,10 +36,10 @@ pub struct Settings {
     pub umask: Option<u32>,
 }
 
-impl Default for Settings {
+impl Default for VolumeSettings {
     fn default() -> Self {
         Self {
-            shows: Shows::Files,
+            content: VolumeContent::Files,
             sync_cluster: false,
             refresh: Duration::from_secs(5),
             staging_limit: 10_000_000_000,
@@ -51,14 +51,14 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl VolumeSettings {
     /// How long the kernel may cache a name or a file's attributes.
-    pub fn valid(&self) -> Duration {
+    pub fn kernel_cache_ttl(&self) -> Duration {
         self.refresh / 5
     }
 
     /// The interval between two polls of the vault. The rest of `refresh` is for the poll and the kernel's cache.
-    pub(super) fn poll(&self) -> Duration {
+    pub(super) fn poll_interval(&self) -> Duration {
         self.refresh / 5 * 3
     }
 }

@@ -35,8 +35,8 @@ impl ShortageAdvisor {
     async fn reclaimable_space(&self, volume: &Volume) -> Option<ReclaimableSpace> {
         let mut last = self.last_estimate.lock().await;
         let is_outdated = last.as_ref().is_none_or(|last| last.created.elapsed() >= ESTIMATE_TTL);
-        if is_outdated && volume.offline().is_none() {
-            let uploading = volume.waiting().uploaded;
+        if is_outdated && volume.offline_reason().is_none() {
+            let uploading = volume.pending_changes().uploaded;
             let space = ReclaimableSpace::estimate(&volume.session, &volume.base().state, uploading).await;
             *last = Some(Estimate { created: Instant::now(), space });
         }

@@ -2,8 +2,8 @@
 //!
 //! It is a write-ahead log. Every operation is one *frame* of the *journal*, so after a crash the staging shows a
 //! consistent point in time. A *position* is a byte offset in the journal, and also serves as a logical clock. A
-//! *checkpoint* writes the pending changes to the file `state`, and frees the rest of the journal. An upload *freezes*
-//! a copy of the changes, commits them, and then *settles* the staging, which drops what was committed.
+//! *checkpoint* writes the pending changes to the file `decode_state`, and frees the rest of the journal. An upload
+//! *freezes* a copy of the changes, commits them, and then *settles* the staging, which drops what was committed.
 //!
 //! Nothing here needs a key or the network. Slow disk work is returned as a closure, to run outside the view's lock.
 
@@ -28,13 +28,13 @@ use potluck_proto::encoding::DecodeError;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::changes::Change;
-use self::changes::{Changes, Record};
-use self::disk::{Disk, Locked};
-pub(super) use self::draft::{Draft, Fill, Metadata, Origin, Version};
+pub(super) use self::changes::StagedChange;
+use self::changes::{ChangeSet, JournalRecord};
+use self::disk::{Disk, LockedFolder};
+pub(super) use self::draft::{ContentVersion, Draft, DraftMetadata, DraftOrigin, RangeUpdate};
 pub(super) use self::folder_move::FolderMove;
-use self::format::Sent;
-pub(super) use self::journal::Data;
+use self::format::SentVersions;
+pub(super) use self::journal::JournalData;
 use self::journal::{Journal, POSITION_LIMIT};
 use self::moves::MoveAttempts;
 pub(super) use self::sent::unpublished_key;
@@ -46,7 +46,7 @@ use crate::vault::path;
 const STATE: &str = "state";
 const SENT: &str = "sent";
 
-/// An empty file `POSITION.done` replaces a `state` without changes, if the disk is too full to write one.
+/// An empty file `POSITION.done` replaces a `decode_state` without changes, if the disk is too full to write one.
 const DONE_SUFFIX: &str = ".done";
 
 /// The number of segments in a full staging. Each is an open file, and space is freed one segment at a time.
@@ -95,7 +95,7 @@ pub enum StagingError {
 
 /// A summary of the changes that are staged but not yet committed, for `potluck mount --status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Waiting {
+pub struct PendingChanges {
     /// The number of changed paths.
     pub changes: u64,
     /// Bytes that were written to them.
@@ -103,7 +103,7 @@ pub struct Waiting {
     /// When the oldest change was made, in milliseconds since 1970.
     pub since_ms: Option<u64>,
     /// The first 100 changed paths.
-    pub paths: Vec<WaitingPath>,
+    pub paths: Vec<PendingPath>,
     /// The first new or truncated files that are still open, and the file groups that they hold back.
     #[serde(default)]
     pub open_files: Vec<String>,
@@ -117,7 +117,7 @@ pub struct Waiting {
 
 /// One path with a staged change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WaitingPath {
+pub struct PendingPath {
     /// Its name in the vault, safe to print.
     pub path: String,
     /// Bytes that were written to it.
@@ -129,54 +129,54 @@ pub struct WaitingPath {
 }
 
 /// A change to one draft.
-pub(super) enum Edit<'a> {
-    Describe(Metadata),
-    Write(Fill, &'a [u8]),
-    Zero(Fill),
+pub(super) enum DraftEdit<'a> {
+    SetMetadata(DraftMetadata),
+    Write(RangeUpdate, &'a [u8]),
+    Zero(RangeUpdate),
     /// A truncation that begins an unfinished file.
-    Replace(Fill),
+    Replace(RangeUpdate),
 }
 
-impl<'a> Edit<'a> {
-    fn split(self) -> (Record, &'a [u8]) {
+impl<'a> DraftEdit<'a> {
+    fn split(self) -> (JournalRecord, &'a [u8]) {
         match self {
-            Self::Describe(metadata) => (Record::Describe(metadata), &[]),
-            Self::Write(fill, bytes) => (Record::Write(fill), bytes),
-            Self::Zero(fill) | Self::Replace(fill) => (Record::Zero(fill), &[]),
+            Self::SetMetadata(metadata) => (JournalRecord::SetMetadata(metadata), &[]),
+            Self::Write(fill, bytes) => (JournalRecord::Write(fill), bytes),
+            Self::Zero(fill) | Self::Replace(fill) => (JournalRecord::Zero(fill), &[]),
         }
     }
 }
 
 /// A request to stage a draft at a key, or the key's removal if there is no draft.
 #[derive(Clone)]
-pub(super) struct Put {
+pub(super) struct StagedPut {
     pub(super) key: Bytes,
     /// The version that the mount has shown at this key until now.
-    pub(super) shown: Option<Version>,
+    pub(super) previous_version: Option<ContentVersion>,
     pub(super) draft: Option<Arc<Draft>>,
-    /// See [`Change::unfinished`].
+    /// See [`StagedChange::unfinished`].
     pub(super) unfinished: Option<Arc<Draft>>,
 }
 
-impl Put {
+impl StagedPut {
     /// Creates a put without an unfinished file.
-    pub(super) fn of(key: Bytes, shown: Option<Version>, draft: Option<Arc<Draft>>) -> Self {
-        Self { key, shown, draft, unfinished: None }
+    pub(super) fn new(key: Bytes, previous_version: Option<ContentVersion>, draft: Option<Arc<Draft>>) -> Self {
+        Self { key, previous_version, draft, unfinished: None }
     }
 }
 
 /// A copy of the staged changes at one journal position, which one commit uploads.
-pub(super) struct Frozen {
-    pub(super) changes: BTreeMap<Bytes, Change>,
+pub(super) struct FrozenChanges {
+    pub(super) changes: BTreeMap<Bytes, StagedChange>,
     pub(super) moves: Vec<FolderMove>,
     pub(super) position: u64,
     time_ms: u64,
-    sent: Sent,
+    sent: SentVersions,
 }
 
 /// Which changes an upload includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub enum UploadScope {
     /// All changes that can be stored completely.
     All,
     /// Also the files whose stored parts are lost, with zeros in their place.
@@ -187,9 +187,9 @@ pub enum Scope {
 
 /// The result of committing frozen changes.
 #[derive(Default)]
-pub(super) struct Landed {
+pub(super) struct CommitOutcome {
     /// The version that the commit gave each key.
-    pub(super) versions: BTreeMap<Bytes, Option<Version>>,
+    pub(super) versions: BTreeMap<Bytes, Option<ContentVersion>>,
     /// The drafts as the vault now stores them, by their IDs in the staging.
     pub(super) drafts: HashMap<u64, Arc<Draft>>,
     /// The keys whose changes the commit has left out.
@@ -202,12 +202,12 @@ pub(super) struct Landed {
     pub(super) unpublished: BTreeSet<Bytes>,
 }
 
-impl Landed {
+impl CommitOutcome {
     /// Updates the keys for a folder move that was staged during the commit.
     pub(super) fn follow(&mut self, folder_move: &FolderMove) {
         folder_move.rekey(&mut self.versions);
         folder_move.rekey_set(&mut self.held);
-        self.yielded = self.yielded.iter().map(|group| folder_move.follow_group(group)).collect();
+        self.yielded = self.yielded.iter().map(|group| folder_move.moved_group(group)).collect();
     }
 }
 
@@ -222,7 +222,7 @@ struct Checkpoints {
 /// The staged changes just before a new file grew large. They can be committed first, so that a saved document does
 /// not wait for the upload of a large copy that started after it.
 struct SmallSave {
-    changes: BTreeMap<Bytes, Change>,
+    changes: BTreeMap<Bytes, StagedChange>,
     position: u64,
     /// The key of the growing file. `changes` has only its first part.
     growing: Bytes,
@@ -232,8 +232,8 @@ struct SmallSave {
 pub struct Staging {
     pub(super) folder: PathBuf,
     journal: Journal,
-    changes: Changes,
-    sent: Sent,
+    changes: ChangeSet,
+    sent: SentVersions,
     move_attempts: MoveAttempts,
     /// Changes were frozen, or recovered from the disk, and no commit has settled them since.
     has_unsettled_commit: bool,
@@ -262,7 +262,7 @@ fn done_files(disk: &dyn Disk) -> io::Result<BTreeMap<u64, String>> {
 impl Staging {
     /// Creates or recovers a staging folder, and locks it. Blocks on disk I/O.
     pub fn open(path: &Path) -> Result<Self, StagingError> {
-        let locked = Locked::take(path).map_err(|error| StagingError::Io { path: path.into(), error })?;
+        let locked = LockedFolder::take(path).map_err(|error| StagingError::Io { path: path.into(), error })?;
         Self::recover(Arc::new(locked.ok_or_else(|| StagingError::Busy(path.into()))?), path)
     }
 
@@ -276,9 +276,9 @@ impl Staging {
         let done =
             done_files(&*disk).map_err(failed)?.into_keys().next_back().filter(|done| Some(*done) >= state_position);
         let (mut position, mut changes) = match (done, state) {
-            (Some(done), _) => (done, Changes::default()),
-            (None, Some(bytes)) => format::state(&bytes, &journal).map_err(damaged)?,
-            (None, None) if journal.bytes == 0 => (0, Changes::default()),
+            (Some(done), _) => (done, ChangeSet::default()),
+            (None, Some(bytes)) => format::decode_state(&bytes, &journal).map_err(damaged)?,
+            (None, None) if journal.bytes == 0 => (0, ChangeSet::default()),
             (None, None) => return Err(damaged(DecodeError::Invalid { field: "the file 'state'", why: "missing" })),
         };
 
@@ -287,11 +287,11 @@ impl Staging {
             position = frame.end;
         }
 
-        let sent = disk.read(SENT).map_err(failed)?.map(|bytes| format::sent(&bytes));
+        let sent = disk.read(SENT).map_err(failed)?.map(|bytes| format::decode_sent(&bytes));
         let (keys_at, mut sent) = sent.transpose().map_err(damaged)?.unwrap_or_default();
         let move_attempts = MoveAttempts::read(&*disk).map_err(failed)?;
         let torn = journal.end.saturating_sub(position);
-        journal.keep_rest(position).map_err(failed)?;
+        journal.preserve_tail(position).map_err(failed)?;
         let frozen_positions = sent.values().flatten().map(|(_, frozen)| *frozen).chain(move_attempts.last_position());
         journal.resume_after(frozen_positions.fold(position, u64::max));
         // If damage has truncated the journal, later sent versions are newer than the staging and must not be
@@ -317,14 +317,14 @@ impl Staging {
             checkpoints: Arc::default(),
         };
         staging.rekey_sent(keys_at);
-        match staging.record() {
+        match staging.checkpoint_after_gap() {
             Err(error) if !is_full(&error) => Err(failed(error)),
             _ => Ok(staging),
         }
     }
 
     /// Writes a checkpoint if the journal has a gap that no checkpoint has passed yet.
-    fn record(&mut self) -> io::Result<()> {
+    fn checkpoint_after_gap(&mut self) -> io::Result<()> {
         if self.checkpoints.position.load(Ordering::Acquire) < self.gap_end {
             let freed = self.checkpoint()()?;
             self.release(freed);
@@ -340,30 +340,30 @@ impl Staging {
 
     /// Summarizes the staged changes.
     #[must_use]
-    pub fn waiting(&self) -> Waiting {
-        let paths = self.changes().iter().take(PATHS_SHOWN).map(|(key, change)| WaitingPath {
+    pub fn pending_changes(&self) -> PendingChanges {
+        let paths = self.changes().iter().take(PATHS_SHOWN).map(|(key, change)| PendingPath {
             path: human::name(key),
             bytes: change.bytes(),
             since_ms: change.since_ms,
-            removed: change.shown().is_none(),
+            removed: change.visible_draft().is_none(),
         });
-        Waiting {
+        PendingChanges {
             changes: self.changes().len() as u64,
             bytes: self.bytes(),
             since_ms: self.changes.since_ms,
             open_files: self.held_back().iter().take(PATHS_SHOWN).map(|key| human::name(key)).collect(),
             paths: paths.collect(),
-            ..Waiting::default()
+            ..PendingChanges::default()
         }
     }
 
     /// Sets the maximum size in bytes.
-    pub(super) fn limit_to(&mut self, bytes: u64) {
+    pub(super) fn set_limit(&mut self, bytes: u64) {
         self.limit = bytes;
         self.journal.segment_len = bytes / SEGMENTS;
     }
 
-    pub(super) fn changes(&self) -> &BTreeMap<Bytes, Change> {
+    pub(super) fn changes(&self) -> &BTreeMap<Bytes, StagedChange> {
         &self.changes.by_key
     }
 
@@ -399,16 +399,16 @@ impl Staging {
     }
 
     /// Whether the changes that an upload could commit have reached `MEMORY_LIMIT`.
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(super) fn is_over_memory_limit(&self) -> bool {
         self.changes.memory >= self.held_memory + MEMORY_LIMIT
     }
 
     /// Whether a file or folder is staged at a key or, for a folder's key, below it.
-    pub(super) fn shows_any(&self, key: &Bytes) -> bool {
+    pub(super) fn has_draft_at_or_below(&self, key: &Bytes) -> bool {
         if key.ends_with(b"/") {
-            self.changes.shown.range(path::range_of(key)).next().is_some()
+            self.changes.visible.range(path::range_of(key)).next().is_some()
         } else {
-            self.changes.shown.contains(key)
+            self.changes.visible.contains(key)
         }
     }
 
@@ -419,7 +419,7 @@ impl Staging {
 
     /// Returns the unfinished files that have no previous version and were created before `time_ms`.
     pub(super) fn new_files_unfinished_since(&self, time_ms: u64) -> Vec<Bytes> {
-        let is_due = |change: &Change| !change.has_previous_version() && change.since_ms < time_ms;
+        let is_due = |change: &StagedChange| !change.has_previous_version() && change.since_ms < time_ms;
         self.unfinished().iter().filter(|key| self.changes().get(*key).is_some_and(is_due)).cloned().collect()
     }
 
@@ -429,7 +429,7 @@ impl Staging {
         if !self.unfinished().contains(&key) {
             return Ok(());
         }
-        self.append_regardless(vec![(key, Record::Finish)])
+        self.append_regardless(vec![(key, JournalRecord::Finish)])
     }
 
     /// Ends the current segment, so that later writes do not keep it on the disk.
@@ -443,38 +443,43 @@ impl Staging {
     }
 
     /// Stages all puts atomically.
-    pub(super) fn put(&mut self, puts: Vec<Put>, now_ms: u64) -> io::Result<()> {
-        self.append(self.sets(puts, now_ms), &[])
+    pub(super) fn put(&mut self, puts: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
+        self.append(self.records_for_puts(puts, now_ms), &[])
     }
 
     /// Stages all puts, in memory only if the journal cannot be written.
-    pub(super) fn put_regardless(&mut self, puts: Vec<Put>, now_ms: u64) -> io::Result<()> {
-        self.append_regardless(self.sets(puts, now_ms))
+    pub(super) fn put_regardless(&mut self, puts: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
+        self.append_regardless(self.records_for_puts(puts, now_ms))
     }
 
-    /// Edits `shown`, the draft that the mount shows at `key`. Stages the draft first if necessary.
-    pub(super) fn edit(&mut self, key: Bytes, shown: Arc<Draft>, edit: Edit<'_>, now_ms: u64) -> io::Result<()> {
+    /// Edits `previous_version`, the draft that the mount shows at `key`. Stages the draft first if necessary.
+    pub(super) fn edit(&mut self, key: Bytes, shown: Arc<Draft>, edit: DraftEdit<'_>, now_ms: u64) -> io::Result<()> {
         let mut puts = Vec::new();
-        if matches!(edit, Edit::Replace(_)) && !self.unfinished().contains(&key) {
+        if matches!(edit, DraftEdit::Replace(_)) && !self.unfinished().contains(&key) {
             let unfinished = Some(Arc::new(Draft { id: 0, ..Draft::clone(&shown) }));
-            puts.push(Put { key: key.clone(), shown: Some(shown.version), draft: Some(shown), unfinished });
-        } else if self.changes.shown.contains(&key) {
+            puts.push(StagedPut {
+                key: key.clone(),
+                previous_version: Some(shown.version),
+                draft: Some(shown),
+                unfinished,
+            });
+        } else if self.changes.visible.contains(&key) {
             // A second reference would make the edit copy the draft.
             drop(shown);
         } else {
-            puts.push(Put::of(key.clone(), Some(shown.version), Some(shown)));
+            puts.push(StagedPut::new(key.clone(), Some(shown.version), Some(shown)));
         }
         let (record, bytes) = edit.split();
         if (self.bytes()..self.bytes() + bytes.len() as u64).contains(&SMALL_SAVE_MAX_BYTES) {
-            self.note_small_save(&key);
+            self.record_small_save(&key);
         }
-        let mut records = self.sets(puts, now_ms);
+        let mut records = self.records_for_puts(puts, now_ms);
         records.push((key, record));
         self.append(records, bytes)
     }
 
     /// Records the current changes as a small save. `growing` must be unfinished, or its first part would be published.
-    fn note_small_save(&mut self, growing: &Bytes) {
+    fn record_small_save(&mut self, growing: &Bytes) {
         let changes = self.changes();
         let is_useful = self.unfinished().contains(growing)
             && changes.len() <= SMALL_SAVE_MAX_CHANGES
@@ -484,7 +489,7 @@ impl Staging {
     }
 
     /// Edits the draft of a file that was removed but is still open. The edit does not survive a crash.
-    pub(super) fn edit_unnamed(&mut self, draft: &mut Draft, edit: Edit<'_>) -> io::Result<()> {
+    pub(super) fn edit_unnamed(&mut self, draft: &mut Draft, edit: DraftEdit<'_>) -> io::Result<()> {
         let (record, bytes) = edit.split();
         let frame_position = self.journal.end;
         record.edit(draft, frame_position, &self.journal.scratch(bytes)?);
@@ -492,12 +497,12 @@ impl Staging {
     }
 
     /// Converts puts into records, which must come first in the next frame.
-    fn sets(&self, puts: Vec<Put>, now_ms: u64) -> Vec<(Bytes, Record)> {
+    fn records_for_puts(&self, puts: Vec<StagedPut>, now_ms: u64) -> Vec<(Bytes, JournalRecord)> {
         let frame_position = self.journal.end;
         // IDs are journal positions. A frame has more bytes than drafts, so they are unique.
         let mut next_id = frame_position;
         let mut records = Vec::with_capacity(puts.len() + 1);
-        for Put { key, shown, mut draft, mut unfinished } in puts {
+        for StagedPut { key, previous_version, mut draft, mut unfinished } in puts {
             let old = self.changes().get(&key);
             let since_ms = match &unfinished {
                 Some(unfinished) => self.unfinished_since(unfinished),
@@ -507,9 +512,12 @@ impl Staging {
                 Arc::make_mut(draft).id = next_id;
                 next_id += 1;
             }
-            let based = old.map_or(shown, |old| old.based);
+            let base_version = old.map_or(previous_version, |old| old.base_version);
             let since_ms = since_ms.unwrap_or(now_ms);
-            records.push((key, Record::Set(Change { based, draft, unfinished, since_ms, frame_position })));
+            records.push((
+                key,
+                JournalRecord::Set(StagedChange { base_version, draft, unfinished, since_ms, frame_position }),
+            ));
         }
         records
     }
@@ -520,11 +528,13 @@ impl Staging {
             return None;
         }
         let mut unfinished = self.unfinished().iter().filter_map(|key| self.changes().get(key));
-        unfinished.find(|change| change.shown().is_some_and(|shown| shown.id == file.id)).map(|change| change.since_ms)
+        unfinished
+            .find(|change| change.visible_draft().is_some_and(|shown| shown.id == file.id))
+            .map(|change| change.since_ms)
     }
 
     /// Applies records without data even if the journal cannot be written. The next checkpoint then persists them.
-    fn append_regardless(&mut self, records: Vec<(Bytes, Record)>) -> io::Result<()> {
+    fn append_regardless(&mut self, records: Vec<(Bytes, JournalRecord)>) -> io::Result<()> {
         self.append(records.clone(), &[]).inspect_err(|_| {
             let frame_position = self.journal.end;
             self.journal.resume_after(frame_position + records.len() as u64);
@@ -536,13 +546,13 @@ impl Staging {
     }
 
     /// Writes one frame, and applies its records.
-    fn append(&mut self, mut records: Vec<(Bytes, Record)>, bytes: &[u8]) -> io::Result<()> {
-        self.record()?;
+    fn append(&mut self, mut records: Vec<(Bytes, JournalRecord)>, bytes: &[u8]) -> io::Result<()> {
+        self.checkpoint_after_gap()?;
         if !self.has_base_record {
-            records.extend(self.changes.base.clone().map(|heads| (Bytes::new(), Record::Base(heads))));
+            records.extend(self.changes.base.clone().map(|heads| (Bytes::new(), JournalRecord::Base(heads))));
         }
         let frame_position = self.journal.end;
-        let data = self.journal.append(&format::put_records(&records), bytes)?;
+        let data = self.journal.append(&format::encode_records(&records), bytes)?;
         self.has_base_record = true;
         let applied = records
             .into_iter()
@@ -568,7 +578,7 @@ impl Staging {
     }
 
     /// Freezes the small save, or all changes if there is none.
-    pub(super) fn freeze_small_save(&mut self, time_ms: u64) -> Frozen {
+    pub(super) fn freeze_small_save(&mut self, time_ms: u64) -> FrozenChanges {
         match self.small_save.take() {
             Some(SmallSave { changes, position, .. }) => self.frozen(changes, position, time_ms),
             None => self.freeze(time_ms),
@@ -576,27 +586,27 @@ impl Staging {
     }
 
     /// Freezes all changes for a commit.
-    pub(super) fn freeze(&mut self, time_ms: u64) -> Frozen {
+    pub(super) fn freeze(&mut self, time_ms: u64) -> FrozenChanges {
         self.small_save = None;
         // Later writes should not keep much of the uploaded data on disk.
         self.journal.end_segment_from(self.journal.segment_len / 4);
         self.frozen(self.changes().clone(), self.journal.end, time_ms)
     }
 
-    fn frozen(&mut self, changes: BTreeMap<Bytes, Change>, position: u64, time_ms: u64) -> Frozen {
+    fn frozen(&mut self, changes: BTreeMap<Bytes, StagedChange>, position: u64, time_ms: u64) -> FrozenChanges {
         self.has_unsettled_commit = true;
-        Frozen { changes, moves: self.changes.moves.clone(), position, time_ms, sent: self.sent.clone() }
+        FrozenChanges { changes, moves: self.changes.moves.clone(), position, time_ms, sent: self.sent.clone() }
     }
 
     /// Drops the committed changes, and bases later changes on the commit. Returns the dropped changes.
-    pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed) -> Vec<(Bytes, Change)> {
+    pub(super) fn settle(&mut self, frozen: FrozenChanges, landed: &CommitOutcome) -> Vec<(Bytes, StagedChange)> {
         self.small_save = None;
         self.has_unsettled_commit = false;
         self.held_memory = 0;
         let mut done = Vec::new();
-        let Changes { by_key, base, mut moves, .. } = std::mem::take(&mut self.changes);
+        let ChangeSet { by_key, base, mut moves, .. } = std::mem::take(&mut self.changes);
         moves.retain(|folder_move| folder_move.position >= frozen.position);
-        self.changes = Changes { base, moves, ..Changes::default() };
+        self.changes = ChangeSet { base, moves, ..ChangeSet::default() };
         for (key, mut change) in by_key {
             if landed.held.contains(&key) {
                 self.held_memory += change.memory();
@@ -604,7 +614,7 @@ impl Staging {
                 done.push((key, change));
                 continue;
             } else {
-                change.based = landed.versions.get(&key).copied().unwrap_or(change.based);
+                change.base_version = landed.versions.get(&key).copied().unwrap_or(change.base_version);
                 if change.unfinished.is_none() {
                     change.since_ms = change.since_ms.max(frozen.time_ms);
                 }
@@ -627,13 +637,13 @@ impl Staging {
         // A checkpoint without changes omits the base.
         self.has_base_record &= !self.changes().is_empty();
         let sync = self.sync_without(&unused);
-        let state = format::put_state(self.journal.end, &self.changes);
+        let state = format::encode_state(self.journal.end, &self.changes);
         let disk = self.journal.disk.clone();
         let is_settled = self.sent.is_empty();
         let done = self.changes().is_empty().then(|| format!("{:016x}{DONE_SUFFIX}", self.journal.end));
         let checkpoints = self.checkpoints.clone();
         let position = self.journal.end;
-        let sent = format::put_sent(position, &self.sent);
+        let sent = format::encode_sent(position, &self.sent);
         let attempts = self.move_attempts.retain_for(&self.changes.moves);
         let was_truncated = self.torn > 0;
 
@@ -646,7 +656,7 @@ impl Staging {
             }
             sync()?;
             if was_truncated && recorded == 0 {
-                // The file `sent` may list versions that the truncated journal has lost.
+                // The file `decode_sent` may list versions that the truncated journal has lost.
                 if is_settled {
                     disk.remove(SENT)?;
                     disk.sync()?;
@@ -667,7 +677,7 @@ impl Staging {
             checkpoints.position.store(position, Ordering::Release);
             obsolete.extend(attempts);
 
-            obsolete.extend(unused.iter().copied().map(journal::name));
+            obsolete.extend(unused.iter().copied().map(journal::segment_name));
             if is_settled {
                 obsolete.push(SENT.into());
             }

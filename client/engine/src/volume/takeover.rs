@@ -14,14 +14,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use self::contents::Contents;
-use super::staging::{Draft, Origin, Scope, Staging, Version};
-use super::{Event, Settings, Volume};
+use self::contents::ContentUploader;
+use super::staging::{ContentVersion, Draft, DraftOrigin, Staging, UploadScope};
+use super::{Volume, VolumeEvent, VolumeSettings};
 use crate::ExitCode;
 use crate::file_group::FileGroup;
 use crate::session::{Reader, Session, SessionError, State, Writer};
 use crate::vault::entry::{Content, Entry};
-use crate::vault::merge::{Conflict, Side, copy_name, is_free};
+use crate::vault::merge::{Conflict, MergeSide, copy_name, is_free};
 use crate::vault::tree::GroupState;
 
 /// Why the changes could not be committed to the new vault. They all stay staged.
@@ -79,12 +79,16 @@ fn is_same_group(left: &GroupState, right: &GroupState) -> bool {
 }
 
 fn has_content_of(draft: &Draft, entry: &Entry) -> bool {
-    draft.is_unwritten() && Version::of(&draft.origin.entry) == Version::of(entry)
+    draft.is_unwritten() && ContentVersion::of(&draft.origin.entry) == ContentVersion::of(entry)
 }
 
 /// Returns the entry that a draft will get, without its content.
 fn entry_without_content(draft: &Draft) -> Entry {
-    draft.metadata.onto(Entry { size: draft.size, content: Content::Chunks(Vec::new()), ..draft.origin.entry.clone() })
+    draft.metadata.apply_to(Entry {
+        size: draft.size,
+        content: Content::Chunks(Vec::new()),
+        ..draft.origin.entry.clone()
+    })
 }
 
 impl Takeover {
@@ -97,7 +101,7 @@ impl Takeover {
         // If the base's tree is not cached, use the blank state: every staged file counts as new, and nothing is
         // removed.
         for state in base.into_iter().chain([old.offline().blank_state().await?]) {
-            let volume = Volume::open(old, &state, Settings::default(), Some(staging), mpsc::channel(1).0).await;
+            let volume = Volume::open(old, &state, VolumeSettings::default(), Some(staging), mpsc::channel(1).0).await;
             let mut takeover = Self { volume, differences: BTreeMap::new(), replaced: BTreeMap::new() };
             if takeover.compare_with(&state).await.is_some() {
                 return Ok(takeover);
@@ -120,7 +124,7 @@ impl Takeover {
         // Only the folder of snapshots has a lower key.
         let mut from = Bytes::from_static(b"\x01");
         loop {
-            let shown = self.volume.with(|view| view.overlay.first(b"", from.clone())).await.ok()?;
+            let shown = self.volume.with_view(|view| view.overlay.first_draft(b"", from.clone())).await.ok()?;
             let is_passed = |(key, _): &mut (Bytes, Entry)| shown.as_ref().is_none_or(|(shown, _)| *key < *shown);
             while let Some((key, entry)) = stored.take_if(is_passed) {
                 self.differences.insert(key.clone(), None);
@@ -141,7 +145,7 @@ impl Takeover {
     }
 
     /// Commits all changes to the `new` vault atomically. It is idempotent. Returns events for the user.
-    pub async fn commit(&self, new: &Session, scope: Scope) -> Result<Vec<Event>, TakeoverError> {
+    pub async fn commit(&self, new: &Session, scope: UploadScope) -> Result<Vec<VolumeEvent>, TakeoverError> {
         let mut writer = new.writer().await?;
         let theirs = new.reader(writer.base());
         let mut plan = TakeoverPlan { takeover: self, theirs: &theirs, steps: BTreeMap::new(), conflicts: Vec::new() };
@@ -157,7 +161,7 @@ impl Takeover {
         for (key, _) in steps.iter().rev().filter(|(_, draft)| draft.is_none()) {
             remove(&mut writer, key).await?;
         }
-        let mut contents = Contents::new(self, &theirs, scope);
+        let mut contents = ContentUploader::new(self, &theirs, scope);
         for (key, draft) in &steps {
             if let Some(draft) = draft
                 && let Some(entry) = contents.store(&mut writer, key, draft).await?
@@ -166,7 +170,7 @@ impl Takeover {
             }
         }
         conflicts.extend(writer.commit().await?.conflicts);
-        Ok(conflicts.into_iter().map(Event::Conflict).chain(contents.zeroed).collect())
+        Ok(conflicts.into_iter().map(VolumeEvent::Conflict).chain(contents.zeroed).collect())
     }
 }
 
@@ -202,7 +206,7 @@ impl TakeoverPlan<'_> {
 
         let mut drafts = BTreeMap::new();
         for (key, entry) in &base.members {
-            let origin = Origin { key: key.clone(), live_set: None, entry: entry.clone() };
+            let origin = DraftOrigin { key: key.clone(), live_set: None, entry: entry.clone() };
             drafts.insert(key.clone(), Arc::new(Draft::of(origin)));
         }
         let mut is_edited = false;
@@ -238,15 +242,15 @@ impl TakeoverPlan<'_> {
     fn is_based_on(&self, base: &GroupState) -> bool {
         let view = self.takeover.volume.view();
         let staged = base.group.members_in(view.overlay.changes());
-        staged
-            .iter()
-            .all(|(key, change)| base.significant_at(key).is_none_or(|entry| change.based == Some(Version::of(entry))))
+        staged.iter().all(|(key, change)| {
+            base.significant_at(key).is_none_or(|entry| change.base_version == Some(ContentVersion::of(entry)))
+        })
     }
 
     /// Returns a free name for a group's conflict copy, or `None` if an earlier attempt has already made that copy.
     async fn copy_root(&self, ours: &GroupState, newest: &Entry) -> Result<Option<Bytes>, SessionError> {
         let session = &self.takeover.volume.session;
-        let side = Side { files: None, device: session.host().into(), time_ms: session.now_ms() };
+        let side = MergeSide { files: None, device: session.host().into(), time_ms: session.now_ms() };
         let mut number = 0;
         loop {
             number += 1;

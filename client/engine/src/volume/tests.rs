@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
 
-use super::view::{Access, Caller, New, SetStat};
+use super::view::{Caller, NewEntry, OpenMode, SetStat};
 use super::*;
 use crate::cluster::tests::fake::Fault;
 use crate::session::UnpublishedUpload;
 use crate::session::tests::{Setup, losses};
-use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::entry::{Content, Entry, EntryKind};
 
 mod elsewhere;
 mod groups;
@@ -23,7 +23,7 @@ type Files = BTreeMap<String, Vec<u8>>;
 async fn volume(session: &Session, staging: &Path) -> Arc<Volume> {
     let state = session.state().await.unwrap();
     let staging = Staging::open(staging).unwrap();
-    Volume::open(session, &state, Settings::default(), Some(staging), mpsc::channel(1).0).await
+    Volume::open(session, &state, VolumeSettings::default(), Some(staging), mpsc::channel(1).0).await
 }
 
 async fn volume_of(session: &Session) -> Arc<Volume> {
@@ -52,13 +52,13 @@ async fn stored(session: &Session) -> Files {
     files
 }
 
-fn new(parent: u64, name: &str, kind: Kind) -> New {
-    New { parent, name: name.into(), entry: Entry::inline(kind, ""), caller: Caller::default() }
+fn new(parent: u64, name: &str, kind: EntryKind) -> NewEntry {
+    NewEntry { parent, name: name.into(), entry: Entry::inline(kind, ""), caller: Caller::default() }
 }
 
 impl Volume {
     async fn find(&self, parent: u64, name: &str) -> Result<u64, VolumeError> {
-        Ok(self.with(|view| view.lookup(parent, name.as_bytes())).await?.ino)
+        Ok(self.with_view(|view| view.lookup(parent, name.as_bytes())).await?.ino)
     }
 
     /// The inode of the folder that a path is in, and its name there.
@@ -77,39 +77,43 @@ impl Volume {
         let (parent, name) = self.place(path).await;
         let ino = match self.find(parent, name).await {
             Ok(ino) => ino,
-            Err(_) => self.with(|view| view.create(&new(parent, name, Kind::File))).await.unwrap().ino,
+            Err(_) => self.with_view(|view| view.create(&new(parent, name, EntryKind::File))).await.unwrap().ino,
         };
-        self.with(|view| view.open(ino, Access::Writes)).await.map(|_| ino).unwrap()
+        self.with_view(|view| view.open(ino, OpenMode::Write)).await.map(|_| ino).unwrap()
     }
 
     /// Creates and opens an unfinished file.
     async fn create(&self, path: &str) -> u64 {
         let (parent, name) = self.place(path).await;
-        self.with(|view| view.create_open(&new(parent, name, Kind::File), Access::Writes)).await.unwrap().0.ino
+        self.with_view(|view| view.create_open(&new(parent, name, EntryKind::File), OpenMode::Write))
+            .await
+            .unwrap()
+            .0
+            .ino
     }
 
     async fn write(&self, name: &str, offset: usize, bytes: &[u8]) {
         let ino = self.file(name).await;
-        self.with(|view| view.write(ino, offset as u64, bytes)).await.unwrap();
+        self.with_view(|view| view.write(ino, offset as u64, bytes)).await.unwrap();
     }
 
     async fn truncate(&self, ino: u64, size: u64) {
         let set = SetStat { size: Some(size), ..SetStat::default() };
-        self.with(|view| view.set_stat(ino, set, Caller::default())).await.unwrap();
+        self.with_view(|view| view.set_stat(ino, set, Caller::default())).await.unwrap();
     }
 
     /// Gives a file new contents, and closes it.
     async fn save(&self, path: &str, bytes: &[u8]) {
         let ino = self.file(path).await;
         self.truncate(ino, 0).await;
-        self.with(|view| view.write(ino, 0, bytes)).await.unwrap();
-        self.close(ino, 0, Access::Writes);
+        self.with_view(|view| view.write(ino, 0, bytes)).await.unwrap();
+        self.close(ino, 0, OpenMode::Write);
     }
 
     async fn rename(&self, from: &str, to: &str) {
         let (source, old) = self.place(from).await;
         let (target, new) = self.place(to).await;
-        self.with(|view| view.rename((source, old.as_bytes()), (target, new.as_bytes()), true)).await.unwrap();
+        self.with_view(|view| view.rename((source, old.as_bytes()), (target, new.as_bytes()), true)).await.unwrap();
     }
 
     /// All files and folders, as a program finds them.
@@ -118,15 +122,15 @@ impl Volume {
         let mut folders = vec![(TOP, String::new())];
         while let Some((folder, key)) = folders.pop() {
             let mut names = Vec::new();
-            let add = |line: Line<'_>| {
+            let add = |line: DirEntry<'_>| {
                 names.push((String::from_utf8_lossy(line.name).into_owned(), line.stat.kind));
                 false
             };
-            self.list(Listing::new(folder, u64::MAX, 0, false), add).await.unwrap();
+            self.list(ListRequest::new(folder, u64::MAX, 0, false), add).await.unwrap();
             self.view().end_listing(u64::MAX);
             for (name, kind) in names.into_iter().filter(|(name, _)| !matches!(&name[..], "." | ".." | ".snapshots")) {
                 let ino = self.find(folder, &name).await.unwrap();
-                if kind == Kind::Dir {
+                if kind == EntryKind::Dir {
                     folders.push((ino, format!("{key}{name}/")));
                     files.insert(format!("{key}{name}/"), Vec::new());
                 } else {
@@ -157,7 +161,7 @@ async fn appending_and_renaming_fetch_no_data_and_a_log_gets_few_chunks() {
     let hidden: Vec<Vec<_>> =
         nodes().map(|mut node| node.shards.extract_if(.., |at, _| at.0 == data).collect()).collect();
 
-    mount.with(|view| view.rename((TOP, b"old"), (TOP, b"log"), false)).await.unwrap();
+    mount.with_view(|view| view.rename((TOP, b"old"), (TOP, b"log"), false)).await.unwrap();
     for _ in 0..3 {
         mount.write("log", expected.len(), b"a line\n").await;
         expected.extend(b"a line\n");
@@ -195,7 +199,7 @@ async fn a_large_copy_is_uploaded_while_it_runs() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
     let scheduler = mount.upload_scheduler();
-    let half = vec![7; uploads::PLENTY as usize / 2];
+    let half = vec![7; uploads::LARGE_BACKLOG_BYTES as usize / 2];
     for (offset, is_due) in [(0, false), (0, false), (half.len(), true)] {
         mount.write("film", offset, &half).await;
         assert_eq!(futures_util::poll!(pin!(scheduler.until_due())).is_ready(), is_due, "at {offset}");
@@ -206,7 +210,7 @@ async fn a_large_copy_is_uploaded_while_it_runs() {
 async fn a_small_save_goes_first_only_before_a_large_unfinished_file() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
-    let film = vec![7; uploads::PLENTY as usize];
+    let film = vec![7; uploads::LARGE_BACKLOG_BYTES as usize];
     mount.write("stored", 0, b"old").await;
     mount.flush().await.unwrap();
     for (first, len, goes_first) in
@@ -214,9 +218,10 @@ async fn a_small_save_goes_first_only_before_a_large_unfinished_file() {
     {
         mount.save("note", first.as_bytes()).await;
         let ino = if first == "stored" { mount.file(first).await } else { mount.create(first).await };
-        mount.with(|view| view.write(ino, 0, &film[..4096])).await.unwrap();
-        mount.with(|view| view.write(ino, 4096, &film[4096..len])).await.unwrap();
-        let has_one = mount.view().overlay.staging.as_ref().unwrap().has_small_save_before(uploads::PLENTY);
+        mount.with_view(|view| view.write(ino, 0, &film[..4096])).await.unwrap();
+        mount.with_view(|view| view.write(ino, 4096, &film[4096..len])).await.unwrap();
+        let has_one =
+            mount.view().overlay.staging.as_ref().unwrap().has_small_save_before(uploads::LARGE_BACKLOG_BYTES);
         assert_eq!(has_one, goes_first, "{first}");
         mount.flush().await.unwrap();
     }
@@ -252,10 +257,10 @@ async fn a_failed_upload_is_shown_and_keeps_its_changes() {
     mount.write("file", 0, b"kept").await;
     setup.set([Fault::HeadsRefused; 3]);
     let why = mount.flush().await.unwrap_err().to_string();
-    assert_eq!((mount.waiting().bytes, mount.waiting().why), (4, Some(why)));
+    assert_eq!((mount.pending_changes().bytes, mount.pending_changes().why), (4, Some(why)));
     setup.set([Fault::None; 3]);
     mount.flush().await.unwrap();
-    assert_eq!((mount.waiting(), &stored(&setup.device).await["file"][..]), (Default::default(), &b"kept"[..]));
+    assert_eq!((mount.pending_changes(), &stored(&setup.device).await["file"][..]), (Default::default(), &b"kept"[..]));
 }
 
 #[tokio::test]
@@ -265,20 +270,20 @@ async fn only_files_that_are_read_or_written_once_bypass_the_page_cache() {
     let ino = mount.file("film").await;
     let view = || mount.view();
     let opens = |access| view().open(ino, access).unwrap();
-    assert!(!opens(Access::Reads));
-    view().close(ino, Access::Reads);
-    view().close(ino, Access::Writes);
-    assert!(opens(Access::Fills) && opens(Access::Reads), "nobody caches a file while it is filled");
-    view().close(ino, Access::Reads);
-    view().close(ino, Access::Fills);
+    assert!(!opens(OpenMode::Read));
+    view().close(ino, OpenMode::Read);
+    view().close(ino, OpenMode::Write);
+    assert!(opens(OpenMode::CreateWriteOnly) && opens(OpenMode::Read), "nobody caches a file while it is filled");
+    view().close(ino, OpenMode::Read);
+    view().close(ino, OpenMode::CreateWriteOnly);
     view().set_stat(ino, SetStat { size: Some(1 << 30), ..SetStat::default() }, Caller::default()).unwrap();
     view().forget(ino, 1);
     let ino = mount.find(TOP, "film").await.unwrap();
     for glance in [0..4096, 0..65_536, 0..65_537] {
-        assert!(view().open(ino, Access::Reads).unwrap(), "only its first chunk was read");
+        assert!(view().open(ino, OpenMode::Read).unwrap(), "only its first chunk was read");
         mount.read(ino, None, glance).await.unwrap();
     }
-    assert!(!view().open(ino, Access::Reads).unwrap());
+    assert!(!view().open(ino, OpenMode::Read).unwrap());
 }
 
 #[tokio::test]
@@ -292,11 +297,11 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
     let mut names = Vec::new();
     loop {
         let offset = names.len();
-        let add = |line: Line<'_>| {
+        let add = |line: DirEntry<'_>| {
             names.push(line.name.to_vec());
             false
         };
-        let Ok(()) = mount.list(Listing::new(folder, 1, offset as u64, false), add).await else { break };
+        let Ok(()) = mount.list(ListRequest::new(folder, 1, offset as u64, false), add).await else { break };
         assert!(names.len() > offset, "the listing ends as if it were whole");
         assert_eq!(offset, 0, "one reply has room for all names, whichever nodes it must fetch");
     }
@@ -307,7 +312,7 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
 async fn the_rename_of_a_damaged_folder_holds_back_no_upload() {
     let setup = Setup::new().await;
     let first = volume_of(&setup.device).await;
-    first.with(|view| view.create(&new(TOP, "photos", Kind::Dir))).await.unwrap();
+    first.with_view(|view| view.create(&new(TOP, "photos", EntryKind::Dir))).await.unwrap();
     for number in 0..1000 {
         first.save(&format!("photos/{number:03}"), &[7; 100]).await;
     }

@@ -17,16 +17,16 @@ use tokio::time::Instant;
 
 use self::attempt::{UploadAttempt, UploadOutcome};
 use super::commit::UploadError;
-use super::line::may_be_absence;
-use super::staging::{Scope, Staging, Waiting};
-use super::{Volume, VolumeError, off_thread};
+use super::line::may_be_outage;
+use super::staging::{PendingChanges, Staging, UploadScope};
+use super::{Volume, VolumeError, run_blocking};
 use crate::session::{Progress, Session, SessionError};
 
 /// An upload begins once there has been no change for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 /// An upload begins immediately when this many bytes are staged, so that it runs during a large copy.
-pub(super) const PLENTY: u64 = 32 << 20;
+pub(super) const LARGE_BACKLOG_BYTES: u64 = 32 << 20;
 
 /// The longest delay after a failed upload. The first delay is `QUIET_PERIOD`, and each further one doubles.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ const UNAVAILABLE_EXIT_CODE: u8 = 5;
 
 /// The progress of the running upload, and the result of the last one.
 #[derive(Default)]
-pub(super) struct Uploads {
+pub(super) struct UploadStatus {
     /// The progress of the running upload, if there is one.
     running: Weak<Progress>,
     /// The session's traffic in bytes when that upload began.
@@ -48,7 +48,7 @@ pub(super) struct Uploads {
     /// The journal position up to which an upload has stored everything that it could.
     covered: Option<u64>,
     /// The last upload failed for lack of quota or free space.
-    pub(super) lacks_room: bool,
+    pub(super) is_out_of_space: bool,
 }
 
 /// A series of failed uploads.
@@ -65,14 +65,14 @@ pub(super) struct HeldChanges {
     retry: Instant,
 }
 
-impl Uploads {
+impl UploadStatus {
     /// Returns how many bytes the running upload has read, or `None` if none is running.
-    pub(super) fn read(&self) -> Option<u64> {
+    pub(super) fn bytes_read(&self) -> Option<u64> {
         self.running.upgrade().map(|progress| progress.bytes_read.load(Ordering::Relaxed))
     }
 
     /// Estimates how many of the bytes read have been sent. On a slow link, reading is minutes ahead of sending.
-    fn sent(&self, session: &Session) -> Option<u64> {
+    fn bytes_sent(&self, session: &Session) -> Option<u64> {
         let progress = self.running.upgrade()?;
         let scheme = session.scheme();
         let expected = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
@@ -83,32 +83,32 @@ impl Uploads {
             .saturating_sub(self.traffic)
             .max(progress.bytes_sent.load(Ordering::Relaxed));
         let fraction = sent as f64 / expected.max(1.0);
-        Some((self.read()? as f64 * fraction.min(1.0)) as u64)
+        Some((self.bytes_read()? as f64 * fraction.min(1.0)) as u64)
     }
 }
 
 impl Volume {
     /// Summarizes the changes that are not committed yet.
     #[must_use]
-    pub fn waiting(&self) -> Waiting {
-        let staged = self.view().overlay.staging.as_ref().map(Staging::waiting).unwrap_or_default();
+    pub fn pending_changes(&self) -> PendingChanges {
+        let staged = self.view().overlay.staging.as_ref().map(Staging::pending_changes).unwrap_or_default();
         let uploads = self.uploads.lock();
-        let sent = uploads.sent(&self.session);
+        let sent = uploads.bytes_sent(&self.session);
         let uploading = sent.is_some();
         let uploaded = sent.unwrap_or(0).min(staged.bytes);
         let why = uploads.failure.as_ref().map(|failure| failure.reason.clone());
-        Waiting { uploading, uploaded, why, ..staged }
+        PendingChanges { uploading, uploaded, why, ..staged }
     }
 
     /// Returns why the cluster is unreachable, if it is.
     #[must_use]
-    pub fn offline(&self) -> Option<String> {
-        self.session.cluster().members().cut_off().map(|why| why.to_string())
+    pub fn offline_reason(&self) -> Option<String> {
+        self.session.cluster().members().disconnection().map(|why| why.to_string())
     }
 
     /// Replaces an "unreachable" error by the revocation, if this device has been revoked. Both look the same at first.
-    pub(super) fn cause(&self, error: SessionError) -> SessionError {
-        match self.session.cluster().members().cut_off() {
+    pub(super) fn explain_revocation(&self, error: SessionError) -> SessionError {
+        match self.session.cluster().members().disconnection() {
             Some(cut_off) if cut_off.revoked && error.exit_code() == UNAVAILABLE_EXIT_CODE => cut_off.into(),
             _ => error,
         }
@@ -117,7 +117,7 @@ impl Volume {
     /// Makes all changes so far durable on the local disk.
     pub async fn sync(&self) -> io::Result<()> {
         let Some(job) = self.view().overlay.staging.as_ref().map(Staging::sync) else { return Ok(()) };
-        off_thread(job).await
+        run_blocking(job).await
     }
 
     /// Makes all changes so far durable, and lets the next commit publish this file even if it is still open.
@@ -128,13 +128,13 @@ impl Volume {
         if !self.settings.sync_cluster {
             return Ok(());
         }
-        if self.line.is_given_up() && self.position().is_some() {
+        if self.connectivity.is_offline() && self.staged_position().is_some() {
             return Err(self.fail("the cluster is away, so the changes are only on this computer's disk"));
         }
         loop {
             match self.flush().await {
                 Err(_) if self.has_stored(ino) => return Ok(()),
-                Err(UploadError::Session(why)) if may_be_absence(&why) && self.line.awaits_cluster().await => {}
+                Err(UploadError::Session(why)) if may_be_outage(&why) && self.connectivity.wait_for_retry().await => {}
                 flushed => return flushed.map_err(|error| self.fail(error)),
             }
         }
@@ -153,14 +153,14 @@ impl Volume {
     /// Makes one attempt to commit all changes so far. They stay staged if it fails or is cancelled. If the error
     /// concerns a single file or a lack of space, the unaffected changes are still committed.
     pub async fn flush(&self) -> Result<(), UploadError> {
-        self.flush_as(Scope::All).await
+        self.flush_scope(UploadScope::All).await
     }
 
     /// Like `flush`, for the changes in `scope`.
-    pub async fn flush_as(&self, scope: Scope) -> Result<(), UploadError> {
-        let Some(wanted) = self.position() else { return Ok(()) };
+    pub async fn flush_scope(&self, scope: UploadScope) -> Result<(), UploadError> {
+        let Some(wanted) = self.staged_position() else { return Ok(()) };
         let mut committed = self.committed.lock().await;
-        let Some(position) = self.position() else { return Ok(()) };
+        let Some(position) = self.staged_position() else { return Ok(()) };
         if *committed >= wanted {
             return Ok(());
         }
@@ -179,14 +179,14 @@ impl Volume {
     }
 
     /// Returns the journal position, if any change is staged.
-    fn position(&self) -> Option<u64> {
+    fn staged_position(&self) -> Option<u64> {
         self.view().overlay.staging.as_ref().filter(|staging| !staging.changes().is_empty()).map(Staging::position)
     }
 
     /// Like `staged_position`, but `None` if the last upload has already dealt with every staged change.
-    pub(super) fn news(&self) -> Option<u64> {
+    pub(super) fn unhandled_position(&self) -> Option<u64> {
         let covered = self.uploads.lock().covered;
-        self.position().filter(|position| Some(*position) != covered)
+        self.staged_position().filter(|position| Some(*position) != covered)
     }
 
     /// Whether a checkpoint would free disk space.
@@ -197,9 +197,9 @@ impl Volume {
     /// Writes a checkpoint of the staging, and deletes the journal's unused segments.
     pub(super) async fn checkpoint(&self) -> io::Result<()> {
         // The job owns the guard, because it keeps running if this future is dropped.
-        let guard = self.recording.clone().lock_owned().await;
+        let guard = self.state_file_lock.clone().lock_owned().await;
         let view = self.view.clone();
-        off_thread(move || {
+        run_blocking(move || {
             let _guard = guard;
             let Some(job) = view.lock().overlay.staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
             let freed = job()?;

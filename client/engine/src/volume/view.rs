@@ -24,20 +24,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::base::SNAPSHOTS;
-pub use self::base::{Base, Nodes, Stop, snapshot_folders};
-pub use self::contents::{Access, Allocation};
+pub use self::base::{BaseState, Interruption, TreeNodes, snapshot_folders};
+pub use self::contents::{Allocation, OpenMode};
 pub(super) use self::inodes::ROOT;
-use self::inodes::{Inodes, Link};
-use self::listing::{Cursor, WATCHED_FOLDERS};
-pub use self::listing::{Line, Listing};
-pub use self::names::New;
+use self::inodes::{Inodes, NameStatus};
+pub use self::listing::{DirEntry, ListRequest};
+use self::listing::{FULL_STAT_FOLDERS, ListCursor};
+pub use self::names::NewEntry;
 use self::overlay::Overlay;
 pub use self::stat::{Caller, NewTime, SetStat, Stat, XattrRule, nanoseconds};
-pub(super) use self::versions::Versions;
+pub(super) use self::versions::FileHistory;
 use super::VolumeError;
-use super::search::Search;
-use super::settings::{Settings, Shows};
-use super::staging::{Draft, Frozen, Landed, Staging, Version};
+use super::search::ChunkSearch;
+use super::settings::{VolumeContent, VolumeSettings};
+use super::staging::{CommitOutcome, ContentVersion, Draft, FrozenChanges, Staging};
 use crate::vault::entry::Entry;
 use crate::vault::merge::Conflict;
 use crate::vault::path;
@@ -46,20 +46,20 @@ use crate::vault::path;
 pub const NAME_MAX: usize = 255;
 
 /// A draft with its key.
-type Found = (Bytes, Arc<Draft>);
+type KeyedDraft = (Bytes, Arc<Draft>);
 
 /// The state of an inode that is open, or that was removed while the kernel still refers to it.
 #[derive(Default)]
-struct Held {
+struct OpenFile {
     /// The file's content. It is only used while no change is staged at the inode's key, and may be `None` otherwise.
     draft: Option<Arc<Draft>>,
     handles: u64,
     /// The number of handles that can write.
     writers: u64,
     /// The file belongs to a snapshot.
-    is_past: bool,
+    is_in_snapshot: bool,
     /// The file was created write-only, so the kernel should not cache it until it is closed.
-    is_filled: bool,
+    is_write_only: bool,
     /// The file is a database that was open for writing together with a journal, or is such a journal.
     is_database: bool,
 }
@@ -70,22 +70,22 @@ pub struct View {
     /// The conflict copies that the running operation has made.
     pub(super) conflicts: Vec<Conflict>,
     /// The last searches for moved chunks. Reads and uploads look for different files.
-    pub(super) read_search: Arc<Search>,
-    pub(super) upload_search: Arc<Search>,
-    settings: Settings,
+    pub(super) read_search: Arc<ChunkSearch>,
+    pub(super) upload_search: Arc<ChunkSearch>,
+    settings: VolumeSettings,
     host: String,
     inodes: Inodes,
-    held: HashMap<u64, Held>,
+    open_files: HashMap<u64, OpenFile>,
     /// The positions of directory listings, by handle.
-    cursors: HashMap<u64, Cursor>,
+    cursors: HashMap<u64, ListCursor>,
     /// How many more folders are listed with full attributes; see `FULL_STAT_FOLDERS`.
-    watched: u8,
+    full_stat_folders: u8,
     /// The root folder. The vault has no entry for it, so its metadata lasts only as long as the mount.
-    top: Arc<Draft>,
+    root: Arc<Draft>,
 }
 
 impl View {
-    pub(super) fn new(base: Base, staging: Option<Staging>, settings: Settings, host: String) -> Self {
+    pub(super) fn new(base: BaseState, staging: Option<Staging>, settings: VolumeSettings, host: String) -> Self {
         let mtime_ns = (base.state.committed_ms as i64).saturating_mul(1_000_000);
         Self {
             overlay: Overlay::new(base, staging),
@@ -95,54 +95,54 @@ impl View {
             settings,
             host,
             inodes: Inodes::default(),
-            held: HashMap::new(),
+            open_files: HashMap::new(),
             cursors: HashMap::new(),
-            watched: 0,
-            top: Arc::new(Draft::new(Entry { mtime_ns, ..Entry::dir() })),
+            full_stat_folders: 0,
+            root: Arc::new(Draft::new(Entry { mtime_ns, ..Entry::dir() })),
         }
     }
 
     /// Returns an inode's key, or `None` if it no longer has a name.
     pub(super) fn key(&self, ino: u64) -> Option<Bytes> {
-        self.inodes.key(if self.settings.shows == Shows::Snapshots { SNAPSHOTS } else { b"" }, ino)
+        self.inodes.key(if self.settings.content == VolumeContent::Snapshots { SNAPSHOTS } else { b"" }, ino)
     }
 
     /// Returns an inode's key, if it still has one, and its draft. `Stale` makes the kernel look the name up again.
-    fn resolve(&mut self, ino: u64) -> Result<(Option<Bytes>, Arc<Draft>), Stop> {
+    fn resolve(&mut self, ino: u64) -> Result<(Option<Bytes>, Arc<Draft>), Interruption> {
         let key = self.key(ino);
         if ino == ROOT {
-            return Ok((key, self.top.clone()));
+            return Ok((key, self.root.clone()));
         }
         let version = self.inodes.get(ino).ok_or(VolumeError::Stale)?.version;
-        let held = self.held.get(&ino).and_then(|held| held.draft.clone());
+        let held = self.open_files.get(&ino).and_then(|held| held.draft.clone());
         if let Some(key) = key {
             let is_kept = held.is_some() && !self.overlay.changes().contains_key(&key);
-            match if is_kept { held.clone() } else { self.overlay.at(&key)? } {
+            match if is_kept { held.clone() } else { self.overlay.draft_at(&key)? } {
                 Some(draft) if draft.version == version => return Ok((Some(key), draft)),
                 // The folder may reappear, and open files below it keep their paths.
-                _ if version == Version::FOLDER => {}
-                _ => self.inodes.unname(ino, Link::Superseded),
+                _ if version == ContentVersion::FOLDER => {}
+                _ => self.inodes.detach_name(ino, NameStatus::Superseded),
             }
         }
         Ok((None, held.ok_or(VolumeError::Stale)?))
     }
 
     /// Looks up a name, and increments the inode's lookup count.
-    pub fn lookup(&mut self, parent: u64, name: &[u8]) -> Result<Stat, Stop> {
+    pub fn lookup(&mut self, parent: u64, name: &[u8]) -> Result<Stat, Interruption> {
         let folder = self.key(parent).ok_or(VolumeError::NotFound)?;
         let missing = if name.len() > NAME_MAX { VolumeError::NameTooLong } else { VolumeError::NotFound };
         let found = self.overlay.find(&folder, name)?.ok_or(missing)?;
-        if found.1.version != Version::FOLDER {
-            self.watched = WATCHED_FOLDERS;
+        if found.1.version != ContentVersion::FOLDER {
+            self.full_stat_folders = FULL_STAT_FOLDERS;
         }
-        Ok(self.remember(parent, found))
+        Ok(self.register_lookup(parent, found))
     }
 
     /// Assigns an inode to a directory entry and increments its lookup count.
-    fn remember(&mut self, parent: u64, (key, draft): Found) -> Stat {
+    fn register_lookup(&mut self, parent: u64, (key, draft): KeyedDraft) -> Stat {
         let ino = self.inodes.remember(parent, path::name(&key), draft.version);
         let stat = self.stat_of(ino, Some(&key), &draft);
-        if let Some(held) = self.held.get_mut(&ino).filter(|_| draft.id == 0) {
+        if let Some(held) = self.open_files.get_mut(&ino).filter(|_| draft.id == 0) {
             // The content is the same, but its metadata or its place on the nodes may be newer.
             held.draft = Some(draft);
         }
@@ -152,13 +152,13 @@ impl View {
     /// Decreases an inode's lookup count by `times`, as the FUSE request `forget` does.
     pub fn forget(&mut self, ino: u64, times: u64) {
         if self.inodes.forget(ino, times) {
-            self.held.remove(&ino);
+            self.open_files.remove(&ino);
         }
     }
 
     /// Switches to the base that a commit has produced. The inodes of committed files, and their cached pages, stay
     /// valid.
-    pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed, base: Base) {
+    pub(super) fn settle(&mut self, frozen: FrozenChanges, landed: &CommitOutcome, base: BaseState) {
         self.overlay.set_base(base);
         self.overlay.reset_caches();
         let Some(staging) = &mut self.overlay.staging else { return };
@@ -172,10 +172,10 @@ impl View {
             let stored = landed.drafts.get(&draft.id).cloned();
             match &stored {
                 Some(stored) => inode.version = stored.version,
-                None if draft.version == Version::FOLDER => {}
-                None => self.inodes.unname(ino, Link::Superseded),
+                None if draft.version == ContentVersion::FOLDER => {}
+                None => self.inodes.detach_name(ino, NameStatus::Superseded),
             }
-            self.held.entry(ino).and_modify(|held| held.draft = stored.or(Some(draft)));
+            self.open_files.entry(ino).and_modify(|held| held.draft = stored.or(Some(draft)));
         }
     }
 }

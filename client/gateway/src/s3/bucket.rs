@@ -5,16 +5,16 @@
 
 use bytes::Bytes;
 use potluck_engine::human::hex;
-use potluck_engine::session::objects::{Change, Notes};
+use potluck_engine::session::objects::{ObjectNotes, ObjectTransaction};
 use potluck_engine::vault::path;
-use potluck_engine::{Entry, Kind, Reader};
+use potluck_engine::{Entry, EntryKind, Reader};
 use s3s::S3ErrorCode;
 use s3s::dto::{ETag, Timestamp};
 
 use super::names;
 use crate::caller::{Caller, modified};
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::{RESERVED, Rights};
+use crate::keys::{AccessRights, RESERVED};
 
 /// The name of the note with the ETag, which every object written through S3 has.
 pub(super) const ETAG: &str = "etag";
@@ -23,7 +23,7 @@ pub(super) const ETAG: &str = "etag";
 #[derive(Clone, Copy)]
 pub(super) enum FileSource<'a> {
     Committed(&'a Reader),
-    Pending(&'a Change),
+    Pending(&'a ObjectTransaction),
 }
 
 impl FileSource<'_> {
@@ -40,7 +40,7 @@ impl FileSource<'_> {
         }
         Ok(match self {
             Self::Committed(view) => Box::pin(view.scan(key.clone()).next()).await?.is_some(),
-            Self::Pending(change) => !change.below(key, 1).await?.is_empty(),
+            Self::Pending(change) => !change.list(key, 1).await?.is_empty(),
         })
     }
 }
@@ -49,7 +49,7 @@ impl FileSource<'_> {
 #[derive(Clone)]
 pub(super) struct Object {
     pub(super) entry: Entry,
-    pub(super) notes: Notes,
+    pub(super) notes: ObjectNotes,
 }
 
 impl Object {
@@ -111,7 +111,7 @@ impl Bucket {
     pub(super) fn object(&self, entry: Entry) -> Option<Object> {
         let objects = self.caller.objects();
         let mut notes = objects.notes(&entry);
-        if entry.kind == Kind::File {
+        if entry.kind == EntryKind::File {
             notes.entry(ETAG.into()).or_insert_with(|| format!("{}-1", hex(&objects.content_id(&entry).0[..16])));
         }
         notes.contains_key(ETAG).then_some(Object { entry, notes })
@@ -136,7 +136,7 @@ impl Bucket {
     /// Writes an object. `precondition` is given the existing object, and checks the request's preconditions.
     pub(super) async fn put(
         &self,
-        change: &mut Change,
+        change: &mut ObjectTransaction,
         key: &str,
         Object { entry, notes }: Object,
         precondition: impl FnOnce(Option<&Object>) -> GatewayResult,
@@ -147,21 +147,21 @@ impl Bucket {
         let plain_path = self.at(key);
         let is_folder = key.ends_with('/');
         // An append-only key can neither move an object nor add notes to an existing folder.
-        let must_escape = self.caller.require(Rights::ReadWrite).is_err()
+        let must_escape = self.caller.require(AccessRights::ReadWrite).is_err()
             && old_location.as_ref() != Some(&plain_path)
             && (old.is_some() || (is_folder && change.get(&plain_path).await?.is_some()));
         let uses_plain_path = names::is_path(key)
             && (names::fits_file_systems(key) || old_location.as_ref() == Some(&plain_path))
             && !(is_folder && entry.size > 0)
             && !must_escape
-            && change.has_place(&plain_path).await?;
+            && change.can_put(&plain_path).await?;
         let location = if uses_plain_path { plain_path } else { self.at(names::escaped_path(key)) };
 
         if let Some(old_location) = old_location.filter(|old| *old != location) {
             self.caller.remove(change, old_location)?;
         }
-        let entry = if uses_plain_path && is_folder { Entry::dir() } else { Entry { kind: Kind::File, ..entry } };
-        let entry = self.caller.objects().noted(self.caller.store.with_current_time(entry), &notes);
+        let entry = if uses_plain_path && is_folder { Entry::dir() } else { Entry { kind: EntryKind::File, ..entry } };
+        let entry = self.caller.objects().with_notes(self.caller.store.with_current_time(entry), &notes);
         self.caller.put(change, location, entry.clone()).await.map(|()| Object { entry, notes })
     }
 
@@ -169,7 +169,7 @@ impl Bucket {
     /// created a file at the plain path of an escaped object.
     pub(super) async fn delete(
         &self,
-        change: &mut Change,
+        change: &mut ObjectTransaction,
         key: &str,
         precondition: impl FnOnce(&Object) -> GatewayResult,
     ) -> GatewayResult {
@@ -186,17 +186,17 @@ impl Bucket {
     }
 
     /// Removes the bucket with its empty folders and its unfinished uploads.
-    pub(super) async fn remove(&self, change: &mut Change) -> GatewayResult {
-        self.caller.require(Rights::ReadWrite)?;
+    pub(super) async fn remove(&self, change: &mut ObjectTransaction) -> GatewayResult {
+        self.caller.require(AccessRights::ReadWrite)?;
         self.exists(FileSource::Pending(change)).await?;
         for folder in [self.folder.clone(), self.uploads().into()] {
             loop {
-                let batch = change.below(&folder, 1000).await?;
+                let batch = change.list(&folder, 1000).await?;
                 if batch.is_empty() {
                     break;
                 }
                 for (key, entry) in batch {
-                    if folder == self.folder && (entry.kind != Kind::Dir || self.object(entry).is_some()) {
+                    if folder == self.folder && (entry.kind != EntryKind::Dir || self.object(entry).is_some()) {
                         return Err(GatewayError::s3(
                             S3ErrorCode::BucketNotEmpty,
                             "the bucket's folder still has files",

@@ -12,7 +12,7 @@ use crc_fast::CrcAlgorithm;
 use futures_util::{TryStreamExt, stream};
 use md5::{Digest, Md5};
 use potluck_engine::human::hex;
-use potluck_engine::session::objects::{Notes, Uploaded};
+use potluck_engine::session::objects::{ObjectNotes, UploadedObject};
 use potluck_proto::sync::Mutex;
 use s3s::dto::StreamingBlob;
 use s3s::{S3ErrorCode, TrailingHeaders};
@@ -108,7 +108,7 @@ impl BodyChecksums {
         }
     }
 
-    pub(super) fn finish(self) -> Notes {
+    pub(super) fn finish(self) -> ObjectNotes {
         let others = self.others.into_iter().map(|(name, sum)| (name, sum.finish()));
         others.chain([(ETAG.into(), hex(&self.md5.finalize()))]).collect()
     }
@@ -147,7 +147,7 @@ pub(super) async fn receive(
     key: &str,
     upload: UploadBody<'_>,
     wanted: Option<String>,
-) -> GatewayResult<(Uploaded, Notes)> {
+) -> GatewayResult<(UploadedObject, ObjectNotes)> {
     let UploadBody { stream: body, headers, trailers, bypassed } = upload;
     let length = text(headers, "x-amz-decoded-content-length").or(text(headers, "content-length"));
     let too_large = || GatewayError::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts");
@@ -229,7 +229,7 @@ pub(super) fn joined(parts: &[Object], name: &str, is_full: bool) -> GatewayResu
 
 #[cfg(test)]
 mod tests {
-    use potluck_engine::{Entry, Kind};
+    use potluck_engine::{Entry, EntryKind};
 
     use super::*;
 
@@ -240,7 +240,7 @@ mod tests {
             let parts = ["1234", "56789", ""].map(|bytes| {
                 let mut sums = BodyChecksums::new([name.clone()]).unwrap();
                 sums.update(bytes.as_bytes());
-                Object { entry: Entry::inline(Kind::File, bytes), notes: sums.finish() }
+                Object { entry: Entry::inline(EntryKind::File, bytes), notes: sums.finish() }
             });
             assert_eq!(hex(&BASE64.decode_to_vec(joined(&parts, &name, true).unwrap()).unwrap()), check);
         }

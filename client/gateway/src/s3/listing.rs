@@ -4,7 +4,7 @@
 //! It merges two ordered scans: of the objects at their plain paths, and of those at escaped paths (see `names`).
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use potluck_engine::session::Scan;
+use potluck_engine::session::EntryScan;
 use potluck_engine::vault::path::after_prefix;
 use s3s::S3ErrorCode;
 use s3s::dto::{CommonPrefix, EncodingType};
@@ -114,7 +114,7 @@ impl ListQuery {
 
 /// A cursor over either the plain or the escaped objects of a bucket.
 struct ObjectCursor<'a> {
-    scan: Scan<'a>,
+    scan: EntryScan<'a>,
     is_escaped: bool,
     /// The next object, with its S3 key.
     first: Option<(String, Object)>,

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use potluck_engine::session::objects::{Change, Notes};
+use potluck_engine::session::objects::{ObjectNotes, ObjectTransaction};
 use potluck_engine::vault::path;
-use potluck_engine::{Entry, Kind, Reader};
+use potluck_engine::{Entry, EntryKind, Reader};
 use s3s::S3ErrorCode;
 use s3s::dto::CompletedPart;
 
@@ -23,7 +23,7 @@ use super::object::{self, PARTS};
 use crate::body::text;
 use crate::caller::VaultStore;
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::{RESERVED, Rights, random};
+use crate::keys::{AccessRights, RESERVED, random};
 
 /// The notes that an upload has besides its object's: the S3 key, the id of the access key that began it, and its
 /// checksum algorithm.
@@ -53,7 +53,7 @@ pub(super) struct MultipartUpload<'a> {
 }
 
 /// Begins an upload, and returns its id and its notes.
-pub(super) async fn begin(bucket: &Bucket, key: &str, headers: &HeaderMap) -> GatewayResult<(String, Notes)> {
+pub(super) async fn begin(bucket: &Bucket, key: &str, headers: &HeaderMap) -> GatewayResult<(String, ObjectNotes)> {
     let caller = &bucket.caller;
     let mut notes = object::metadata(headers)?;
     notes.extend([(KEY.into(), key.into()), (OWNER.into(), caller.key.id.clone())]);
@@ -88,14 +88,20 @@ impl MultipartUpload<'_> {
         format!("{}{}/{name}", self.bucket.uploads(), self.id).into()
     }
 
-    async fn write(&self, change: &mut Change, name: &str, entry: Entry, notes: &Notes) -> GatewayResult {
+    async fn write(
+        &self,
+        change: &mut ObjectTransaction,
+        name: &str,
+        entry: Entry,
+        notes: &ObjectNotes,
+    ) -> GatewayResult {
         let store = &self.bucket.caller.store;
-        Ok(change.put(self.at(name), store.objects.noted(store.with_current_time(entry), notes)).await?)
+        Ok(change.put(self.at(name), store.objects.with_notes(store.with_current_time(entry), notes)).await?)
     }
 
     /// Returns the upload's notes. Fails if it is not in progress, or if an append-only key is changing another key's
     /// upload.
-    pub(super) async fn notes(&self, files: FileSource<'_>) -> GatewayResult<Notes> {
+    pub(super) async fn notes(&self, files: FileSource<'_>) -> GatewayResult<ObjectNotes> {
         let caller = &self.bucket.caller;
         let notes = files.get(&self.at("")).await?.map(|entry| caller.objects().notes(&entry));
         let Some(notes) = notes.filter(|notes| notes.get(KEY).is_some_and(|key| key == self.key)) else {
@@ -106,7 +112,7 @@ impl MultipartUpload<'_> {
             ));
         };
         if matches!(files, FileSource::Pending(_)) && notes.get(OWNER) != Some(&caller.key.id) {
-            caller.require(Rights::ReadWrite)?;
+            caller.require(AccessRights::ReadWrite)?;
         }
         Ok(notes)
     }
@@ -121,7 +127,13 @@ impl MultipartUpload<'_> {
     }
 
     /// Adds or replaces a part. Rewriting the folder's entry records the time of the last activity.
-    pub(super) async fn add(&self, change: &mut Change, name: &str, entry: Entry, sums: &Notes) -> GatewayResult {
+    pub(super) async fn add(
+        &self,
+        change: &mut ObjectTransaction,
+        name: &str,
+        entry: Entry,
+        sums: &ObjectNotes,
+    ) -> GatewayResult {
         let notes = self.notes(FileSource::Pending(change)).await?;
         self.write(change, "", Entry::dir(), &notes).await?;
         self.write(change, name, entry, sums).await
@@ -142,7 +154,7 @@ impl MultipartUpload<'_> {
         Ok(parts)
     }
 
-    pub(super) async fn abort(&self, change: &mut Change) -> GatewayResult {
+    pub(super) async fn abort(&self, change: &mut ObjectTransaction) -> GatewayResult {
         self.notes(FileSource::Pending(change)).await?;
         remove(change, &self.at("")).await
     }
@@ -150,7 +162,7 @@ impl MultipartUpload<'_> {
     /// Joins the `listed` parts into the object, and removes the upload.
     pub(super) async fn complete(
         &self,
-        change: &mut Change,
+        change: &mut ObjectTransaction,
         listed: &[CompletedPart],
         headers: &HeaderMap,
     ) -> GatewayResult<Object> {
@@ -179,8 +191,9 @@ impl MultipartUpload<'_> {
         notes.insert(PARTS.into(), if sizes.len() <= SIZES_LIMIT { sizes } else { String::new() });
         notes.extend([(ETAG.into(), checksums::multipart_etag(&parts)), (UPLOAD.into(), self.id.into())]);
 
-        let entry =
-            change.join(&Vec::from_iter(parts.into_iter().map(|it| (it.entry.clone(), 0..it.entry.size)))).await?;
+        let entry = change
+            .concatenate(&Vec::from_iter(parts.into_iter().map(|it| (it.entry.clone(), 0..it.entry.size))))
+            .await?;
         if text(headers, "x-amz-mp-object-size").is_some_and(|size| size.parse() != Ok(entry.size)) {
             return Err(GatewayError::bad(format!("the parts have {} bytes", entry.size)));
         }
@@ -189,7 +202,7 @@ impl MultipartUpload<'_> {
     }
 
     /// Looks up the parts that the client lists, and checks their order, ETags, checksums and sizes.
-    async fn listed(&self, change: &Change, listed: &[CompletedPart]) -> GatewayResult<Vec<Object>> {
+    async fn listed(&self, change: &ObjectTransaction, listed: &[CompletedPart]) -> GatewayResult<Vec<Object>> {
         if listed.is_empty() {
             return Err(GatewayError::s3(S3ErrorCode::MalformedXML, "list at least one part"));
         }
@@ -225,8 +238,8 @@ impl MultipartUpload<'_> {
     }
 }
 
-async fn remove(change: &mut Change, folder: &Bytes) -> GatewayResult {
-    Ok(change.below(folder, Change::LIMIT).await?.into_iter().try_for_each(|(key, _)| change.remove(key))?)
+async fn remove(change: &mut ObjectTransaction, folder: &Bytes) -> GatewayResult {
+    Ok(change.list(folder, ObjectTransaction::LIMIT).await?.into_iter().try_for_each(|(key, _)| change.remove(key))?)
 }
 
 /// Lists a bucket's uploads by S3 key and upload id, starting behind `after`. Returns one more than the page holds, if
@@ -269,12 +282,12 @@ pub(crate) async fn clear_abandoned(store: &VaultStore) -> Infallible {
 async fn clear(store: &VaultStore) -> GatewayResult {
     let view = store.objects.view().await?;
     let oldest_ns = store.now_ns() - ABANDONED_AFTER.as_nanos() as i64;
-    let is_abandoned = |entry: &Entry| entry.kind == Kind::Dir && entry.mtime_ns < oldest_ns;
+    let is_abandoned = |entry: &Entry| entry.kind == EntryKind::Dir && entry.mtime_ns < oldest_ns;
     let mut scan = view.scan(format!("{RESERVED}/").into());
     while let Some((key, entry)) = Box::pin(scan.next()).await? {
         // An upload's folder is `RESERVED/bucket/id/`.
         if is_abandoned(&entry) && key.iter().filter(|byte| **byte == b'/').count() == 3 {
-            let mut change = store.objects.change().await?;
+            let mut change = store.objects.begin_transaction().await?;
             if change.get(&key).await?.as_ref().is_some_and(is_abandoned) {
                 let removed = remove(&mut change, &key).await;
                 change.end(removed).await?;

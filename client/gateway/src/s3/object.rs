@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use potluck_engine::Reader;
-use potluck_engine::session::objects::Notes;
+use potluck_engine::session::objects::ObjectNotes;
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
 use super::bucket::{Bucket, ETAG, FileSource, Object};
@@ -30,10 +30,10 @@ pub(super) fn is_metadata(name: &str) -> bool {
 }
 
 /// Extracts the metadata and tags that a request sets, as notes.
-pub(super) fn metadata(headers: &HeaderMap) -> GatewayResult<Notes> {
+pub(super) fn metadata(headers: &HeaderMap) -> GatewayResult<ObjectNotes> {
     let joined =
         |name| Vec::from_iter(headers.get_all(name).iter().map(|it| String::from_utf8_lossy(it.as_bytes()))).join(",");
-    let mut notes = Notes::from_iter(
+    let mut notes = ObjectNotes::from_iter(
         headers.keys().filter(|name| is_metadata(name.as_str())).map(|name| (name.to_string(), joined(name))),
     );
     if let Some((name, value)) = notes.remove_entry("content-encoding") {
@@ -69,7 +69,7 @@ pub(super) fn parse_tags(text: &str) -> GatewayResult<BTreeMap<String, String>> 
 }
 
 /// Converts the notes with the `wanted` names to headers.
-pub(super) fn headers_of(notes: &Notes, wanted: impl Fn(&str) -> bool) -> HeaderMap {
+pub(super) fn headers_of(notes: &ObjectNotes, wanted: impl Fn(&str) -> bool) -> HeaderMap {
     let header = |(name, value): (&String, &String)| {
         let value = if name == ETAG { format!("\"{value}\"") } else { value.clone() };
         Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))

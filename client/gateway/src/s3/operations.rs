@@ -24,7 +24,7 @@ use super::{attributes, checksums, listing, multipart, object};
 use crate::body::{buffer_head, text};
 use crate::caller::{Caller, modified};
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::Rights;
+use crate::keys::AccessRights;
 
 /// Most buckets on a page.
 const MAX_BUCKETS_PER_PAGE: i32 = 10_000;
@@ -318,7 +318,7 @@ impl S3 for Operations {
         let [new_metadata, new_tags] =
             ["metadata", "tagging"].map(|what| text(headers, &format!("x-amz-{what}-directive")) == Some("REPLACE"));
         if (&from.folder, key) == (&bucket.folder, &input.key) {
-            bucket.caller.require(Rights::ReadWrite)?;
+            bucket.caller.require(AccessRights::ReadWrite)?;
             if !new_metadata && !new_tags && input.storage_class.is_none() {
                 return Err(GatewayError::bad("a copy onto itself must change the metadata").into());
             }
@@ -463,7 +463,7 @@ impl S3 for Operations {
         let (file, sums) = checksums::receive(&bucket.caller, &name, body, wanted).await?;
         let mut change = bucket.caller.change().await?;
         let added = async {
-            let entry = change.take(file).await?;
+            let entry = change.store_file(file).await?;
             upload.add(&mut change, &name, entry, &sums).await
         }
         .await;
@@ -481,7 +481,7 @@ impl S3 for Operations {
         let caller = &bucket.caller;
         let name = part_name(input.part_number)?;
         let (from, key) = source(&bucket, &input.copy_source)?;
-        caller.require(Rights::AppendOnly)?;
+        caller.require(AccessRights::AppendOnly)?;
         let view = bucket.view().await?;
         let mut sums = BodyChecksums::new(upload.checksum(&view).await?)?;
         let seen = copied(&from, FileSource::Committed(&view), key, &request.headers).await?.entry;
@@ -509,7 +509,7 @@ impl S3 for Operations {
             if !caller.objects().session().snapshot_list().same_content(&now, &seen) {
                 return Err(GatewayError::unavailable("the source has changed meanwhile"));
             }
-            let entry = caller.store.with_current_time(change.join(&[(now, range)]).await?);
+            let entry = caller.store.with_current_time(change.concatenate(&[(now, range)]).await?);
             upload.add(&mut change, &name, entry.clone(), &notes).await.map(|()| Object { entry, notes })
         }
         .await;
@@ -695,7 +695,7 @@ async fn copied(from: &Bucket, files: FileSource<'_>, key: &str, headers: &Heade
 async fn retag(bucket: &Bucket, key: &str, tags: String) -> GatewayResult {
     let caller = &bucket.caller;
     let has_tags = !object::parse_tags(&tags)?.is_empty();
-    caller.require(Rights::ReadWrite)?;
+    caller.require(AccessRights::ReadWrite)?;
     let mut change = caller.change().await?;
     let tagged = async {
         let (location, mut object) =
@@ -704,7 +704,7 @@ async fn retag(bucket: &Bucket, key: &str, tags: String) -> GatewayResult {
         if has_tags {
             object.notes.insert(TAGS.into(), tags);
         }
-        caller.put(&mut change, location, caller.objects().noted(object.entry, &object.notes)).await
+        caller.put(&mut change, location, caller.objects().with_notes(object.entry, &object.notes)).await
     }
     .await;
     change.end(tagged).await

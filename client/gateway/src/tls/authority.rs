@@ -17,10 +17,10 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, NameConstraints,
 };
 
-use crate::settings::{SetupError, at};
+use crate::settings::{GatewaySetupError, file_error};
 
 /// Begins the first line of a key file, which lists its names. Backups skip files with this marker.
-const NAMES_PREFIX: &str = potluck_engine::archive::Secret::GATEWAY_MARK;
+const NAMES_PREFIX: &str = potluck_engine::archive::SecretKind::GATEWAY_MARKER;
 
 /// Begins the second line, which has the start of the certificate's validity in seconds since 1970.
 const SINCE_PREFIX: &str = "since ";
@@ -86,8 +86,8 @@ struct KeyFile {
 
 impl KeyFile {
     /// Returns `None` unless the file is complete and its `certificate` exists.
-    fn read(file: &Path, certificate: &Path) -> Result<Option<Self>, SetupError> {
-        let text = durable::read(file).map_err(at(file))?.filter(|_| certificate.exists());
+    fn read(file: &Path, certificate: &Path) -> Result<Option<Self>, GatewaySetupError> {
+        let text = durable::read(file).map_err(file_error(file))?.filter(|_| certificate.exists());
         Ok(text.and_then(|text| {
             let text = String::from_utf8(text).ok()?;
             let names = text.lines().next()?.strip_prefix(NAMES_PREFIX)?.split_whitespace().map(String::from).collect();
@@ -99,13 +99,13 @@ impl KeyFile {
 
     /// Writes the certificate and the key file. The key is written last, so that an interrupted write is redone at the
     /// next start.
-    fn write(&self, file: &Path, certificate: &Path, pem: &str) -> Result<(), SetupError> {
-        durable::replace(file, b"").map_err(at(file))?;
-        durable::publish(certificate, pem.as_bytes()).map_err(at(certificate))?;
+    fn write(&self, file: &Path, certificate: &Path, pem: &str) -> Result<(), GatewaySetupError> {
+        durable::replace(file, b"").map_err(file_error(file))?;
+        durable::replace_public(certificate, pem.as_bytes()).map_err(file_error(certificate))?;
         let names = Vec::from_iter(self.names.iter().cloned()).join(" ");
         let since = self.since.map(|since| format!("{SINCE_PREFIX}{since}\n")).unwrap_or_default();
         let text = format!("{NAMES_PREFIX} {names}\n{since}{}{}", self.key.serialize_pem(), self.intermediate);
-        durable::replace(file, text.as_bytes()).map_err(at(file))
+        durable::replace(file, text.as_bytes()).map_err(file_error(file))
     }
 }
 
@@ -121,7 +121,7 @@ impl CertificateAuthority {
 
     /// Returns the existing server certificate, or issues one if that lacks a name or is due. Creates a new CA if
     /// necessary.
-    pub(super) fn issue(&self) -> Result<IssuedCertificate, SetupError> {
+    pub(super) fn issue(&self) -> Result<IssuedCertificate, GatewaySetupError> {
         let [key, chain, ca_key] =
             ["gateway.key", "gateway-shown.crt", "gateway-authority.key"].map(|name| self.folder.join(name));
         let trusted = self.trusted();
@@ -147,9 +147,9 @@ impl CertificateAuthority {
             Some(ca) => ca,
             None => {
                 names.extend(self.machine_names.iter().cloned());
-                let (ca, root) = new_authority(&names).map_err(at(&trusted))?;
+                let (ca, root) = new_authority(&names).map_err(file_error(&trusted))?;
                 // The old certificate must not outlive its authority.
-                durable::replace(&key, b"").map_err(at(&key))?;
+                durable::replace(&key, b"").map_err(file_error(&key))?;
                 ca.write(&ca_key, &trusted, &root.pem())?;
                 ca
             }
@@ -161,17 +161,19 @@ impl CertificateAuthority {
         let new = KeyFile {
             names,
             since: Some(since),
-            key: KeyPair::generate().map_err(at(&key))?,
+            key: KeyPair::generate().map_err(file_error(&key))?,
             intermediate: String::new(),
         };
-        let mut params = CertificateParams::new(Vec::from_iter(new.names.iter().cloned())).map_err(at(&chain))?;
+        let mut params =
+            CertificateParams::new(Vec::from_iter(new.names.iter().cloned())).map_err(file_error(&chain))?;
         params.distinguished_name.push(DnType::CommonName, "Potluck gateway");
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         params.use_authority_key_identifier_extension = true;
         params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(since);
         params.not_after = params.not_before + Duration::from_secs(VALIDITY);
-        let signed =
-            params.signed_by(&new.key, &Issuer::new(ca_params(&ca.names, &ca.key), &ca.key)).map_err(at(&chain))?;
+        let signed = params
+            .signed_by(&new.key, &Issuer::new(ca_params(&ca.names, &ca.key), &ca.key))
+            .map_err(file_error(&chain))?;
         new.write(&key, &chain, &(signed.pem() + &ca.intermediate))?;
         Ok(IssuedCertificate { chain, key, names: new.names, since: new.since, is_trust_new })
     }

@@ -4,7 +4,7 @@
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use md5::{Digest, Md5};
 use potluck_engine::human::hex;
-use potluck_engine::session::objects::Notes;
+use potluck_engine::session::objects::ObjectNotes;
 
 use crate::error::{GatewayError, GatewayResult};
 
@@ -43,7 +43,7 @@ impl Checksums {
 }
 
 /// Returns the property's XML. For a file that was stored through S3 in one part, the ETag supplies the MD5.
-pub(super) fn property(notes: &Notes) -> Option<String> {
+pub(super) fn property(notes: &ObjectNotes) -> Option<String> {
     let from_s3 = || notes.get("etag").filter(|tag| tag.len() == 32).map(|md5| format!("MD5:{md5}"));
     let sums = notes.get(NOTE).cloned().or_else(from_s3)?;
     Some(format!("<oc:checksums xmlns:oc=\"http://owncloud.org/ns\"><oc:checksum>{sums}</oc:checksum></oc:checksums>"))

@@ -19,9 +19,9 @@ use dav_server::fs::{
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use potluck_engine::human::hex;
-use potluck_engine::session::objects::{Change, Incoming};
+use potluck_engine::session::objects::{ObjectTransaction, ObjectUpload};
 use potluck_engine::vault::path;
-use potluck_engine::{Entry, Kind, Reader};
+use potluck_engine::{Entry, EntryKind, Reader};
 use potluck_proto::sync::Mutex;
 
 use super::checksums::{self, Checksums};
@@ -148,8 +148,8 @@ impl RequestFileSystem {
             let folder = path::dir_of(folder);
             while steps.pop_if(|last| matches!(last, PlanStep::Remove(key) if key.starts_with(&folder))).is_some() {}
         }
-        if steps.len() >= Change::LIMIT {
-            return self.record_error(Err(Change::TOO_MANY));
+        if steps.len() >= ObjectTransaction::LIMIT {
+            return self.record_error(Err(ObjectTransaction::TOO_MANY));
         }
         steps.push(step);
         Ok(())
@@ -187,16 +187,16 @@ impl RequestFileSystem {
         let (files, inner) = self.locate(&key).ok_or(FsError::NotFound)?;
         let found = self.record_error(Box::pin(files.lookup(&inner)).await)?.map(|(_, entry)| entry);
         let found = found.or_else(|| (key == self.0.caller.key.root()).then(Entry::dir));
-        found.filter(|entry| matches!(entry.kind, Kind::File | Kind::Dir)).ok_or(FsError::NotFound)
+        found.filter(|entry| matches!(entry.kind, EntryKind::File | EntryKind::Dir)).ok_or(FsError::NotFound)
     }
 
     async fn require_parent(&self, path: &DavPath) -> FsResult<()> {
-        if self.entry(&path.parent()).await?.kind == Kind::Dir { Ok(()) } else { Err(FsError::NotFound) }
+        if self.entry(&path.parent()).await?.kind == EntryKind::Dir { Ok(()) } else { Err(FsError::NotFound) }
     }
 
     fn info(&self, name: &[u8], entry: &Entry) -> FileInfo {
         // A folder has no ETag, since a client would take an unchanged one to mean that nothing below it has changed.
-        let etag = (entry.kind == Kind::File).then(|| etag(&self.0.caller, entry));
+        let etag = (entry.kind == EntryKind::File).then(|| etag(&self.0.caller, entry));
         FileInfo { name: name.into(), len: entry.size, modified: modified(entry), etag }
     }
 
@@ -224,7 +224,7 @@ impl RequestFileSystem {
         {
             let entry = child.entry.unwrap_or_else(Entry::dir);
             let key = last.insert(child.key);
-            let is_shown = matches!(entry.kind, Kind::File | Kind::Dir)
+            let is_shown = matches!(entry.kind, EntryKind::File | EntryKind::Dir)
                 && !(inner.is_empty() && path::name(key) == RESERVED.as_bytes())
                 && !(folder.is_empty() && snapshots::holds(&self.0.caller, key));
             if is_shown {
@@ -247,7 +247,7 @@ impl DavFileSystem for RequestFileSystem {
             let old = self.entry(path).await;
             let state = match old {
                 old if !options.write => FileState::Reading { entry: old?, at: 0, buffers: None, rest: Bytes::new() },
-                Ok(old) if old.kind == Kind::Dir || options.create_new => return Err(FsError::Exists),
+                Ok(old) if old.kind == EntryKind::Dir || options.create_new => return Err(FsError::Exists),
                 Err(error) if error != FsError::NotFound || !options.create => return Err(error),
                 _ => {
                     self.require_parent(path).await?;
@@ -357,7 +357,7 @@ impl DavFileSystem for RequestFileSystem {
             let known = self.0.room.lock().filter(|(at, _)| at.elapsed() < QUOTA_CACHE_TIME);
             let (at, (used, left)) = match known {
                 Some(known) => known,
-                None => (Instant::now(), self.0.caller.objects().room().await.ok_or(FsError::GeneralFailure)?),
+                None => (Instant::now(), self.0.caller.objects().used_and_free().await.ok_or(FsError::GeneralFailure)?),
             };
             *self.0.room.lock() = Some((at, (used, left)));
             Ok((used, Some(used.saturating_add(left))))
@@ -405,7 +405,7 @@ impl DavDirEntry for FileInfo {
 
 enum FileState {
     Reading { entry: Entry, at: u64, buffers: Option<ByteStream>, rest: Bytes },
-    Writing(Bytes, Box<(Incoming, Checksums)>),
+    Writing(Bytes, Box<(ObjectUpload, Checksums)>),
     Done,
 }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use xmltree::Element;
 
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::{Key, random};
+use crate::keys::{AccessKey, random};
 
 /// Most locks per access key, and the longest time for which a lock lasts without a refresh.
 const MAX_LOCKS_PER_KEY: usize = 512;
@@ -70,7 +70,7 @@ impl Drop for LockTransaction {
 }
 
 impl RequestLocks {
-    pub(super) fn new(table: &Arc<LockTable>, key: &Key) -> GatewayResult<Self> {
+    pub(super) fn new(table: &Arc<LockTable>, key: &AccessKey) -> GatewayResult<Self> {
         let mut token = random(16).map_err(GatewayError::unavailable)?;
         for at in [20, 16, 12, 8] {
             token.insert(at, '-');
@@ -183,7 +183,7 @@ impl DavLockSystem for RequestLocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::Rights;
+    use crate::keys::AccessRights;
 
     #[tokio::test(start_paused = true)]
     async fn a_lock_holds_across_folders_until_it_runs_out() {
@@ -192,7 +192,14 @@ mod tests {
             let (name, id, secret) = Default::default();
             let locks = RequestLocks::new(
                 &table,
-                &Key { name, id, secret, rights: Rights::ReadWrite, folder: folder.into(), snapshots: false },
+                &AccessKey {
+                    name,
+                    id,
+                    secret,
+                    rights: AccessRights::ReadWrite,
+                    folder: folder.into(),
+                    snapshots: false,
+                },
             );
             let locks = locks.unwrap();
             let is_taken = locks.lock(&DavPath::new(path).unwrap(), None, None, None, false, true).await.is_ok();

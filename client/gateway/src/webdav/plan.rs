@@ -3,19 +3,19 @@
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use potluck_engine::session::objects::{Change, Uploaded};
+use potluck_engine::session::objects::{ObjectTransaction, UploadedObject};
 use potluck_engine::vault::path;
-use potluck_engine::{Entry, Kind};
+use potluck_engine::{Entry, EntryKind};
 
 use super::checksums;
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::Rights;
+use crate::keys::AccessRights;
 
 /// One change. Its keys have no slash at the end, whatever they name.
 pub(super) enum PlanStep {
     /// Writes an uploaded file, with its checksums.
-    Write(Bytes, Box<Uploaded>, String),
+    Write(Bytes, Box<UploadedObject>, String),
     /// Makes an empty file, unless there is one.
     Touch(Bytes),
     MakeFolder(Bytes),
@@ -46,7 +46,7 @@ impl ChangePlan {
         change.end(applied).await
     }
 
-    async fn apply(self, caller: &Caller, change: &mut Change) -> GatewayResult<Option<Entry>> {
+    async fn apply(self, caller: &Caller, change: &mut ObjectTransaction) -> GatewayResult<Option<Entry>> {
         if let Some((key, entry)) = &self.expected
             && change.get(key).await?.as_ref().map(Entry::identity) != entry.as_ref().map(Entry::identity)
         {
@@ -59,23 +59,24 @@ impl ChangePlan {
             match step {
                 PlanStep::Write(key, file, sums) => {
                     let entry = with_mtime(caller.store.with_current_time(caller.take(change, &key, *file).await?));
-                    let old = change.get(&key).await?.filter(|old| old.kind == Kind::File);
+                    let old = change.get(&key).await?.filter(|old| old.kind == EntryKind::File);
                     let mut notes = old.as_ref().map(|old| objects.notes(old)).unwrap_or_default();
                     // Keep the WebDAV properties, whose names have the form `{namespace}name`. Other notes describe the
                     // old contents.
                     notes.retain(|name, _| name.starts_with('{'));
                     notes.insert(checksums::NOTE.into(), sums);
-                    let entry = objects.noted(Entry { mode: old.map_or(entry.mode, |old| old.mode), ..entry }, &notes);
+                    let entry =
+                        objects.with_notes(Entry { mode: old.map_or(entry.mode, |old| old.mode), ..entry }, &notes);
                     caller.put(change, key, written.insert(entry).clone()).await?;
                 }
                 PlanStep::Touch(key) if change.get(&key).await?.is_some() => {}
                 PlanStep::Touch(key) => {
-                    caller.put(change, key, caller.store.with_current_time(Entry::inline(Kind::File, ""))).await?
+                    caller.put(change, key, caller.store.with_current_time(Entry::inline(EntryKind::File, ""))).await?
                 }
                 PlanStep::MakeFolder(key) => caller.ensure_folder(change, &path::dir_of(&key)).await?,
                 PlanStep::Remove(key) => _ = remove(caller, change, &key).await?,
                 PlanStep::Copy(from, to) => {
-                    let entries = entries_at(change, &from, Change::LIMIT).await?;
+                    let entries = entries_at(change, &from, ObjectTransaction::LIMIT).await?;
                     write_entries(caller, change, entries, &from, &to).await?;
                 }
                 PlanStep::Move(from, to) => {
@@ -83,7 +84,7 @@ impl ChangePlan {
                     write_entries(caller, change, entries, &from, &to).await?;
                 }
                 PlanStep::SetProperties(key, changes) => {
-                    caller.require(Rights::ReadWrite)?;
+                    caller.require(AccessRights::ReadWrite)?;
                     let (first, _) = entries_at(change, &key, 0).await?.pop().ok_or_else(GatewayError::missing)?;
                     let key = if first == key { key } else { path::dir_of(&key) };
                     let entry = change.get(&key).await?.unwrap_or_else(|| caller.store.with_current_time(Entry::dir()));
@@ -94,7 +95,7 @@ impl ChangePlan {
                             None => notes.remove(&name),
                         };
                     }
-                    caller.put(change, key, objects.noted(with_mtime(entry), &notes)).await?;
+                    caller.put(change, key, objects.with_notes(with_mtime(entry), &notes)).await?;
                 }
             }
         }
@@ -104,15 +105,15 @@ impl ChangePlan {
 
 /// Returns the file with this key, or the entries below the folder with this key. Returns one more than `most` if there
 /// are too many.
-async fn entries_at(change: &Change, key: &Bytes, most: usize) -> GatewayResult<Vec<(Bytes, Entry)>> {
+async fn entries_at(change: &ObjectTransaction, key: &Bytes, most: usize) -> GatewayResult<Vec<(Bytes, Entry)>> {
     Ok(match change.get(key).await? {
         Some(entry) => vec![(key.clone(), entry)],
-        None => change.below(&path::dir_of(key), most + 1).await?,
+        None => change.list(&path::dir_of(key), most + 1).await?,
     })
 }
 
-async fn remove(caller: &Caller, change: &mut Change, key: &Bytes) -> GatewayResult<Vec<(Bytes, Entry)>> {
-    let entries = entries_at(change, key, Change::LIMIT).await?;
+async fn remove(caller: &Caller, change: &mut ObjectTransaction, key: &Bytes) -> GatewayResult<Vec<(Bytes, Entry)>> {
+    let entries = entries_at(change, key, ObjectTransaction::LIMIT).await?;
     for (key, _) in &entries {
         caller.remove(change, key.clone())?;
     }
@@ -126,7 +127,7 @@ async fn remove(caller: &Caller, change: &mut Change, key: &Bytes) -> GatewayRes
 /// an entry at `to` is from a concurrent request.
 async fn write_entries(
     caller: &Caller,
-    change: &mut Change,
+    change: &mut ObjectTransaction,
     entries: Vec<(Bytes, Entry)>,
     from: &Bytes,
     to: &Bytes,

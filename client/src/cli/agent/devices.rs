@@ -8,20 +8,21 @@ use potluck_engine::session::Session;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::cert::Rights;
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::terminal::prompt;
 
 /// Adds a device that may back up, and prints its token as a JSON string.
-pub(super) async fn add(context: &Context<'_>, name: &str) -> anyhow::Result<()> {
+pub(super) async fn add(context: &CommandContext<'_>, name: &str) -> anyhow::Result<()> {
     let session = open_as_owner(context).await?;
-    let token = Box::pin(session.devices().add(name.trim(), Rights::READ.and(Rights::WRITE), 0)).await?;
-    let text = session.devices().shorten(&token).await.map_or_else(|| token.to_string(), |short| short.to_string());
+    let token = Box::pin(session.devices().add(name.trim(), Rights::READ.union(Rights::WRITE), 0)).await?;
+    let text =
+        session.devices().create_short_token(&token).await.map_or_else(|| token.to_string(), |short| short.to_string());
     session.close().await;
     Ok(context.screen.object(&text.into())?)
 }
 
 /// Revokes a device, and prints `null`.
-pub(super) async fn revoke(context: &Context<'_>, name: &str) -> anyhow::Result<()> {
+pub(super) async fn revoke(context: &CommandContext<'_>, name: &str) -> anyhow::Result<()> {
     let session = open_as_owner(context).await?;
     Box::pin(session.devices().revoke(name)).await?;
     session.close().await;
@@ -29,7 +30,7 @@ pub(super) async fn revoke(context: &Context<'_>, name: &str) -> anyhow::Result<
 }
 
 /// Opens the vault without a passphrase, and unlocks it with the words on standard input if it needs them.
-async fn open_as_owner(context: &Context<'_>) -> anyhow::Result<Session> {
+async fn open_as_owner(context: &CommandContext<'_>) -> anyhow::Result<Session> {
     let words = prompt::read_bounded(std::io::stdin().lock())?;
     let session = Box::pin(Session::open(&context.environment, unattended(&context.folder()?)?, None)).await?;
     if !session.is_owner() {

@@ -5,13 +5,13 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
-use potluck_engine::health::{Findings, Told};
+use potluck_engine::health::{HealthFindings, NotificationState};
 use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
-use potluck_engine::nightly::{AgentFile, Journal, Settings, awaits_friends, to_spread};
+use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, lacks_redundancy, vault_to_recode};
 use potluck_engine::session::Session;
 use potluck_proto::notice::Urgency;
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::status;
 
 /// How long a survey may take. An unreachable cluster must not delay the notifications about local backups.
@@ -21,8 +21,8 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(420);
 const THEFT_SEARCH_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Returns whether data without redundancy could get some now, because more nodes have joined.
-async fn may_spread(context: &Context<'_>, vault: &VaultFolder) -> bool {
-    if !awaits_friends(vault) {
+async fn may_spread(context: &CommandContext<'_>, vault: &VaultFolder) -> bool {
+    if !lacks_redundancy(vault) {
         return false;
     }
     // Refreshing saves the current member table.
@@ -30,34 +30,37 @@ async fn may_spread(context: &Context<'_>, vault: &VaultFolder) -> bool {
         drop(session.cluster().refresh().await);
         session.close().await;
     }
-    std::path::absolute(vault.nightly_profile()).is_ok_and(|profile| matches!(to_spread(&profile), Ok(Some(_))))
+    std::path::absolute(vault.nightly_profile()).is_ok_and(|profile| matches!(vault_to_recode(&profile), Ok(Some(_))))
 }
 
-pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
+pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
     let now_ms = (context.environment.clock)();
-    let mut notifications = Told::read(&vault);
+    let mut notifications = NotificationState::read(&vault);
     // If the settings are unreadable, the previous check's targets receive the notification about that.
-    if let Ok(settings) = Settings::read(&vault) {
-        notifications.aim(settings.unwrap_or_default().notify);
+    if let Ok(settings) = AgentSettings::read(&vault) {
+        notifications.set_targets(settings.unwrap_or_default().notify);
     }
 
-    let is_survey_due = notifications.is_survey_due(&Journal::read(&vault), now_ms);
+    let is_survey_due = notifications.is_survey_due(&AgentJournal::read(&vault), now_ms);
     let survey =
         tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(status::unattended(context, Some(THEFT_SEARCH_TIMEOUT))));
-    let mut status =
-        if is_survey_due && let Ok(status) = survey.await { status? } else { status::at_home(context, &vault).await };
+    let mut status = if is_survey_due && let Ok(status) = survey.await {
+        status?
+    } else {
+        status::local_status(context, &vault).await
+    };
     status.local.is_disk_full = notifications.write(&vault).is_err();
-    let findings = Findings::of(&status);
+    let findings = HealthFindings::of(&status);
     if is_survey_due {
-        notifications.surveyed(&findings, now_ms);
+        notifications.record_survey(&findings, now_ms);
     }
     notifications.spreadable_ms =
         may_spread(context, &vault).await.then(|| notifications.spreadable_ms.unwrap_or(now_ms));
 
     let host = potluck_sys::os::host_name().to_string_lossy().into_owned();
     let sender = if vault.name() == DEFAULT_VAULT { host } else { format!("{host} ({})", vault.name()) };
-    notifications.judge(findings, &notifications.targets.channels(), &sender, now_ms);
+    notifications.process_check(findings, &notifications.targets.channels(), &sender, now_ms);
 
     // After one failure on a channel, keep its other notifications for the next check without trying them.
     let mut failures = BTreeMap::new();

@@ -6,19 +6,19 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use potluck_engine::dates::time_of_day;
-use potluck_engine::local::choices::Choices;
+use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{VaultFolder, expanded};
-use potluck_engine::nightly::{Hours, Settings};
-use potluck_engine::tasks::housekeeping::Keep;
+use potluck_engine::nightly::{AgentSettings, WorkingHours};
+use potluck_engine::tasks::housekeeping::RetentionPeriods;
 use potluck_engine::{ExitCode, human};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
-use potluck_proto::notice::Channel;
+use potluck_proto::notice::NotificationChannel;
 use serde_json::json;
 
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::table::Table;
 use crate::system::agent::{require_right_to_prune, save_settings, settings};
 use crate::system::migrate::refuse_timer;
@@ -49,14 +49,14 @@ impl Thinning {
 )]
 pub(super) struct Set {
     /// The time between two backups, from 1h to 1d
-    #[arg(long, value_name = "TIME", value_parser = Settings::interval)]
+    #[arg(long, value_name = "TIME", value_parser = AgentSettings::interval)]
     every: Option<Duration>,
     /// When the daily backup starts
     #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
     time: Option<(u8, u8)>,
     /// Work only in these hours, e.g. 22:00-06:00, or any
     #[arg(long, value_name = "HOURS")]
-    hours: Option<Hours>,
+    hours: Option<WorkingHours>,
     /// Work on a metered line too: on or off
     #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     metered: Option<bool>,
@@ -79,7 +79,7 @@ pub(super) struct Set {
     #[arg(long, value_name = "FILE")]
     metrics: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
@@ -92,10 +92,10 @@ pub(crate) struct Notify {
     #[command(flatten)]
     targets: TargetFlags,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-fn save(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
+fn save(context: &CommandContext<'_>, vault: &VaultFolder, new: &AgentSettings) -> anyhow::Result<()> {
     refuse_timer(vault)?;
     crate::cli::open::refuse_passphrase(vault)?;
     save_settings(vault, new, (context.environment.clock)())?;
@@ -106,10 +106,10 @@ fn save(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> anyhow::R
     Ok(())
 }
 
-pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
+pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()> {
     if context.options.limit_upload.or(context.options.limit_download).is_some() {
         return Err(
-            Usage("'potluck join --limit-upload' and the page set the speed. Nothing was changed".into()).into()
+            UsageError("'potluck join --limit-upload' and the page set the speed. Nothing was changed".into()).into()
         );
     }
     let vault = context.folder()?;
@@ -123,7 +123,7 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
         require_right_to_prune(&vault)?;
     }
     new.thin = args.thin.map_or(old.thin, |thin| thin == Thinning::On);
-    let Keep { days, weeks, months, years, .. } = &mut new.keep;
+    let RetentionPeriods { days, weeks, months, years, .. } = &mut new.keep;
     for (count, given) in
         [(days, args.keep_daily), (weeks, args.keep_weekly), (months, args.keep_monthly), (years, args.keep_yearly)]
     {
@@ -132,9 +132,11 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     if let Some(path) = args.metrics {
         new.metrics = if path.as_os_str() == "off" { PathBuf::new() } else { std::path::absolute(expanded(path))? };
         if let Some(Err(why)) = new.metrics.parent().map(tempfile::tempfile_in) {
-            return Err(
-                Usage(format!("the metrics cannot be written there ({}). Nothing was changed", why.kind())).into()
-            );
+            return Err(UsageError(format!(
+                "the metrics cannot be written there ({}). Nothing was changed",
+                why.kind()
+            ))
+            .into());
         }
     }
 
@@ -145,12 +147,12 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     }
     // Record an explicit "off" even if retention was already off by default.
     if let Some(thin) = args.thin {
-        Choices::change(&vault, |choices| choices.keeps_all = thin == Thinning::Off)?;
+        UserChoices::change(&vault, |choices| choices.keeps_all = thin == Thinning::Off)?;
     }
     show_settings(context, &vault, &new)
 }
 
-fn show_settings(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
+fn show_settings(context: &CommandContext<'_>, vault: &VaultFolder, new: &AgentSettings) -> anyhow::Result<()> {
     let screen = context.screen;
     if screen.json {
         let mut object = json!(new);
@@ -158,36 +160,46 @@ fn show_settings(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> 
         return Ok(screen.object(&object)?);
     }
     let mut table = Table::new(0, &[]);
-    let Keep { days, weeks, months, years, .. } = new.keep;
-    table.fact("backs up", format!("every {}, counted from {:02}:{:02}", Span(new.every), new.time.0, new.time.1));
-    table.fact("hours", new.hours.to_string());
-    table.fact("metered line", if new.metered { "is used" } else { "is not used" });
-    let years = if years >= Keep::default().years { "every year".into() } else { human::count(years.into(), "year") };
+    let RetentionPeriods { days, weeks, months, years, .. } = new.keep;
+    table.labelled_row(
+        "backs up",
+        format!("every {}, counted from {:02}:{:02}", Span(new.every), new.time.0, new.time.1),
+    );
+    table.labelled_row("hours", new.hours.to_string());
+    table.labelled_row("metered line", if new.metered { "is used" } else { "is not used" });
+    let years = if years >= RetentionPeriods::default().years {
+        "every year".into()
+    } else {
+        human::count(years.into(), "year")
+    };
     let rule = format!("a backup of {days} days, {weeks} weeks, {months} months and {years}");
-    let otherwise = if vault.prunes_unasked()? { "With --thin on" } else { "If another computer thins, at least" };
-    table.fact(
+    let otherwise =
+        if vault.can_prune_unattended()? { "With --thin on" } else { "If another computer thins, at least" };
+    table.labelled_row(
         "keeps",
         match new.thin {
-            false if Choices::of(vault).keeps_all => format!("everything. {otherwise}: {rule}"),
+            false if UserChoices::of(vault).keeps_all => format!("everything. {otherwise}: {rule}"),
             false => format!("everything, unless another of your computers gives notice. {otherwise}: {rule}"),
             true if vault.needs_passphrase()? == Some(true) => {
                 "everything, as its key may not delete, unless another computer thins: see 'potluck vault lock'".into()
             }
-            true if !vault.prunes_unasked()? => format!("at least {rule}. A computer that may prune does the thinning"),
+            true if !vault.can_prune_unattended()? => {
+                format!("at least {rule}. A computer that may prune does the thinning")
+            }
             true => rule,
         },
     );
     if new.metrics.parent().is_some() {
-        table.fact("metrics", human::path(&new.metrics));
+        table.labelled_row("metrics", human::path(&new.metrics));
     }
     Ok(screen.remark(table.render(screen))?)
 }
 
-pub(crate) async fn notify(context: &Context<'_>, args: Notify) -> anyhow::Result<ExitCode> {
+pub(crate) async fn notify(context: &CommandContext<'_>, args: Notify) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.folder()?;
     let mut new = settings(&vault)?;
-    new.notify = args.targets.over(new.notify).map_err(|why| Usage(format!("{why}. Nothing was changed")))?;
+    new.notify = args.targets.apply_to(new.notify).map_err(|why| UsageError(format!("{why}. Nothing was changed")))?;
     new.notify.desktop = args.desktop.unwrap_or(new.notify.desktop);
     save(context, &vault, &new)?;
     let channels = new.notify.channels();
@@ -202,7 +214,7 @@ pub(crate) async fn notify(context: &Context<'_>, args: Notify) -> anyhow::Resul
             Err(why) => {
                 // Desktop notifications are on by default even without a desktop, so their failure alone is not an
                 // error.
-                if *channel != Channel::Desktop || args.desktop.is_some() || channels.len() == 1 {
+                if *channel != NotificationChannel::Desktop || args.desktop.is_some() || channels.len() == 1 {
                     code = ExitCode::Fault;
                 }
                 screen.warn(format!(

@@ -5,26 +5,27 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use potluck_engine::health::{Findings, Told};
+use potluck_engine::health::{HealthFindings, NotificationState};
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::local::lineage::Lineage;
+use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
-    AgentFile, Cause, Journal, Outcome, Profile, RunReport, Settings, StepFacts, StepKind, lacks_key, unattended,
+    AgentFile, AgentJournal, AgentSettings, NotificationCause, Profile, RunOutcome, RunReport, StepFacts, StepKind,
+    lacks_key, unattended,
 };
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Environment, Session, SessionError};
-use potluck_engine::tasks::housekeeping::Housekeeping;
+use potluck_engine::tasks::housekeeping::AutoMaintenance;
 use potluck_engine::vault::gaps::GapKind;
 use potluck_engine::{ExitCode, human};
-use potluck_proto::notice::{Channel, Notice};
+use potluck_proto::notice::{Notification, NotificationChannel};
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::profile::ProfileRun;
 use crate::cli::{Hosted, gaps, os, signalled, status};
 use crate::system::agent_folder::AgentFolder;
 
-pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
-    let Context { screen, environment: Environment { clock, .. }, .. } = context;
+pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    let CommandContext { screen, environment: Environment { clock, .. }, .. } = context;
     let vault = context.folder()?;
     if Hosted::current().is_none()
         && let Some(advice) = os::lacks_disk_access()
@@ -33,24 +34,27 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     }
     let _work_lock = AgentFolder::beside(&vault).lock_work(&vault).await.context("another run has not ended")?;
     // If the settings are unreadable, use the defaults, which delete nothing.
-    let settings = Settings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
+    let settings = AgentSettings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
     let path = &std::path::absolute(vault.nightly_profile())?;
     let begun_ms = clock();
-    let mut journal = Journal::read(&vault);
+    let mut journal = AgentJournal::read(&vault);
     journal.begin(begun_ms);
     journal.write(&vault)?;
 
-    let mut report = ProfileRun { context, path, is_agents: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
+    let mut report =
+        ProfileRun { context, path, is_agent_run: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
     let lacks_key = lacks_key(&vault);
     // A member who has ended the backups has also removed the agent's key.
-    let has_work = Lineage::of(&vault).retired.is_none() && !(report.is_idle && lacks_key);
+    let has_work = ComputerLineage::of(&vault).retired.is_none() && !(report.is_idle && lacks_key);
     let facts = StepFacts { has_work, lacks_key, awaits_files: Recovery::is_pending(&vault) };
     let housekeeping = report.plan(StepKind::Housekeeping, facts);
-    report.enter_outcome(&mut journal, clock());
-    journal.detail(report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::line));
-    if report.outcome() == Outcome::Partial {
+    report.record_outcome(&mut journal, clock());
+    journal.add_details(
+        report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::format_gap),
+    );
+    if report.outcome() == RunOutcome::Partial {
         let command = format!("potluck run {} --disk-gone FOLDER", human::shell_word(path));
-        journal.detail([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
+        journal.add_details([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
     }
     journal.write(&vault)?;
     ping(context, &vault, &settings, report.outcome()).await;
@@ -58,12 +62,12 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let notifications = Told::read(&vault);
-    if let Some(event_ms) = notifications.told_event(Cause::Adopted) {
-        journal.chores.note_adoption_notice(event_ms, begun_ms);
+    let notifications = NotificationState::read(&vault);
+    if let Some(event_ms) = notifications.notified_event(NotificationCause::Adopted) {
+        journal.chores.record_retention_notification(event_ms, begun_ms);
     }
-    if notifications.has_told(Cause::Thinning) {
-        journal.chores.note_warning(begun_ms);
+    if notifications.has_notified(NotificationCause::Thinning) {
+        journal.chores.record_space_warning(begun_ms);
     }
     journal.chores.begin(begun_ms);
     journal.write(&vault)?;
@@ -73,44 +77,58 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         ended = run_maintenance(context, &settings, &report, &mut journal, begun_ms) => ended,
     };
     if let Err(why) = &ended {
-        journal.chores.note(false, begun_ms);
-        journal.detail([format!("Old backups were not looked after: {why}.")]);
+        journal.chores.record_result(false, begun_ms);
+        journal.add_details([format!("Old backups were not looked after: {why}.")]);
     }
-    RunReport::write_housekeeping(&vault, journal, ended.unwrap_or_else(|why| why.exit()), clock())?;
+    RunReport::save_maintenance(&vault, journal, ended.unwrap_or_else(|why| why.exit()), clock())?;
     Ok(())
 }
 
 /// Reports the run's result to the configured ping URL, if there is one.
-async fn ping(context: &Context<'_>, vault: &VaultFolder, Settings { notify, .. }: &Settings, outcome: Outcome) {
-    let has_result = matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Crowded | Outcome::Failed);
+async fn ping(
+    context: &CommandContext<'_>,
+    vault: &VaultFolder,
+    AgentSettings { notify, .. }: &AgentSettings,
+    outcome: RunOutcome,
+) {
+    let has_result =
+        matches!(outcome, RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace | RunOutcome::Failed);
     if has_result && !notify.ping.is_empty() {
         // Do not save these findings: the health check that follows this run does that.
-        let mut notifications = Told::read(vault);
-        let status = Box::pin(status::at_home(context, vault)).await;
-        notifications.take_in(Findings::of(&status), status.now_ms);
+        let mut notifications = NotificationState::read(vault);
+        let status = Box::pin(status::local_status(context, vault)).await;
+        notifications.update_problems(HealthFindings::of(&status), status.now_ms);
         let (cause, title, text) = Default::default();
-        let notice = Notice { cause, title, text, is_good: !notifications.fails_ping() };
-        potluck_notify::send(notify, Channel::Ping, &notice).await.unwrap_or_else(|why| context.screen.warn(why));
+        let notice = Notification { cause, title, text, is_good: !notifications.fails_ping() };
+        potluck_notify::send(notify, NotificationChannel::Ping, &notice)
+            .await
+            .unwrap_or_else(|why| context.screen.warn(why));
     }
 }
 
 /// Runs the maintenance that follows a backup, such as retention and pruning.
 async fn run_maintenance(
-    context: &Context<'_>,
-    settings: &Settings,
+    context: &CommandContext<'_>,
+    settings: &AgentSettings,
     report: &RunReport,
-    journal: &mut Journal,
-    begun_ms: u64,
+    journal: &mut AgentJournal,
+    started_ms: u64,
 ) -> Result<ExitCode, SessionError> {
     let vault = context.folder()?;
     // The backup has already reported an unreadable profile.
     let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
     let session =
         Session::open(&Environment { speed, ..context.environment.clone() }, unattended(&vault)?, None).await?;
-    let keep = settings.thin.then_some(settings.keep);
-    let housekeeping = Housekeeping { session: &session, made: &report.made, begun_ms, keep, observer: context.screen };
+    let retention = settings.thin.then_some(settings.keep);
+    let housekeeping = AutoMaintenance {
+        session: &session,
+        new_snapshots: &report.made,
+        started_ms,
+        retention,
+        observer: context.screen,
+    };
     let messages = housekeeping.run_after(report.outcome().is_good(), &mut journal.chores).await;
-    journal.detail(messages);
+    journal.add_details(messages);
     session.close().await;
     Ok(ExitCode::Success)
 }

@@ -1,4 +1,5 @@
-//! `potluck backup`: turns the options into a call of the engine's `archive::Backup`, and stops it cleanly at a signal.
+//! `potluck backup`: turns the options into a call of the engine's `archive::BackupArgs`, and stops it cleanly at a
+//! signal.
 //!
 //! The backup step of a profile, and so the nightly backup, runs the same code.
 
@@ -13,10 +14,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use potluck_engine::archive::{BackedUp, BackupOptions, Event, OpenStream, PathKind, Pattern, Reporter, Source};
+use potluck_engine::archive::{BackupOptions, BackupResult, Event, OpenStream, PathKind, Pattern, Reporter, Source};
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::local::home::expanded;
-use potluck_engine::nightly::{Ending, ProfileError, Section};
+use potluck_engine::nightly::{ProfileError, ProfileSection, StepResult};
 use potluck_engine::tasks::tags;
 use potluck_engine::vault::commit::HOST_LIMIT;
 use potluck_engine::vault::seal::ZSTD_LEVEL;
@@ -27,11 +28,11 @@ use potluck_proto::text;
 
 use self::summary::{print_dry_run, print_summary};
 use super::typed;
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::files::input::Piped;
-use crate::cli::options::Options;
-use crate::cli::terminal::console::{Console, Job};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::files::input::StdinFlags;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::cli::terminal::interruption::{self, signalled, signalled_again};
 use crate::os::NameBytes;
 use crate::system::agent::settings;
@@ -53,7 +54,7 @@ Mounted vaults, the stores of nodes, and files with this vault's words or keys a
 If the network goes down, the command waits for up to 15 minutes.\n\
 Ctrl-C keeps the files that were stored so far: run the same command again to resume. Ctrl-C twice quits at once."
 )]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// Local files and folders; - is standard input
     #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
@@ -67,9 +68,9 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "NAME", default_value = "stdin")]
     stdin_name: OsString,
     #[command(flatten)]
-    piped: Piped,
+    piped: StdinFlags,
     #[command(flatten)]
-    excludes: Excludes,
+    excludes: ExcludeFlags,
     /// Tag the snapshot, to find or keep it later; may be repeated or comma-separated
     #[arg(long, value_name = "TAG")]
     tag: Vec<String>,
@@ -106,11 +107,11 @@ pub(crate) struct Backup {
     #[arg(skip)]
     pub(crate) setup: Option<Bytes>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 #[derive(Debug, Clone, Args)]
-struct Excludes {
+struct ExcludeFlags {
     /// Exclude paths that match a .gitignore pattern, e.g. '*.o', 'node_modules/' or '/srv/tmp'; may be repeated
     #[arg(long, short = 'e', value_name = "PATTERN")]
     exclude: Vec<String>,
@@ -141,7 +142,7 @@ struct Excludes {
     one_file_system: bool,
 }
 
-impl Excludes {
+impl ExcludeFlags {
     fn apply(self, source: Source<'_>) -> anyhow::Result<Source<'_>> {
         let mut patterns = Pattern::arguments(&self.exclude);
         for file in &self.exclude_file {
@@ -150,7 +151,8 @@ impl Excludes {
         // These come last, so that no exception brings them back.
         for path in self.exclude_path {
             let path = std::path::absolute(expanded(path))?;
-            let not_text = || Usage(format!("the name {} is not UTF-8: exclude it by a pattern", human::path(&path)));
+            let not_text =
+                || UsageError(format!("the name {} is not UTF-8: exclude it by a pattern", human::path(&path)));
             patterns.push(Pattern::path(path.to_str().ok_or_else(not_text)?));
         }
         let excludes = archive::Excludes {
@@ -164,28 +166,28 @@ impl Excludes {
     }
 }
 
-impl Backup {
+impl BackupArgs {
     /// Returns how long the backup may go on uploading after a signal.
     pub(crate) fn stop_timeout(&self) -> Duration {
         self.stop_timeout.map_or(STOP_TIMEOUT, |span| span.0)
     }
 
     /// Reads the options from a section of a profile.
-    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+    pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         let concurrency = section.one("read-concurrency", parse_up_to::<_, CONCURRENCY_LIMIT>)?;
         Ok(Self {
-            paths: section.all("paths", Section::path)?,
-            files_from: section.all("files-from", Section::path)?,
-            files_from_raw: section.all("files-from-raw", Section::path)?,
+            paths: section.all("paths", ProfileSection::path)?,
+            files_from: section.all("files-from", ProfileSection::path)?,
+            files_from_raw: section.all("files-from-raw", ProfileSection::path)?,
             stdin_name: section.one("stdin-name", str::parse)?.unwrap_or("stdin".into()),
-            piped: Piped {
+            piped: StdinFlags {
                 stdin_command: section.one("stdin-command", str::parse)?,
                 allow_empty: section.switch("allow-empty")?,
             },
-            excludes: Excludes {
+            excludes: ExcludeFlags {
                 exclude: section.all("exclude", str::parse)?,
-                exclude_file: section.all("exclude-file", Section::path)?,
-                exclude_path: section.all("exclude-path", Section::path)?,
+                exclude_file: section.all("exclude-file", ProfileSection::path)?,
+                exclude_path: section.all("exclude-path", ProfileSection::path)?,
                 exclude_caches: section.switch("exclude-caches")?,
                 exclude_kind: section.all("exclude-kind", str::parse)?,
                 exclude_if_present: section.all("exclude-if-present", str::parse)?,
@@ -197,26 +199,26 @@ impl Backup {
             host: section.one("host", host)?,
             time: section.one("time", dates::parse)?,
             reread: section.switch("reread")?,
-            disk_gone: section.all("disk-gone", Section::path)?,
+            disk_gone: section.all("disk-gone", ProfileSection::path)?,
             read_from: section.all("read-from", parse_folder_and_snapshot)?,
             read_concurrency: concurrency.unwrap_or(BackupOptions::default().read_concurrency),
             compression: section.one("compression", parse_up_to::<_, COMPRESSION_LIMIT>)?.unwrap_or(ZSTD_LEVEL),
             stop_timeout: section.one("stop-timeout", str::parse)?,
             dry_run: section.switch("dry-run")?,
             setup: None,
-            options: Options::read(section)?,
+            options: CommonOptions::read(section)?,
         })
     }
 
     /// Returns what to back up: the paths from the arguments and lists, or standard input.
-    fn source<'a>(&self, context: &Context<'_>, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
+    fn source<'a>(&self, context: &CommandContext<'_>, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
         let disks = &MountedDisks::now();
-        let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path, disks)).collect();
+        let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::resolve_typed_path(path, disks)).collect();
         for file in &self.files_from {
-            paths.extend(lists::lines(file, disks)?);
+            paths.extend(lists::read_lines(file, disks)?);
         }
         for file in &self.files_from_raw {
-            paths.extend(lists::raw(file)?);
+            paths.extend(lists::read_nul_separated(file)?);
         }
         if self.piped.stdin_command.is_some() && paths != [Path::new("-")] {
             paths.push("-".into());
@@ -225,7 +227,7 @@ impl Backup {
             [] => Err(no_paths_error(context).into()),
             [only] if only == Path::new("-") => Ok(Source::stream(self.stdin_name.as_bytes(), stdin)?),
             all if all.iter().any(|path| path == Path::new("-")) => {
-                Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
+                Err(UsageError("standard input is a backup of its own: leave out the other paths".into()).into())
             }
             all => {
                 let mut source = Source::files(all)?.without_disks(&self.disk_gone);
@@ -239,12 +241,12 @@ impl Backup {
 }
 
 /// Returns the error for a backup without paths. If a nightly backup is set up, it says how to start that.
-fn no_paths_error(context: &Context<'_>) -> Usage {
+fn no_paths_error(context: &CommandContext<'_>) -> UsageError {
     let profile = context.folder().ok().map(|vault| vault.nightly_profile()).filter(|path| path.exists());
     let has_agent = context.folder().is_ok_and(|vault| settings(&vault).is_ok_and(|it| it.enabled));
     let command = |path: PathBuf| if has_agent { "agent now".into() } else { format!("run {}", human::path(&path)) };
     let hint = profile.map(|path| format!(", or start the nightly backup now: potluck {}", command(path)));
-    Usage(format!("name the files or folders to back up{}", hint.unwrap_or_default()))
+    UsageError(format!("name the files or folders to back up{}", hint.unwrap_or_default()))
 }
 
 /// Parses a number from 1 to `LIMIT`.
@@ -278,7 +280,10 @@ struct StopHandle {
 ///
 /// At a signal the backup stops reading, and commits an incomplete snapshot. If the uplink is too slow for that, or a
 /// second signal arrives, it is aborted. The next backup then finds the uploaded stripes through the catalog.
-pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<(Ending, Option<BackedUp>)> {
+pub(crate) async fn backup(
+    context: &CommandContext<'_>,
+    args: BackupArgs,
+) -> anyhow::Result<(StepResult, Option<BackupResult>)> {
     let handle = OnceLock::<StopHandle>::new();
     let timeout = args.stop_timeout();
     let abort = async {
@@ -299,15 +304,15 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         ended = Box::pin(run_backup(context, args, &handle)) => return ended,
     }
     let hint = "The data that was uploaded is kept: run the same command again to resume.";
-    Ok((Ending::of_error(interruption::report(context.screen, hint)), None))
+    Ok((StepResult::of_error(interruption::report(context.screen, hint)), None))
 }
 
 /// Does the backup itself. Sets `handle` as soon as the backup can be stopped cleanly.
 async fn run_backup(
-    context: &Context<'_>,
-    args: Backup,
+    context: &CommandContext<'_>,
+    args: BackupArgs,
     handle: &OnceLock<StopHandle>,
-) -> anyhow::Result<(Ending, Option<BackedUp>)> {
+) -> anyhow::Result<(StepResult, Option<BackupResult>)> {
     let screen = context.screen;
     let options = BackupOptions {
         tags: tags::normalized(tags::each_tag(&args.tag))?,
@@ -322,27 +327,30 @@ async fn run_backup(
     let source = args.excludes.apply(source)?;
     let session = context.open().await?;
     let is_nightly = args.setup.is_some();
-    let backup = archive::Backup::new(&session, &source, options).describing(args.setup);
+    let backup = archive::Backup::new(&session, &source, options).with_setup_record(args.setup);
     let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
     let start_time = Instant::now();
     // This walk blocks, and can take minutes.
-    let (total, _) = if screen.measures() { source.size_while(|| StopSignal::caught().is_none()) } else { (0, false) };
+    let (total, _) =
+        if screen.shows_progress() { source.size_while(|| StopSignal::caught().is_none()) } else { (0, false) };
     backup.progress.total.store(total, Ordering::Relaxed);
-    let mut console = Console::new(screen, Job::Backup, total);
+    let mut console = JobReporter::new(screen, JobKind::Backup, total);
     console.meter.follow(&backup.progress, &session);
     let Some(started) = started else {
         let stats = backup.dry_run(&context.state(&session, false).await?, &console).await?;
         drop(console);
         print_dry_run(context, &stats)?;
         session.close().await;
-        let mut ending = Ending::of(ExitCode::of_left_out(stats.left_out));
+        let mut ending = StepResult::of(ExitCode::of_left_out(stats.left_out));
         ending.lacks_root = stats.lacks_root;
         return Ok((ending, None));
     };
     let reporter = |event: Event<'_>| match event {
         Event::Stoppable => {
-            handle
-                .get_or_init(|| StopHandle { stop: backup.stop.clone(), warn: Box::new(console.meter.warner(screen)) });
+            handle.get_or_init(|| StopHandle {
+                stop: backup.stop.clone(),
+                warn: Box::new(console.meter.warning_sink(screen)),
+            });
         }
         Event::Patterns(mut warnings) if is_nightly => {
             // Do not warn about an excluded file that is gone: often it was meant to be deleted, like a recovery sheet.
@@ -356,10 +364,10 @@ async fn run_backup(
     drop(console);
     // A backup with an explicit time, such as an import, is no evidence that regular backups are running.
     if done.complete && args.time.is_none() {
-        session.maintenance().tell_of_backup().await;
+        session.maintenance().report_backup().await;
     }
-    context.tell_conflicts(&done.committed.conflicts);
+    context.warn_of_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, start_time.elapsed())?;
     session.close().await;
-    Ok((Ending::of_backup(&done), Some(done)))
+    Ok((StepResult::of_backup(&done), Some(done)))
 }

@@ -11,21 +11,21 @@ use clap::Args;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::local::home::{DEFAULT_VAULT, Home};
 use potluck_engine::tasks::{TaskError, drill as task};
-use potluck_engine::vault::keyfile::{Cost, Protection};
+use potluck_engine::vault::keyfile::{KdfCost, Protection};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::ByteSize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::cli::context::Context;
-use crate::cli::files::restored::explain;
-use crate::cli::options::Options;
-use crate::cli::sheet::Paper;
-use crate::cli::terminal::console::{Console, Job};
+use crate::cli::context::CommandContext;
+use crate::cli::files::restored::restore_error;
+use crate::cli::options::CommonOptions;
+use crate::cli::sheet::SheetInput;
+use crate::cli::terminal::console::{JobKind, JobReporter};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Exit code 5: a file cannot be read now. 6: one differs from its unchanged original.")]
-pub(crate) struct Drill {
+pub(crate) struct DrillArgs {
     /// How many files to restore
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
     files: u16,
@@ -39,13 +39,13 @@ pub(crate) struct Drill {
     #[arg(long, value_name = "ADDRESS", requires = "sheet")]
     at: Option<NodeAddress>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<ExitCode> {
+pub(crate) async fn drill(context: &CommandContext<'_>, args: DrillArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let context = &context.at(args.at);
-    let sheet = args.sheet.map(|file| Paper::read(context, Some(&file))).transpose()?;
+    let context = &context.via_node(args.at);
+    let sheet = args.sheet.map(|file| SheetInput::read(context, Some(&file))).transpose()?;
     let passphrase = if sheet.is_none() { context.passphrase()? } else { None };
     let start_time = Instant::now();
     let by_sheet = sheet.is_some();
@@ -56,14 +56,14 @@ pub(crate) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<
             // The temporary key file stays behind if the process is killed, so protect it with a random passphrase.
             let random_passphrase = Zeroizing::new(human::hex(&rand::random::<[u8; 16]>()));
             let folder = Home::at(scratch.path().join("keys")).vault(DEFAULT_VAULT)?;
-            sheet.recover(context, folder, Protection::Passphrase(&random_passphrase, Cost::DEFAULT)).await?.0
+            sheet.recover(context, folder, Protection::Passphrase(&random_passphrase, KdfCost::DEFAULT)).await?.0
         }
     };
     let state = context.state(&session, false).await?;
-    let drill = task::Drill::draw(&session, &state, args.files.into(), args.largest.0, screen).await?;
-    let console = Console::new(screen, Job::Restore { dry_run: false }, drill.bytes());
+    let drill = task::Drill::plan(&session, &state, args.files.into(), args.largest.0, screen).await?;
+    let console = JobReporter::new(screen, JobKind::Restore { dry_run: false }, drill.bytes());
     let tally = match drill.run(&session, &context.home, scratch.path(), start_time, &console).await {
-        Err(TaskError::NoScratchRoom(error)) => return Err(explain(*error)),
+        Err(TaskError::ScratchDiskFull(error)) => return Err(restore_error(*error)),
         tally => tally?,
     };
     drop(console);

@@ -10,21 +10,21 @@ use clap::{Args, ValueEnum};
 use potluck_engine::archive::temporary::TempFile;
 use potluck_engine::archive::{Restore, RestoreOptions, size_of};
 use potluck_engine::local::home::expanded;
-use potluck_engine::tasks::dump::{ArchiveFormat, Dumped};
-use potluck_engine::tasks::lookup::find_of_machine;
+use potluck_engine::tasks::dump::{ArchiveFormat, DumpReport};
+use potluck_engine::tasks::lookup::find_local_path;
 use potluck_engine::tasks::selection::pick_for;
 use potluck_engine::tasks::{TaskError, dump as task};
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::{ExitCode, human};
 use potluck_process::output::is_closed_pipe;
 
-use super::selection::{FilterFlags, tell_of_others};
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::files::restored::{conclude, explain, report_displaced};
-use crate::cli::options::Options;
-use crate::cli::terminal::console::{Console, Job, warn_of_unlisted};
-use crate::cli::terminal::interruption::remove_when_overdue;
+use super::selection::{FilterFlags, warn_of_other_backups};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::files::restored::{report_displaced, report_omissions, restore_error};
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::console::{JobKind, JobReporter, warn_of_unlisted};
+use crate::cli::terminal::interruption::register_temporary_file;
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -43,7 +43,7 @@ An archive replaces its --target. A file does so too, but if the vault lacks the
 moved into a dated folder.\n\
 --host, --tag and --path choose the snapshot that 'latest' means."
 )]
-pub(crate) struct Dump {
+pub(crate) struct DumpArgs {
     /// Snapshot, by the first digits of its id or as 'latest'
     #[arg(value_name = "ID")]
     snapshot: String,
@@ -62,28 +62,28 @@ pub(crate) struct Dump {
     #[command(flatten)]
     filter: FilterFlags,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// Runs `potluck dump`. A file with a regular `--target` is restored there. Everything else is streamed.
-pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Result<ExitCode> {
+pub(crate) async fn dump(context: &CommandContext<'_>, mut dump: DumpArgs) -> anyhow::Result<ExitCode> {
     dump.target = dump.target.map(expanded);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let snapshots = dump.filter.filter().among(&context.snapshots(&session, &state).await?)?;
+    let snapshots = dump.filter.filter().apply(&context.snapshots(&session, &state).await?)?;
     let picked = pick_for(context.screen, &session, &snapshots, &dump.snapshot, std::slice::from_ref(&dump.source))?;
     let reader = session.reader(&state.at(&picked.snapshot));
-    let (key, entry) = find_of_machine(&reader, &dump.source).await?;
+    let (key, entry) = find_local_path(&reader, &dump.source).await?;
     if dump.snapshot == "latest" {
-        tell_of_others(context.screen, &snapshots, picked, std::slice::from_ref(&dump.source));
+        warn_of_other_backups(context.screen, &snapshots, picked, std::slice::from_ref(&dump.source));
     }
-    let is_dir = entry.kind == Kind::Dir;
+    let is_dir = entry.kind == EntryKind::Dir;
     if is_dir && dump.target.is_none() && io::stdout().is_terminal() {
         let what = "refusing to write an archive to a terminal: name a file with --target, or use a pipe";
-        return Err(Usage(what.into()).into());
+        return Err(UsageError(what.into()).into());
     }
-    let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
-    let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
+    let total = if context.screen.shows_progress() { size_of(&reader, &key, &entry).await? } else { 0 };
+    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, total);
     let write_error = |target_path: &PathBuf| format!("cannot write {}", target_path.display());
     // A pipe or a device is written to, not replaced.
     let is_special = |target_path: &&PathBuf| {
@@ -93,14 +93,14 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
         dump.target.as_ref().filter(|target_path| !is_dir && !is_special(target_path) && !target_path.is_dir())
     {
         // Only the bytes are dumped: the new file is private, and has the current time.
-        let contents = Entry { kind: Kind::File, mode: 0, mtime_ns: 0, other: Vec::new(), ..entry };
+        let contents = Entry { kind: EntryKind::File, mode: 0, mtime_ns: 0, other: Vec::new(), ..entry };
         let options = RestoreOptions { overwrite: dump.overwrite, ..RestoreOptions::default() };
         let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-        let stats = restore.get(key, contents, target_path).await.map_err(explain)?;
+        let stats = restore.get(key, contents, target_path).await.map_err(restore_error)?;
         drop(console);
         report_displaced(&stats.displaced, "moved", context.screen)?;
         session.close().await;
-        return Ok(conclude(&stats, context.screen));
+        return Ok(report_omissions(&stats, context.screen));
     }
     let temporary = match dump.target.as_ref().filter(|target_path| !is_special(target_path)) {
         Some(target_path) => Some((TempFile::new(target_path).with_context(|| write_error(target_path))?, target_path)),
@@ -108,7 +108,7 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     };
     let output: Box<dyn Write + Send> = match (&temporary, &dump.target) {
         (Some((temporary, _)), _) => {
-            remove_when_overdue(temporary.path());
+            register_temporary_file(temporary.path());
             Box::new(temporary.file.try_clone()?)
         }
         (None, Some(target_path)) => {
@@ -117,11 +117,11 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
         (None, None) => Box::new(io::stdout()),
     };
     let format = if dump.archive == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
-    let Dumped { left_out, lost, unlisted, .. } =
+    let DumpReport { left_out, lost, unlisted, .. } =
         match task::dump(&reader, (key, entry), format, output, &console).await {
             // The reader has closed the pipe. That is no error, but files that have failed so far still set the exit
             // code.
-            Err(TaskError::Io(error) | TaskError::ArchiveUnwritten(error)) if is_closed_pipe(&error) => {
+            Err(TaskError::Io(error) | TaskError::ArchiveWrite(error)) if is_closed_pipe(&error) => {
                 return Ok(ExitCode::of_left_out(console.left_out_count()));
             }
             dumped => dumped?,

@@ -6,15 +6,15 @@ use owo_colors::Style;
 use potluck_engine::archive::{Pattern, Patterns};
 use potluck_engine::human::short;
 use potluck_engine::tasks::find as task;
-use potluck_engine::tasks::find::{FOUND_LIMIT, Match};
-use potluck_engine::vault::entry::Kind;
+use potluck_engine::tasks::find::{FindMatch, MAX_MATCHES};
+use potluck_engine::vault::entry::EntryKind;
 use potluck_engine::{ExitCode, dates, human};
 use serde_json::json;
 
 use super::selection::FilterFlags;
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::files::list;
-use crate::cli::options::Options;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::console::{warn_of_patterns, warn_of_unlisted};
 use crate::cli::terminal::table::{Cell, Table};
 
@@ -26,7 +26,7 @@ shown, in any case; with --json they are not.\n\
 Each version of a file is shown once, with the newest snapshot that has it: 'potluck restore ID PATH' brings it back.\n\
 An earlier version of a present file has a time in its place, for 'potluck get --at TIME PATH'."
 )]
-pub(crate) struct Find {
+pub(crate) struct FindArgs {
     /// Names or paths, e.g. '*.jpg'
     #[arg(required = true, value_name = "PATTERN")]
     patterns: Vec<String>,
@@ -36,10 +36,10 @@ pub(crate) struct Find {
     #[command(flatten)]
     filter: FilterFlags,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<ExitCode> {
+pub(crate) async fn find(context: &CommandContext<'_>, find: FindArgs) -> anyhow::Result<ExitCode> {
     let mut patterns = Patterns::new(Pattern::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
@@ -64,8 +64,8 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     if !found.is_empty() {
         warn_of_patterns(context.screen, &patterns.warnings());
     }
-    if found.len() == FOUND_LIMIT {
-        context.screen.warn(format!("only the first {FOUND_LIMIT} are shown: a narrower pattern shows all"));
+    if found.len() == MAX_MATCHES {
+        context.screen.warn(format!("only the first {MAX_MATCHES} are shown: a narrower pattern shows all"));
     }
     let code = warn_of_unlisted(context.screen, &unlisted).max(if found.is_empty() {
         ExitCode::Missing
@@ -76,7 +76,7 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     Ok(code)
 }
 
-fn print_matches(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
+fn print_matches(context: &CommandContext<'_>, found: &[FindMatch]) -> anyhow::Result<()> {
     let screen = context.screen;
     if screen.json {
         for one in found {
@@ -88,9 +88,9 @@ fn print_matches(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
         return Ok(screen.remark("no matches: a pattern must fit a whole name, so write '*word*' for a part of one")?);
     }
     let mut table = Table::new(0, &[1, 3]);
-    table.head(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);
+    table.header(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);
     for one in found {
-        let Match { key, entry, .. } = one;
+        let FindMatch { key, entry, .. } = one;
         let snapshots = one.snapshots();
         let live_version = || one.at_ms.map_or("now".into(), dates::exact);
         let newest = snapshots.last().map_or_else(live_version, |id| short(id).into());
@@ -103,8 +103,8 @@ fn print_matches(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
                 others => format!("+{others}").into(),
             },
             list::date_of(entry).into(),
-            if entry.kind == Kind::Dir { "".into() } else { human::size(entry.size).into() },
-            Cell::yielding(human::name(key)),
+            if entry.kind == EntryKind::Dir { "".into() } else { human::size(entry.size).into() },
+            Cell::shrinkable(human::name(key)),
         ]);
     }
     screen.line(table.render(screen))?;

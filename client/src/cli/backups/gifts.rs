@@ -14,33 +14,33 @@ use potluck_engine::archive::RestoreStats;
 use potluck_engine::archive::paths::{absolute, as_stored};
 use potluck_engine::local::home::expanded;
 use potluck_engine::message::Message;
-use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Given, Recipient, giving, record};
+use potluck_engine::session::gifts::{CreatedGift, GiftCode, GiftError, ReceivedGift, Recipient, giving, record};
 use potluck_engine::session::{Reader, Session, SessionError, State};
-use potluck_engine::tasks::browse::PRESENT;
-use potluck_engine::tasks::lookup::{find, find_of_machine, has_log};
+use potluck_engine::tasks::browse::LIVE_FILES_ID;
+use potluck_engine::tasks::lookup::{find, find_local_path, has_log};
 use potluck_engine::tasks::selection::pick_for;
 use potluck_engine::tasks::waiting;
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::text::same_name;
 use potluck_sys::os::canonical;
 use serde::Serialize;
 
-use crate::cli::context::Context;
-use crate::cli::failure::{self, Missing};
-use crate::cli::files::restored::{asides, conclude, explain};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{self, NotFoundError};
+use crate::cli::files::restored::{existing_file_counts, report_omissions, restore_error};
 use crate::cli::gaps;
-use crate::cli::options::Options;
-use crate::cli::terminal::console::{Console, Job};
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::cli::terminal::prompt;
 use crate::os::{NameBytes, names};
 
-pub(crate) const FOR_GOOD: &str = "What you have given cannot be taken back.";
+pub(crate) const IRREVOCABLE_NOTE: &str = "What you have given cannot be taken back.";
 
 #[derive(Debug, Args)]
 #[command(after_help = "Prints a code that works for 30 days, also while this computer is off. The files are not \
 uploaded again. The code opens exactly these files, as they are stored now. What you have given cannot be taken back.")]
-pub(crate) struct Give {
+pub(crate) struct GiveArgs {
     /// A file or folder, as the latest backup has it. One that 'put' or a mount has stored comes first
     path: OsString,
     /// The member who gets it, as 'potluck status' names it
@@ -53,19 +53,19 @@ pub(crate) struct Give {
     #[arg(long, conflicts_with = "snapshot")]
     end: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "Nothing is overwritten. After an interruption, the same command fetches the rest.")]
-pub(crate) struct Receive {
+pub(crate) struct ReceiveArgs {
     /// The code that 'potluck give' has printed; - is standard input
     code: String,
     /// The folder into which the given file or folder goes
     #[arg(long, short, value_name = "DIR")]
     target: PathBuf,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// The output of `give --json`.
@@ -100,10 +100,10 @@ struct GiftSource {
     origin: String,
 }
 
-/// Looks `path` up in `source`, which names a snapshot or is [`PRESENT`]. Without a source, the live files are tried
-/// first, then the latest backup.
+/// Looks `path` up in `source`, which names a snapshot or is [`LIVE_FILES_ID`]. Without a source, the live files are
+/// tried first, then the latest backup.
 async fn find_source(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
     state: &State,
     source: Option<&str>,
@@ -112,9 +112,9 @@ async fn find_source(
     let is_absent = |error: &SessionError| matches!(error, SessionError::NotFound(_) | SessionError::Path(_));
     let missing = |origin: &str| {
         let path = human::path(path.as_ref());
-        Missing(format!("{path} is not in {origin}. Back it up first, or look for it with 'potluck find NAME'"))
+        NotFoundError(format!("{path} is not in {origin}. Back it up first, or look for it with 'potluck find NAME'"))
     };
-    if source.is_none_or(|source| source == PRESENT) {
+    if source.is_none_or(|source| source == LIVE_FILES_ID) {
         let reader = session.reader(state);
         match find(&reader, path).await {
             Err(error) if source.is_none() && is_absent(&error) => {}
@@ -128,14 +128,14 @@ async fn find_source(
     let origin =
         format!("the backup of {} on {}", human::name(snapshot.host.as_bytes()), human::date(snapshot.time_ms));
     let reader = session.reader(&state.at(snapshot));
-    let found = match find_of_machine(&reader, path).await {
+    let found = match find_local_path(&reader, path).await {
         Err(error) if is_absent(&error) => return Err(missing(&origin).into()),
         found => found?,
     };
-    let given = super::restore::path_of(&found.0);
+    let given = super::restore::gap_path(&found.0);
     for gap in session.snapshot_list().gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&given)) {
         let plain = format!("That backup has a gap at {}.", human::name(gap.path.as_bytes()));
-        context.screen.tell(Message::new(plain, format!("that backup has a gap at {}", gaps::line(gap))));
+        context.screen.warn_message(Message::new(plain, format!("that backup has a gap at {}", gaps::format_gap(gap))));
     }
     if same_name(&snapshot.host, session.host()) {
         warn_of_changes(context, &reader, &found.0).await?;
@@ -145,12 +145,12 @@ async fn find_source(
 
 /// Warns if the backup has files that were since deleted or changed locally. Users often clean up a folder just before
 /// they give it.
-async fn warn_of_changes(context: &Context<'_>, reader: &Reader, given: &Bytes) -> Result<(), SessionError> {
+async fn warn_of_changes(context: &CommandContext<'_>, reader: &Reader, given: &Bytes) -> Result<(), SessionError> {
     let mut scan = reader.scan(given.clone());
     while let Some((key, entry)) = scan.next().await?.filter(|(key, _)| key == given || given.ends_with(b"/")) {
         let size = names::local(&key).and_then(|place| place.metadata().ok()).map(|there| there.len());
-        if entry.kind == Kind::File && size != Some(entry.size) {
-            context.screen.tell(Message::plain(format!(
+        if entry.kind == EntryKind::File && size != Some(entry.size) {
+            context.screen.warn_message(Message::plain(format!(
                 "the gift has files that you have since deleted or changed, such as /{}. If your friend should not \
                  get them, do not send this code: back up, and give again",
                 human::name(&key)
@@ -162,13 +162,13 @@ async fn warn_of_changes(context: &Context<'_>, reader: &Reader, given: &Bytes) 
 }
 
 /// Creates a gift. Returns it with the sentences to show to the giver.
-pub(crate) async fn make(
-    context: &Context<'_>,
+pub(crate) async fn create_gift(
+    context: &CommandContext<'_>,
     session: &Session,
     source: Option<&str>,
     path: &OsStr,
     to: &Recipient,
-) -> anyhow::Result<(Given, Vec<String>)> {
+) -> anyhow::Result<(CreatedGift, Vec<String>)> {
     session.may_remove().map_err(|_| GiftError::NoRight)?;
     let writer = context.writer(session).await?;
     let GiftSource { reader, found, origin } = find_source(context, session, writer.base(), source, path).await?;
@@ -186,22 +186,22 @@ pub(crate) async fn make(
     if given.left_out > 0 {
         sentences.push(format!("Links and special files are left out: {}.", given.left_out));
     }
-    if let Some(needed) = Gift::obstacle(session).await {
+    if let Some(needed) = ReceivedGift::obstacle(session).await {
         sentences.push(format!("Some of it may have to wait until {needed}."));
     }
-    sentences.push(format!("Send the code in a private message. {FOR_GOOD}"));
+    sentences.push(format!("Send the code in a private message. {IRREVOCABLE_NOTE}"));
     Ok((given, sentences))
 }
 
-pub(crate) async fn give(context: &Context<'_>, args: Give) -> anyhow::Result<ExitCode> {
+pub(crate) async fn give(context: &CommandContext<'_>, args: GiveArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let path = expanded(args.path.into());
     if args.end {
         return end(context, session, &path, &args.to).await;
     }
     let to = Recipient::named(&session, &args.to)?;
-    let (given, sentences) = make(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
-    let Given { code, files, bytes, left_out, list_bytes } = given;
+    let (given, sentences) = create_gift(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
+    let CreatedGift { code, files, bytes, left_out, list_bytes } = given;
     if context.screen.json {
         let until_ms = code.until_ms();
         let object = GivenObject { code: code.to_string(), to: &to.name, files, bytes, left_out, list_bytes, until_ms };
@@ -218,7 +218,7 @@ pub(crate) async fn give(context: &Context<'_>, args: Give) -> anyhow::Result<Ex
 }
 
 /// Runs `give --end`.
-async fn end(context: &Context<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
+async fn end(context: &CommandContext<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
     let [_, followed] = absolute(path);
     let ended =
         record::end_gifts(&session, &[path.as_os_str().as_bytes(), as_stored(&followed).as_os_str().as_bytes()], to)
@@ -238,23 +238,23 @@ async fn end(context: &Context<'_>, session: Session, path: &Path, to: &str) -> 
 /// `.ssh` or a program that starts at login.
 pub(crate) fn check_target(target: &Path) -> anyhow::Result<()> {
     let mut missing = target.ancestors().take_while(|above| !above.exists());
-    ensure!(!missing.any(|part| part.ends_with("..")), failure::refusal("name the folder without '..'"));
+    ensure!(!missing.any(|part| part.ends_with("..")), failure::plain_usage_error("name the folder without '..'"));
     let home = std::env::home_dir().and_then(|home| canonical(&home).ok());
     let holds_home = home.zip(canonical(target).ok()).is_some_and(|(home, target)| home.starts_with(target));
     let refusal = "a gift does not go straight into your home folder, or above it. Name a folder such as ~/Gifts";
-    ensure!(!holds_home, failure::refusal(refusal));
+    ensure!(!holds_home, failure::plain_usage_error(refusal));
     Ok(())
 }
 
 /// Downloads a gift, showing a progress bar. Returns the statistics and the gift's local path.
 pub(crate) async fn fetch(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
-    gift: &Gift,
+    gift: &ReceivedGift,
     target: &Path,
 ) -> anyhow::Result<(RestoreStats, PathBuf)> {
-    let console = Console::new(context.screen, Job::Restore { dry_run: false }, gift.bytes);
-    let stats = gift.receive(session, &context.home, target, &console).await.map_err(explain)?;
+    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, gift.bytes);
+    let stats = gift.receive(session, &context.home, target, &console).await.map_err(restore_error)?;
     drop(console);
     if stats.kept > 0 {
         let count = human::count(stats.kept, "file");
@@ -263,13 +263,13 @@ pub(crate) async fn fetch(
             .warn(format!("the names of {count} are taken by yours, which stay. To get all, choose an empty folder"));
     }
     if stats.left_out > 0 {
-        let when = Gift::obstacle(session).await.map(|needed| format!(" when {needed}")).unwrap_or_default();
+        let when = ReceivedGift::obstacle(session).await.map(|needed| format!(" when {needed}")).unwrap_or_default();
         context.screen.warn(format!("try again{when}. If that does not help, ask {} to give it again", gift.from));
     }
     Ok((stats, target.join(names::to_safe_name(&gift.name))))
 }
 
-pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Result<ExitCode> {
+pub(crate) async fn receive(context: &CommandContext<'_>, args: ReceiveArgs) -> anyhow::Result<ExitCode> {
     let code: GiftCode = match args.code.as_str() {
         "-" => prompt::read_bounded(std::io::stdin().lock())?.parse()?,
         typed => typed.parse()?,
@@ -278,7 +278,8 @@ pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Res
     check_target(&target)?;
     let session = context.open().await?;
     let start_time = Instant::now();
-    let gift = waiting(context.screen, "the gift's list of files", Box::pin(Gift::open(&session, &code))).await?;
+    let gift =
+        waiting(context.screen, "the gift's list of files", Box::pin(ReceivedGift::open(&session, &code))).await?;
     let (stats, place) = fetch(context, &session, &gift, &target).await?;
     let RestoreStats { files, bytes, same, kept, left_out, .. } = stats;
     if context.screen.json {
@@ -289,7 +290,7 @@ pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Res
         context.screen.remark(format!(
             "received {}{} from {}, {} in {}: {}",
             human::count(files, "file"),
-            asides(&stats),
+            existing_file_counts(&stats),
             gift.from,
             human::size(bytes),
             human::pace(bytes, start_time.elapsed()),
@@ -297,5 +298,5 @@ pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Res
         ))?;
     }
     session.close().await;
-    Ok(conclude(&RestoreStats { left_out: left_out + kept, ..stats }, context.screen))
+    Ok(report_omissions(&RestoreStats { left_out: left_out + kept, ..stats }, context.screen))
 }

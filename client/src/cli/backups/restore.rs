@@ -12,21 +12,23 @@ use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, Select
 use potluck_engine::human::short;
 use potluck_engine::local::home::expanded;
 use potluck_engine::session::{ListedSnapshot, Reader, Session, SessionError, State};
-use potluck_engine::tasks::lookup::find_of_machine;
-use potluck_engine::tasks::selection::{keep_those_of, last_quiet_version, pick, pick_for};
+use potluck_engine::tasks::lookup::find_local_path;
+use potluck_engine::tasks::selection::{last_stable_version, narrow_latest_to_paths, pick, pick_for};
 use potluck_engine::tasks::{TaskError, Unobserved};
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::gaps::{Gap, GapKind};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 
-use super::selection::{FilterFlags, tell_of_others};
-use crate::cli::context::Context;
-use crate::cli::failure::{Missing, Usage};
-use crate::cli::files::restored::{MovedAside, asides, conclude, explain, report_displaced};
+use super::selection::{FilterFlags, warn_of_other_backups};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{NotFoundError, UsageError};
+use crate::cli::files::restored::{
+    MovedAside, existing_file_counts, report_displaced, report_omissions, restore_error,
+};
 use crate::cli::gaps;
-use crate::cli::options::Options;
-use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::console::{JobKind, JobReporter, warn_of_patterns};
 use crate::os::names;
 
 /// How many snapshots are searched for a path that the chosen one lacks.
@@ -42,7 +44,7 @@ on this machine.\n\
 If nodes are away, the readable files come first. The rest are fetched if the nodes return in time, and listed \
 otherwise.\n\
 --host, --tag, --path and PATH choose the snapshot that 'latest' means.")]
-pub(crate) struct RestoreSnapshot {
+pub(crate) struct RestoreArgs {
     /// Snapshot: the first digits of its id, 'latest', or a date such as 2026-12-19 for the last one until then
     #[arg(value_name = "ID", default_value = "latest")]
     snapshot: String,
@@ -83,28 +85,31 @@ pub(crate) struct RestoreSnapshot {
     #[command(flatten)]
     filter: FilterFlags,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// Returns the snapshots from which `args.snapshot` selects. If that is a date or a path instead of an id, it is
 /// replaced by "latest": a date narrows the list, and a path moves to `args.paths`.
 async fn candidates(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
     state: &State,
-    args: &mut RestoreSnapshot,
+    args: &mut RestoreArgs,
 ) -> anyhow::Result<Vec<ListedSnapshot>> {
     if Path::new(&args.snapshot).is_absolute() {
         args.paths.insert(0, std::mem::replace(&mut args.snapshot, "latest".into()).into());
     }
-    let mut all = args.filter.filter().among(&context.snapshots(session, state).await?)?;
+    let mut all = args.filter.filter().apply(&context.snapshots(session, state).await?)?;
     let is_date =
         args.snapshot.starts_with(|first: char| first.is_ascii_digit()) && args.snapshot.contains(['-', '.', '/']);
     if is_date {
-        let until_ms = potluck_engine::dates::parse_end(&args.snapshot).map_err(Usage)?;
+        let until_ms = potluck_engine::dates::parse_end(&args.snapshot).map_err(UsageError)?;
         let oldest = all.first().map(|kept| format!(": the oldest is of {}", human::date(kept.snapshot.time_ms)));
         all.retain(|kept| kept.snapshot.time_ms <= until_ms);
-        anyhow::ensure!(!all.is_empty(), Missing(format!("no snapshot is that old{}", oldest.unwrap_or_default())));
+        anyhow::ensure!(
+            !all.is_empty(),
+            NotFoundError(format!("no snapshot is that old{}", oldest.unwrap_or_default()))
+        );
         args.snapshot = "latest".into();
     }
     // An unknown id may be that of a forgotten snapshot.
@@ -120,12 +125,12 @@ fn pattern_arguments(include: Vec<String>, exclude: Vec<String>) -> Vec<Pattern>
     Pattern::arguments(&Vec::from_iter(include.into_iter().chain(exclude).map(rooted)))
 }
 
-pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
+pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state_at(&session, args.at, false).await?;
     let mut all = candidates(context, &session, &state, &mut args).await?;
     let chosen = &pick_for(context.screen, &session, &all, &args.snapshot, &args.paths)?.clone();
-    keep_those_of(&mut all, &args.snapshot, &args.paths);
+    narrow_latest_to_paths(&mut all, &args.snapshot, &args.paths);
     let reader = session.reader(&state.at(&chosen.snapshot));
 
     // Look the paths up. `prefix` is the leading part of their keys that is left out below the target.
@@ -135,19 +140,19 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     let mut prefix = Bytes::new();
     if paths.is_empty() {
         let top = common_folder(&reader, &chosen.snapshot.paths).await?;
-        let (key, entry) = top.ok_or(Usage("this backup is not of a single folder: give --flat a PATH".into()))?;
+        let (key, entry) = top.ok_or(UsageError("this backup is not of a single folder: give --flat a PATH".into()))?;
         prefix = key.clone();
         found.push((key, entry));
     }
     for path in paths {
-        found.push(match find_of_machine(&reader, path).await {
+        found.push(match find_local_path(&reader, path).await {
             Err(SessionError::NotFound(_)) => {
                 return Err(missing_path_error(&session, &state, &all, chosen, path).await);
             }
             found => found?,
         });
     }
-    let requested = Vec::from_iter(found.iter().map(|(key, _)| path_of(key)));
+    let requested = Vec::from_iter(found.iter().map(|(key, _)| gap_path(key)));
     warn_of_links(context, &found);
 
     // Windows has no root folder, so `--target /` means the drive that the files came from.
@@ -161,8 +166,8 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     let includes = !args.include.is_empty();
     let patterns = Patterns::new(pattern_arguments(args.include, args.exclude), &chosen.snapshot.paths, false)?;
     let selection = Selection::new(&chosen.snapshot, found).filter(&reader, patterns, includes).await?;
-    let total = if context.screen.measures() { selection.size(&reader).await? } else { 0 };
-    let console = Console::new(context.screen, Job::Restore { dry_run: args.dry_run }, total);
+    let total = if context.screen.shows_progress() { selection.size(&reader).await? } else { 0 };
+    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: args.dry_run }, total);
     let start_time = Instant::now();
     let options = RestoreOptions {
         preserve_all: true,
@@ -174,21 +179,21 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     };
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
     if args.flat && !paths.is_empty() {
-        prefix = selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?;
+        prefix = selection.folder().ok_or(UsageError("--flat needs paths that lie in one folder".into()))?;
     }
     let is_shortened = args.flat || !prefix.is_empty();
-    let stats = restore.below(prefix, &selection, &target).await.map_err(explain)?;
+    let stats = restore.below(prefix, &selection, &target).await.map_err(restore_error)?;
     drop(console);
 
     warn_of_patterns(context.screen, &selection.patterns().warnings());
     let gaps = warn_of_gaps(context, &session, &state, &all, chosen, &requested).await;
     if args.snapshot == "latest" {
-        tell_of_others(context.screen, &all, chosen, &args.paths);
+        warn_of_other_backups(context.screen, &all, chosen, &args.paths);
     }
     if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
         let text =
             format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short(&chosen.id));
-        return Err(Missing(text).into());
+        return Err(NotFoundError(text).into());
     }
 
     if context.screen.json {
@@ -212,7 +217,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         }))?;
     } else {
         let files = human::count(stats.files, "file");
-        let asides = asides(&stats);
+        let asides = existing_file_counts(&stats);
         let size = human::size(stats.bytes);
         if args.dry_run {
             context.screen.remark(format!("would restore {files}{asides}, {size}; nothing was written"))?;
@@ -228,7 +233,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         }
     }
     session.close().await;
-    Ok(conclude(&stats, context.screen))
+    Ok(report_omissions(&stats, context.screen))
 }
 
 /// Returns the deepest folder that contains or equals each of a snapshot's `paths`. Returns `None` if that is the root
@@ -244,12 +249,12 @@ async fn common_folder(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes
 }
 
 /// Converts a key of the vault's tree to the form in which gaps store paths.
-pub(super) fn path_of(key: &[u8]) -> String {
+pub(super) fn gap_path(key: &[u8]) -> String {
     format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))
 }
 
-fn warn_of_links(context: &Context<'_>, found: &[(Bytes, Entry)]) {
-    for (key, _) in found.iter().filter(|(_, entry)| entry.kind == Kind::Symlink) {
+fn warn_of_links(context: &CommandContext<'_>, found: &[(Bytes, Entry)]) {
+    for (key, _) in found.iter().filter(|(_, entry)| entry.kind == EntryKind::Symlink) {
         let link = human::name(key);
         context
             .screen
@@ -259,7 +264,11 @@ fn warn_of_links(context: &Context<'_>, found: &[(Bytes, Entry)]) {
 
 /// Suggests `--flat` if the backed-up folder does not exist on this computer, for example because the user name
 /// differs.
-async fn suggest_flat_restore(context: &Context<'_>, reader: &Reader, chosen: &ListedSnapshot) -> anyhow::Result<()> {
+async fn suggest_flat_restore(
+    context: &CommandContext<'_>,
+    reader: &Reader,
+    chosen: &ListedSnapshot,
+) -> anyhow::Result<()> {
     // Errors are ignored, because the restore has already reported what cannot be read.
     if let Ok(Some((key, _))) = common_folder(reader, &chosen.snapshot.paths).await
         && !names::local(&key).is_some_and(|place| place.exists())
@@ -285,20 +294,22 @@ async fn missing_path_error(
 ) -> anyhow::Error {
     let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&chosen.id));
     for other in all.iter().rev().take(MAX_SEARCHED_SNAPSHOTS) {
-        if find_of_machine(&session.reader(&state.at(&other.snapshot)), path).await.is_ok() {
+        if find_local_path(&session.reader(&state.at(&other.snapshot)), path).await.is_ok() {
             let id = short(&other.id);
             let date = human::date(other.snapshot.time_ms);
-            return Missing(format!("{lacking}. The backup of {date} has it: give {id} as the snapshot")).into();
+            return NotFoundError(format!("{lacking}. The backup of {date} has it: give {id} as the snapshot")).into();
         }
     }
-    Missing(format!("{lacking}: 'potluck find NAME' looks everywhere, and 'potluck gaps' lists what was left out"))
-        .into()
+    NotFoundError(format!(
+        "{lacking}: 'potluck find NAME' looks everywhere, and 'potluck gaps' lists what was left out"
+    ))
+    .into()
 }
 
 /// Warns about the snapshot's gaps within the `requested` paths, and returns them. For a file that changed while it was
 /// read, names the last snapshot in which it did not.
 async fn warn_of_gaps(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
     state: &State,
     all: &[ListedSnapshot],
@@ -309,21 +320,21 @@ async fn warn_of_gaps(
     gaps.retain(|gap| requested.iter().any(|path| gap.touches(path)));
     for gap in &gaps {
         let quiet = match gap.kind {
-            GapKind::Changed if gap.count == 1 => last_quiet_version(session, state, (all, chosen), &gap.path).await,
+            GapKind::Changed if gap.count == 1 => last_stable_version(session, state, (all, chosen), &gap.path).await,
             _ => None,
         };
         let offer = quiet
             .map(|older| format!(": restore it from {}, of {}", short(&older.id), human::date(older.snapshot.time_ms)));
-        context.screen.warn(format!("this backup has a gap at {}{}", gaps::line(gap), offer.unwrap_or_default()));
+        context.screen.warn(format!("this backup has a gap at {}{}", gaps::format_gap(gap), offer.unwrap_or_default()));
     }
     gaps
 }
 
 /// Returns the one Windows drive or share to which all these keys belong.
-fn common_drive(keys: &[Bytes]) -> Result<PathBuf, Usage> {
+fn common_drive(keys: &[Bytes]) -> Result<PathBuf, UsageError> {
     let mut drives = keys.iter().map(|key| names::local(key)?.ancestors().last().map(PathBuf::from));
     let only = drives.next().filter(|first| drives.all(|other| other == *first)).flatten();
-    only.ok_or(Usage(
+    only.ok_or(UsageError(
         "'--target /' needs files from one drive of Windows: name a path on one, or another target".into(),
     ))
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use potluck_engine::human;
 use potluck_engine::session::ListedSnapshot;
-use potluck_engine::tasks::selection::{SnapshotFilter, others};
+use potluck_engine::tasks::selection::{SnapshotFilter, other_latest_snapshots};
 use potluck_proto::text;
 
 use crate::cli::terminal::screen::Screen;
@@ -38,13 +38,18 @@ impl FilterFlags {
 
 /// Warns if the vault has backups of other paths or computers, which the user may expect to be in the `picked`
 /// snapshot.
-pub(crate) fn tell_of_others(screen: &Screen, all: &[ListedSnapshot], picked: &ListedSnapshot, requested: &[OsString]) {
+pub(crate) fn warn_of_other_backups(
+    screen: &Screen,
+    all: &[ListedSnapshot],
+    picked: &ListedSnapshot,
+    requested: &[OsString],
+) {
     let describe = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
         let paths = human::key(human::names(&snapshot.paths).as_bytes());
         let host = text::excerpt(&snapshot.host);
         format!("{} ({paths} on {host}, {})", human::short(id), human::size(snapshot.size()))
     };
-    let others: Vec<String> = others(all, picked, requested).into_iter().map(describe).collect();
+    let others: Vec<String> = other_latest_snapshots(all, picked, requested).into_iter().map(describe).collect();
     if !others.is_empty() {
         screen.warn(format!(
             "this is only snapshot {}. The vault also has {}: restore each by its id; 'potluck snapshots' lists all",

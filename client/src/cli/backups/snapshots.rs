@@ -5,36 +5,36 @@ mod forget;
 
 use clap::Args;
 use owo_colors::Style;
-use potluck_engine::archive::Unlisted;
+use potluck_engine::archive::UnreadableParts;
 use potluck_engine::human::short;
 use potluck_engine::session::ListedSnapshot;
 use potluck_engine::tasks::json::set_path;
-use potluck_engine::tasks::retag::{RetagOptions, Retagged, retag};
+use potluck_engine::tasks::retag::{RetagOptions, RetaggedSnapshot, retag};
 use potluck_engine::tasks::selection::pick;
 use potluck_engine::vault::snapshot::Snapshot;
 use potluck_engine::{ExitCode, human};
 use potluck_process::output;
 use serde_json::json;
 
-pub(crate) use self::forget::{Forget, forget};
+pub(crate) use self::forget::{ForgetArgs, forget};
 use super::selection::FilterFlags;
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::failure;
-use crate::cli::options::Options;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::console::warn_of_unlisted;
 use crate::cli::terminal::table::{Cell, Table};
 
 #[derive(Debug, Args)]
-pub(crate) struct Snapshots {
+pub(crate) struct SnapshotsArgs {
     #[command(flatten)]
     filter: FilterFlags,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "A snapshot gets a new id with its new tags.")]
-pub(crate) struct Tag {
+pub(crate) struct TagArgs {
     /// Snapshots by the first digits of their ids, or 'latest'
     #[arg(required = true, value_name = "ID")]
     ids: Vec<String>,
@@ -45,12 +45,12 @@ pub(crate) struct Tag {
     #[arg(long, value_name = "TAG")]
     remove: Vec<String>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "+ new, - gone, M changed in its contents, m in its permissions, times or other attributes.")]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     /// Snapshot, by the first digits of its id or as 'latest'
     #[arg(value_name = "OLD")]
     old: String,
@@ -58,7 +58,7 @@ pub(crate) struct Diff {
     #[arg(value_name = "NEW")]
     new: String,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 fn tags(snapshot: &Snapshot) -> String {
@@ -71,18 +71,18 @@ pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
     [
         Cell::styled(short(&listed.id), Style::new().bold()),
         human::date(snapshot.time_ms).into(),
-        Cell::yielding(human::name(snapshot.host.as_bytes())),
+        Cell::shrinkable(human::name(snapshot.host.as_bytes())),
         human::size(snapshot.size()).into(),
-        Cell::yielding(tags(snapshot)),
-        Cell::yielding(human::names(&snapshot.paths)),
+        Cell::shrinkable(tags(snapshot)),
+        Cell::shrinkable(human::names(&snapshot.paths)),
         last.into(),
     ]
 }
 
-pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> anyhow::Result<ExitCode> {
+pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: SnapshotsArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let (listed, empty_message) = match snapshots.filter.filter().among(&context.snapshots(&session, &state).await?) {
+    let (listed, empty_message) = match snapshots.filter.filter().apply(&context.snapshots(&session, &state).await?) {
         Ok(listed) => (listed, "no snapshots: 'potluck backup PATH' makes one".into()),
         Err(why) => (Vec::new(), failure::text(&why.into())),
     };
@@ -95,7 +95,7 @@ pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
         screen.remark(empty_message)?;
     } else {
         let mut table = Table::new(0, &[3]);
-        table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+        table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
         let guests = if listed.iter().any(|listed| listed.by.is_some()) {
             session.devices().list(&state).await?
         } else {
@@ -119,13 +119,13 @@ pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
     Ok(ExitCode::Success)
 }
 
-pub(crate) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitCode> {
+pub(crate) async fn tag(context: &CommandContext<'_>, tag: TagArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let mut options = RetagOptions::default();
     options.ids = tag.ids;
     options.add = tag.add;
     options.remove = tag.remove;
-    for Retagged { old, new, .. } in retag(&session, &options, context.screen).await? {
+    for RetaggedSnapshot { old, new, .. } in retag(&session, &options, context.screen).await? {
         if context.screen.json {
             context.screen.object(&json!(new))?;
         } else {
@@ -141,10 +141,10 @@ pub(crate) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitC
 fn is_later_backup(other: &ListedSnapshot, old: &ListedSnapshot) -> bool {
     let [other, old] = [other, old].map(|listed| &listed.snapshot);
     let is_same_computer = other.host == old.host || (old.device.is_some() && other.device == old.device);
-    is_same_computer && other.time_ms > old.time_ms && other.complete && !other.is_of_present_files()
+    is_same_computer && other.time_ms > old.time_ms && other.complete && !other.is_of_live_files()
 }
 
-pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<ExitCode> {
+pub(crate) async fn diff(context: &CommandContext<'_>, diff: DiffArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let all = context.snapshots(&session, &state).await?;
@@ -158,9 +158,9 @@ pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<Ex
     let [old, new] = [old, new].map(|listed| session.reader(&state.at(&listed.snapshot)));
     let mut differences = old.differences(&new);
     let screen = context.screen;
-    let mut unlisted = Unlisted::default();
+    let mut unlisted = UnreadableParts::default();
     while !output::is_closed()
-        && let Some(difference) = unlisted.difference(&mut differences).await?
+        && let Some(difference) = unlisted.next_difference(&mut differences).await?
     {
         let symbol = match (&difference.left, &difference.right) {
             (None, _) => "+",

@@ -8,7 +8,7 @@ use potluck_engine::human;
 use potluck_engine::local::home::expanded;
 use potluck_proto::text::{Text, TextError};
 
-use crate::cli::failure::Usage;
+use crate::cli::failure::UsageError;
 
 /// Reads a text file of at most `limit` bytes, in any supported encoding.
 fn list(file: &Path, limit: u64) -> Result<Text, TextError> {
@@ -19,7 +19,7 @@ fn list(file: &Path, limit: u64) -> Result<Text, TextError> {
 pub(crate) fn unreadable(file: &Path, why: TextError) -> anyhow::Error {
     let cause = match why {
         TextError::Read(error) => anyhow::Error::new(error),
-        why => Usage(why.to_string()).into(),
+        why => UsageError(why.to_string()).into(),
     };
     cause.context(format!("cannot read {}", human::path(file)))
 }

@@ -5,15 +5,15 @@ use clap::Args;
 use owo_colors::Style;
 use potluck_engine::erase::exclusions;
 use potluck_engine::human::short;
-use potluck_engine::session::{Session, Undone};
+use potluck_engine::session::{Session, UndoReport};
 use potluck_engine::tasks::undelete::{Revert, undelete_since};
 use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, dates, human, tasks};
 use serde_json::json;
 
 use super::snapshots::row;
-use crate::cli::context::Context;
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
 
@@ -23,7 +23,7 @@ use crate::cli::terminal::table::{Cell, Table};
 nodes need the space. If some of its data is already gone, the command says so and changes nothing. A locked \
 vault keeps everything 30 days longer."
 )]
-pub(crate) struct Undelete {
+pub(crate) struct UndeleteArgs {
     /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
     #[arg(value_name = "ID")]
     ids: Vec<String>,
@@ -35,10 +35,10 @@ pub(crate) struct Undelete {
     #[arg(long, requires = "since")]
     revert: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
+pub(crate) async fn undelete(context: &CommandContext<'_>, undelete: UndeleteArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let screen = context.screen;
     if let Some(ms) = undelete.since {
@@ -57,7 +57,7 @@ pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
             screen.remark("no snapshot was forgotten recently")?;
         } else {
             let mut table = Table::new(0, &[3]);
-            table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+            table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
             for snapshot in &forgotten {
                 table.row(row(snapshot, Cell::styled("forgotten", Style::new().red())));
             }
@@ -69,7 +69,7 @@ pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
     for snapshot in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
         screen.remark(format!("snapshot {} is back", short(&snapshot.id)))?;
     }
-    end_undone_erasures(screen, &session).await;
+    resume_backup_of_unerased_paths(screen, &session).await;
     session.close().await;
     Ok(ExitCode::Success)
 }
@@ -84,14 +84,14 @@ async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert)
     if undone.state_ms > since_ms {
         screen.warn(format!("the vault's history begins only at {}", human::date(undone.state_ms)));
     }
-    end_undone_erasures(screen, &session).await;
+    resume_backup_of_unerased_paths(screen, &session).await;
     session.close().await;
-    tell_undone(screen, &undone)
+    print_undo_result(screen, &undone)
 }
 
 /// Lets the nightly backup include paths again whose erase has been undone. After a failure, the next nightly run tries
 /// again.
-pub(crate) async fn end_undone_erasures(screen: &Screen, session: &Session) {
+pub(crate) async fn resume_backup_of_unerased_paths(screen: &Screen, session: &Session) {
     match Box::pin(exclusions::end_undone(session)).await {
         Ok(sentences) => {
             for sentence in &sentences {
@@ -103,7 +103,7 @@ pub(crate) async fn end_undone_erasures(screen: &Screen, session: &Session) {
 }
 
 /// Prints what an undo has brought back, and returns the exit code.
-pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<ExitCode> {
+pub(crate) fn print_undo_result(screen: &Screen, undone: &UndoReport) -> anyhow::Result<ExitCode> {
     let snapshots = human::count(undone.snapshots, "snapshot");
     let files = human::count(undone.files, "file");
     screen.remark(format!("Brought back: {snapshots} and {files}."))?;

@@ -14,13 +14,13 @@ use potluck_engine::{ExitCode, human};
 use potluck_proto::id::ClusterId;
 use serde_json::json;
 
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::machine::host;
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::machine::host_context;
+use crate::cli::options::CommonOptions;
 use crate::cli::{os, signalled};
-use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, Scrape};
-use crate::system::node::OwnNode;
+use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, ScrapeConfig};
+use crate::system::node::LocalNode;
 
 /// How often Prometheus scrapes the node. The node may take eight seconds to collect the other nodes' metrics.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ const NO_METRICS: &str = "has no node, or its 'http' is off. Run this on a machi
                           a Prometheus that scrapes one with --prometheus URL";
 
 #[derive(Debug, Args)]
-pub(crate) struct DashboardOptions {
+pub(crate) struct DashboardArgs {
     /// Use the Prometheus at this address, instead of starting one
     #[arg(long, value_name = "URL")]
     prometheus: Option<String>,
@@ -37,15 +37,15 @@ pub(crate) struct DashboardOptions {
     #[arg(long, value_name = "DIR", env = "POTLUCK_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    pub(in crate::cli) options: Options,
+    pub(in crate::cli) options: CommonOptions,
 }
 
 /// Returns the cluster's short id. If the local node serves metrics, also writes a Prometheus configuration and returns
 /// its path.
-fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(String, Option<PathBuf>)> {
-    let node = OwnNode::find(host(context), data)?;
+fn configure(context: &CommandContext<'_>, data: Option<PathBuf>) -> anyhow::Result<(String, Option<PathBuf>)> {
+    let node = LocalNode::find(host_context(context), data)?;
     let Some(about) = node.about()? else {
-        let vault = context.folder().ok().context(Usage(
+        let vault = context.folder().ok().context(UsageError(
             "no node is set up here: 'potluck join' does that, and --data names the folder of another".into(),
         ))?;
         return Ok((vault.profile()?.cluster.short(), None));
@@ -55,7 +55,7 @@ fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(St
             page.set_ip(if page.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
         }
         let token = (!page.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
-        Scrape { page, token, interval: SCRAPE_INTERVAL }.write(&context.home.path().join(".dashboard"))
+        ScrapeConfig { page, token, interval: SCRAPE_INTERVAL }.write(&context.home.path().join(".dashboard"))
     });
     Ok((about.cluster.parse::<ClusterId>()?.short(), written.transpose()?))
 }
@@ -72,7 +72,7 @@ fn lock(configuration: &Path) -> anyhow::Result<File> {
 }
 
 /// Serves the dashboard. Returns only after an error.
-async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<ExitCode> {
+async fn show(context: &CommandContext<'_>, args: DashboardArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let (cluster, configuration) = configure(context, args.data.clone())?;
     let _lock = match &configuration {
@@ -84,7 +84,7 @@ async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<E
         (None, Some(file)) => Prometheus::start(file).await.map(|(prometheus, child)| (prometheus, Some(child)))?,
         (None, None) => {
             let place = args.data.map_or("this computer".into(), |data| human::path(&data));
-            bail!(Usage(format!("{place} {NO_METRICS}")))
+            bail!(UsageError(format!("{place} {NO_METRICS}")))
         }
     };
     let label = prometheus.label(&cluster)?;
@@ -108,7 +108,7 @@ async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<E
     }
 }
 
-pub(crate) async fn run(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(context: &CommandContext<'_>, args: DashboardArgs) -> anyhow::Result<ExitCode> {
     tokio::select! {
         biased;
         () = signalled() => Ok(ExitCode::Success),

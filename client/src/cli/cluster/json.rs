@@ -1,15 +1,15 @@
 //! `cluster status --json`: an object for each node, and one for the cluster. Scripts rely on every field and value.
 
 use potluck_engine::cluster::NodeStatus;
-use potluck_engine::health::Reports;
-use potluck_proto::member::Standing;
-use potluck_proto::wire::Short;
+use potluck_engine::health::NodeReports;
+use potluck_proto::member::MemberStatus;
+use potluck_proto::wire::Shortfall;
 use serde_json::{Value, json};
 
-use super::risks::{Doubts, doubts};
+use super::risks::{Distrust, distrusted_nodes};
 
-pub(super) fn objects(reports: &Reports) -> Vec<Value> {
-    let doubts = doubts(reports);
+pub(super) fn objects(reports: &NodeReports) -> Vec<Value> {
+    let doubts = distrusted_nodes(reports);
     let nodes = reports
         .nodes
         .iter()
@@ -17,14 +17,14 @@ pub(super) fn objects(reports: &Reports) -> Vec<Value> {
     nodes.chain([cluster_object(reports)]).collect()
 }
 
-fn cluster_object(reports: &Reports) -> Value {
+fn cluster_object(reports: &NodeReports) -> Value {
     let stripes = &reports.overview.stripes;
     json!({
         "cluster": reports.cluster.to_string(),
         "safety": reports.overview.verdict,
-        "verdict": stripes.released_verdict(),
+        "verdict": stripes.worst_condition(),
         "stripes": Value::from_iter(stripes.conditions()),
-        "short_stripes": short_object(&stripes.short),
+        "short_stripes": short_object(&stripes.shortfalls),
         "stripes_by_spare_shards": stripes.by_spare,
         "repair_queue": stripes.queued,
         "repair_left_ms": stripes.repair_left_ms,
@@ -40,7 +40,7 @@ fn cluster_object(reports: &Reports) -> Value {
 }
 
 /// The stripes that still lack shards, keyed by reason.
-fn short_object(short: &[Short]) -> Value {
+fn short_object(short: &[Shortfall]) -> Value {
     let parts = short.iter().map(|part| {
         let object = json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
         (part.reason().name().to_string(), object)
@@ -51,17 +51,17 @@ fn short_object(short: &[Short]) -> Value {
 /// Returns the value of a node's field `state`.
 fn state(node: &NodeStatus) -> &'static str {
     match (node.standing, node.reply()) {
-        (Standing::Left, _) => "left",
-        (Standing::Lost, _) => "lost",
-        (Standing::Evicted, _) => "evicted",
-        (Standing::Member, Some(status)) if status.leaving => "leaving",
-        (Standing::Member, Some(status)) if status.full => "up, full",
-        (Standing::Member, Some(_)) => "up",
-        (Standing::Member, None) => "down",
+        (MemberStatus::Left, _) => "left",
+        (MemberStatus::Lost, _) => "lost",
+        (MemberStatus::Evicted, _) => "evicted",
+        (MemberStatus::Member, Some(status)) if status.leaving => "leaving",
+        (MemberStatus::Member, Some(status)) if status.full => "up, full",
+        (MemberStatus::Member, Some(_)) => "up",
+        (MemberStatus::Member, None) => "down",
     }
 }
 
-fn node_object(reports: &Reports, node: &NodeStatus, doubts: Doubts) -> Value {
+fn node_object(reports: &NodeReports, node: &NodeStatus, doubts: Distrust) -> Value {
     let member = reports.member(node.node);
     let mut value = json!({
         "node": node.node.to_string(),
@@ -77,7 +77,7 @@ fn node_object(reports: &Reports, node: &NodeStatus, doubts: Doubts) -> Value {
     match &node.answer {
         Some(Ok(status)) => {
             value["used_bytes"] = status.used.into();
-            value["reached"] = member.and_then(|member| member.reached.clone()).into();
+            value["reached"] = member.and_then(|member| member.reachability.clone()).into();
             value["trash_bytes"] = status.trash.into();
             value["trash_ready_bytes"] = status.trash_ready.into();
             value["capacity_bytes"] = status.capacity.into();
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn reasons_are_keys() {
-        let parts = [Short { reason: Reason::Full.into(), stripes: 1, bytes: 0, wait_ms: 0 }];
+        let parts = [Shortfall { reason: Reason::Full.into(), stripes: 1, bytes: 0, wait_ms: 0 }];
         assert_eq!(short_object(&parts), json!({ "full": { "stripes": 1, "bytes": 0, "wait_ms": 0 } }));
     }
 }

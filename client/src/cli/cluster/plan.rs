@@ -6,15 +6,15 @@ use clap::Args;
 use owo_colors::Style;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::{ByteSize, Percent};
-use potluck_proto::planner::Planner;
-use potluck_proto::scheme::{ASSUMED_UPTIME, file_readability, fits, schemes_for, stripes_of_file};
+use potluck_proto::planner::SchemePlanner;
+use potluck_proto::scheme::{ASSUMED_UPTIME, check_cluster_size, file_availability, schemes_for, stripes_of_file};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::bare;
 use serde_json::json;
 
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::table::{Cell, Table};
 
 #[derive(Debug, Args)]
@@ -22,15 +22,15 @@ use crate::cli::terminal::table::{Cell, Table};
 Nodes are assumed to fail independently. Those that share a house or a provider do not, so spread them over zones.\n\
 Repair is ignored here: 'potluck cluster simulate' includes it. Only schemes that also survive disk failures are \
 offered.")]
-pub(crate) struct Plan {
+pub(crate) struct PlanArgs {
     /// Number of nodes. Default: the cluster's current size
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
     /// Share of the time that a node is up. Default: as the cluster has measured it, or else 80%
-    #[arg(long, value_name = "PERCENT", value_parser = share)]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_probability)]
     online: Option<f64>,
     /// How often the file must be readable at the first try
-    #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "99.9%")]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_probability, default_value = "99.9%")]
     goal: f64,
     /// Size of the file
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
@@ -39,16 +39,16 @@ pub(crate) struct Plan {
     #[arg(long, value_name = "K+M")]
     scheme: Option<Scheme>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// Parses a percentage above 0 and below 100 into a fraction.
-pub(crate) fn share(text: &str) -> Result<f64, String> {
+pub(crate) fn parse_probability(text: &str) -> Result<f64, String> {
     match text.parse::<Percent>().map_err(|error| error.to_string())? {
         _ if bare(text) == "1" => {
             Err("1 may mean either always or 1%: write it with its sign, for example 99.9%".into())
         }
-        percent if percent.0 > 0.0 && percent.0 < 100.0 => Ok(percent.part()),
+        percent if percent.0 > 0.0 && percent.0 < 100.0 => Ok(percent.fraction()),
         _ => Err("it must be above 0% and below 100%: write for example 99.9%".into()),
     }
 }
@@ -56,15 +56,15 @@ pub(crate) fn share(text: &str) -> Result<f64, String> {
 /// The real or hypothetical nodes that a plan is for.
 struct PlannedNodes {
     nodes: usize,
-    planner: Planner,
+    planner: SchemePlanner,
     /// The scheme that a cluster of these nodes would choose.
     default: Scheme,
 }
 
 /// Returns the cluster's own nodes, or identical hypothetical ones if `--nodes` or `--online` is given.
-async fn planned_nodes(context: &Context<'_>, plan: &Plan) -> anyhow::Result<PlannedNodes> {
+async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow::Result<PlannedNodes> {
     let identical_nodes = |nodes| {
-        let planner = Planner::of_equals(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
+        let planner = SchemePlanner::of_equals(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
         PlannedNodes { nodes, default: planner.goal(), planner }
     };
     if let Some(nodes) = plan.nodes {
@@ -72,30 +72,30 @@ async fn planned_nodes(context: &Context<'_>, plan: &Plan) -> anyhow::Result<Pla
     }
     let session = context.open().await?;
     let view = session.cluster().members().view();
-    let default = session.cluster().members().planned();
+    let default = session.cluster().members().planned_scheme();
     session.close().await;
     let nodes = view.ring.len();
     Ok(if plan.online.is_some() {
         identical_nodes(nodes)
     } else {
-        PlannedNodes { nodes, planner: Planner::of(&view.table), default }
+        PlannedNodes { nodes, planner: SchemePlanner::of(&view.table), default }
     })
 }
 
-pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<ExitCode> {
+pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow::Result<ExitCode> {
     let PlannedNodes { nodes, planner, default } = planned_nodes(context, &plan).await?;
     let uptime = plan.online.unwrap_or(planner.uptime());
     // Hypothetical nodes have no capacity.
     let is_real_cluster = plan.nodes.is_none() && plan.online.is_none();
-    let capacity = |scheme| is_real_cluster.then(|| planner.room(scheme));
+    let capacity = |scheme| is_real_cluster.then(|| planner.capacity(scheme));
     context.screen.remark(format!(
         "On {} machines the default is {default}: it stores {:.2} x, and a file of 1 GB is readable {} of the time.",
         if is_real_cluster { "these" } else { "equal" },
         overhead(default),
-        human::percent(planner.odds(default).readable)
+        human::percent(planner.estimate(default).readable)
     ))?;
     let stripes = stripes_of_file(plan.file.0);
-    let with_availability = |scheme: Scheme| (scheme, file_readability(scheme, nodes, uptime, stripes));
+    let with_availability = |scheme: Scheme| (scheme, file_availability(scheme, nodes, uptime, stripes));
     // Echo the user's figures without the rounding used for probabilities.
     let exact_percent = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
     let goal = exact_percent(plan.goal);
@@ -105,11 +105,11 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     let candidates = match plan.scheme {
         None => schemes_for(nodes, uptime, stripes, plan.goal).into_iter().map(with_availability).collect::<Vec<_>>(),
         Some(scheme) => {
-            fits(scheme, nodes).map_err(|error| Usage(error.to_string()))?;
+            check_cluster_size(scheme, nodes).map_err(|error| UsageError(error.to_string()))?;
             let (_, readable) = with_availability(scheme);
             if readable < plan.goal {
                 let readable = human::percent(readable);
-                return Err(Usage(format!(
+                return Err(UsageError(format!(
                     "{scheme} is not enough: a file of {file} is readable {readable} of the time, not {goal}. Omit \
                      --scheme to see which schemes are"
                 ))
@@ -119,7 +119,7 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
         }
     };
     if candidates.is_empty() {
-        return Err(Usage(format!(
+        return Err(UsageError(format!(
             "no scheme reaches the goal: with {node_count}, each up {online} of the time, no file of {file} is readable \
              {goal} of it. More nodes help, and so does leaving them on"
         ))
@@ -141,7 +141,7 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     }
     let blocks = if stripes == 1 { ",".into() } else { format!(", all {stripes} blocks of it,") };
     let mut table = Table::new(0, &[1, 2, 3]);
-    table.head(&["scheme", "nodes lost", "stores", "readable", "", ""]);
+    table.header(&["scheme", "nodes lost", "stores", "readable", "", ""]);
     for (scheme, readable) in candidates {
         table.row([
             Cell::styled(scheme.to_string(), Style::new().bold()),
@@ -166,15 +166,15 @@ pub(crate) fn overhead(scheme: Scheme) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::share;
+    use super::parse_probability;
 
     #[test]
     fn percentages() {
-        assert_eq!(share("99.5%"), Ok(0.995));
-        assert_eq!(share(" 80 % "), Ok(0.8));
-        assert_eq!(share("80"), Ok(0.8));
+        assert_eq!(parse_probability("99.5%"), Ok(0.995));
+        assert_eq!(parse_probability(" 80 % "), Ok(0.8));
+        assert_eq!(parse_probability("80"), Ok(0.8));
         for wrong in ["", "%", "0", "0.8", "1", "100%", "-3", "NaN", "many"] {
-            assert!(share(wrong).is_err(), "{wrong}");
+            assert!(parse_probability(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -12,9 +12,9 @@ use potluck_proto::text::bare;
 
 pub(crate) use self::node::through_node;
 use super::verdict;
-use crate::cli::context::Context;
-use crate::cli::failure::{Missing, Usage};
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{NotFoundError, UsageError};
+use crate::cli::options::CommonOptions;
 use crate::system::os::service_data;
 
 mod node;
@@ -27,17 +27,21 @@ pub(crate) struct StatusOptions {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 impl StatusOptions {
     /// Returns the data directory of the node to ask, or `None` if a vault is to be used.
-    pub(crate) fn node_folder(&self, context: &Context<'_>) -> anyhow::Result<Option<PathBuf>> {
-        let Options { vault, home, node, .. } = &context.options;
+    pub(crate) fn node_folder(&self, context: &CommandContext<'_>) -> anyhow::Result<Option<PathBuf>> {
+        let CommonOptions { vault, home, node, .. } = &context.options;
         let has_vault_option = vault.is_some() || home.is_some() || node.is_some();
         if let Some(data) = &self.data {
             let clash = "--data asks the node on this machine, and uses no vault: leave out --vault, --home and --node";
-            return if has_vault_option { Err(Usage(clash.into()).into()) } else { Ok(Some(expanded(data.clone()))) };
+            return if has_vault_option {
+                Err(UsageError(clash.into()).into())
+            } else {
+                Ok(Some(expanded(data.clone())))
+            };
         }
         let Err(no_vault @ SessionError::Home(HomeError::NoVault(_))) = context.folder() else { return Ok(None) };
         if has_vault_option || context.vault.is_some() {
@@ -46,7 +50,9 @@ impl StatusOptions {
         match std::env::var_os("POTLUCK_DATA").filter(|data| !bare(&data.to_string_lossy()).is_empty()) {
             Some(data) => Ok(Some(expanded(data.into()))),
             None if service_data().is_dir() => Ok(Some(service_data())),
-            None => Err(Missing(format!("{no_vault}. If a node runs here, name its folder with --data DIR")).into()),
+            None => {
+                Err(NotFoundError(format!("{no_vault}. If a node runs here, name its folder with --data DIR")).into())
+            }
         }
     }
 }

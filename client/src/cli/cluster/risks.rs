@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use potluck_engine::health::Reports;
+use potluck_engine::health::NodeReports;
 use potluck_engine::human;
 use potluck_proto::clocks;
 use potluck_proto::id::NodeId;
 
 /// Returns the warnings that the nodes' reports call for.
-pub(super) fn warnings(reports: &Reports) -> Vec<String> {
+pub(super) fn warnings(reports: &NodeReports) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (node, Doubts { suspect, excluded }) in doubts(reports) {
+    for (node, Distrust { suspect, excluded }) in distrusted_nodes(reports) {
         let node = reports.label(node);
         let consequence = consequence(suspect, excluded);
         warnings.push(format!("{node} did not prove shards that it says it holds, or is rarely up: {consequence}"));
@@ -24,8 +24,11 @@ pub(super) fn warnings(reports: &Reports) -> Vec<String> {
                  neither can be relied on"
             ));
         }
-        if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
-            warnings.push(format!("the clock of {node} is {off} of the other nodes' clocks: {}", clocks::ADVICE));
+        if let Some(off) = clocks::describe_skew(status.clock_ahead_ms) {
+            warnings.push(format!(
+                "the clock of {node} is {off} of the other nodes' clocks: {}",
+                clocks::WRONG_CLOCK_ADVICE
+            ));
         }
     }
     if reports.few_zones {
@@ -41,7 +44,7 @@ pub(super) fn warnings(reports: &Reports) -> Vec<String> {
 
 /// How many nodes distrust a given node, because it has failed audits or is rarely up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Doubts {
+pub(super) struct Distrust {
     /// Nodes that give it shards only as a last resort.
     pub(super) suspect: u64,
     /// Nodes that give it no new shards.
@@ -50,7 +53,7 @@ pub(super) struct Doubts {
 
 /// Describes how the other nodes treat a node that they distrust.
 fn consequence(suspect: u64, excluded: u64) -> String {
-    let give = |count| potluck_proto::human::many(count, "node gives", "nodes give");
+    let give = |count| potluck_proto::human::pluralize(count, "node gives", "nodes give");
     let mut parts = Vec::new();
     if excluded > 0 {
         parts.push(format!("{} it no new shards", give(excluded)));
@@ -62,8 +65,8 @@ fn consequence(suspect: u64, excluded: u64) -> String {
 }
 
 /// Counts, for each distrusted node, the nodes that report it.
-pub(super) fn doubts(reports: &Reports) -> BTreeMap<NodeId, Doubts> {
-    let mut doubts: BTreeMap<NodeId, Doubts> = BTreeMap::new();
+pub(super) fn distrusted_nodes(reports: &NodeReports) -> BTreeMap<NodeId, Distrust> {
+    let mut doubts: BTreeMap<NodeId, Distrust> = BTreeMap::new();
     for (_, status) in reports.replies() {
         for node in status.suspect.iter().filter_map(|id| NodeId::from_slice(id)) {
             doubts.entry(node).or_default().suspect += 1;

@@ -12,19 +12,19 @@ use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::{ExitCode, human};
 use potluck_node::config::Settings;
-use potluck_node::simulate::{Churn, Model, ModelError, Rare, Report, Trace};
+use potluck_node::simulate::{Churn, ClusterModel, ModelError, RareLossEstimate, SimulationReport, Trace};
 use potluck_proto::human::{ByteSize, Percent, Span, decimal};
-use potluck_proto::planner::{HOME_UPLINK, Planner};
+use potluck_proto::planner::{ASSUMED_REPAIR_RATE, SchemePlanner};
 use potluck_proto::scheme::stripes_of_file;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError};
 use serde_json::json;
 
-use super::plan::{overhead, share};
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::options::Options;
-use crate::cli::terminal::meter::Meter;
+use super::plan::{overhead, parse_probability};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::table::Table;
 
 /// Seconds in a year, and in a twelfth of it.
@@ -46,7 +46,7 @@ A run without losses does not prove that none can happen: the bounds show how mu
 narrow them, and --rare estimates losses that no sample shows. In a small cluster all stripes share the same nodes, \
 so only more --years or another --seed helps."
 )]
-pub(crate) struct Simulate {
+pub(crate) struct SimulateArgs {
     /// Nodes in the cluster
     #[arg(long, value_name = "N", default_value = "30", value_parser = clap::value_parser!(u64).range(1..=NODES_LIMIT))]
     nodes: u64,
@@ -57,7 +57,7 @@ pub(crate) struct Simulate {
     #[arg(long, value_name = "K+M")]
     scheme: Option<Scheme>,
     /// Share of the time that a node is up
-    #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "80%")]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_probability, default_value = "80%")]
     online: f64,
     /// How long a node is away, on average
     #[arg(long, value_name = "TIME", default_value = "8h")]
@@ -102,13 +102,13 @@ pub(crate) struct Simulate {
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// Parses a percentage below 100 into a fraction.
 fn loss(text: &str) -> Result<f64, String> {
     let percent = text.parse::<Percent>().map_err(|error| error.to_string())?;
-    if percent.0 < 100.0 { Ok(percent.part()) } else { Err("it must be below 100%: write for example 2%".into()) }
+    if percent.0 < 100.0 { Ok(percent.fraction()) } else { Err("it must be below 100%: write for example 2%".into()) }
 }
 
 /// Returns the mean lifetime at this monthly loss rate, or `None` if nothing is ever lost.
@@ -126,14 +126,14 @@ fn read_trace(path: &Path) -> anyhow::Result<Trace> {
     let failed = || format!("cannot read {}", path.display());
     let text = match Text::read(File::open(path).with_context(failed)?, potluck_node::simulate::TRACE_LIMIT) {
         Err(TextError::Read(error)) => return Err(error).with_context(failed),
-        read => read.map_err(|error| Usage(format!("{}: {error}", path.display())))?,
+        read => read.map_err(|error| UsageError(format!("{}: {error}", path.display())))?,
     };
-    Trace::parse(&text).map_err(|error| Usage(format!("{}, {error}", path.display())).into())
+    Trace::parse(&text).map_err(|error| UsageError(format!("{}, {error}", path.display())).into())
 }
 
-impl Simulate {
+impl SimulateArgs {
     /// Builds the model from the arguments, with a node's default settings for the rest.
-    fn model(&self) -> anyhow::Result<Model> {
+    fn model(&self) -> anyhow::Result<ClusterModel> {
         let defaults = Settings::defaults();
         let (churn, nodes, time) = match &self.trace {
             Some(path) => {
@@ -145,7 +145,7 @@ impl Simulate {
             None if self.desktops => {
                 if self.nodes as f64 * self.years > DESKTOP_YEARS_LIMIT {
                     return Err(
-                        Usage(format!("--desktops allows up to {DESKTOP_YEARS_LIMIT} nodes times years")).into()
+                        UsageError(format!("--desktops allows up to {DESKTOP_YEARS_LIMIT} nodes times years")).into()
                     );
                 }
                 let nodes = self.nodes as usize;
@@ -168,24 +168,24 @@ impl Simulate {
         };
         let stripes = stripes_of_file(self.file.0);
         if self.files.saturating_mul(stripes) > STRIPES_LIMIT {
-            return Err(Usage(format!(
+            return Err(UsageError(format!(
                 "{} of {stripes} stripes each are too many: use fewer or smaller files, up to {STRIPES_LIMIT} stripes",
                 human::count(self.files, "file")
             ))
             .into());
         }
         let span = |own: Option<Span>, default: Option<Span>| own.or(default).map_or(Duration::ZERO, |span| span.0);
-        Ok(Model {
+        Ok(ClusterModel {
             nodes,
             zones: self.zones,
-            scheme: self.scheme.unwrap_or_else(|| Planner::of_equals(founders, uptime).goal()),
+            scheme: self.scheme.unwrap_or_else(|| SchemePlanner::of_equals(founders, uptime).goal()),
             files: self.files as usize,
             stripes: stripes as usize,
             time,
             churn,
-            spoils_after: mean_lifetime(self.monthly_silent_loss),
+            silent_loss_after: mean_lifetime(self.monthly_silent_loss),
             stored: self.stored.0,
-            budget: self.budget.map_or(HOME_UPLINK, |budget| budget.0),
+            budget: self.budget.map_or(ASSUMED_REPAIR_RATE, |budget| budget.0),
             repair_lazy_after: span(self.repair_lazy_after, defaults.repair_lazy_after),
             lost_after: span(None, defaults.lost_after),
             steady_after: potluck_node::repair::survey::STEADY_AFTER,
@@ -195,18 +195,18 @@ impl Simulate {
     }
 }
 
-pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyhow::Result<ExitCode> {
+pub(crate) async fn simulate(context: &CommandContext<'_>, simulate: SimulateArgs) -> anyhow::Result<ExitCode> {
     let model = simulate.model()?;
-    let Model { scheme, time, nodes, stored, budget, .. } = model;
-    let meter = Meter::things(context.screen, "letting time pass", 0);
+    let ClusterModel { scheme, time, nodes, stored, budget, .. } = model;
+    let meter = ProgressMeter::items(context.screen, "letting time pass", 0);
     // Run on another thread, so that Ctrl-C still works.
     let simulated = tokio::task::spawn_blocking(move || {
         let report = model.run()?;
-        Ok::<_, ModelError>((report, simulate.rare.then(|| model.rare()).transpose()?))
+        Ok::<_, ModelError>((report, simulate.rare.then(|| model.estimate_rare_loss()).transpose()?))
     });
     let simulated = simulated.await?;
     drop(meter);
-    let (report, rare) = simulated.map_err(|error| Usage(error.to_string()))?;
+    let (report, rare) = simulated.map_err(|error| UsageError(error.to_string()))?;
     if let Some(path) = &simulate.plot {
         let svg = plot::draw(&report)?;
         std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
@@ -224,9 +224,9 @@ pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
             "away": report.away,
             "deaths": report.deaths,
             "silent_losses": {
-                "p50": report.exposures.quantile(0.5),
-                "p99": report.exposures.quantile(0.99),
-                "count": report.exposures.len(),
+                "p50": report.detection_times.quantile(0.5),
+                "p99": report.detection_times.quantile(0.99),
+                "count": report.detection_times.len(),
             },
             "stripes": report.stripes,
             "lost_stripes": report.lost_stripes,
@@ -240,10 +240,10 @@ pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
             "rebalanced_bytes_per_node_day": report.rebalanced,
             "copies": report.copies,
             "repair_seconds": {
-                "p50": report.times.quantile(0.5),
-                "p90": report.times.quantile(0.9),
-                "p99": report.times.quantile(0.99),
-                "count": report.times.len(),
+                "p50": report.repair_times.quantile(0.5),
+                "p90": report.repair_times.quantile(0.9),
+                "p99": report.repair_times.quantile(0.99),
+                "count": report.repair_times.len(),
             },
         }))?;
         return Ok(ExitCode::Success);
@@ -263,14 +263,14 @@ pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
 }
 
 /// Returns the table of results. `file` is the size of each file, in bytes.
-fn results(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
+fn results(report: &SimulationReport, rare: Option<&RareLossEstimate>, file: u64) -> Table {
     let [least, _, greatest] = report.yearly_loss();
     let mut results = Table::new(0, &[]);
     let of = |some: u64, all: u64, noun: &str| match some {
         0 => format!("none of {}", human::count(all, noun)),
         _ => format!("{some} of {}", human::count(all, noun)),
     };
-    results.fact(
+    results.labelled_row(
         "lost",
         format!(
             "{}, {}",
@@ -283,18 +283,18 @@ fn results(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
     } else {
         format!("{} of stripes or more last a year", human::percent(1.0 - greatest))
     };
-    results.fact("durability", format!("{bounds}, as far as this sample shows"));
-    if let Some([least, likeliest, greatest]) = rare.map(Rare::yearly_loss) {
+    results.labelled_row("durability", format!("{bounds}, as far as this sample shows"));
+    if let Some([least, likeliest, greatest]) = rare.map(RareLossEstimate::yearly_loss) {
         let from = one_in(greatest);
         let to = one_in(least);
-        let estimated = if greatest > 0.0 && greatest < Rare::NEGLIGIBLE {
-            format!("fewer than 1 stripe of {} lost within a year", one_in(Rare::NEGLIGIBLE))
+        let estimated = if greatest > 0.0 && greatest < RareLossEstimate::NEGLIGIBLE {
+            format!("fewer than 1 stripe of {} lost within a year", one_in(RareLossEstimate::NEGLIGIBLE))
         } else {
             format!("1 stripe of {} lost within a year; of {from} to {to} in other trials", one_in(likeliest))
         };
-        results.fact("estimated", estimated);
+        results.labelled_row("estimated", estimated);
     }
-    results.fact(
+    results.labelled_row(
         "readable",
         format!(
             "a stripe {} of the time, a file of {} {}",
@@ -304,7 +304,7 @@ fn results(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
         ),
     );
     let moved = |bytes: f64| human::size(bytes as u64);
-    results.fact(
+    results.labelled_row(
         "moved",
         format!(
             "{} a node and day for repair, {} to bring shards home",
@@ -312,13 +312,13 @@ fn results(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
             moved(report.rebalanced)
         ),
     );
-    for (name, times) in [("repaired", &report.times), ("found out", &report.exposures)] {
+    for (name, times) in [("repaired", &report.repair_times), ("found out", &report.detection_times)] {
         if !times.is_empty() {
             let within = |part| human::span(Duration::from_secs_f64(times.quantile(part)));
-            results.fact(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
+            results.labelled_row(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
         }
     }
-    results.fact("stored", format!("{:.2} copies of each shard on average", report.copies));
+    results.labelled_row("stored", format!("{:.2} copies of each shard on average", report.copies));
     results
 }
 

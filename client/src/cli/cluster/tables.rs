@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use owo_colors::Style;
 use potluck_engine::cluster::NodeStatus;
-use potluck_engine::health::Reports;
+use potluck_engine::health::NodeReports;
 use potluck_engine::human;
-use potluck_proto::member::{FILL_PARTS, Standing};
+use potluck_proto::member::{FILL_PARTS, MemberStatus};
 use potluck_proto::short;
-use potluck_proto::verdict::{Member, State};
+use potluck_proto::verdict::{MemberState, MemberSummary};
 
 use crate::cli::terminal::table::{Cell, Table};
 
@@ -16,36 +16,36 @@ use crate::cli::terminal::table::{Cell, Table};
 const LIST_COLUMNS: usize = 400;
 
 /// Returns a table with a row for each node, sorted by zone.
-pub(super) fn nodes(reports: &Reports) -> Table {
-    let is_listed = |node: &&NodeStatus| node.standing == Standing::Evicted || reports.member(node.node).is_some();
+pub(super) fn nodes(reports: &NodeReports) -> Table {
+    let is_listed = |node: &&NodeStatus| node.standing == MemberStatus::Evicted || reports.member(node.node).is_some();
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
     let mut table = Table::new(0, &[4, 5, 6]);
-    table.head(&["machine", "node", "zone", "state", "used", "of", "shards", "version", "reached"]);
+    table.header(&["machine", "node", "zone", "state", "used", "of", "shards", "version", "reached"]);
     for node in nodes {
         let member = reports.member(node.node);
         let names = [reports.label(node.node), node.node.short(), human::name(node.record.cert.zone().as_bytes())];
-        let figures = member.filter(|member| member.state != State::Lost).map(|member| figures(node, member));
+        let figures = member.filter(|member| member.state != MemberState::Lost).map(|member| figures(node, member));
         let cells = names.into_iter().map(Cell::from).chain([state(member)]);
         table.row(cells.chain(figures.into_iter().flatten().map(Cell::from)));
     }
     table
 }
 
-fn state(member: Option<&Member>) -> Cell {
-    let Some(Member { state, .. }) = member else {
+fn state(member: Option<&MemberSummary>) -> Cell {
+    let Some(MemberSummary { state, .. }) = member else {
         return Cell::styled("evicted", Style::new().dimmed());
     };
     let style = match state {
-        State::Up => Style::new().green(),
-        State::Away | State::Full | State::Leaving => Style::new().yellow(),
-        State::Lost | State::Excluded => Style::new().red(),
+        MemberState::Up => Style::new().green(),
+        MemberState::Away | MemberState::Full | MemberState::Leaving => Style::new().yellow(),
+        MemberState::Lost | MemberState::Excluded => Style::new().red(),
     };
     Cell::styled(state.name(), style)
 }
 
 /// Returns the cells from "used" to "reached".
-fn figures(node: &NodeStatus, member: &Member) -> [String; 5] {
+fn figures(node: &NodeStatus, member: &MemberSummary) -> [String; 5] {
     // For a node that has not replied, its last member record gives the rough usage, but no shard count.
     let used = match (node.reply(), member.used_bytes) {
         (Some(_), used) => human::size(used),
@@ -57,12 +57,12 @@ fn figures(node: &NodeStatus, member: &Member) -> [String; 5] {
         human::size(member.capacity_bytes),
         node.reply().map(|status| status.shards.to_string()).unwrap_or_default(),
         human::name(member.software.as_bytes()),
-        member.reached.clone().unwrap_or_default(),
+        member.reachability.clone().unwrap_or_default(),
     ]
 }
 
 /// Returns the cluster-wide figures: the stripes by condition, repair, rebalancing and trash.
-pub(super) fn facts(reports: &Reports) -> Table {
+pub(super) fn facts(reports: &NodeReports) -> Table {
     let stripes = &reports.overview.stripes;
     let counts = [
         (stripes.whole, "whole"),
@@ -79,27 +79,31 @@ pub(super) fn facts(reports: &Reports) -> Table {
     if stripes.unsurveyed > 0 {
         counts.push(format!("{} still counting", human::count(stripes.unsurveyed, "node")));
     }
-    if stripes.blind {
+    if stripes.may_miss_stripes {
         counts.push("not counting any that only silent nodes have".into());
     }
     let mut facts = Table::new(0, &[]);
-    facts.fact("cluster", reports.cluster.to_string());
-    let open = reports.open.iter().map(|(node, at)| format!("{} at {at}", reports.label(*node))).collect();
+    facts.labelled_row("cluster", reports.cluster.to_string());
+    let open = reports.public_nodes.iter().map(|(node, at)| format!("{} at {at}", reports.label(*node))).collect();
     let inviters = reports.inviters.iter().map(|node| reports.label(*node)).collect();
     let lists: [(_, Vec<String>); 2] = [("open", open), ("may invite", inviters)];
     for (name, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
-        facts.fact(name, human::within(&list.join(", "), LIST_COLUMNS).into_owned());
+        facts.labelled_row(name, human::within(&list.join(", "), LIST_COLUMNS).into_owned());
     }
-    facts.fact("stripes", if counts.is_empty() { "none".into() } else { counts.join(", ") });
+    facts.labelled_row("stripes", if counts.is_empty() { "none".into() } else { counts.join(", ") });
     if let Some(failure_tolerance) = failure_tolerance(&stripes.by_spare) {
-        facts.fact("to spare", format!("{failure_tolerance} (stripes, by the shards that each may still lose)"));
+        facts
+            .labelled_row("to spare", format!("{failure_tolerance} (stripes, by the shards that each may still lose)"));
     }
-    for short in &stripes.short {
-        facts.fact("short", short.told());
+    for short in &stripes.shortfalls {
+        facts.labelled_row("short", short.message());
     }
     for (node, status) in reports.replies().filter(|(_, status)| status.excess > 0) {
         let node = reports.label(node);
-        facts.fact("too much", format!("{node} holds {}", short::excess_told(status.excess, status.excess_left_ms)));
+        facts.labelled_row(
+            "too much",
+            format!("{node} holds {}", short::excess_message(status.excess, status.excess_left_ms)),
+        );
     }
     let moving = [
         (stripes.leaving_shards, "from nodes that leave"),
@@ -111,18 +115,21 @@ pub(super) fn facts(reports: &Reports) -> Table {
         .map(|(count, why)| format!("{} {why}", human::count(*count, "shard")))
         .collect();
     if !moving.is_empty() {
-        facts.fact("moving", moving.join(", "));
+        facts.labelled_row("moving", moving.join(", "));
     }
     if stripes.repair_left_ms > 0 {
         let left = human::span(Duration::from_millis(stripes.repair_left_ms));
-        facts.fact("repair", format!("has about {left} of work, once it no longer waits for nodes that may come back"));
+        facts.labelled_row(
+            "repair",
+            format!("has about {left} of work, once it no longer waits for nodes that may come back"),
+        );
     }
     match (reports.sum(|status| status.trash), reports.sum(|status| status.trash_ready)) {
         (0, _) => {}
-        (all, 0) => facts.fact("trash", format!("{}, deleted when the trash time is over", human::size(all))),
+        (all, 0) => facts.labelled_row("trash", format!("{}, deleted when the trash time is over", human::size(all))),
         (all, ready) => {
             let [all, ready] = [all, ready].map(human::size);
-            facts.fact("trash", format!("{all}, of which {ready} go as soon as space is needed"));
+            facts.labelled_row("trash", format!("{all}, of which {ready} go as soon as space is needed"));
         }
     }
     facts

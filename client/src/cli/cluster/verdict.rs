@@ -4,7 +4,7 @@
 use std::io;
 
 use owo_colors::Style;
-use potluck_proto::verdict::{Answer, Verdict};
+use potluck_proto::verdict::{SafetyAnswer, Verdict};
 
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
@@ -20,9 +20,9 @@ pub(crate) const EXIT_CODES: &str = "Exit codes:
 /// Returns the verdict's text in green, yellow or red.
 pub(crate) fn painted(screen: &Screen, verdict: &Verdict) -> String {
     let style = match verdict.answer {
-        Answer::Yes => Style::new().green(),
-        Answer::Careful | Answer::Unknown => Style::new().yellow(),
-        Answer::No => Style::new().red(),
+        SafetyAnswer::Yes => Style::new().green(),
+        SafetyAnswer::Careful | SafetyAnswer::Unknown => Style::new().yellow(),
+        SafetyAnswer::No => Style::new().red(),
     };
     screen.paint(&verdict.text, style.bold())
 }

@@ -5,25 +5,25 @@
 
 use std::path::{Path, PathBuf};
 
-use potluck_engine::copy::{CopyError, CopyFolder, Sources};
+use potluck_engine::copy::{CopyError, CopyFolder, FolderSources};
 use potluck_engine::human;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::session::{Freshness, Opener, Session};
+use potluck_engine::session::{FolderCredentials, Freshness, Session};
 use potluck_engine::tasks::waiting;
 use potluck_proto::id::VaultId;
 use zeroize::Zeroizing;
 
-use super::Context;
-use crate::cli::failure::{Missing, NoKey};
+use super::CommandContext;
+use crate::cli::failure::{KeyError, NotFoundError};
 use crate::system::copies;
 
 mod nodes {
     pub(super) use potluck_node::store::stopped::is_node;
 
-    use super::{Path, PathBuf, Sources, VaultId};
+    use super::{FolderSources, Path, PathBuf, VaultId};
 
     /// Adds the vault's shards and heads in a stopped node's data directory to `sources`. Returns the unreadable files.
-    pub(super) fn add(sources: &mut Sources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
+    pub(super) fn add(sources: &mut FolderSources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
         let mut found = |shard, file: &_, header, start| sources.add_shard(shard, file, header, start);
         let known = potluck_node::store::stopped::read(path, vault, &mut found);
         sources.add_heads(known.heads, &known.table);
@@ -35,20 +35,20 @@ mod nodes {
 const MAX_SEARCHED_ENTRIES: usize = 1000;
 
 /// The folders given with `--from`, sorted into copies and nodes' data directories.
-pub(in crate::cli) struct Folders {
+pub(in crate::cli) struct SourceFolders {
     pub(in crate::cli) copies: Vec<CopyFolder>,
     nodes: Vec<PathBuf>,
 }
 
 /// Finds a copy directly inside `folder`. Users often name the root of a disk instead of the copy on it.
-pub(in crate::cli) fn copy_below(folder: &Path) -> Option<PathBuf> {
+pub(in crate::cli) fn find_copy_in(folder: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(folder).ok()?.flatten().take(MAX_SEARCHED_ENTRIES);
     entries.map(|entry| entry.path()).find(|path| CopyFolder::open(path).is_ok())
 }
 
-impl Folders {
+impl SourceFolders {
     /// Classifies the folders of `--from`. Fails if one is neither a copy nor a node's data directory.
-    pub(in crate::cli) fn of(context: &Context<'_>) -> anyhow::Result<Self> {
+    pub(in crate::cli) fn of(context: &CommandContext<'_>) -> anyhow::Result<Self> {
         let mut copies = Vec::new();
         let mut nodes = Vec::new();
         for path in &context.options.sources {
@@ -57,11 +57,11 @@ impl Folders {
                 Err(CopyError::Absent(_)) if nodes::is_node(&path) => nodes.push(path),
                 Err(CopyError::Absent(_)) => {
                     let what = "is neither a copy, with a file potluck-copy, nor a node's folder";
-                    let advice = match copy_below(&path) {
+                    let advice = match find_copy_in(&path) {
                         Some(copy) => format!("did you mean {}?", human::path(&copy)),
                         None => "is its disk plugged in?".into(),
                     };
-                    return Err(Missing(format!("{} {what}: {advice}", human::path(&path))).into());
+                    return Err(NotFoundError(format!("{} {what}: {advice}", human::path(&path))).into());
                 }
                 copy => copies.push(copy?),
             }
@@ -70,7 +70,7 @@ impl Folders {
     }
 
     /// Finds the vault on this computer whose keys open these folders. Returns `None` if `--words` is given.
-    pub(in crate::cli) fn vault_here(&self, context: &Context<'_>) -> Option<VaultFolder> {
+    pub(in crate::cli) fn local_vault(&self, context: &CommandContext<'_>) -> Option<VaultFolder> {
         if context.options.words.is_some() {
             return None;
         }
@@ -87,11 +87,11 @@ impl Folders {
     }
 
     /// Indexes the contents of the folders, and warns about damage.
-    async fn sources(&self, context: &Context<'_>, vault: VaultId) -> anyhow::Result<Sources> {
+    async fn sources(&self, context: &CommandContext<'_>, vault: VaultId) -> anyhow::Result<FolderSources> {
         let copies = self.copies.clone();
         let paths = self.nodes.clone();
         let read = context.environment.executor.run(move || {
-            let mut sources = Sources::new(vault);
+            let mut sources = FolderSources::new(vault);
             let mut warnings = Vec::new();
             for copy in copies {
                 let name = human::path(copy.path());
@@ -116,28 +116,30 @@ impl Folders {
     /// Opens the vault with these folders as sources. Without `with_cluster`, no node is contacted.
     pub(in crate::cli) async fn open(
         &self,
-        context: &Context<'_>,
+        context: &CommandContext<'_>,
         passphrase: Option<Zeroizing<String>>,
         with_cluster: bool,
     ) -> anyhow::Result<Session> {
         let env = &context.environment;
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
-        let Some(folder) = self.vault_here(context) else {
-            let words = context.ask_words().map_err(|error| match context.options.words {
+        let Some(folder) = self.local_vault(context) else {
+            let words = context.recovery_phrase().map_err(|error| match context.options.words {
                 None if error.is::<potluck_engine::session::SessionError>() => {
-                    NoKey("this vault is not set up here: give its 24 words with --words FILE".into()).into()
+                    KeyError("this vault is not set up here: give its 24 words with --words FILE".into()).into()
                 }
                 _ => error,
             })?;
             let vault = words.signing().public().into();
             if let Some(other) = self.copies.iter().find(|copy| copy.vault() != vault) {
-                return Err(NoKey(format!("these words do not open the copy at {}", human::path(other.path()))).into());
+                return Err(
+                    KeyError(format!("these words do not open the copy at {}", human::path(other.path()))).into()
+                );
             }
-            return self.open_without_cluster(context, vault, Opener::Words(words)).await;
+            return self.open_without_cluster(context, vault, FolderCredentials::Phrase(words)).await;
         };
         let vault = folder.profile()?.vault;
         if with_cluster {
-            let open = Session::open_anyway(env, folder.clone(), passphrase);
+            let open = Session::open_allowing_offline(env, folder.clone(), passphrase);
             let (session, connect_error) = waiting(context.screen, "any node of the cluster to answer", open).await?;
             let why = match connect_error {
                 Some(why) => why.to_string(),
@@ -155,14 +157,14 @@ impl Folders {
             session.close().await;
             context.screen.warn(format!("only the folders are read, and may lack the newest backups: {why}"));
         }
-        self.open_without_cluster(context, vault, Opener::Device(&folder, passphrase)).await
+        self.open_without_cluster(context, vault, FolderCredentials::Device(&folder, passphrase)).await
     }
 
     async fn open_without_cluster(
         &self,
-        context: &Context<'_>,
+        context: &CommandContext<'_>,
         vault: VaultId,
-        opener: Opener<'_>,
+        opener: FolderCredentials<'_>,
     ) -> anyhow::Result<Session> {
         let open = Session::from_folders(&context.environment, self.sources(context, vault).await?, opener);
         let session = waiting(context.screen, "the last complete state in the folders", open).await?;

@@ -15,8 +15,8 @@ use potluck_proto::peer::Peer;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::wire::{self, reply, request};
 
-use super::choice::View;
-use super::nodes::Nodes;
+use super::choice::StripeHolders;
+use super::nodes::DemoCluster;
 
 /// How long a node may take to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,7 +32,7 @@ const STRIPES_LIMIT: usize = 1 << 20;
 
 /// The holders of every shard, as the nodes report them.
 #[derive(Debug, Clone)]
-pub(super) struct Census {
+pub(super) struct ShardCensus {
     /// Each stripe's scheme, and the length of its shards in bytes.
     schemes: BTreeMap<StripeId, (Scheme, u64)>,
     /// For each stripe, the nodes that hold each shard index.
@@ -40,7 +40,7 @@ pub(super) struct Census {
 }
 
 /// Sends a request to `node` from another running node.
-async fn call(nodes: &Nodes, node: &Node, request: request::Kind) -> anyhow::Result<(reply::Kind, Bytes)> {
+async fn call(nodes: &DemoCluster, node: &Node, request: request::Kind) -> anyhow::Result<(reply::Kind, Bytes)> {
     let caller = nodes.running().find(|other| other.id() != node.id()).context("no second node is up")?;
     let address = node.endpoint().local_address();
     let peer = Peer { key: node.id().into(), addresses: vec![address] };
@@ -51,9 +51,9 @@ fn id_bytes(stripe: &StripeId) -> Bytes {
     Bytes::copy_from_slice(stripe.as_bytes())
 }
 
-impl Census {
+impl ShardCensus {
     /// Finds all stripes and their holders.
-    pub(super) async fn take(nodes: &Nodes) -> anyhow::Result<Self> {
+    pub(super) async fn take(nodes: &DemoCluster) -> anyhow::Result<Self> {
         let mut schemes = BTreeMap::new();
         for node in nodes.running() {
             for stripe in node.store().stripes(None, STRIPES_LIMIT) {
@@ -64,12 +64,12 @@ impl Census {
             }
         }
         let mut census = Self { schemes, holders: BTreeMap::new() };
-        census.renew(nodes).await?;
+        census.refresh(nodes).await?;
         Ok(census)
     }
 
     /// Asks every live node again.
-    pub(super) async fn renew(&mut self, nodes: &Nodes) -> anyhow::Result<()> {
+    pub(super) async fn refresh(&mut self, nodes: &DemoCluster) -> anyhow::Result<()> {
         let stripes: Vec<StripeId> = self.schemes.keys().copied().collect();
         self.holders = stripes.iter().map(|stripe| (*stripe, BTreeMap::new())).collect();
         for node in nodes.running() {
@@ -107,7 +107,7 @@ impl Census {
     }
 
     /// Returns the number and total size of the shards on a node.
-    pub(super) fn of(&self, node: NodeId) -> (u64, u64) {
+    pub(super) fn stored_on(&self, node: NodeId) -> (u64, u64) {
         let mut shards = 0;
         let mut bytes = 0;
         for (stripe, held) in &self.holders {
@@ -119,7 +119,7 @@ impl Census {
     }
 
     /// Counts the stripes that have all their shards, each on a different live node.
-    pub(super) fn whole(&self, nodes: &Nodes) -> usize {
+    pub(super) fn whole_stripes(&self, nodes: &DemoCluster) -> usize {
         let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
         self.schemes.iter().filter(|(stripe, (scheme, _))| self.assignment(stripe, *scheme, &alive).is_some()).count()
     }
@@ -135,14 +135,14 @@ impl Census {
 
     /// Returns the current and the original live holders of each stripe, for choosing the second group of nodes to
     /// kill.
-    pub(super) fn views(&self, original: &Census, nodes: &Nodes) -> Vec<View> {
+    pub(super) fn views(&self, original: &ShardCensus, nodes: &DemoCluster) -> Vec<StripeHolders> {
         let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
         let views = self.schemes.iter().map(|(stripe, (scheme, _))| {
-            let live = |census: &Census| -> BTreeMap<usize, BTreeSet<NodeId>> {
+            let live = |census: &ShardCensus| -> BTreeMap<usize, BTreeSet<NodeId>> {
                 let held = census.holders.get(stripe).into_iter().flatten();
                 held.map(|(index, holders)| (*index, holders.intersection(&alive).copied().collect())).collect()
             };
-            View { k: scheme.k(), holders: live(self), original: live(original) }
+            StripeHolders { k: scheme.k(), holders: live(self), original: live(original) }
         });
         views.collect()
     }
@@ -182,7 +182,7 @@ fn matching(choices: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
 }
 
 /// Reads and hashes n different shards of every stripe, each from a live node of its own. Returns the bytes read.
-pub(super) async fn read_all(nodes: &Nodes, census: &Census) -> anyhow::Result<u64> {
+pub(super) async fn read_all(nodes: &DemoCluster, census: &ShardCensus) -> anyhow::Result<u64> {
     let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
     let mut wanted = Vec::new();
     for (stripe, (scheme, _)) in &census.schemes {
@@ -194,7 +194,7 @@ pub(super) async fn read_all(nodes: &Nodes, census: &Census) -> anyhow::Result<u
     reads.buffer_unordered(READ_CONCURRENCY).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await
 }
 
-async fn read(nodes: &Nodes, stripe: StripeId, index: usize, node: NodeId) -> anyhow::Result<u64> {
+async fn read(nodes: &DemoCluster, stripe: StripeId, index: usize, node: NodeId) -> anyhow::Result<u64> {
     let node = nodes.running().find(|running| running.id() == node).context("the node has gone")?;
     let request = wire::GetShard { stripe: id_bytes(&stripe), index: Some(index as u32), ..Default::default() };
     let (reply, shard) = call(nodes, node, request::Kind::GetShard(request)).await?;

@@ -9,7 +9,7 @@ use potluck_proto::id::NodeId;
 
 /// The holders of one stripe, before the second group is killed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct View {
+pub(super) struct StripeHolders {
     /// Distinct shards needed to read it.
     pub(super) k: usize,
     /// Live nodes that hold each shard.
@@ -20,7 +20,7 @@ pub(super) struct View {
 
 /// The second group of nodes to kill.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Second {
+pub(super) struct SecondFailure {
     /// The nodes to kill.
     pub(super) nodes: Vec<NodeId>,
     /// Stripes that cannot be read from original shards alone any more.
@@ -28,7 +28,12 @@ pub(super) struct Second {
 }
 
 /// Picks the founder and more nodes from different zones, sparing `keep` if possible.
-pub(super) fn first(zones: &BTreeMap<NodeId, String>, founder: NodeId, keep: &[NodeId], count: usize) -> Vec<NodeId> {
+pub(super) fn first_victims(
+    zones: &BTreeMap<NodeId, String>,
+    founder: NodeId,
+    keep: &[NodeId],
+    count: usize,
+) -> Vec<NodeId> {
     let mut chosen = vec![founder];
     let mut others: Vec<&NodeId> = zones.keys().filter(|node| **node != founder).collect();
     while chosen.len() < count.min(zones.len()) {
@@ -46,8 +51,13 @@ pub(super) fn first(zones: &BTreeMap<NodeId, String>, founder: NodeId, keep: &[N
 
 /// Picks the `count` candidates whose loss makes the most stripes need rebuilt shards. Every stripe must stay readable,
 /// and one of `keep` alive if any is. Returns `None` if no set qualifies.
-pub(super) fn second(candidates: &[NodeId], stripes: &[View], count: usize, keep: &[NodeId]) -> Option<Second> {
-    let mut best: Option<Second> = None;
+pub(super) fn second_victims(
+    candidates: &[NodeId],
+    stripes: &[StripeHolders],
+    count: usize,
+    keep: &[NodeId],
+) -> Option<SecondFailure> {
+    let mut best: Option<SecondFailure> = None;
     for nodes in subsets(candidates, count) {
         let surviving_shards = |held: &BTreeMap<usize, BTreeSet<NodeId>>| {
             held.values().filter(|holders| holders.iter().any(|node| !nodes.contains(node))).count()
@@ -60,7 +70,7 @@ pub(super) fn second(candidates: &[NodeId], stripes: &[View], count: usize, keep
         }
         let forced = stripes.iter().filter(|stripe| surviving_shards(&stripe.original) < stripe.k).count();
         if best.as_ref().is_none_or(|best| forced > best.forced) {
-            best = Some(Second { nodes, forced });
+            best = Some(SecondFailure { nodes, forced });
         }
     }
     best
@@ -97,21 +107,22 @@ mod tests {
     fn the_first_loss_is_the_founder_and_other_zones() {
         let zones: BTreeMap<NodeId, String> =
             (0..12).map(|number| (node(number), format!("zone {}", number % 4))).collect();
-        let chosen = first(&zones, node(5), &[node(0), node(2)], 3);
+        let chosen = first_victims(&zones, node(5), &[node(0), node(2)], 3);
         assert_eq!(chosen, [node(5), node(3), node(4)]);
-        assert_eq!(first(&zones, node(0), &[], 100).len(), 12);
+        assert_eq!(first_victims(&zones, node(0), &[], 100).len(), 12);
     }
 
     #[test]
     fn the_second_loss_forces_rebuilt_shards_and_loses_nothing() {
         // 2+2 on nodes 1 to 4; shards 0 and 1 are original, 2 and 3 rebuilt.
-        let stripe = View { k: 2, holders: held(&[(0, 1), (1, 2), (2, 3), (3, 4)]), original: held(&[(0, 1), (1, 2)]) };
+        let stripe =
+            StripeHolders { k: 2, holders: held(&[(0, 1), (1, 2), (2, 3), (3, 4)]), original: held(&[(0, 1), (1, 2)]) };
         let nodes: Vec<NodeId> = (1..5).map(node).collect();
-        let chosen = second(&nodes, std::slice::from_ref(&stripe), 2, &[]).unwrap();
+        let chosen = second_victims(&nodes, std::slice::from_ref(&stripe), 2, &[]).unwrap();
         assert_eq!((chosen.forced, chosen.nodes), (1, vec![node(1), node(2)]));
-        let spared = second(&nodes, std::slice::from_ref(&stripe), 2, &[node(1), node(2)]).unwrap();
+        let spared = second_victims(&nodes, std::slice::from_ref(&stripe), 2, &[node(1), node(2)]).unwrap();
         assert_eq!((spared.forced, spared.nodes), (1, vec![node(1), node(3)]));
-        assert_eq!(second(&nodes, std::slice::from_ref(&stripe), 3, &[]), None);
+        assert_eq!(second_victims(&nodes, std::slice::from_ref(&stripe), 3, &[]), None);
         assert_eq!(subsets(&nodes, 2).len(), 6);
     }
 }

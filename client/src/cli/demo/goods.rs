@@ -16,11 +16,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use potluck_engine::archive::walk::Walk;
 use potluck_engine::human;
 use potluck_engine::session::{Meta, Progress, Reader, Session, SessionError, State};
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::path;
 use potluck_proto::sync::Mutex;
 
-use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::meter::ProgressMeter;
 use crate::os::names;
 
 /// The size of the generated file, in bytes.
@@ -32,14 +32,14 @@ const GENERATED_NAME: &str = "generated.bin";
 const COMPARE_CONCURRENCY: usize = 8;
 
 /// What the demo stores: a folder, a generated file, or both.
-pub(super) struct Goods {
+pub(super) struct DemoFiles {
     folder: Option<PathBuf>,
     exclude: Vec<OsString>,
     generated: bool,
 }
 
 /// The size and hash of each stored file.
-pub(super) struct Stored {
+pub(super) struct StoredFiles {
     files: BTreeMap<Bytes, (u64, Hash)>,
     /// Paths that could not be read.
     pub(super) left_out: u64,
@@ -47,13 +47,13 @@ pub(super) struct Stored {
 
 /// The result of reading everything back.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Compared {
+pub(super) struct ReadBackStats {
     pub(super) files: u64,
     pub(super) bytes: u64,
     pub(super) time: Duration,
 }
 
-impl Goods {
+impl DemoFiles {
     pub(super) fn folder(folder: &Path) -> anyhow::Result<Self> {
         if !folder.is_dir() {
             bail!("{} is not a folder", folder.display());
@@ -62,7 +62,7 @@ impl Goods {
     }
 
     /// Selects the source tree that this program runs from, if any, and a generated file.
-    pub(super) fn default_goods() -> Self {
+    pub(super) fn source_tree_and_generated() -> Self {
         // Find the tree at run time: a compiled-in path would make the build depend on its folder.
         let places = [std::env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from), std::env::current_exe().ok()];
         let mut above = places.iter().flatten().flat_map(|place| place.ancestors());
@@ -79,11 +79,11 @@ impl Goods {
     }
 
     /// Stores everything in one commit.
-    pub(super) async fn store(&self, session: &Session, progress: &Arc<Progress>) -> anyhow::Result<Stored> {
+    pub(super) async fn store(&self, session: &Session, progress: &Arc<Progress>) -> anyhow::Result<StoredFiles> {
         let stored_ns = (session.now_ms() as i64).saturating_mul(1_000_000);
         let meta = || Meta { mode: 0o644, mtime_ns: stored_ns };
         let mut writer = session.writer().await?;
-        let mut stored = Stored { files: BTreeMap::new(), left_out: 0 };
+        let mut stored = StoredFiles { files: BTreeMap::new(), left_out: 0 };
         for found in self.folder.iter().flat_map(|folder| Walk::for_copy(folder, &self.exclude)) {
             let Ok(found) = found else {
                 stored.left_out += 1;
@@ -135,7 +135,7 @@ impl Goods {
     }
 }
 
-impl Stored {
+impl StoredFiles {
     pub(super) fn files(&self) -> u64 {
         self.files.len() as u64
     }
@@ -145,13 +145,18 @@ impl Stored {
     }
 
     /// Reads every file of the vault, and fails unless the files are exactly those that were stored.
-    pub(super) async fn compare(&self, session: &Session, state: &State, meter: &Meter) -> anyhow::Result<Compared> {
+    pub(super) async fn compare(
+        &self,
+        session: &Session,
+        state: &State,
+        meter: &ProgressMeter,
+    ) -> anyhow::Result<ReadBackStats> {
         let start_time = Instant::now();
         let reader = session.reader(state);
         let mut scan = reader.scan(Bytes::new());
         let mut found = Vec::new();
         while let Some((key, entry)) = scan.next().await? {
-            if entry.kind != Kind::Dir {
+            if entry.kind != EntryKind::Dir {
                 found.push((key, entry));
             }
         }
@@ -161,10 +166,16 @@ impl Stored {
         let compared = stream::iter(found).map(|(key, entry)| self.compare_one(&reader, key, entry, meter));
         let bytes =
             compared.buffer_unordered(COMPARE_CONCURRENCY).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await?;
-        Ok(Compared { files: self.files(), bytes, time: start_time.elapsed() })
+        Ok(ReadBackStats { files: self.files(), bytes, time: start_time.elapsed() })
     }
 
-    async fn compare_one(&self, reader: &Reader, key: Bytes, entry: Entry, meter: &Meter) -> anyhow::Result<u64> {
+    async fn compare_one(
+        &self,
+        reader: &Reader,
+        key: Bytes,
+        entry: Entry,
+        meter: &ProgressMeter,
+    ) -> anyhow::Result<u64> {
         let name = || human::name(&key);
         let (size, hash) = self.files.get(&key).with_context(|| format!("{} was never stored", name()))?;
         let mut hasher = Hasher::new();

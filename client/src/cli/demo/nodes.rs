@@ -11,7 +11,7 @@ use potluck_engine::os::mount_table;
 use potluck_net::Endpoint;
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::identity;
-use potluck_node::membership::invites::{Invite, Mark};
+use potluck_node::membership::invites::{Invite, InviteHash};
 use potluck_node::membership::join::join;
 use potluck_node::node::Node;
 use potluck_node::parts::{Bind, Parts, TRACES, bind_udp, system_clock};
@@ -20,12 +20,12 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
 use potluck_proto::name::NodeName;
-use potluck_proto::verdict::{Overview, Verdict};
+use potluck_proto::verdict::{ClusterOverview, Verdict};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{NAMES, ZONES};
-use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::meter::ProgressMeter;
 
 /// The capacity of each node, in bytes. Equal capacities give the nodes equal parts of the ring.
 const CAPACITY: u64 = 1 << 40;
@@ -68,7 +68,7 @@ struct DemoNode {
 }
 
 /// The cluster. Field order matters: the nodes must stop before their folder is removed.
-pub(super) struct Nodes {
+pub(super) struct DemoCluster {
     members: Vec<DemoNode>,
     rng: StdRng,
     /// Whether each node serves its status page and metrics over HTTP.
@@ -133,7 +133,7 @@ fn bind_again(address: SocketAddr) -> Bind {
     })
 }
 
-impl Nodes {
+impl DemoCluster {
     pub(super) fn in_temporary_folder(serves_http: bool) -> anyhow::Result<Self> {
         let mut rng = StdRng::try_from_rng(&mut rand::rngs::SysRng).context("the system gives no randomness")?;
         let folder = std::env::temp_dir().join(format!("potluck-demo-{:08x}", rng.next_u32()));
@@ -170,12 +170,12 @@ impl Nodes {
     }
 
     /// Founds the cluster with the first node; the others join with an invite each.
-    pub(super) async fn found_and_join(&mut self, meter: &Meter) -> anyhow::Result<()> {
+    pub(super) async fn found_and_join(&mut self, meter: &ProgressMeter) -> anyhow::Result<()> {
         for name in NAMES {
             self.add(name).await?;
             meter.add(1);
         }
-        meter.say("finding each other");
+        meter.set_activity("finding each other");
         self.await_discovery().await
     }
 
@@ -232,7 +232,7 @@ impl Nodes {
         let now_s = system_clock()() / 1000;
         founder
             .invites()
-            .add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + INVITE_LIFETIME_S)], now_s)?;
+            .add(&[Invite::new(InviteHash::of_secret(&secret), kind, "", 0, now_s + INVITE_LIFETIME_S)], now_s)?;
         Ok(InviteToken {
             kind,
             cluster: founder.identity().cert.cluster(),
@@ -263,7 +263,7 @@ impl Nodes {
         loop {
             let replies: Vec<_> = self.running().map(|node| (node.id(), node.status())).collect();
             let statuses = replies.iter().map(|(node, status)| (*node, status));
-            let verdict = Overview::of(&any.membership().view().table, statuses, None).verdict;
+            let verdict = ClusterOverview::of(&any.membership().view().table, statuses, None).verdict;
             let is_new =
                 replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < start_time.elapsed());
             if (is_new && verdict.may_fail >= Some(spare as u64)) || start_time.elapsed() >= SURVEY_TIMEOUT {
@@ -361,7 +361,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_comes_back_although_its_port_is_taken() {
-        let mut nodes = Nodes::in_temporary_folder(false).unwrap();
+        let mut nodes = DemoCluster::in_temporary_folder(false).unwrap();
         for name in &NAMES[..3] {
             nodes.add(name).await.unwrap();
         }

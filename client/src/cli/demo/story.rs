@@ -11,9 +11,9 @@ use potluck_proto::invite::InviteKind;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::Verdict;
 
-use super::check::Census;
-use super::goods::Compared;
-use super::nodes::Nodes;
+use super::check::ShardCensus;
+use super::goods::ReadBackStats;
+use super::nodes::DemoCluster;
 use crate::cli::cluster::verdict::painted;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
@@ -25,26 +25,26 @@ const NAME_WIDTH: usize = 8;
 const BAR_WIDTH: u64 = 24;
 
 /// Prints the steps as they are done.
-pub(super) struct Teller<'a> {
+pub(super) struct Narrator<'a> {
     screen: &'a Screen,
     start_time: Instant,
 }
 
 /// The measurements that are printed at the end.
-pub(super) struct Summary {
+pub(super) struct DemoSummary {
     pub(super) scheme: Scheme,
     pub(super) files: u64,
     pub(super) bytes: u64,
     pub(super) shard_bytes: u64,
     pub(super) put_time: Duration,
-    pub(super) reads: [Compared; 2],
+    pub(super) reads: [ReadBackStats; 2],
     pub(super) repair_time: Duration,
     pub(super) repaired: u64,
     pub(super) killed: usize,
     pub(super) whole_time: Duration,
 }
 
-impl<'a> Teller<'a> {
+impl<'a> Narrator<'a> {
     pub(super) fn new(screen: &'a Screen) -> Self {
         Self { screen, start_time: Instant::now() }
     }
@@ -76,13 +76,13 @@ impl<'a> Teller<'a> {
     }
 
     /// Shows each node's shards, and highlights the nodes that will be killed.
-    pub(super) fn holdings(&self, nodes: &Nodes, census: &Census, victims: &[NodeId]) -> io::Result<()> {
+    pub(super) fn holdings(&self, nodes: &DemoCluster, census: &ShardCensus, victims: &[NodeId]) -> io::Result<()> {
         let mut rows: Vec<(String, NodeId, (u64, u64))> =
-            nodes.zones().into_iter().map(|(node, zone)| (zone, node, census.of(node))).collect();
+            nodes.zones().into_iter().map(|(node, zone)| (zone, node, census.stored_on(node))).collect();
         rows.sort_by_cached_key(|(zone, node, _)| (zone.clone(), nodes.label(*node)));
         let max_bytes = rows.iter().map(|(_, _, (_, bytes))| *bytes).max().unwrap_or(0).max(1);
         let mut table = Table::new(18, &[2, 3]);
-        table.head(&["zone", "node", "shards", "bytes"]);
+        table.header(&["zone", "node", "shards", "bytes"]);
         let mut previous_zone = String::new();
         for (zone, node, (shards, bytes)) in rows {
             let dies = victims.contains(&node);
@@ -101,8 +101,8 @@ impl<'a> Teller<'a> {
         self.screen.remark(table.render(self.screen))
     }
 
-    pub(super) fn summary(&self, figures: &Summary) -> io::Result<()> {
-        let Summary { scheme, .. } = figures;
+    pub(super) fn summary(&self, figures: &DemoSummary) -> io::Result<()> {
+        let DemoSummary { scheme, .. } = figures;
         if self.screen.json {
             return self.screen.object(&serde_json::json!({
                 "scheme": scheme.to_string(),
@@ -120,19 +120,23 @@ impl<'a> Teller<'a> {
         }
         let overhead = figures.shard_bytes as f64 / figures.bytes.max(1) as f64;
         let ideal = scheme.n() as f64 / scheme.k() as f64;
-        let read = |read: &Compared| human::speed(read.bytes, read.time);
+        let read = |read: &ReadBackStats| human::speed(read.bytes, read.time);
         let mut table = Table::new(2, &[]);
-        table.fact("scheme", format!("{scheme}: any {} of {} shards give a stripe back", scheme.k(), scheme.n()));
-        table.fact("stored", format!("{}, {}", human::count(figures.files, "file"), human::size(figures.bytes)));
-        table.fact(
+        table.labelled_row(
+            "scheme",
+            format!("{scheme}: any {} of {} shards give a stripe back", scheme.k(), scheme.n()),
+        );
+        table
+            .labelled_row("stored", format!("{}, {}", human::count(figures.files, "file"), human::size(figures.bytes)));
+        table.labelled_row(
             "on disk",
             format!(
                 "{} of shards, {overhead:.2} times the files ({ideal:.2} by the scheme)",
                 human::size(figures.shard_bytes)
             ),
         );
-        table.fact("put", human::speed(figures.bytes, figures.put_time));
-        table.fact(
+        table.labelled_row("put", human::speed(figures.bytes, figures.put_time));
+        table.labelled_row(
             "get",
             format!(
                 "{} with 3 nodes lost, {} with {} lost",
@@ -141,7 +145,10 @@ impl<'a> Teller<'a> {
                 figures.killed
             ),
         );
-        table.fact("repair", format!("{} in {}", human::size(figures.repaired), human::span(figures.repair_time)));
+        table.labelled_row(
+            "repair",
+            format!("{} in {}", human::size(figures.repaired), human::span(figures.repair_time)),
+        );
         self.screen.remark("")?;
         self.screen.remark(table.render(self.screen))?;
         self.screen.remark("")?;
@@ -156,7 +163,7 @@ impl<'a> Teller<'a> {
 }
 
 /// Prints commands to try while the cluster keeps running.
-pub(super) fn how_to_go_on(screen: &Screen, nodes: &mut Nodes, home: &Home) -> anyhow::Result<()> {
+pub(super) fn print_next_steps(screen: &Screen, nodes: &mut DemoCluster, home: &Home) -> anyhow::Result<()> {
     let program = std::env::current_exe()?;
     let node_token = nodes.invite(InviteKind::Node)?;
     let vault_token = nodes.invite(InviteKind::Vault)?;

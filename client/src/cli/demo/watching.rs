@@ -12,13 +12,13 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::check::Census;
-use super::nodes::Nodes;
+use super::check::ShardCensus;
+use super::nodes::DemoCluster;
 use super::{NAMES, SCHEME, VAULT, await_repair};
 use crate::cli::cluster::verdict::painted;
-use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::screen::Screen;
-use crate::dashboard::{ClusterLabel, Dashboard, DemoButton, Prometheus, Scrape};
+use crate::dashboard::{ClusterLabel, Dashboard, DemoButton, Prometheus, ScrapeConfig};
 use crate::os::Group;
 
 /// How often Prometheus scrapes the nodes.
@@ -29,9 +29,9 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until the revived nodes have their shards. Then assigns the vault to a member and makes a backup, so that the
 /// dashboard has both to show.
-pub(super) async fn prepare(nodes: &mut Nodes, home: &Home, screen: &Screen) -> anyhow::Result<()> {
-    await_repair(nodes, &mut Census::take(nodes).await?, screen).await?;
-    let _meter = Meter::things(screen, "making a first backup", 0);
+pub(super) async fn prepare(nodes: &mut DemoCluster, home: &Home, screen: &Screen) -> anyhow::Result<()> {
+    await_repair(nodes, &mut ShardCensus::take(nodes).await?, screen).await?;
+    let _meter = ProgressMeter::items(screen, "making a first backup", 0);
     let letters = nodes.folder().join("letters");
     std::fs::create_dir(&letters)?;
     std::fs::write(letters.join("welcome.txt"), "Everyone brings a dish, and everyone eats.\n")?;
@@ -54,7 +54,7 @@ async fn run_potluck(words: &[&str], paths: &[&Path]) -> anyhow::Result<()> {
 }
 
 /// Unmounts everything in the demo's folder while the nodes still answer. Warns about mounts that remain.
-pub(super) async fn unmount(nodes: &Nodes, home: &Home, screen: &Screen) {
+pub(super) async fn unmount(nodes: &DemoCluster, home: &Home, screen: &Screen) {
     for mount in nodes.mounts() {
         // The mount table is checked below, so the result is not needed.
         let _ = timeout(UNMOUNT_TIMEOUT, run_potluck(&["umount", "--home"], &[home.path(), &mount])).await;
@@ -71,7 +71,7 @@ pub(super) async fn unmount(nodes: &Nodes, home: &Home, screen: &Screen) {
 }
 
 /// Kills and revives nodes as the user asks, in the dashboard or at the terminal. Returns only after an error.
-pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<()> {
+pub(super) async fn watch(nodes: &mut DemoCluster, screen: &Screen) -> anyhow::Result<()> {
     let (buttons, mut pressed) = mpsc::channel(1);
     let dashboard = serve_dashboard(nodes, buttons.clone()).await;
     match &dashboard {
@@ -104,10 +104,10 @@ pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<
     Ok(())
 }
 
-async fn serve_dashboard(nodes: &Nodes, buttons: mpsc::Sender<DemoButton>) -> anyhow::Result<(Dashboard, Group)> {
+async fn serve_dashboard(nodes: &DemoCluster, buttons: mpsc::Sender<DemoButton>) -> anyhow::Result<(Dashboard, Group)> {
     let founder = nodes.running().next().context("no node runs")?;
     let cluster = ClusterLabel::of(founder.identity().cert.cluster().short());
-    let scrape = Scrape {
+    let scrape = ScrapeConfig {
         page: founder.http_address().context("the founder has no page")?,
         token: None,
         interval: SCRAPE_INTERVAL,

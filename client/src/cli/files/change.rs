@@ -6,17 +6,17 @@ use clap::Args;
 use potluck_engine::archive::paths::join;
 use potluck_engine::session::{Reader, Session, SessionError, Writer};
 use potluck_engine::tasks::lookup::find;
-use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::entry::EntryKind;
 use potluck_engine::vault::path;
 use potluck_engine::{ExitCode, human};
 
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::options::CommonOptions;
 use crate::os::{NameBytes, names};
 
 #[derive(Debug, Args)]
-pub(crate) struct Cp {
+pub(crate) struct CpArgs {
     /// Path in the vault
     #[arg(value_name = "FROM")]
     from: OsString,
@@ -27,11 +27,11 @@ pub(crate) struct Cp {
     #[arg(long, short)]
     recursive: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Mv {
+pub(crate) struct MvArgs {
     /// Path in the vault
     #[arg(value_name = "FROM")]
     from: OsString,
@@ -39,11 +39,11 @@ pub(crate) struct Mv {
     #[arg(value_name = "TO")]
     to: OsString,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Rm {
+pub(crate) struct RmArgs {
     /// Paths in the vault
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<OsString>,
@@ -54,7 +54,7 @@ pub(crate) struct Rm {
     #[arg(long, short)]
     force: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// Returns the new path of `key`: inside `to` if that is a folder, or else `to` itself.
@@ -66,7 +66,7 @@ async fn destination(reader: &Reader, key: &[u8], to: &OsStr) -> Result<Vec<u8>,
 }
 
 /// Opens the vault for a change. The reader shows the state that the writer builds on.
-async fn open_for_change(context: &Context<'_>) -> anyhow::Result<(Session, Writer, Reader)> {
+async fn open_for_change(context: &CommandContext<'_>) -> anyhow::Result<(Session, Writer, Reader)> {
     let session = context.open().await?;
     session.may_change()?;
     let writer = context.writer(&session).await?;
@@ -76,7 +76,7 @@ async fn open_for_change(context: &Context<'_>) -> anyhow::Result<(Session, Writ
 
 /// Commits, prints how many entries were affected, and closes the session.
 async fn commit_and_report(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: Session,
     writer: Writer,
     verb: &str,
@@ -98,19 +98,19 @@ async fn commit_and_report(
     Ok(ExitCode::Success)
 }
 
-pub(crate) async fn cp(context: &Context<'_>, cp: Cp) -> anyhow::Result<ExitCode> {
+pub(crate) async fn cp(context: &CommandContext<'_>, cp: CpArgs) -> anyhow::Result<ExitCode> {
     let (session, mut writer, reader) = open_for_change(context).await?;
     let (key, entry) = find(&reader, &cp.from).await?;
-    if entry.kind == Kind::Dir && !cp.recursive {
+    if entry.kind == EntryKind::Dir && !cp.recursive {
         let path = human::name(cp.from.as_bytes());
-        return Err(Usage(format!("{path} is a folder: add -r to copy it with its contents")).into());
+        return Err(UsageError(format!("{path} is a folder: add -r to copy it with its contents")).into());
     }
     let to = destination(&reader, &key, &cp.to).await?;
     let entries = writer.copy(&key, to).await?;
     commit_and_report(context, session, writer, "copied", entries).await
 }
 
-pub(crate) async fn mv(context: &Context<'_>, mv: Mv) -> anyhow::Result<ExitCode> {
+pub(crate) async fn mv(context: &CommandContext<'_>, mv: MvArgs) -> anyhow::Result<ExitCode> {
     let (session, mut writer, reader) = open_for_change(context).await?;
     let (key, _) = find(&reader, &mv.from).await?;
     let to = destination(&reader, &key, &mv.to).await?;
@@ -118,7 +118,7 @@ pub(crate) async fn mv(context: &Context<'_>, mv: Mv) -> anyhow::Result<ExitCode
     commit_and_report(context, session, writer, "moved", entries).await
 }
 
-pub(crate) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<ExitCode> {
+pub(crate) async fn rm(context: &CommandContext<'_>, rm: RmArgs) -> anyhow::Result<ExitCode> {
     let (session, mut writer, reader) = open_for_change(context).await?;
     let mut entries = 0;
     for path in &rm.paths {
@@ -129,9 +129,9 @@ pub(crate) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<ExitCode
                 return Err(error.into());
             }
             Err(error) => return Err(error.into()),
-            Ok((_, entry)) if entry.kind == Kind::Dir && !rm.recursive => {
+            Ok((_, entry)) if entry.kind == EntryKind::Dir && !rm.recursive => {
                 let path = human::name(path.as_bytes());
-                return Err(Usage(format!("{path} is a folder: add -r to remove it with its contents")).into());
+                return Err(UsageError(format!("{path} is a folder: add -r to remove it with its contents")).into());
             }
             Ok((key, _)) => entries += writer.remove(&key, rm.recursive).await?,
         }

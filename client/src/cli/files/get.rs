@@ -9,17 +9,17 @@ use clap::Args;
 use potluck_engine::archive::{Restore, RestoreOptions, size_of};
 use potluck_engine::session::{Reader, SessionError};
 use potluck_engine::tasks::lookup::find;
-use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::entry::EntryKind;
 use potluck_engine::vault::path;
 use potluck_engine::{ExitCode, human};
 use potluck_process::output;
 
-use super::restored::{MovedAside, asides, conclude, explain, report_displaced};
-use super::target::{self, Source};
-use crate::cli::context::Context;
-use crate::cli::failure::{self, Usage};
-use crate::cli::options::{Options, Which};
-use crate::cli::terminal::console::{Console, Job};
+use super::restored::{MovedAside, existing_file_counts, report_displaced, report_omissions, restore_error};
+use super::target::{self, CopySource};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{self, UsageError};
+use crate::cli::options::{CommonOptions, StateSelector};
+use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::os::{NameBytes, names};
 
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ use crate::os::{NameBytes, names};
     after_help = "A folder is copied under the target's name. End the target with a slash to copy into it instead.\n\
 A local file that differs is replaced. If the vault lacks its contents, it is first moved into a dated folder."
 )]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// Path in the vault
     #[arg(value_name = "SRC")]
     source: OsString,
@@ -44,18 +44,18 @@ pub(crate) struct Get {
     #[arg(long, conflicts_with = "keep")]
     overwrite: bool,
     #[command(flatten)]
-    which: Which,
+    which: StateSelector,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// `cat` has the arguments of `stat`.
-pub(crate) type Cat = super::list::Stat;
+pub(crate) type CatArgs = super::list::StatArgs;
 
 /// Runs `potluck cat`. With several paths, a file whose data cannot be read is skipped with a warning.
-pub(crate) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<ExitCode> {
+pub(crate) async fn cat(context: &CommandContext<'_>, cat: CatArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.view_of(&session, &cat.which, &cat.paths).await?;
+    let state = context.selected_state(&session, &cat.which, &cat.paths).await?;
     let reader = session.reader(&state);
     let mut code = ExitCode::Success;
     for path in &cat.paths {
@@ -73,7 +73,7 @@ pub(crate) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<ExitC
 /// Streams one file to standard output.
 async fn write_to_stdout(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     let (_, entry) = find(reader, path).await?;
-    if entry.kind == Kind::Dir {
+    if entry.kind == EntryKind::Dir {
         return Err(SessionError::WrongKind { path: human::name(path.as_bytes()), is: "a folder, not a file" }.into());
     }
     let mut stream = reader.open(entry).stream(0..u64::MAX);
@@ -87,10 +87,10 @@ async fn write_to_stdout(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitCode> {
+pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.view_of(&session, &get.which, std::slice::from_ref(&get.source)).await?;
-    context.point_to_snapshots(&session, &state, &get.which).await?;
+    let state = context.selected_state(&session, &get.which, std::slice::from_ref(&get.source)).await?;
+    context.hint_at_snapshots(&session, &state, &get.which).await?;
     let reader = session.reader(&state);
     if get.target == Path::new("-") {
         write_to_stdout(&reader, &get.source).await?;
@@ -98,16 +98,16 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
         return Ok(ExitCode::Success);
     }
     let (key, entry) = find(&reader, &get.source).await?;
-    let is_dir = entry.kind == Kind::Dir;
+    let is_dir = entry.kind == EntryKind::Dir;
     if is_dir && !get.recursive {
         let path = human::name(get.source.as_bytes());
-        return Err(Usage(format!("{path} is a folder: add -r to get it with its contents")).into());
+        return Err(UsageError(format!("{path} is a folder: add -r to get it with its contents")).into());
     }
     let name = names::to_safe_name(path::name(&key));
     let name = name.as_bytes();
-    let source = if is_dir { Source::Folder(name) } else { Source::File(name) };
-    let destination = target::of(source, &names::slashed(&get.target), false, get.target.is_dir());
-    let destination = PathBuf::from(&OsStr::from_bytes(&destination.map_err(|why| Usage(why.into()))?));
+    let source = if is_dir { CopySource::Folder(name) } else { CopySource::File(name) };
+    let destination = target::destination(source, &names::slashed(&get.target), false, get.target.is_dir());
+    let destination = PathBuf::from(&OsStr::from_bytes(&destination.map_err(|why| UsageError(why.into()))?));
     if name != path::name(&key) && destination != get.target {
         context.screen.warn(format!(
             "{} is saved as {}: the target cannot hold its name",
@@ -115,12 +115,12 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
             human::path(&destination)
         ));
     }
-    let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
-    let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
+    let total = if context.screen.shows_progress() { size_of(&reader, &key, &entry).await? } else { 0 };
+    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, total);
     let start_time = Instant::now();
     let options = RestoreOptions { keep: get.keep, overwrite: get.overwrite, ..RestoreOptions::default() };
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    let stats = restore.get(key, entry, &destination).await.map_err(explain)?;
+    let stats = restore.get(key, entry, &destination).await.map_err(restore_error)?;
     drop(console);
     let time = start_time.elapsed();
     if context.screen.json {
@@ -138,12 +138,12 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
         context.screen.remark(format!(
             "fetched {}{}, {} in {}",
             human::count(stats.files, "file"),
-            asides(&stats),
+            existing_file_counts(&stats),
             human::size(stats.bytes),
             human::pace(stats.bytes, time)
         ))?;
         report_displaced(&stats.displaced, "moved", context.screen)?;
     }
     session.close().await;
-    Ok(conclude(&stats, context.screen))
+    Ok(report_omissions(&stats, context.screen))
 }

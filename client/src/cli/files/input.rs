@@ -12,7 +12,7 @@ use potluck_process::output::spawn_piped;
 use crate::cli::os;
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Piped {
+pub(crate) struct StdinFlags {
     /// Store the output of this shell command instead of standard input. If it fails, nothing is stored
     #[arg(long, value_name = "COMMAND")]
     pub(crate) stdin_command: Option<String>,
@@ -21,7 +21,7 @@ pub(crate) struct Piped {
     pub(crate) allow_empty: bool,
 }
 
-impl Piped {
+impl StdinFlags {
     /// Opens the stream, starting the command if there is one.
     pub(crate) fn open(&self) -> io::Result<Box<dyn Read + Send>> {
         let start = |command| spawn_piped(os::shell(command));

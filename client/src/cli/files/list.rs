@@ -6,18 +6,18 @@ use std::fmt::{Display, Write};
 
 use clap::Args;
 use owo_colors::Style;
-use potluck_engine::archive::Unlisted;
+use potluck_engine::archive::UnreadableParts;
 use potluck_engine::session::Reader;
 use potluck_engine::tasks::json::{entry_object, kind_name};
 use potluck_engine::tasks::lookup::{find, link_target};
-use potluck_engine::tasks::pieces::{FilePieces, PieceHolder};
+use potluck_engine::tasks::pieces::{FileShards, ShardHolder};
 use potluck_engine::tasks::{pieces, waiting};
-use potluck_engine::vault::entry::{Content, Entry, Kind};
+use potluck_engine::vault::entry::{Content, Entry, EntryKind};
 use potluck_engine::{ExitCode, dates, human};
 use potluck_process::output;
 
-use crate::cli::context::Context;
-use crate::cli::options::{Options, Which};
+use crate::cli::context::CommandContext;
+use crate::cli::options::{CommonOptions, StateSelector};
 use crate::cli::terminal::console::warn_of_unlisted;
 use crate::cli::terminal::table::{Cell, Table};
 use crate::os::NameBytes;
@@ -29,7 +29,7 @@ const ROWS_PER_TABLE: usize = 1000;
 const OUTPUT_BUFFER_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Args)]
-pub(crate) struct Ls {
+pub(crate) struct LsArgs {
     /// Paths in the vault. Default: its root
     #[arg(value_name = "PATH")]
     paths: Vec<OsString>,
@@ -40,32 +40,32 @@ pub(crate) struct Ls {
     #[arg(long, short = 'R')]
     pub(crate) recursive: bool,
     #[command(flatten)]
-    which: Which,
+    which: StateSelector,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Stat {
+pub(crate) struct StatArgs {
     /// Paths in the vault
     #[arg(required = true, value_name = "PATH")]
     pub(crate) paths: Vec<OsString>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) which: StateSelector,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<ExitCode> {
+pub(crate) async fn ls(context: &CommandContext<'_>, ls: LsArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.view_of(&session, &ls.which, &ls.paths).await?;
-    context.point_to_snapshots(&session, &state, &ls.which).await?;
+    let state = context.selected_state(&session, &ls.which, &ls.paths).await?;
+    context.hint_at_snapshots(&session, &state, &ls.which).await?;
     let mut rows = ListingPrinter {
         context,
         long: ls.long,
         batch: Vec::new(),
         text: String::new(),
-        unreadable: Unlisted::default(),
+        unreadable: UnreadableParts::default(),
     };
     let listed = rows.add_all(&ls, &session.reader(&state)).await;
     // Print the rows found so far, even after an error.
@@ -76,16 +76,16 @@ pub(crate) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<ExitCode
     Ok(code)
 }
 
-fn kind_letter(kind: Kind) -> char {
+fn kind_letter(kind: EntryKind) -> char {
     match kind {
-        Kind::File => '-',
-        Kind::Dir => 'd',
-        Kind::Symlink => 'l',
-        Kind::Fifo => 'p',
-        Kind::Socket => 's',
-        Kind::CharDevice => 'c',
-        Kind::BlockDevice => 'b',
-        Kind::Snapshot | Kind::Other(_) => '?',
+        EntryKind::File => '-',
+        EntryKind::Dir => 'd',
+        EntryKind::Symlink => 'l',
+        EntryKind::Fifo => 'p',
+        EntryKind::Socket => 's',
+        EntryKind::CharDevice => 'c',
+        EntryKind::BlockDevice => 'b',
+        EntryKind::Snapshot | EntryKind::Other(_) => '?',
     }
 }
 
@@ -96,28 +96,28 @@ pub(crate) fn date_of(entry: &Entry) -> String {
 
 /// Buffers and prints the rows of `ls`.
 struct ListingPrinter<'a> {
-    context: &'a Context<'a>,
+    context: &'a CommandContext<'a>,
     long: bool,
     /// Rows of the long format that wait to be aligned.
     batch: Vec<Vec<Cell>>,
     /// Finished output that is not written yet.
     text: String,
     /// The parts of the tree that could not be read.
-    unreadable: Unlisted,
+    unreadable: UnreadableParts,
 }
 
 impl ListingPrinter<'_> {
-    async fn add_all(&mut self, ls: &Ls, reader: &Reader) -> anyhow::Result<()> {
+    async fn add_all(&mut self, ls: &LsArgs, reader: &Reader) -> anyhow::Result<()> {
         let root = [OsString::new()];
         let paths = if ls.paths.is_empty() { &root[..] } else { &ls.paths };
         for path in paths {
             let (key, entry) = find(reader, path).await?;
-            if entry.kind != Kind::Dir {
+            if entry.kind != EntryKind::Dir {
                 self.add(&key, &entry, &key, reader).await?;
             } else if ls.recursive {
                 let mut scan = reader.scan(key.clone());
                 while !output::is_closed()
-                    && let Some((found, entry)) = self.unreadable.entry(&mut scan).await?
+                    && let Some((found, entry)) = self.unreadable.next_entry(&mut scan).await?
                 {
                     if found != key {
                         self.add(&found, &entry, &found, reader).await?;
@@ -151,15 +151,15 @@ impl ListingPrinter<'_> {
             return self.push_line(entry_object(key, entry, target.as_deref()));
         }
         let style = match entry.kind {
-            Kind::Dir => Style::new().blue().bold(),
-            Kind::Symlink => Style::new().cyan(),
+            EntryKind::Dir => Style::new().blue().bold(),
+            EntryKind::Symlink => Style::new().cyan(),
             _ => Style::new(),
         };
         let name = human::name(shown);
         if !self.long {
             return self.push_line(screen.paint(name, style));
         }
-        let size = if entry.kind == Kind::Dir { String::new() } else { human::size(entry.size) };
+        let size = if entry.kind == EntryKind::Dir { String::new() } else { human::size(entry.size) };
         let arrow = target.map_or_else(String::new, |target| format!(" -> {}", human::name(&target)));
         self.batch.push(vec![
             human::mode(kind_letter(entry.kind), entry.mode).into(),
@@ -189,27 +189,27 @@ impl ListingPrinter<'_> {
     }
 }
 
-pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<ExitCode> {
+pub(crate) async fn stat(context: &CommandContext<'_>, stat: StatArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.view_of(&session, &stat.which, &stat.paths).await?;
+    let state = context.selected_state(&session, &stat.which, &stat.paths).await?;
     let reader = session.reader(&state);
     let screen = context.screen;
-    let mut unlisted = Unlisted::default();
+    let mut unlisted = UnreadableParts::default();
     for (index, path) in stat.paths.iter().enumerate() {
         let (key, entry) = find(&reader, path).await?;
         let target = link_target(&reader, &entry).await?;
         let mut entries = 0;
         let mut bytes = 0;
-        if entry.kind == Kind::Dir {
+        if entry.kind == EntryKind::Dir {
             let mut scan = reader.scan(key.clone());
-            while let Some((found, inner)) = unlisted.entry(&mut scan).await? {
+            while let Some((found, inner)) = unlisted.next_entry(&mut scan).await? {
                 if found != key {
                     entries += 1;
                     bytes += inner.size;
                 }
             }
         }
-        let pieces = if entry.kind == Kind::File && stat.options.sources.is_empty() {
+        let pieces = if entry.kind == EntryKind::File && stat.options.sources.is_empty() {
             waiting(screen, "the machines", Box::pin(pieces::of_file(&session, &reader, &entry))).await
         } else {
             Ok(None)
@@ -224,7 +224,7 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
             if let Some(pieces) = &pieces {
                 value["pieces"] = serde_json::to_value(pieces)?;
             }
-            if entry.kind == Kind::Dir {
+            if entry.kind == EntryKind::Dir {
                 value["entries"] = entries.into();
                 value["bytes"] = bytes.into();
             }
@@ -236,19 +236,19 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
         }
         let mut table = Table::new(0, &[]);
         let shown = if key.is_empty() { path.as_bytes() } else { &key[..] };
-        table.fact("path", human::name(if shown.is_empty() { b"/" } else { shown }));
-        table.fact("kind", kind_name(entry.kind));
-        if entry.kind == Kind::Dir {
-            table.fact("holds", format!("{entries} entries, {} ({bytes} B)", human::size(bytes)));
+        table.labelled_row("path", human::name(if shown.is_empty() { b"/" } else { shown }));
+        table.labelled_row("kind", kind_name(entry.kind));
+        if entry.kind == EntryKind::Dir {
+            table.labelled_row("holds", format!("{entries} entries, {} ({bytes} B)", human::size(bytes)));
         } else {
-            table.fact("size", format!("{} ({} B)", human::size(entry.size), entry.size));
-            table.fact("stored", describe_storage(&entry));
+            table.labelled_row("size", format!("{} ({} B)", human::size(entry.size), entry.size));
+            table.labelled_row("stored", describe_storage(&entry));
         }
         if let Some(target) = target {
-            table.fact("target", human::name(&target));
+            table.labelled_row("target", human::name(&target));
         }
-        table.fact("mode", format!("{:04o}", entry.mode));
-        table.fact("changed", date_of(&entry));
+        table.labelled_row("mode", format!("{:04o}", entry.mode));
+        table.labelled_row("changed", date_of(&entry));
         if let Some(pieces) = &pieces {
             add_shard_rows(&mut table, pieces);
         }
@@ -259,17 +259,17 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
 }
 
 /// Adds the rows on which nodes hold a file's shards, and how many failures the file tolerates.
-fn add_shard_rows(table: &mut Table, pieces: &FilePieces) {
-    for (at, PieceHolder { machine, zone, pieces, .. }) in pieces.holders.iter().enumerate() {
+fn add_shard_rows(table: &mut Table, shards: &FileShards) {
+    for (at, ShardHolder { machine, zone, shards, .. }) in shards.holders.iter().enumerate() {
         let zone = if zone == machine { String::new() } else { format!(", zone {}", human::name(zone.as_bytes())) };
-        table.fact(if at == 0 { "pieces" } else { "" }, format!("{pieces} on {machine}{zone}"));
+        table.labelled_row(if at == 0 { "pieces" } else { "" }, format!("{shards} on {machine}{zone}"));
     }
-    if !pieces.away.is_empty() {
-        table.fact("away", format!("{}: any pieces there are not counted", pieces.away.join(", ")));
+    if !shards.unreachable.is_empty() {
+        table.labelled_row("away", format!("{}: any pieces there are not counted", shards.unreachable.join(", ")));
     }
-    table.fact(
+    table.labelled_row(
         "may fail",
-        match pieces.may_fail {
+        match shards.tolerated_failures {
             None => "it cannot be read now: too few of its pieces are on machines that answer".into(),
             Some(0) => "none of these machines: the file needs them".into(),
             Some(count) => format!("any {count} of these machines, for its contents"),
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn json_has_all_fields_and_a_hex_form_of_invalid_paths() {
-        let entry = Entry { mode: 0o644, mtime_ns: 5, ..Entry::inline(Kind::File, "abc") };
+        let entry = Entry { mode: 0o644, mtime_ns: 5, ..Entry::inline(EntryKind::File, "abc") };
         let value = entry_object(b"a/b", &entry, None);
         assert_eq!((value["size"].as_u64(), value["mode"].as_str()), (Some(3), Some("0644")));
         assert!(value.get("path_hex").is_none());

@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
-use potluck_engine::archive::{Input, OpenStream, PutStats, check_quota};
-use potluck_engine::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
+use potluck_engine::archive::{OpenStream, PutInput, PutStats, check_quota};
+use potluck_engine::session::{CommitResult, OUTAGE_TIMEOUT, Progress, Reader, Session, SessionError};
 use potluck_engine::vault::path;
 use potluck_engine::{ExitCode, archive, human};
 
-use super::input::Piped;
-use super::target::{self, Source};
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::options::Options;
-use crate::cli::terminal::console::{Console, Job};
+use super::input::StdinFlags;
+use super::target::{self, CopySource};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::cli::terminal::screen::Screen;
 use crate::os::{NameBytes, names};
 
@@ -32,7 +32,7 @@ often it is run.\n\
 End the target with a slash to put into it: 'put -r photos backup/' makes backup/photos/cat.jpg.\n\
 If the network goes down, the command waits for up to 15 minutes."
 )]
-pub(crate) struct Put {
+pub(crate) struct PutArgs {
     /// Local files, or folders with -r (- is standard input), followed by the destination in the vault
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
@@ -46,12 +46,12 @@ pub(crate) struct Put {
     #[arg(long)]
     reread: bool,
     #[command(flatten)]
-    piped: Piped,
+    piped: StdinFlags,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-impl Put {
+impl PutArgs {
     pub(crate) fn sources(&self) -> &[PathBuf] {
         self.paths.split_last().map_or(&[], |(_, sources)| sources)
     }
@@ -62,54 +62,58 @@ impl Put {
 }
 
 /// Checks the sources before the vault is opened, so that a mistake is reported at once.
-fn check_sources(put: &Put) -> anyhow::Result<()> {
+fn check_sources(put: &PutArgs) -> anyhow::Result<()> {
     let stdin = Path::new("-");
     if put.sources().is_empty() {
         let what =
             "<DST> is missing: say where in the vault it goes, as in 'potluck put FILE /' or 'potluck put FILE NAME'";
-        return Err(Usage(what.into()).into());
+        return Err(UsageError(what.into()).into());
     }
     if put.piped.stdin_command.is_some() && !put.sources().iter().any(|source| source == stdin) {
-        return Err(Usage("--stdin-command replaces standard input: name - as the source".into()).into());
+        return Err(UsageError("--stdin-command replaces standard input: name - as the source".into()).into());
     }
     for source in put.sources().iter().filter(|source| **source != stdin) {
         let metadata = std::fs::metadata(source).with_context(|| format!("cannot read {}", human::path(source)))?;
         if metadata.is_dir() && !put.recursive {
             return Err(
-                Usage(format!("{} is a folder: add -r to put it with its contents", human::path(source))).into()
+                UsageError(format!("{} is a folder: add -r to put it with its contents", human::path(source))).into()
             );
         }
     }
     Ok(())
 }
 
-pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitCode> {
+pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::Result<ExitCode> {
     check_sources(&put)?;
     let session = context.open().await?;
     session.may_change()?;
-    session.connection().outlast(OUTAGE);
+    session.connection().retry_outages_for(OUTAGE_TIMEOUT);
     let writer = context.writer(&session).await?;
     let reader = session.reader(writer.base());
     let open = || put.piped.open();
     let inputs = inputs(&put, &reader, &open).await?;
     let job = archive::Put { inputs, exclude: &put.exclude, reread: put.reread, progress: Arc::default() };
     let (total, allocated) =
-        if context.screen.measures() || session.capacity().has_quota() { job.size() } else { (0, 0) };
+        if context.screen.shows_progress() || session.capacity().has_quota() { job.size() } else { (0, 0) };
     check_quota(&session, allocated, context.screen).await;
     job.progress.total.store(total, Ordering::Relaxed);
-    let mut console = Console::new(context.screen, Job::Put, total);
+    let mut console = JobReporter::new(context.screen, JobKind::Put, total);
     console.meter.follow(&job.progress, &session);
     let start_time = Instant::now();
     let (stats, committed) = archive::report_stall(&session, &console, job.run(writer, &console)).await?;
     drop(console);
-    context.tell_conflicts(&committed.conflicts);
+    context.warn_of_conflicts(&committed.conflicts);
     print_summary(context.screen, &session, &stats, &job.progress, &committed, start_time.elapsed())?;
     session.close().await;
     Ok(ExitCode::of_left_out(stats.left_out))
 }
 
 /// Pairs each source with its key in the vault.
-async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> anyhow::Result<Vec<(Input<'a>, Bytes)>> {
+async fn inputs<'a>(
+    put: &'a PutArgs,
+    reader: &Reader,
+    stdin: OpenStream<'a>,
+) -> anyhow::Result<Vec<(PutInput<'a>, Bytes)>> {
     let target = &*names::slashed(put.target().as_ref());
     let is_folder = match reader.lookup(target).await? {
         Some((key, _)) => key.is_empty() || key.ends_with(b"/"),
@@ -119,15 +123,19 @@ async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> any
     let mut inputs = Vec::new();
     for source in put.sources() {
         let (input, file_name) = if source == Path::new("-") {
-            (Input::Stream(stdin), OsString::new())
+            (PutInput::Stream(stdin), OsString::new())
         } else {
-            (Input::Path(source), last_component(source))
+            (PutInput::Path(source), last_component(source))
         };
-        let what =
-            if source.is_dir() { Source::Folder(file_name.as_bytes()) } else { Source::File(file_name.as_bytes()) };
-        let destination = target::of(what, target, several, is_folder).map_err(|why| Usage(why.into()))?;
+        let what = if source.is_dir() {
+            CopySource::Folder(file_name.as_bytes())
+        } else {
+            CopySource::File(file_name.as_bytes())
+        };
+        let destination =
+            target::destination(what, target, several, is_folder).map_err(|why| UsageError(why.into()))?;
         // A folder's contents may go into the root, but a file needs a name.
-        let root = matches!(what, Source::Folder(_)) && matches!(&destination[..], b"" | b"/");
+        let root = matches!(what, CopySource::Folder(_)) && matches!(&destination[..], b"" | b"/");
         let key = if root { Bytes::new() } else { path::file(&destination).map_err(SessionError::from)? };
         inputs.push((input, key));
     }
@@ -145,11 +153,11 @@ fn print_summary(
     session: &Session,
     stats: &PutStats,
     progress: &Progress,
-    committed: &Committed,
+    committed: &CommitResult,
     time: Duration,
 ) -> anyhow::Result<()> {
     let new = progress.bytes_new.load(Ordering::Relaxed);
-    let scheme = session.scheme_choice().for_now();
+    let scheme = session.scheme_choice().effective();
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }
@@ -170,7 +178,7 @@ fn print_summary(
         }))?;
         return Ok(());
     }
-    for warning in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
+    for warning in session.access().sheet_warning().into_iter().chain(session.scheme_choice().weak_scheme_warning()) {
         screen.warn(warning);
     }
     let files = match (stats.files, stats.unchanged) {

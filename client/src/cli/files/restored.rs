@@ -1,6 +1,6 @@
 //! The parts of the summary, the warnings and the errors that `get`, `restore`, `dump` and `receive` share.
 
-use potluck_engine::archive::{Displaced, FileError, RestoreError, RestoreStats};
+use potluck_engine::archive::{DisplacedFiles, FileError, RestoreError, RestoreStats};
 use potluck_engine::{ExitCode, human};
 use serde::Serialize;
 
@@ -9,7 +9,7 @@ use crate::cli::terminal::console::displaced_files;
 use crate::cli::terminal::screen::Screen;
 
 /// Formats the counts of files that existed already, in parentheses. Returns an empty string if there were none.
-pub(crate) fn asides(stats: &RestoreStats) -> String {
+pub(crate) fn existing_file_counts(stats: &RestoreStats) -> String {
     let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
     let asides =
         [of(stats.same, "there already"), of(stats.replaced, "replaced"), of(stats.kept, "different but kept")];
@@ -25,15 +25,15 @@ pub(crate) struct MovedAside {
     folders: Vec<String>,
 }
 
-impl From<&Displaced> for MovedAside {
-    fn from(Displaced { files, bytes, folders }: &Displaced) -> Self {
+impl From<&DisplacedFiles> for MovedAside {
+    fn from(DisplacedFiles { files, bytes, folders }: &DisplacedFiles) -> Self {
         let folders = folders.iter().map(|folder| folder.to_string_lossy().into()).collect();
         Self { files: *files, bytes: *bytes, folders }
     }
 }
 
 /// Prints the summary's line on the files that were moved aside, if there are any. With `--quiet` it is a warning.
-pub(crate) fn report_displaced(displaced: &Displaced, verb: &str, screen: &Screen) -> std::io::Result<()> {
+pub(crate) fn report_displaced(displaced: &DisplacedFiles, verb: &str, screen: &Screen) -> std::io::Result<()> {
     if displaced.files == 0 {
         return Ok(());
     }
@@ -47,7 +47,7 @@ pub(crate) fn report_displaced(displaced: &Displaced, verb: &str, screen: &Scree
 }
 
 /// Warns about everything that was not restored, and returns the exit code.
-pub(crate) fn conclude(stats: &RestoreStats, screen: &Screen) -> ExitCode {
+pub(crate) fn report_omissions(stats: &RestoreStats, screen: &Screen) -> ExitCode {
     for (kind, (count, first, error)) in &stats.metadata_errors.0 {
         let count = human::count(*count, "path");
         let first = human::path(first);
@@ -62,8 +62,8 @@ pub(crate) fn conclude(stats: &RestoreStats, screen: &Screen) -> ExitCode {
 }
 
 /// Converts a restore's error, adding how many files were restored and how to continue.
-pub(crate) fn explain(error: RestoreError) -> anyhow::Error {
-    let files = potluck_proto::human::many(error.restored, "file is", "files are");
+pub(crate) fn restore_error(error: RestoreError) -> anyhow::Error {
+    let files = potluck_proto::human::pluralize(error.restored, "file is", "files are");
     if matches!(error.source, FileError::NoSpaceForBoth(..)) {
         let cause = failure::text(&error.into());
         anyhow::anyhow!(

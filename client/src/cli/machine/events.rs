@@ -9,10 +9,10 @@ use potluck_engine::human;
 use potluck_engine::human::shell_word;
 use potluck_engine::message::Message;
 use potluck_engine::session::SessionError;
-use potluck_proto::member::Fate;
+use potluck_proto::member::LossKind;
 
 use crate::cli::failure;
-use crate::system::MachineError;
+use crate::system::SystemError;
 use crate::system::host::{RevocationCause, SetupEvent};
 use crate::system::job::program;
 use crate::system::node::needs_sudo;
@@ -40,10 +40,12 @@ pub(crate) fn node_command(verb: &str, data: &Path) -> String {
 /// Returns the text for an event, or `None` if it needs none or the caller prints it.
 pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
     Some(match event {
-        SetupEvent::Warnings(_) | SetupEvent::Searched { .. } | SetupEvent::Opened(_) => return None,
-        SetupEvent::NoticesTaken(Ok(None)) | SetupEvent::CameBack(Ok(None)) => return None,
-        SetupEvent::Doubt(doubt) => EventText::Warning(doubt),
-        SetupEvent::Door(door) => EventText::Remark(format!("Friends will look for this machine at {door}.")),
+        SetupEvent::Warnings(_) | SetupEvent::ExposureSearched { .. } | SetupEvent::Opened(_) => return None,
+        SetupEvent::NotificationsCopied(Ok(None)) | SetupEvent::NodeReplaced(Ok(None)) => return None,
+        SetupEvent::Warning(doubt) => EventText::Warning(doubt),
+        SetupEvent::ExternalAddress(door) => {
+            EventText::Remark(format!("Friends will look for this machine at {door}."))
+        }
         SetupEvent::LinkLeadsOut { link, target } => link_leads_out(link, target),
         SetupEvent::MountLeftOut(point) => mount_left_out(point),
         SetupEvent::TrashLeftOut { bytes } => {
@@ -52,18 +54,18 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         SetupEvent::DiskAdded { moves } => disk_added(moves),
         SetupEvent::KeepsTrash { profile } => keeps_trash(profile),
         SetupEvent::SecondVault(name) => second_vault(name),
-        SetupEvent::KeyStays { data, why } => warning(
+        SetupEvent::ClusterKeyNotRemoved { data, why } => warning(
             "The club's key could not be taken off this computer. Whoever steals it has that key too.",
             format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)),
         ),
-        SetupEvent::ShutOutLater { name, why } => shut_out_later(name, why),
-        SetupEvent::ShutOut { name, names } => shut_out(name, names),
+        SetupEvent::RevocationDeferred { name, why } => shut_out_later(name, why),
+        SetupEvent::Revoked { name, names } => shut_out(name, names),
         SetupEvent::CommandsLeftOut(file) => commands_left_out(file),
-        SetupEvent::NoticesTaken(Ok(Some((name, targets)))) => EventText::Note(format!(
+        SetupEvent::NotificationsCopied(Ok(Some((name, targets)))) => EventText::Note(format!(
             "as on {name}, notices go to {targets}. If that computer is lost, 'potluck recover' brings its files and \
              its other settings back"
         )),
-        SetupEvent::NoticesTaken(Err(why)) => warning(
+        SetupEvent::NotificationsCopied(Err(why)) => warning(
             "It is not known how your other computers tell you of trouble. Choose that under Settings.",
             format!("your other computers' notices are not known ({why}): set them again with 'potluck notify'"),
         ),
@@ -80,40 +82,42 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         SetupEvent::Sleeps(text) => {
             warning("This computer falls asleep by itself, and then does not serve the club.", text)
         }
-        SetupEvent::Unseen => unseen(),
+        SetupEvent::NotificationUnseen => unseen(),
         SetupEvent::Joining => EventText::Remark("Joining the cluster.".into()),
-        SetupEvent::CutOff { data } => warning(
+        SetupEvent::NodeIsolated { data } => warning(
             "This machine reaches no other one yet. “Test this machine”, under Club, finds out why.",
             format!("the node reaches no other member yet: '{}' finds out why", node_command("doctor", data)),
         ),
-        SetupEvent::TooFew(absent) => too_few(&absent),
+        SetupEvent::NoQuorum(absent) => too_few(&absent),
         SetupEvent::NotLocked(why) => warning(
             "Your 24 words are still stored on this computer. Whoever steals it has them too.",
             format!("this machine has the words until 'potluck vault lock' succeeds ({why})"),
         ),
-        SetupEvent::Met(Ok(label)) => {
+        SetupEvent::MemberContacted(Ok(label)) => {
             EventText::Remark(format!("This node has reached {label}, and tells the other members where that is."))
         }
-        SetupEvent::Met(Err(why)) => warning("No machine of the club answers at that address.", why.to_string()),
-        SetupEvent::MachineRetired(result) => machine_retired(result),
-        SetupEvent::MachineReported { label, fate, failure } => machine_reported(&label, fate, failure),
-        SetupEvent::MachineUnclear { labels, fate } => machine_unclear(&labels, fate),
+        SetupEvent::MemberContacted(Err(why)) => {
+            warning("No machine of the club answers at that address.", why.to_string())
+        }
+        SetupEvent::NodeRetired(result) => machine_retired(result),
+        SetupEvent::NodeReported { label, fate, failure } => machine_reported(&label, fate, failure),
+        SetupEvent::NodeAmbiguous { labels, fate } => machine_unclear(&labels, fate),
         SetupEvent::NoSuccessor(why) => no_successor(why),
-        SetupEvent::Foreseen(text) => EventText::Remark(text),
+        SetupEvent::Preview(text) => EventText::Remark(text),
         SetupEvent::OfferBeyondDisks(most) => offer_beyond_disks(most),
-        SetupEvent::CameBack(Ok(Some(former))) => EventText::Remark(format!(
+        SetupEvent::NodeReplaced(Ok(Some(former))) => EventText::Remark(format!(
             "This machine takes the place of {former}, which counts as lost until it runs again."
         )),
-        SetupEvent::CameBack(Err(why)) => former_machine_counts(&why),
-        SetupEvent::NoModes { folder, has_keys } => no_modes(folder, has_keys),
-        SetupEvent::TokenLives(why) => warning(
+        SetupEvent::NodeReplaced(Err(why)) => former_machine_counts(&why),
+        SetupEvent::NoPermissions { folder, has_keys } => no_modes(folder, has_keys),
+        SetupEvent::TokenStillValid(why) => warning(
             "Your invitation may still admit somebody else until it runs out. Keep it secret.",
             format!(
                 "the token may still admit somebody else until it runs out ({why}): keep it secret, or run this again \
                  later"
             ),
         ),
-        SetupEvent::NoSpareCopy { spreads } => no_spare_copy(spreads),
+        SetupEvent::NoRedundancy { spreads } => no_spare_copy(spreads),
         SetupEvent::NoAgentService(why) => no_agent_service(why),
         SetupEvent::ForeignScheduler => EventText::Warning(Message::plain(
             "if you have given the nightly backup to cron or launchd, remove that job",
@@ -128,7 +132,7 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
     })
 }
 
-fn error_text(why: MachineError) -> String {
+fn error_text(why: SystemError) -> String {
     failure::text(&why.into())
 }
 
@@ -223,7 +227,7 @@ fn no_spare_copy(spreads: bool) -> EventText {
     warning(plain, format!("your backups have no spare copy yet. {remedy}"))
 }
 
-fn no_agent_service(why: Option<MachineError>) -> EventText {
+fn no_agent_service(why: Option<SystemError>) -> EventText {
     let text = match why {
         Some(why) => format!("the agent is no service ({why}): after each boot it needs 'potluck agent start'"),
         None => "no service is installed. After each boot, 'potluck agent start' starts the node and the agent".into(),
@@ -231,7 +235,7 @@ fn no_agent_service(why: Option<MachineError>) -> EventText {
     warning("Potluck may not start by itself on this computer. After a restart, open it once.", text)
 }
 
-fn not_revoked(vault: &str, why: MachineError, after: RevocationCause) -> EventText {
+fn not_revoked(vault: &str, why: SystemError, after: RevocationCause) -> EventText {
     let command = match after {
         RevocationCause::Join => "join",
         RevocationCause::JoinWithoutFolders => "join --no-folders",
@@ -258,7 +262,7 @@ fn commands_left_out(file: &Path) -> EventText {
     )
 }
 
-fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> EventText {
+fn shut_out(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText {
     let name = human::name(name.as_bytes());
     let advice = "If others may get at that disk, see \"After a theft\" in the manual";
     match devices {
@@ -280,7 +284,7 @@ fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> EventText
     }
 }
 
-fn shut_out_later(name: &str, why: MachineError) -> EventText {
+fn shut_out_later(name: &str, why: SystemError) -> EventText {
     let fact = format!("{} is not shut out yet", human::name(name.as_bytes()));
     let next = "Potluck does that by itself as soon as it can, and keeps your words on this computer for it";
     warning(format!("{fact}. {next}."), format!("{fact} ({}). {next}", error_text(why)))
@@ -301,28 +305,28 @@ fn machine_retired(result: Result<String, SessionError>) -> EventText {
 }
 
 /// Returns what the founder must do about a lost or stolen node: in the web UI, and as a command.
-fn founder_remedy(fate: Fate) -> (&'static str, &'static str) {
+fn founder_remedy(fate: LossKind) -> (&'static str, &'static str) {
     match fate {
-        Fate::Lost => ("Ask the founder to retire it, under Club.", "'potluck node lost NAME'"),
-        Fate::Stolen => ("Ask the founder to remove it, under Club.", "'potluck node evict NAME'"),
+        LossKind::Lost => ("Ask the founder to retire it, under Club.", "'potluck node lost NAME'"),
+        LossKind::Stolen => ("Ask the founder to remove it, under Club.", "'potluck node evict NAME'"),
     }
 }
 
-fn machine_reported(label: &str, fate: Fate, failure: Option<SessionError>) -> EventText {
+fn machine_reported(label: &str, fate: LossKind, failure: Option<SessionError>) -> EventText {
     let (ask, command) = founder_remedy(fate);
     match (failure, fate) {
         (Some(why), _) => warning(
             format!("The club is not told that your machine is gone. {ask}"),
             format!("the club is not told of {label} ({why}): ask the founder to run {command}"),
         ),
-        (None, Fate::Lost) => EventText::Remark(format!("The club is told that {label} is lost.")),
-        (None, Fate::Stolen) => EventText::Remark(format!(
+        (None, LossKind::Lost) => EventText::Remark(format!("The club is told that {label} is lost.")),
+        (None, LossKind::Stolen) => EventText::Remark(format!(
             "The club is told that {label} is stolen. If it runs, the founder is urged to evict it."
         )),
     }
 }
 
-fn machine_unclear(labels: &[String], fate: Fate) -> EventText {
+fn machine_unclear(labels: &[String], fate: LossKind) -> EventText {
     let (ask, command) = founder_remedy(fate);
     warning(
         format!("It is not certain which of your machines the lost computer was, so the club is not told of it. {ask}"),
@@ -335,8 +339,8 @@ fn machine_unclear(labels: &[String], fate: Fate) -> EventText {
     )
 }
 
-fn no_successor(why: MachineError) -> EventText {
-    if matches!(why, MachineError::SpaceWithoutClusterKey | MachineError::Garbled(_)) {
+fn no_successor(why: SystemError) -> EventText {
+    if matches!(why, SystemError::SpaceWithoutClusterKey | SystemError::Unparsable(_)) {
         return warning(
             "This computer gives no space yet. Choose “Give space” under Club, and type the 24 words of the club's key.",
             format!("this computer gives no space yet ({why}). Later, run 'potluck join --cluster-key FILE'"),
@@ -344,7 +348,7 @@ fn no_successor(why: MachineError) -> EventText {
     }
     let plain =
         "This computer gives no space yet. Ask the founder for an invitation, and choose “Give space” under Club.";
-    if matches!(why, MachineError::SpaceWithoutInvitation) {
+    if matches!(why, SystemError::SpaceWithoutInvitation) {
         return warning(plain, why.to_string());
     }
     let text = format!(

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::start::{self, Opened};
-use crate::cli::context::Context;
-use crate::cli::context::from::Folders;
+use crate::cli::context::CommandContext;
+use crate::cli::context::from::SourceFolders;
 use crate::cli::os;
 use crate::cli::terminal::passphrase;
 use crate::mount::Mountpoint;
@@ -34,7 +34,7 @@ const LOG_LIMIT: u64 = 1 << 20;
 
 /// The facts about a new mount, for the success message.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Ready {
+pub(super) struct MountInfo {
     pub(super) files: u64,
     pub(super) read_only: bool,
     pub(super) offline: bool,
@@ -43,22 +43,22 @@ pub(super) struct Ready {
 }
 
 /// Whether this process is the daemon.
-pub(super) fn is_this() -> bool {
+pub(super) fn is_daemon() -> bool {
     std::env::var_os(VARIABLE).is_some_and(|value| !value.is_empty())
 }
 
 /// Whether the recovery phrase is needed instead of the passphrase. It is then sent through the same pipe.
-fn needs_words(context: &Context<'_>) -> anyhow::Result<bool> {
-    Ok(!context.options.sources.is_empty() && Folders::of(context)?.vault_here(context).is_none())
+fn needs_words(context: &CommandContext<'_>) -> anyhow::Result<bool> {
+    Ok(!context.options.sources.is_empty() && SourceFolders::of(context)?.local_vault(context).is_none())
 }
 
 /// Starts the daemon and waits until it has mounted. If it fails, this returns its exit code.
 pub(super) fn start(
-    context: &Context<'_>,
-    announce: impl FnOnce(&Ready) -> io::Result<()>,
+    context: &CommandContext<'_>,
+    announce: impl FnOnce(&MountInfo) -> io::Result<()>,
 ) -> anyhow::Result<ExitCode> {
     let passphrase = if needs_words(context)? {
-        Some(Zeroizing::new(context.ask_words()?.words().join(" ")))
+        Some(Zeroizing::new(context.recovery_phrase()?.words().join(" ")))
     } else {
         context.passphrase()?
     };
@@ -83,10 +83,13 @@ pub(super) fn start(
 }
 
 /// Opens the vault in the daemon. The daemon changes its working directory to `/`, so that it keeps no disk busy.
-pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Result<(Context<'a>, PathBuf, Opened)> {
+pub(super) async fn open_in_daemon<'a>(
+    context: CommandContext<'a>,
+    path: &Path,
+) -> anyhow::Result<(CommandContext<'a>, PathBuf, Opened)> {
     let has_words = needs_words(&context)?;
     let home = if has_words { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
-    let mut context = Context { home: Home::at(home?), ..context };
+    let mut context = CommandContext { home: Home::at(home?), ..context };
     context.options.sources = context
         .options
         .sources
@@ -95,24 +98,24 @@ pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Res
         .collect::<io::Result<_>>()?;
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
-    let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));
+    let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::MAX_BYTES));
     // `Stdin` would keep a copy in its buffer.
     os::unbuffered(io::stdin())?.read_to_string(&mut passphrase)?;
     if has_words {
-        _ = context.words.set(VaultSecret::from_words(&passphrase)?);
+        _ = context.cached_phrase.set(VaultSecret::from_words(&passphrase)?);
     }
     let opened = start::open(&context, Some(passphrase).filter(|text| !text.is_empty())).await?;
     Ok((context, path, opened))
 }
 
 /// Detaches from the terminal and lets the parent exit. Until now, Ctrl-C has reached both processes.
-pub(super) fn detach(vault: &VaultFolder, mountpoint: &Path, ready: &Ready) -> Log {
+pub(super) fn detach(vault: &VaultFolder, mountpoint: &Path, ready: &MountInfo) -> DaemonLog {
     os::leave_terminal();
-    let log = Log { path: vault.path().join("mount.log"), mountpoint: human::path(mountpoint) };
+    let log = DaemonLog { path: vault.path().join("mount.log"), mountpoint: human::path(mountpoint) };
     log.write(&format!("mounted by process {}", ready.pid));
     let panic_log = log.clone();
     std::panic::set_hook(Box::new(move |panic| panic_log.write(&panic.to_string())));
-    let ready = serde_json::json!(Ready { log: Some(log.path.display().to_string()), ..*ready });
+    let ready = serde_json::json!(MountInfo { log: Some(log.path.display().to_string()), ..*ready });
     // The mount is useful even if the parent is gone.
     let _ = writeln!(io::stderr(), "{}{ready}", char::from(READY));
     log
@@ -120,12 +123,12 @@ pub(super) fn detach(vault: &VaultFolder, mountpoint: &Path, ready: &Ready) -> L
 
 /// The log file that all daemons of a vault share.
 #[derive(Clone)]
-pub(super) struct Log {
+pub(super) struct DaemonLog {
     path: PathBuf,
     mountpoint: String,
 }
 
-impl Log {
+impl DaemonLog {
     pub(super) fn write(&self, text: &str) {
         let line = format!("{:.0} {}: {}\n", jiff::Timestamp::now(), self.mountpoint, human::name(text.as_bytes()));
         let append = || {

@@ -9,19 +9,21 @@ use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::{Session, SessionError};
-use potluck_engine::volume::staging::Scope;
+use potluck_engine::volume::staging::UploadScope;
 use potluck_engine::{ExitCode, human};
 use serde::Serialize;
 use serde_json::json;
 
-use super::reporter::Teller;
+use super::reporter::MountReporter;
 use super::{moved, staged, start};
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::failure;
-use crate::cli::failure::{Missing, exit_code};
-use crate::cli::options::Options;
+use crate::cli::failure::{NotFoundError, exit_code};
+use crate::cli::options::CommonOptions;
 use crate::mount;
-use crate::mount::{Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
+use crate::mount::{
+    Claim, ControlRequest, ExistingMount, MountError, MountEvent, Mountpoint, StagingFolder, describe_amount,
+};
 
 /// How long `umount` waits for the mount's process to exit, and how often it checks.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +42,7 @@ pub(crate) struct Umount {
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 /// The JSON output of `--flush`.
@@ -59,12 +61,16 @@ struct UploadSummary {
     open_files: Vec<String>,
 }
 
-pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_loss: bool) -> anyhow::Result<ExitCode> {
+pub(super) async fn flush(
+    context: &CommandContext<'_>,
+    path: Option<&Path>,
+    accept_loss: bool,
+) -> anyhow::Result<ExitCode> {
     let places = match path {
         Some(path) => staged::at(context, &Mountpoint::named(path)?).await?,
         None => staged::all(context)?,
     };
-    let request = if accept_loss { Request::AcceptLoss } else { Request::Flush };
+    let request = if accept_loss { ControlRequest::AcceptLoss } else { ControlRequest::Flush };
     let UploadSummary { code, open_files } = upload_each(context, &places, request).await;
     if let Some(path) = path {
         check_no_local_files(path).await?;
@@ -86,18 +92,18 @@ pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_los
     Ok(code)
 }
 
-pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Result<ExitCode> {
+pub(crate) async fn umount(context: &CommandContext<'_>, args: Umount) -> anyhow::Result<ExitCode> {
     let mountpoint = Mountpoint::named(&args.mountpoint)?;
     let path = human::path(&args.mountpoint);
     let places = staged::at(context, &mountpoint).await?;
-    match mountpoint.occupant().await {
-        None if places.is_empty() => return Err(Missing(format!("no vault is mounted at {path}")).into()),
-        None | Some(Occupant::Writable) => {}
-        Some(occupant) => mountpoint.unmount(occupant != Occupant::ReadOnly).await?,
+    match mountpoint.existing_mount().await {
+        None if places.is_empty() => return Err(NotFoundError(format!("no vault is mounted at {path}")).into()),
+        None | Some(ExistingMount::Writable) => {}
+        Some(occupant) => mountpoint.unmount(occupant != ExistingMount::ReadOnly).await?,
     }
-    let code = upload_each(context, &places, Request::Unmount).await.code;
+    let code = upload_each(context, &places, ControlRequest::Unmount).await.code;
     // The mount's process may have died before it could unmount.
-    if let Some(Occupant::Dead { .. }) = mountpoint.occupant().await {
+    if let Some(ExistingMount::Dead { .. }) = mountpoint.existing_mount().await {
         mountpoint.unmount(true).await?;
     }
     check_no_local_files(&args.mountpoint).await?;
@@ -105,7 +111,7 @@ pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Resul
         context.screen.object(&json!({ "unmounted": args.mountpoint.to_string_lossy() }))?;
     } else if code == ExitCode::Success {
         context.screen.remark(format!("{path} is unmounted, and the cluster has all its changes"))?;
-    } else if mountpoint.occupant().await.is_none() {
+    } else if mountpoint.existing_mount().await.is_none() {
         context.screen.note(format!("{path} is unmounted"));
     }
     Ok(code)
@@ -113,16 +119,22 @@ pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Resul
 
 /// Fails if files were copied into a mountpoint while nothing was mounted. A script might delete the originals next.
 async fn check_no_local_files(path: &Path) -> anyhow::Result<()> {
-    let is_bare = Mountpoint::named(path)?.occupant().await.is_none();
+    let is_bare = Mountpoint::named(path)?.existing_mount().await.is_none();
     if is_bare && std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_some()) {
         let path = human::path(path);
-        Err(Missing(format!("no vault is mounted at {path}: the files in that folder are only on this machine")))?;
+        Err(NotFoundError(format!(
+            "no vault is mounted at {path}: the files in that folder are only on this machine"
+        )))?;
     }
     Ok(())
 }
 
 /// Uploads each staging folder. A failure does not stop the others.
-async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> UploadSummary {
+async fn upload_each(
+    context: &CommandContext<'_>,
+    places: &[(VaultFolder, StagingFolder)],
+    request: ControlRequest,
+) -> UploadSummary {
     let mut all = UploadSummary { code: ExitCode::Success, open_files: Vec::new() };
     for of_vault in places.chunk_by(|left, right| left.0 == right.0) {
         let mut session = None;
@@ -147,14 +159,14 @@ async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], req
 ///
 /// Returns the files that a running mount holds back because they are still open.
 pub(super) async fn upload(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     (vault, session): (&VaultFolder, &mut Option<Session>),
-    place: &Place,
-    request: Request,
+    place: &StagingFolder,
+    request: ControlRequest,
 ) -> anyhow::Result<Vec<String>> {
-    let mut reporter = Teller::new(context.screen, place.mountpoint());
-    if request == Request::Unmount {
-        let serving = place.ask(Request::Status, |_| {}).await?.filter(|report| report.mounted.is_some());
+    let mut reporter = MountReporter::new(context.screen, place.mountpoint());
+    if request == ControlRequest::Unmount {
+        let serving = place.ask(ControlRequest::Status, |_| {}).await?.filter(|report| report.mounted.is_some());
         // Only this one request asks to unmount, because a later holder of the folder may be a new mount.
         let mut is_still_mounted = false;
         let asked = place.ask(request, |report| {
@@ -170,22 +182,23 @@ pub(super) async fn upload(
         }
     }
 
-    let flush = if request == Request::Unmount { Request::Flush } else { request };
+    let flush = if request == ControlRequest::Unmount { ControlRequest::Flush } else { request };
     loop {
         let claim = place.claim(flush, |report| reporter.progress(&report.waiting)).await?;
         let staging = match claim {
             Claim::Held(staging) => staging,
             Claim::Answered(report) => return Ok(report.waiting.open_files),
         };
-        let waiting = staging.waiting();
+        let waiting = staging.pending_changes();
         if session.is_none() || waiting.changes == 0 {
-            reporter.tell(News::Torn(place.clone(), staging.torn()));
+            reporter.report(MountEvent::Torn(place.clone(), staging.torn()));
         }
         match session {
             _ if waiting.changes == 0 => return Ok(Vec::new()),
             Some(session) => {
-                let tell = |news| reporter.tell(news);
-                let scope = if flush == Request::AcceptLoss { Scope::AcceptLoss } else { Scope::All };
+                let tell = |news| reporter.report(news);
+                let scope =
+                    if flush == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
                 match mount::upload(session, place, *staging, scope, tell).await {
                     // Give the new mount time to take the lock, and then send it the request.
                     Err(MountError::Yielded) => tokio::time::sleep(HANDOVER_DELAY).await,
@@ -195,8 +208,13 @@ pub(super) async fn upload(
             None => {
                 // Release the lock while the user types the passphrase.
                 drop(staging);
-                let left =
-                    || format!("this machine keeps {} made in {}", amount(&waiting), human::path(place.mountpoint()));
+                let left = || {
+                    format!(
+                        "this machine keeps {} made in {}",
+                        describe_amount(&waiting),
+                        human::path(place.mountpoint())
+                    )
+                };
                 let (opened, cut_off) = start::open_folder(context, vault).await.with_context(left)?;
                 if let Some(why) = cut_off {
                     let is_revoked = matches!(&why, SessionError::Disconnected(cut_off) if cut_off.revoked);

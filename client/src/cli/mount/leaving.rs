@@ -7,20 +7,20 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 
 use super::flush::upload;
-use crate::cli::context::Context;
-use crate::mount::{Place, Request};
+use crate::cli::context::CommandContext;
+use crate::mount::{ControlRequest, StagingFolder};
 use crate::operations::leave::{MountOutcome, StagedChanges};
 
 /// Uploads the staged changes if `changes` asks for that. Fails if that fails, or if a writable mount is running.
 pub(crate) async fn settle(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     vault: &VaultFolder,
     changes: StagedChanges,
 ) -> anyhow::Result<MountOutcome> {
-    let places = Place::all(vault)?;
+    let places = StagingFolder::all(vault)?;
     for place in &places {
         // Programs could continue to write to a running mount after the upload.
-        let report = place.ask(Request::Status, |_| {}).await?;
+        let report = place.ask(ControlRequest::Status, |_| {}).await?;
         if let Some(mounted) = report.and_then(|report| report.mounted) {
             let path = human::path(mounted.as_ref());
             anyhow::bail!(Message::new(
@@ -36,10 +36,10 @@ pub(crate) async fn settle(
     let settled = async {
         for place in &places {
             if changes == StagedChanges::Upload {
-                let uploaded = upload(context, (vault, &mut session), place, Request::Flush).await;
+                let uploaded = upload(context, (vault, &mut session), place, ControlRequest::Flush).await;
                 uploaded.with_context(|| not_uploaded(place))?;
             }
-            if let Some(remains) = place.remains() {
+            if let Some(remains) = place.remains_warning() {
                 anyhow::bail!(Message::plain(format!("this computer cannot leave yet, because {remains}")));
             }
         }
@@ -51,7 +51,7 @@ pub(crate) async fn settle(
     settled.map(|()| MountOutcome::Uploaded)
 }
 
-fn not_uploaded(place: &Place) -> Message {
+fn not_uploaded(place: &StagingFolder) -> Message {
     let path = human::path(place.mountpoint());
     let folder = human::path(place.folder());
     Message::new(

@@ -7,14 +7,14 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::Session;
 use potluck_engine::tasks::moving::predecessors;
 
-use super::reporter::Teller;
+use super::reporter::MountReporter;
 use super::start::open_folder;
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::failure;
-use crate::mount::{self, Place, Request, amount};
+use crate::mount::{self, ControlRequest, StagingFolder, describe_amount};
 
 /// Opens the vault that has replaced `old`, if it is set up on this computer and is writable.
-pub(super) async fn successor(context: &Context<'_>, old: &Session) -> Option<Session> {
+pub(super) async fn successor(context: &CommandContext<'_>, old: &Session) -> Option<Session> {
     for name in context.home.vaults().ok()?.into_iter().filter(|name| name != old.folder().name()) {
         let Ok(folder) = context.home.vault(&name) else { continue };
         let Ok((new, cut_off)) = open_folder(context, &folder).await else { continue };
@@ -29,7 +29,7 @@ pub(super) async fn successor(context: &Context<'_>, old: &Session) -> Option<Se
 }
 
 /// Returns the local folders of the vaults that have been moved into `new`.
-async fn replaced_folders(context: &Context<'_>, new: &Session) -> Vec<VaultFolder> {
+async fn replaced_folders(context: &CommandContext<'_>, new: &Session) -> Vec<VaultFolder> {
     let names = context.home.vaults().unwrap_or_default();
     if names.len() < 2 || new.may_change().is_err() {
         return Vec::new();
@@ -42,21 +42,21 @@ async fn replaced_folders(context: &Context<'_>, new: &Session) -> Vec<VaultFold
 
 /// Commits the changes in a staging folder of the `old` vault to the `new` one, and removes that folder.
 pub(super) async fn take_over(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     old: &Session,
     new: &Session,
-    place: &Place,
-    request: Request,
+    place: &StagingFolder,
+    request: ControlRequest,
 ) -> anyhow::Result<()> {
     let path = human::path(place.mountpoint());
     let staging = place.take().await?;
-    let waiting = staging.waiting();
+    let waiting = staging.pending_changes();
     if waiting.changes == 0 {
         return Ok(());
     }
-    let what = format!("{} made in {path}", amount(&waiting));
-    let mut reporter = Teller::new(context.screen, place.mountpoint());
-    let taken = mount::upload_to_successor(old, new, place, staging, request, |news| reporter.tell(news));
+    let what = format!("{} made in {path}", describe_amount(&waiting));
+    let mut reporter = MountReporter::new(context.screen, place.mountpoint());
+    let taken = mount::upload_to_successor(old, new, place, staging, request, |news| reporter.report(news));
     Box::pin(taken).await.with_context(|| format!("this machine keeps {what}"))?;
     let old_name = old.folder().name();
     let new_name = new.folder().name();
@@ -65,7 +65,7 @@ pub(super) async fn take_over(
 }
 
 /// Takes over the staged changes of all vaults that a newly joined vault replaces. Failures are only warnings.
-pub(super) async fn take_over_all(context: &Context<'_>, new: &Session) {
+pub(super) async fn take_over_all(context: &CommandContext<'_>, new: &Session) {
     for folder in replaced_folders(context, new).await {
         if let Err(error) = Box::pin(take_over_vault(context, &folder, new)).await {
             context.screen.warn(format!(
@@ -77,9 +77,9 @@ pub(super) async fn take_over_all(context: &Context<'_>, new: &Session) {
     }
 }
 
-async fn take_over_vault(context: &Context<'_>, folder: &VaultFolder, new: &Session) -> anyhow::Result<()> {
+async fn take_over_vault(context: &CommandContext<'_>, folder: &VaultFolder, new: &Session) -> anyhow::Result<()> {
     let mut places = Vec::new();
-    for place in Place::all(folder)? {
+    for place in StagingFolder::all(folder)? {
         if place.report().await?.waiting.changes > 0 {
             places.push(place);
         }
@@ -91,7 +91,7 @@ async fn take_over_vault(context: &Context<'_>, folder: &VaultFolder, new: &Sess
     let (old, _) = open_folder(context, folder).await?;
     let mut result = Ok(());
     for place in &places {
-        result = result.and(take_over(context, &old, new, place, Request::Flush).await);
+        result = result.and(take_over(context, &old, new, place, ControlRequest::Flush).await);
     }
     old.close().await;
     result

@@ -7,9 +7,9 @@ use clap::{Args, Parser, ValueEnum};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::text::excerpt;
 
-use crate::cli::failure::Usage;
-use crate::cli::options::{Options, Which};
-use crate::mount::{Flags, Settings, Shows};
+use crate::cli::failure::UsageError;
+use crate::cli::options::{CommonOptions, StateSelector};
+use crate::mount::{MountFlags, VolumeContent, VolumeSettings};
 
 /// A smaller staging folder would hold only a few of the kernel's largest writes.
 const CACHE_SIZE_MIN: ByteSize = ByteSize(16_000_000);
@@ -57,7 +57,7 @@ pub(super) struct MountOptions {
     #[arg(skip)]
     no_exec: bool,
     #[command(flatten)]
-    pub(super) which: Which,
+    pub(super) which: StateSelector,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -73,16 +73,16 @@ struct Listed {
     #[command(flatten)]
     mounting: MountOptions,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 impl Listed {
-    fn read(lists: &[String]) -> Result<Self, Usage> {
+    fn read(lists: &[String]) -> Result<Self, UsageError> {
         let mut flags = Vec::new();
         let mut read_only = false;
         let mut no_exec = false;
         for item in lists.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty()) {
-            let wrong = |why: &str| Usage(format!("-o {}: {why}", excerpt(item)));
+            let wrong = |why: &str| UsageError(format!("-o {}: {why}", excerpt(item)));
             let unknown = || wrong("there is no such option. 'potluck mount --help' lists them");
             let (name, value) = item.split_at(item.find('=').unwrap_or(item.len()));
             match item {
@@ -101,7 +101,7 @@ impl Listed {
                 }
             }
         }
-        let mut listed = Self::try_parse_from(flags).map_err(|error| Usage(error.to_string()))?;
+        let mut listed = Self::try_parse_from(flags).map_err(|error| UsageError(error.to_string()))?;
         listed.mounting.read_only |= read_only;
         listed.mounting.no_exec = no_exec;
         Ok(listed)
@@ -110,7 +110,11 @@ impl Listed {
 
 impl MountOptions {
     /// Merges in the lists of `-o`. A flag overrides a list, and a later item overrides an earlier one.
-    pub(super) fn with_list(self, lists: &[String], options: &Options) -> Result<(Self, Options), Usage> {
+    pub(super) fn with_list(
+        self,
+        lists: &[String],
+        options: &CommonOptions,
+    ) -> Result<(Self, CommonOptions), UsageError> {
         let Listed { mounting: listed, options: listed_options } = Listed::read(lists)?;
         let mounting = Self {
             read_only: self.read_only || listed.read_only,
@@ -124,29 +128,29 @@ impl MountOptions {
             cache_size: self.cache_size.or(listed.cache_size),
             snapshots: self.snapshots || listed.snapshots,
             no_exec: listed.no_exec,
-            which: Which {
+            which: StateSelector {
                 snapshot: self.which.snapshot.or(listed.which.snapshot),
                 at: self.which.at.or(listed.which.at),
                 certain: self.which.certain || listed.which.certain,
             },
         };
         if mounting.snapshots && mounting.which.at.is_some() {
-            return Err(Usage("--at shows the present files or one --snapshot, not all --snapshots".into()));
+            return Err(UsageError("--at shows the present files or one --snapshot, not all --snapshots".into()));
         }
         if mounting.snapshots && mounting.which.snapshot.is_some() {
-            return Err(Usage("--snapshot shows one snapshot and --snapshots all: choose one of them".into()));
+            return Err(UsageError("--snapshot shows one snapshot and --snapshots all: choose one of them".into()));
         }
-        Ok((mounting, options.over(&listed_options)))
+        Ok((mounting, options.with_defaults(&listed_options)))
     }
 
-    pub(super) fn settings(&self) -> Settings {
-        let defaults = Settings::default();
-        Settings {
-            shows: match self.which.snapshot {
-                Some(_) => Shows::Snapshot,
-                None if self.which.at.is_some() => Shows::Snapshot,
-                None if self.snapshots => Shows::Snapshots,
-                None => Shows::Files,
+    pub(super) fn settings(&self) -> VolumeSettings {
+        let defaults = VolumeSettings::default();
+        VolumeSettings {
+            content: match self.which.snapshot {
+                Some(_) => VolumeContent::Snapshot,
+                None if self.which.at.is_some() => VolumeContent::Snapshot,
+                None if self.snapshots => VolumeContent::Snapshots,
+                None => VolumeContent::Files,
             },
             sync_cluster: self.sync == Some(Durability::Cluster),
             refresh: self.refresh.unwrap_or(defaults.refresh),
@@ -158,9 +162,9 @@ impl MountOptions {
         }
     }
 
-    pub(super) fn flags(&self) -> Flags {
+    pub(super) fn flags(&self) -> MountFlags {
         let read_only = self.read_only || self.snapshots || self.which.snapshot.is_some() || self.which.at.is_some();
-        Flags { read_only, allow_other: self.allow_other, no_exec: self.no_exec }
+        MountFlags { read_only, allow_other: self.allow_other, no_exec: self.no_exec }
     }
 }
 
@@ -188,7 +192,7 @@ fn cache_size(text: &str) -> Result<u64, String> {
 mod tests {
     use super::*;
 
-    fn read(flags: &str, list: &str) -> Result<(MountOptions, Options), Usage> {
+    fn read(flags: &str, list: &str) -> Result<(MountOptions, CommonOptions), UsageError> {
         let Listed { mounting, options } = Listed::try_parse_from(flags.split_whitespace()).unwrap();
         mounting.with_list(&[list.into()], &options)
     }
@@ -201,7 +205,7 @@ mod tests {
                     snapshot=latest,certain,vault=a_b,passphrase-file=/a=b,,_netdev,user=ann,x-systemd.automount";
         assert_eq!(read("", list).unwrap(), read(flags, "").unwrap());
         assert_eq!(read(flags, "rw,uid=9,vault=c").unwrap(), read(flags, "").unwrap());
-        assert_eq!(read("", "ro,rw,noexec").unwrap().0.flags(), Flags { no_exec: true, ..Flags::default() });
+        assert_eq!(read("", "ro,rw,noexec").unwrap().0.flags(), MountFlags { no_exec: true, ..MountFlags::default() });
     }
 
     #[test]
@@ -209,7 +213,7 @@ mod tests {
         let wrong =
             "alow_other help = ro=1 suid sync uid=ann uid=4294967295 umask=8 umask=1000 refresh=0s cache_size=1MB";
         for item in wrong.split(' ') {
-            let Usage(why) = read("", &format!("rw,{item},gid=1")).unwrap_err();
+            let UsageError(why) = read("", &format!("rw,{item},gid=1")).unwrap_err();
             assert!(why.starts_with(&format!("-o {item}: ")), "{why}");
         }
         assert!(read("--snapshots", "snapshot=latest").is_err());

@@ -10,17 +10,20 @@ use potluck_engine::session::{Session, SessionError};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use super::reporter::Teller;
-use crate::cli::context::Context;
-use crate::cli::failure::Missing;
+use super::reporter::MountReporter;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::NotFoundError;
 use crate::cli::terminal::screen::Screen;
-use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, Staging, amount};
+use crate::mount::{
+    ControlRequest, ExistingMount, MountError, MountEvent, Mountpoint, Staging, StagingFolder, StagingReport,
+    describe_amount,
+};
 
 /// How long a command such as `potluck status` waits for a mount to answer.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists the staging folders of the vault that `--vault` names, or else of all vaults.
-pub(super) fn all(context: &Context<'_>) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
+pub(super) fn all(context: &CommandContext<'_>) -> anyhow::Result<Vec<(VaultFolder, StagingFolder)>> {
     let mut names = context.home.vaults().map_err(SessionError::from)?;
     if context.vault.is_some() || names.is_empty() {
         names = vec![context.folder()?.name().into()];
@@ -28,22 +31,25 @@ pub(super) fn all(context: &Context<'_>) -> anyhow::Result<Vec<(VaultFolder, Pla
     let mut places = Vec::new();
     for name in names {
         let vault = context.home.vault(&name)?;
-        places.extend(Place::all(&vault)?.into_iter().map(|place| (vault.clone(), place)));
+        places.extend(StagingFolder::all(&vault)?.into_iter().map(|place| (vault.clone(), place)));
     }
     Ok(places)
 }
 
 /// Lists the staging folders of one mountpoint. Fails if a writable mount is there but its folder is not found,
 /// because nothing could then be said about its changes.
-pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
+pub(super) async fn at(
+    context: &CommandContext<'_>,
+    mountpoint: &Mountpoint,
+) -> anyhow::Result<Vec<(VaultFolder, StagingFolder)>> {
     let path = mountpoint.path();
     let (mut places, others): (Vec<_>, Vec<_>) =
         all(context)?.into_iter().partition(|(_, place)| place.mountpoint() == path);
-    let serves = async |place: &Place| {
-        let report = place.ask(Request::Status, |_| {}).await?;
+    let serves = async |place: &StagingFolder| {
+        let report = place.ask(ControlRequest::Status, |_| {}).await?;
         Ok::<_, MountError>(report.and_then(|report| report.mounted).is_some_and(|mounted| mounted == path))
     };
-    if mountpoint.occupant().await == Some(Occupant::Writable) {
+    if mountpoint.existing_mount().await == Some(ExistingMount::Writable) {
         for (_, place) in &places {
             if serves(place).await? {
                 return Ok(places);
@@ -59,18 +65,22 @@ pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow
     }
     let shown = human::path(path);
     // The mount may have ended since the first check.
-    match (mountpoint.occupant().await, places.is_empty()) {
-        (Some(Occupant::Writable), _) | (Some(Occupant::Dead { read_only: false }), true) => Err(Missing(format!(
-            "the mount at {shown} is not known in {}: give the --home and --vault that it was mounted with",
-            human::path(context.home.path())
-        )))?,
-        (None, true) if !path.is_dir() => Err(Missing(format!("no vault is mounted at {shown}, and it is no folder")))?,
+    match (mountpoint.existing_mount().await, places.is_empty()) {
+        (Some(ExistingMount::Writable), _) | (Some(ExistingMount::Dead { read_only: false }), true) => {
+            Err(NotFoundError(format!(
+                "the mount at {shown} is not known in {}: give the --home and --vault that it was mounted with",
+                human::path(context.home.path())
+            )))?
+        }
+        (None, true) if !path.is_dir() => {
+            Err(NotFoundError(format!("no vault is mounted at {shown}, and it is no folder")))?
+        }
         _ => Ok(places),
     }
 }
 
 /// `potluck mount --status`.
-pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow::Result<ExitCode> {
+pub(super) async fn status(context: &CommandContext<'_>, path: Option<&Path>) -> anyhow::Result<ExitCode> {
     let mountpoint = path.map(Mountpoint::named).transpose()?;
     let places = match &mountpoint {
         Some(mountpoint) => at(context, mountpoint).await?,
@@ -92,8 +102,9 @@ pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow
     match mountpoint {
         _ if any => {}
         Some(mountpoint) => {
-            let mounted = (mountpoint.occupant().await == Some(Occupant::ReadOnly)).then(|| mountpoint.path().into());
-            show(context, mountpoint.path(), None, &Report { mounted, ..Report::default() })?;
+            let mounted =
+                (mountpoint.existing_mount().await == Some(ExistingMount::ReadOnly)).then(|| mountpoint.path().into());
+            show(context, mountpoint.path(), None, &StagingReport { mounted, ..StagingReport::default() })?;
         }
         None => context.screen.remark("no vault is mounted for writing, and nothing waits")?,
     }
@@ -102,13 +113,13 @@ pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow
 
 /// Prints the state of one mount, and its pending changes.
 fn show(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     path: &Path,
-    staged: Option<(&VaultFolder, &Place)>,
-    report: &Report,
+    staged: Option<(&VaultFolder, &StagingFolder)>,
+    report: &StagingReport,
 ) -> std::io::Result<()> {
     let screen = context.screen;
-    let Report { pid, mounted, waiting, offline, .. } = report;
+    let StagingReport { pid, mounted, waiting, offline, .. } = report;
     let path = mounted.as_ref().map_or(path, Path::new);
     if screen.json {
         let mut object = json!(waiting);
@@ -143,7 +154,7 @@ fn show(
 }
 
 /// Describes how much is pending, since when, and why.
-fn describe_pending(Report { pid, waiting, .. }: &Report) -> String {
+fn describe_pending(StagingReport { pid, waiting, .. }: &StagingReport) -> String {
     let why = match (&waiting.why, pid) {
         (_, None) => "The mount has ended: mount it again, or run 'potluck mount --flush'".into(),
         (Some(why), _) => format!("The upload has failed, and is tried again: {}", human::name(why.as_bytes())),
@@ -156,13 +167,13 @@ fn describe_pending(Report { pid, waiting, .. }: &Report) -> String {
         (None, _) => "The upload begins when writing pauses".into(),
     };
     let since = waiting.since_ms.map(|ms| format!(" since {}", human::date(ms))).unwrap_or_default();
-    format!("{}{since}. {why}", amount(waiting))
+    format!("{}{since}. {why}", describe_amount(waiting))
 }
 
 /// Returns a line for each mount that has or may have pending changes, and whether they are stuck: their upload has
 /// failed, their mount has ended, or they cannot be listed.
 pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
-    let line = async |place: Place| {
+    let line = async |place: StagingFolder| {
         let (what, is_stuck) = match tokio::time::timeout(REPORT_TIMEOUT, inspect_staging(screen, &place)).await {
             Ok(Ok(report)) if report.waiting.changes == 0 => return None,
             Ok(Ok(report)) => (describe_pending(&report), report.pid.is_none() || report.waiting.why.is_some()),
@@ -171,7 +182,7 @@ pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, 
         };
         Some((format!("in {}: {what}", human::path(place.mountpoint())), is_stuck))
     };
-    match Place::all(vault) {
+    match StagingFolder::all(vault) {
         Ok(places) => join_all(places.into_iter().map(line)).await.into_iter().flatten().collect(),
         Err(error) => vec![(format!("the changes of mounts cannot be listed: {error}"), true)],
     }
@@ -179,31 +190,33 @@ pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, 
 
 /// Whether a mount that has ended has left changes, or may have.
 pub(crate) async fn has_leftovers(screen: &Screen, vault: &VaultFolder) -> bool {
-    let Ok(places) = Place::all(vault) else { return true };
+    let Ok(places) = StagingFolder::all(vault) else { return true };
     join_all(places.iter().map(|place| is_left_over(screen, place))).await.contains(&true)
 }
 
-async fn is_left_over(screen: &Screen, place: &Place) -> bool {
+async fn is_left_over(screen: &Screen, place: &StagingFolder) -> bool {
     !inspect_staging(screen, place).await.is_ok_and(|report| report.pid.is_some() || report.waiting.changes == 0)
 }
 
 /// Returns a folder's report, and warns of an incomplete journal. Only the first opening after a crash detects that.
-async fn inspect_staging(screen: &Screen, place: &Place) -> Result<Report, MountError> {
-    let tell = |report: &Report| Teller::new(screen, place.mountpoint()).tell(News::Torn(place.clone(), report.torn));
+async fn inspect_staging(screen: &Screen, place: &StagingFolder) -> Result<StagingReport, MountError> {
+    let tell = |report: &StagingReport| {
+        MountReporter::new(screen, place.mountpoint()).report(MountEvent::Torn(place.clone(), report.torn))
+    };
     place.report().await.inspect(tell)
 }
 
 /// Warns about running mounts and staged changes after the device in this local folder has got a new key.
 pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
-    for place in Place::all(vault).unwrap_or_default() {
+    for place in StagingFolder::all(vault).unwrap_or_default() {
         let path = human::path(place.mountpoint());
         match inspect_staging(screen, &place).await {
-            Ok(Report { pid: Some(_), .. }) => screen.warn(format!(
+            Ok(StagingReport { pid: Some(_), .. }) => screen.warn(format!(
                 "the mount at {path} still has the old key: unmount it and mount it again. Its changes are kept"
             )),
-            Ok(Report { waiting, .. }) if waiting.changes > 0 => screen.warn(format!(
+            Ok(StagingReport { waiting, .. }) if waiting.changes > 0 => screen.warn(format!(
                 "the cluster lacks {} made in {path}: mount it again, or run 'potluck mount --flush'",
-                amount(&waiting)
+                describe_amount(&waiting)
             )),
             Ok(_) => {}
             Err(error) => screen.warn(error.to_string()),
@@ -213,12 +226,13 @@ pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
 
 /// Handles the staged changes in other vaults' folders, after a vault has been joined or recovered. It uploads those of
 /// a vault that was moved into this one. It warns of those for this same vault, as the user may soon delete them.
-pub(crate) async fn rescue_stranded(context: &Context<'_>, session: &Session) {
+pub(crate) async fn rescue_stranded(context: &CommandContext<'_>, session: &Session) {
     Box::pin(super::moved::take_over_all(context, session)).await;
     // List the directory itself, because a damaged folder may no longer count as a vault.
     let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
     let others = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());
-    let places = others.filter(|other| other != session.folder()).filter_map(|other| Place::all(&other).ok()).flatten();
+    let places =
+        others.filter(|other| other != session.folder()).filter_map(|other| StagingFolder::all(&other).ok()).flatten();
     let new = session.folder().path().join(STAGING);
     for place in places.filter(|place| place.is_for(session.vault_id())) {
         if is_left_over(context.screen, &place).await {
@@ -232,17 +246,18 @@ pub(crate) async fn rescue_stranded(context: &Context<'_>, session: &Session) {
 }
 
 /// The locked stagings of a vault that is about to be deleted.
-pub(crate) struct Doomed(Vec<(Place, Staging)>);
+pub(crate) struct Doomed(Vec<(StagingFolder, Staging)>);
 
 impl Doomed {
     /// Locks the stagings, and warns of the changes in them.
     pub(crate) async fn take(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
-        let staged = Place::take_all(session).await?;
+        let staged = StagingFolder::take_all(session).await?;
         for (place, staging) in &staged {
-            let waiting = staging.waiting();
+            let waiting = staging.pending_changes();
             let path = human::path(place.mountpoint());
             if waiting.changes > 0 {
-                screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
+                screen
+                    .warn(format!("this also deletes {} made in {path} and never uploaded", describe_amount(&waiting)));
             }
         }
         Ok(Self(staged))

@@ -11,9 +11,9 @@ use potluck_engine::tasks::selection::pick;
 use potluck_engine::tasks::waiting;
 use zeroize::Zeroizing;
 
-use crate::cli::context::Context;
-use crate::cli::options::{Options, Which};
-use crate::mount::{Mountpoint, Place, Settings, Shows, new_conflicts, note_conflicts};
+use crate::cli::context::CommandContext;
+use crate::cli::options::{CommonOptions, StateSelector};
+use crate::mount::{Mountpoint, StagingFolder, VolumeContent, VolumeSettings, new_conflicts, save_conflicts};
 
 /// How long a starting mount searches for conflict copies that were made while it was not running.
 const CONFLICT_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,31 +22,34 @@ const CONFLICT_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) type Opened = (Session, Option<SessionError>);
 
 /// Opens the vault, even if the cluster is unreachable, and in a mode that can commit on a full disk.
-pub(super) async fn open(context: &Context<'_>, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Opened> {
+pub(super) async fn open(
+    context: &CommandContext<'_>,
+    passphrase: Option<Zeroizing<String>>,
+) -> anyhow::Result<Opened> {
     if !context.options.sources.is_empty() {
         return Ok((context.open_with(passphrase).await?, None));
     }
     let passphrase = passphrase.as_ref().map(|text| text.as_str());
-    let open = Session::open_anyway(&context.environment, context.folder()?.frugal(), passphrase);
+    let open = Session::open_allowing_offline(&context.environment, context.folder()?.tolerate_full_disk(), passphrase);
     let (session, cut_off) = waiting(context.screen, "any node of the cluster to answer", open).await?;
-    context.tell_of_end(&session);
-    context.tell_of_clock(&session);
+    context.warn_if_ended(&session);
+    context.warn_of_clock_skew(&session);
     Ok((session, cut_off))
 }
 
 /// Like [`open`], for any vault on this computer.
-pub(super) async fn open_folder(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Opened> {
-    let options = Options { vault: Some(vault.name().into()), ..context.options.clone() };
-    let context = Context::new(options, context.screen)?;
+pub(super) async fn open_folder(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<Opened> {
+    let options = CommonOptions { vault: Some(vault.name().into()), ..context.options.clone() };
+    let context = CommandContext::new(options, context.screen)?;
     open(&context, context.passphrase()?).await
 }
 
 /// Returns the state to show, and the reason if the mount must be read-only.
 pub(super) async fn state(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     (session, cut_off): (&Session, Option<SessionError>),
     path: &Path,
-    (settings, which): (&Settings, &Which),
+    (settings, which): (&VolumeSettings, &StateSelector),
 ) -> anyhow::Result<(State, Option<&'static str>)> {
     // Cache from here on, for the next offline start. The mount itself warns if the cache cannot be opened.
     let _ = session.offline().cache_on_disk(settings.staging_limit);
@@ -62,8 +65,11 @@ pub(super) async fn state(
         return Err(why.into());
     }
     let Some(mut state) = session.offline().last_state().await else {
-        let place = Place::of(session.folder(), Mountpoint::named(path)?.path());
-        if settings.shows != Shows::Files || !place.folder().exists() || place.report().await?.waiting.changes == 0 {
+        let place = StagingFolder::of(session.folder(), Mountpoint::named(path)?.path());
+        if settings.content != VolumeContent::Files
+            || !place.folder().exists()
+            || place.report().await?.waiting.changes == 0
+        {
             return Err(why.into());
         }
         context.screen.warn(format!("the mount is offline, and shows only the changes that wait here: {why}"));
@@ -82,22 +88,27 @@ pub(super) async fn state(
 }
 
 /// Reads the requested state from the cluster, and reports conflict copies that are new since the last mount.
-async fn newest(context: &Context<'_>, session: &Session, settings: &Settings, which: &Which) -> anyhow::Result<State> {
-    if settings.shows != Shows::Files {
-        return context.view_of(session, which, &[]).await;
+async fn newest(
+    context: &CommandContext<'_>,
+    session: &Session,
+    settings: &VolumeSettings,
+    which: &StateSelector,
+) -> anyhow::Result<State> {
+    if settings.content != VolumeContent::Files {
+        return context.selected_state(session, which, &[]).await;
     }
     let last = tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, session.offline().last_state()).await;
-    let state = context.view_of(session, which, &[]).await?;
+    let state = context.selected_state(session, which, &[]).await?;
     if let Ok(Some(last)) = last {
         let before = session.reader(&last);
         let after = session.reader(&state);
         let mut new =
             tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, new_conflicts(&before, &after)).await.unwrap_or_default();
         new.retain(|conflict| !state.conflicts.contains(conflict));
-        context.tell_conflicts(&new);
+        context.warn_of_conflicts(&new);
         new.extend_from_slice(&state.conflicts);
         if !new.is_empty() {
-            note_conflicts(session.folder(), &new, session.now_ms());
+            save_conflicts(session.folder(), &new, session.now_ms());
         }
     }
     Ok(state)

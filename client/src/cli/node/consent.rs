@@ -3,20 +3,20 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use potluck_node::config::{Config, ConfigArgs, FILE_NAME, Switch};
+use potluck_node::config::{Config, ConfigSources, FILE_NAME, Switch};
 use potluck_node::identity;
 
 /// Timeout of the prompt. A container may have an unattended terminal.
 const PROMPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Loads the configuration for `init` or `join`. A yes is stored in `args`, as if the flag had been given.
-pub(super) async fn load(args: &mut ConfigArgs) -> anyhow::Result<Config> {
+pub(super) async fn load(args: &mut ConfigSources) -> anyhow::Result<Config> {
     let config = args.load()?;
     let is_decided = args.settings.port_mapping.is_some()
         || args.settings.advertise.is_some()
         || args.config.is_some()
         || config.data.join(FILE_NAME).exists()
-        || !matches!(identity::exists(&config.data), Ok(None));
+        || !matches!(identity::read_certificate(&config.data), Ok(None));
     if is_decided || !config.listen.ip().is_unspecified() || !is_interactive() || !ask_for_port_mapping().await {
         return Ok(config);
     }

@@ -5,24 +5,24 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use potluck_node::admin::error::error_line;
-use potluck_node::config::{Config, ConfigArgs};
-use potluck_node::context::Ended;
+use potluck_node::config::{Config, ConfigSources};
+use potluck_node::context::StopReason;
 use potluck_node::log::{self, LogFormat};
 use potluck_node::node::Node;
 use potluck_node::os::{self, owner};
 use potluck_node::parts::Parts;
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_process::signals::StopSignals;
-use potluck_proto::human::rough;
+use potluck_proto::human::format_size;
 use potluck_proto::name::NodeName;
 
-use super::DONE;
+use super::EXIT_OK;
 use crate::system::service::RUNS_ELSEWHERE;
 
 /// Below this capacity a node hardly holds one shard. Earlier versions saved `--capacity 500` as `500B`.
 const MIN_USEFUL_CAPACITY: u64 = 1_000_000;
 
-pub(super) async fn run(sources: ConfigArgs) -> anyhow::Result<u8> {
+pub(super) async fn run(sources: ConfigSources) -> anyhow::Result<u8> {
     let result = async { run_node(sources.load()?).await }.await;
     result.map_err(|error| with_advice(error, sources.data.as_deref()))
 }
@@ -50,7 +50,7 @@ pub(super) async fn run_node(mut config: Config) -> anyhow::Result<u8> {
     let log_format = config.log_format;
     let parts = Parts::real(&config);
     if let Some(capacity) = config.capacity.filter(|capacity| *capacity < MIN_USEFUL_CAPACITY) {
-        tracing::warn!("this node offers only {}: is the unit of its capacity right?", rough(capacity));
+        tracing::warn!("this node offers only {}: is the unit of its capacity right?", format_size(capacity));
     }
 
     let store = config.data.join(STORE_FOLDER);
@@ -65,11 +65,11 @@ pub(super) async fn run_node(mut config: Config) -> anyhow::Result<u8> {
 async fn run_until_stopped(node: Node, log_format: LogFormat) -> anyhow::Result<u8> {
     let mut signals = StopSignals::catch().context("cannot listen for signals")?;
     let ended = tokio::select! {
-        _ = signals.next() => Ok(DONE),
+        _ = signals.next() => Ok(EXIT_OK),
         ended = node.failed() => match ended {
-            Ended::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),
-            Ended::Elsewhere => Ok(RUNS_ELSEWHERE),
-            Ended::Folder => Err(anyhow::anyhow!(
+            StopReason::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),
+            StopReason::KeyInUse => Ok(RUNS_ELSEWHERE),
+            StopReason::FolderMissing => Err(anyhow::anyhow!(
                 "the disk with {} is gone, so this node has stopped. Mount the disk again. A service then starts by \
                  itself; any other node must be started",
                 node.missing_folder().unwrap_or(&node.identity().folder).display()

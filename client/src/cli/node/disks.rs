@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 use potluck_node::admin::disks;
-use potluck_node::admin::disks::{AddOptions, bytes_in};
+use potluck_node::admin::disks::{AddOptions, segment_bytes_in};
 use potluck_node::identity;
 use potluck_node::identity::Identity;
 use potluck_node::os::owner;
 use potluck_node::store::segments::disk::{STORE_FOLDER, shelves};
-use potluck_proto::human::{many, rough};
+use potluck_proto::human::{format_size, pluralize};
 use potluck_sys::os;
 
 use super::flags::path;
-use super::{DONE, Own};
+use super::{DataDirArgs, EXIT_OK};
 
 /// Options of `disks`.
 #[derive(Debug, Args)]
 pub(crate) struct DisksArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// Keep new shards on the disk of this folder, from the next start on; may be repeated
     #[arg(long, value_name = "DIR", value_parser = path())]
     add: Vec<PathBuf>,
@@ -35,35 +35,35 @@ pub(crate) struct DisksArgs {
     dry_run: bool,
 }
 
-pub(super) fn run(DisksArgs { own: Own { data }, add, moves, drop, dry_run }: DisksArgs) -> anyhow::Result<u8> {
+pub(super) fn run(DisksArgs { own: DataDirArgs { data }, add, moves, drop, dry_run }: DisksArgs) -> anyhow::Result<u8> {
     if !dry_run {
-        identity::operator(&data)?;
+        identity::read_credentials(&data)?;
     }
     let store = data.join(STORE_FOLDER);
     if let Some(folder) = drop {
         drop_disk(&data, &folder)?;
     }
-    let listed = disks::add(&data, &add, AddOptions { move_shards: moves, dry_run })?;
+    let listed = disks::add_disks(&data, &add, AddOptions { move_shards: moves, dry_run })?;
     if dry_run {
         say!("These disks can be added.");
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
 
     if listed.is_empty() {
         say!("The shards are in {}.", store.display());
     }
-    for folder in listed.iter().chain([&store]).filter(|folder| shelves::is_emptying(folder)) {
-        say!("{}: {} still have to move", folder.display(), rough(bytes_in(folder)?));
+    for folder in listed.iter().chain([&store]).filter(|folder| shelves::is_draining(folder)) {
+        say!("{}: {} still have to move", folder.display(), format_size(segment_bytes_in(folder)?));
     }
     for dir in shelves::in_use(&store)? {
-        match shelves::names(&dir).and_then(|names| Ok((names.len() as u64, os::disk_space(&dir)?.free))) {
+        match shelves::file_names(&dir).and_then(|names| Ok((names.len() as u64, os::disk_space(&dir)?.free))) {
             Ok((count, free)) => {
-                say!("{}: {}, {} free", dir.display(), many(count, "segment", "segments"), rough(free))
+                say!("{}: {}, {} free", dir.display(), pluralize(count, "segment", "segments"), format_size(free))
             }
             Err(why) => say!("{why}"),
         }
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Removes a disk from a stopped node's store. Refuses while the disk is mounted and still has segments.
@@ -76,7 +76,7 @@ fn drop_disk(data: &Path, folder: &Path) -> anyhow::Result<()> {
     let dir = shelves::listed(&store)?.into_iter().find(|dir| dir.ancestors().take(2).any(|path| path == folder));
     let dir = dir.with_context(|| format!("{} is none of this node's disks", folder.display()))?;
     anyhow::ensure!(
-        !shelves::names(&dir).is_ok_and(|names| !names.is_empty()),
+        !shelves::file_names(&dir).is_ok_and(|names| !names.is_empty()),
         "{} still has segments: 'potluck join --disk OTHER --move' moves them. If the disk is broken, unmount it",
         dir.display()
     );

@@ -3,15 +3,15 @@
 use std::env::consts::{ARCH, OS};
 use std::time::Duration;
 
-use potluck_node::admin::{Examination, doctor};
+use potluck_node::admin::{ReachabilityReport, doctor};
 use potluck_node::network::reach;
-use potluck_node::os::Check;
-use potluck_proto::advertisement::Way;
+use potluck_node::os::DoctorCheck;
+use potluck_proto::advertisement::Reachability;
 use potluck_proto::human::Span;
-use potluck_proto::verdict::CUT_OFF;
+use potluck_proto::verdict::CUT_OFF_ADVICE;
 use potluck_sys::os::sleep_warning;
 
-use super::{DONE, StatusArgs};
+use super::{EXIT_OK, StatusArgs};
 
 /// Findings that are older than this come from an earlier test.
 const MAX_FINDINGS_AGE: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ const MAX_FINDINGS_AGE: Duration = Duration::from_secs(1);
 const EXIT_UNREACHABLE: u8 = 5;
 
 /// Returns a line for bug reports. It is made of fixed words and numbers, and so has no key, name, path or address.
-fn report(checks: &[Check], node: &str) -> String {
+fn report(checks: &[DoctorCheck], node: &str) -> String {
     let release = potluck_node::os::release().unwrap_or_default();
     let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
     let checks = checks.iter().map(|(name, check)| format!("{name}={} ", if check.is_ok() { "ok" } else { "FLAW" }));
@@ -48,18 +48,18 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
     examined
 }
 
-async fn examine(args: &StatusArgs, checks: &[Check]) -> anyhow::Result<u8> {
+async fn examine(args: &StatusArgs, checks: &[DoctorCheck]) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
-    let doctor::Diagnosis { reach: found, status, examination } = doctor::examine(&operator).await?;
-    let Examination { steps, deputy, open, .. } = examination;
+    let doctor::Diagnosis { reach: found, status, report: examination } = doctor::test_reachability(&operator).await?;
+    let ReachabilityReport { steps, suggested_delegate, public_nodes, .. } = examination;
     operator.close().await;
     let up = status.members_up;
-    let report = report(checks, &format!("way={:?} up={up}/{} open={open}", found.way(), status.members));
+    let report = report(checks, &format!("way={:?} up={up}/{} open={public_nodes}", found.way(), status.members));
 
     if args.json {
         let mut json_report = reach::json(&found);
         json_report["steps"] = steps.into();
-        json_report["deputy"] = deputy.into();
+        json_report["deputy"] = suggested_delegate.into();
         json_report["report"] = report.into();
         if !checks.is_empty() {
             json_report["flaws"] = checks.iter().filter_map(|(_, check)| check.clone().err()).collect();
@@ -69,15 +69,15 @@ async fn examine(args: &StatusArgs, checks: &[Check]) -> anyhow::Result<u8> {
         for finding in &found.findings {
             say!("- {finding}");
         }
-        say!("\nReached: {}.", reach::told(&found));
+        say!("\nReached: {}.", reach::describe(&found));
         match found.age_ms.map(|ms| Duration::from_secs(ms / 1000)) {
             Some(age) if age < MAX_FINDINGS_AGE => say!("Other members have tried this just now."),
             Some(age) => say!("No member could try this now: the dialling and the addresses are of {} ago.", Span(age)),
             None => say!("No member has tried this since the node started."),
         }
-        if (status.members > 1 && status.members_up == 1) || found.way() == Way::Nobody {
+        if (status.members > 1 && status.members_up == 1) || found.way() == Reachability::Nobody {
             say!(
-                "It reaches {} of {} other members. {CUT_OFF}.",
+                "It reaches {} of {} other members. {CUT_OFF_ADVICE}.",
                 status.members_up.saturating_sub(1),
                 status.members.saturating_sub(1)
             );
@@ -87,5 +87,5 @@ async fn examine(args: &StatusArgs, checks: &[Check]) -> anyhow::Result<u8> {
         }
         say!("\n{SUPPORT_HINT}\n  {report}");
     }
-    Ok(if found.way() == Way::Nobody { EXIT_UNREACHABLE } else { DONE })
+    Ok(if found.way() == Reachability::Nobody { EXIT_UNREACHABLE } else { EXIT_OK })
 }

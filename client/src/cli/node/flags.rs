@@ -8,11 +8,13 @@ use std::path::PathBuf;
 
 use clap::builder::{PathBufValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser};
-use potluck_node::config::{ConfigArgs, HttpAddress, Settings, Switch, advertised, own_address};
+use potluck_node::config::{
+    ConfigSources, HttpAddress, Settings, Switch, parse_advertised_address, parse_listen_address,
+};
 use potluck_node::log::LogFormat;
 use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::name::NodeName;
-use potluck_proto::text::{bare, in_home};
+use potluck_proto::text::{bare, expand_home};
 
 /// The options from the command line and the environment, for `#[command(flatten)]`.
 #[derive(Debug, Args)]
@@ -34,12 +36,12 @@ struct SettingFlags {
     #[arg(long, env = variable("POTLUCK_NAME"), value_name = "NAME")]
     name: Option<NodeName>,
     /// UDP address to listen on; `0.0.0.0:4701` serves IPv4 alone. Default: [::]:4701
-    #[arg(long, env = variable("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = own_address)]
+    #[arg(long, env = variable("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = parse_listen_address)]
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are those of an address in the help")]
     listen: Option<SocketAddr>,
     /// Comma-separated addresses or names at which others reach this node. Default: found by the node
     #[arg(long, env = variable("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
-    #[arg(value_parser = advertised)]
+    #[arg(value_parser = parse_advertised_address)]
     advertise: Option<Vec<Address>>,
     /// Ask the router to open a port for this node, by UPnP, NAT-PMP or PCP: "on" or "off". Default: off
     #[arg(long, env = variable("POTLUCK_PORT_MAPPING"), value_name = "SWITCH")]
@@ -103,7 +105,7 @@ struct SettingFlags {
     log: Option<String>,
 }
 
-impl From<ConfigFlags> for ConfigArgs {
+impl From<ConfigFlags> for ConfigSources {
     fn from(ConfigFlags { data, config, settings }: ConfigFlags) -> Self {
         Self { data, config, settings: settings.into() }
     }
@@ -137,7 +139,7 @@ impl From<SettingFlags> for Settings {
 }
 
 /// Parses the settings of an admin request, such as `--capacity=1TB`, as if they were on the command line.
-pub(crate) fn parse_settings(words: &[String]) -> Result<ConfigArgs, String> {
+pub(crate) fn parse_settings(words: &[String]) -> Result<ConfigSources, String> {
     #[derive(Parser)]
     #[command(name = "potluck node")]
     struct Words {
@@ -161,7 +163,7 @@ pub(super) fn variable(name: &'static str) -> Option<&'static str> {
 /// Parses a path and expands `~`, unless the literal path exists: an earlier version may have created it.
 pub(super) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new()
-        .map(|path| if path.exists() { path } else { in_home(&path, std::env::home_dir().as_deref()) })
+        .map(|path| if path.exists() { path } else { expand_home(&path, std::env::home_dir().as_deref()) })
 }
 
 fn log_format() -> impl TypedValueParser<Value = LogFormat> {

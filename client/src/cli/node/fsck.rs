@@ -14,12 +14,12 @@ use clap::Args;
 use potluck_node::admin::error::error_line;
 use potluck_node::parts::system_clock;
 use potluck_node::store::segments::check;
-use potluck_node::store::segments::check::{Depth, Report};
+use potluck_node::store::segments::check::{CheckDepth, StoreCheckReport};
 use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
 use potluck_sys::durable;
 
-use super::DONE;
-use super::store::{folder_of, not_opened};
+use super::EXIT_OK;
+use super::store::{find_store_folder, open_error};
 
 /// The exit code if damage was found.
 const EXIT_DAMAGED: u8 = 1;
@@ -56,7 +56,7 @@ pub(crate) struct FsckArgs {
 pub(super) fn fsck(args: &FsckArgs) -> u8 {
     let done = if args.new_store { anew::begin(&args.path).map(|()| true) } else { check_and_repair(args) };
     match done {
-        Ok(true) => DONE,
+        Ok(true) => EXIT_OK,
         Ok(false) => EXIT_DAMAGED,
         Err(error) => {
             eprintln!("potluck node fsck: {}", error_line(&*error));
@@ -67,23 +67,23 @@ pub(super) fn fsck(args: &FsckArgs) -> u8 {
 
 /// Checks the store, repairs it if asked, and prints the findings. Returns whether the store was sound.
 fn check_and_repair(args: &FsckArgs) -> anyhow::Result<bool> {
-    let folder = folder_of(&args.path)?;
+    let folder = find_store_folder(&args.path)?;
     let open = if args.repair {
-        refuse_strangers(&folder)?;
+        require_owner(&folder)?;
         FolderDisk::open
     } else {
         FolderDisk::open_to_read
     };
-    let disk: Arc<dyn Disk> = Arc::new(open(&folder).map_err(|error| not_opened(error, &args.path))?);
+    let disk: Arc<dyn Disk> = Arc::new(open(&folder).map_err(|error| open_error(error, &args.path))?);
 
     let began = Instant::now();
-    let report = check::read(&*disk, Depth::Whole, &mut progress())
+    let report = check::check_store(&*disk, CheckDepth::Full, &mut progress())
         .with_context(|| format!("the store in {} cannot be checked", folder.display()))?;
     if !args.json {
         super::print(&words::findings(&report, began.elapsed()))?;
     }
 
-    let done = if args.repair { Some(mend(&disk, &folder, &report)?) } else { None };
+    let done = if args.repair { Some(repair_store(&disk, &folder, &report)?) } else { None };
     if args.json {
         say!("{:#}", words::json(&report, done.as_ref()));
     } else {
@@ -93,12 +93,12 @@ fn check_and_repair(args: &FsckArgs) -> anyhow::Result<bool> {
 }
 
 /// The result of `--repair`.
-struct Done {
-    mended: check::Mended,
+struct FsckRepair {
+    summary: check::RepairSummary,
     index_removed: bool,
 }
 
-fn mend(disk: &Arc<dyn Disk>, folder: &Path, report: &Report) -> anyhow::Result<Done> {
+fn repair_store(disk: &Arc<dyn Disk>, folder: &Path, report: &StoreCheckReport) -> anyhow::Result<FsckRepair> {
     // Remove the index first, or a store that opens would trust it.
     let index = folder.join(INDEX_FOLDER);
     let index_removed = index.exists();
@@ -107,12 +107,12 @@ fn mend(disk: &Arc<dyn Disk>, folder: &Path, report: &Report) -> anyhow::Result<
             .and_then(|()| durable::sync_folder(folder))
             .with_context(|| format!("cannot remove {}", index.display()))?;
     }
-    let mended = check::mend(disk, report, system_clock()).context("the repair was not finished")?;
-    Ok(Done { mended, index_removed })
+    let summary = check::repair(disk, report, system_clock()).context("the repair was not finished")?;
+    Ok(FsckRepair { summary, index_removed })
 }
 
 /// Requires the folder's owner, because the node could not use files that another user creates.
-fn refuse_strangers(folder: &Path) -> anyhow::Result<()> {
+fn require_owner(folder: &Path) -> anyhow::Result<()> {
     let found = std::fs::metadata(folder).with_context(|| format!("cannot look into {}", folder.display()))?;
     if let Some(owner) = potluck_node::os::other_owner(&found) {
         bail!("{} belongs to user id {owner}: run the repair as that user", folder.display());

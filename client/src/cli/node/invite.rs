@@ -3,20 +3,20 @@
 use std::io::{self, IsTerminal};
 
 use clap::Args;
-use potluck_node::admin::operator::Operator;
-use potluck_node::admin::{Admits, InviteTerms, OpenInvite, Text, invite, survey};
+use potluck_node::admin::operator::AdminClient;
+use potluck_node::admin::{AsText, InviteScope, InviteTerms, OpenInvite, invite, survey};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::wire::admin;
 use serde_json::json;
 
-use super::{DONE, Own, StateArgs, Which};
+use super::{DataDirArgs, EXIT_OK, NodeSelector, TargetNodeArgs};
 
 /// Options of `invite`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("with_vault").args(["vault", "both"]))]
 pub(crate) struct InviteArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// Invite a vault, not a node
     #[arg(long)]
     vault: bool,
@@ -39,7 +39,7 @@ pub(crate) struct InviteArgs {
     valid_for: Span,
     /// The absent machine, by name or id, in whose place the new node joins. It then counts as lost
     #[arg(long, value_name = "MACHINE", conflicts_with = "vault")]
-    replace: Option<Which>,
+    replace: Option<NodeSelector>,
     /// List the invites of this node that can still be used, instead of making one
     #[arg(long, conflicts_with_all = ["with_vault", "zone", "replace", "cancel"])]
     list: bool,
@@ -55,7 +55,7 @@ pub(crate) struct InviteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DelegateArgs {
     #[command(flatten)]
-    member: StateArgs,
+    member: TargetNodeArgs,
     /// Take the right back. The nodes and vaults that it has admitted stay, as far as this node knows of them
     #[arg(long)]
     revoke: bool,
@@ -71,23 +71,23 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         None => None,
     };
     let terms = InviteTerms {
-        admits: if args.both {
-            Admits::Both
+        scope: if args.both {
+            InviteScope::Both
         } else if args.vault {
-            Admits::Vault
+            InviteScope::Vault
         } else {
-            Admits::Node
+            InviteScope::Node
         },
         name: args.zone.clone().unwrap_or_default(),
         capacity: args.capacity.map(|size| size.0),
         quota: args.quota.map(|size| size.0),
         valid_for: args.valid_for.0,
-        replaces: replaces.map(Text),
+        replaces: replaces.map(AsText),
     };
 
-    let reply = invite::make(&operator, &terms).await?;
+    let reply = invite::create(&operator, &terms).await?;
     if args.both {
-        match survey::joining(&operator, &reply.name, replaces).await {
+        match survey::preview_join(&operator, &reply.name, replaces).await {
             Ok(forecast) => eprintln!("{forecast}"),
             Err(why) => eprintln!("warning: the consequences cannot be shown: {why:#}"),
         }
@@ -107,20 +107,20 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
             eprintln!("\nIt can be redeemed once, within {}: {next} TOKEN", args.valid_for);
         }
     }
-    for remark in &reply.remarks {
+    for remark in &reply.warnings {
         eprintln!("{remark}");
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Lists the open invites, or cancels some.
-async fn list(operator: Operator, args: &InviteArgs) -> anyhow::Result<u8> {
-    let open = invite::open(&operator, args.cancel.as_deref()).await?;
+async fn list(operator: AdminClient, args: &InviteArgs) -> anyhow::Result<u8> {
+    let open = invite::list_or_cancel(&operator, args.cancel.as_deref()).await?;
     operator.close().await;
     for line in OpenInvite::lines(&open, args.cancel.is_some(), args.json) {
         say!("{line}");
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 pub(super) async fn delegate(args: DelegateArgs) -> anyhow::Result<u8> {
@@ -140,5 +140,5 @@ pub(super) async fn delegate(args: DelegateArgs) -> anyhow::Result<u8> {
         );
     }
     operator.close().await;
-    Ok(DONE)
+    Ok(EXIT_OK)
 }

@@ -15,11 +15,11 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::text::Text;
 use potluck_proto::text::phrase::{self, PhraseError};
 
-use super::{DONE, INPUT_LIMIT};
+use super::{EXIT_OK, INPUT_LIMIT};
 
 /// Prints the words, numbered.
 pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
-    let text = key::words(key)?;
+    let text = key::recovery_phrase(key)?;
     let advice = "the words of the cluster's key could not be shown: 'potluck node show-key' shows them";
     super::print(&text).context(advice)?;
     // The user gets no other reminder to write the phrase down.
@@ -60,18 +60,18 @@ pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     say!(
         "The cluster's key is off this disk, and out of the node's memory after its next start. The node still invites."
     );
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Reads the words and gives the node the key.
 pub(super) async fn restore(folder: &Path) -> anyhow::Result<u8> {
     let Some(cert) = key::restore(folder, read()?).await? else {
         say!("This node has the founder's role: it can invite. The key is not on its disk, so keep the words.");
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     };
     say!("Node {} has the key of cluster {}: it can invite.", cert.node().short(), cert.cluster().short());
     say!("Whoever takes this machine has that key too, until you start the node and run 'potluck node lock-key'.");
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Extracts the key's seed from text that contains its words.

@@ -2,16 +2,16 @@
 
 use clap::Args;
 use potluck_node::admin::leave;
-use potluck_proto::club::Change;
+use potluck_proto::club::ClusterChange;
 
-use super::club::show_first;
-use super::{DONE, Own, connect};
+use super::club::print_preview;
+use super::{DataDirArgs, EXIT_OK, connect};
 
 /// Options of `leave`.
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// Do not wait until the node is empty
     #[arg(long)]
     no_wait: bool,
@@ -28,17 +28,17 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     if args.cancel {
         leave::cancel(&operator).await?;
         say!("The node stays in the cluster, and gets back the shards that it has given away.");
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
     if !operator.status().await?.leaving {
-        show_first(&operator, "Without this machine", Change::Leave(operator.peer.key.into())).await;
+        print_preview(&operator, "Without this machine", ClusterChange::Leave(operator.peer.key.into())).await;
     }
     if args.dry_run {
         if let Some(obstacle) = leave::obstacle(&operator).await? {
             anyhow::bail!(obstacle);
         }
         say!("Enough other nodes remain for the shards of this one, and they have room.");
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
 
     let report = |line: &str| eprintln!("{line}");
@@ -47,9 +47,9 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
         say!(
             "The node is leaving. Watch it with 'potluck node status', and keep it running until that says that it has left."
         );
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
     leave::watch(&operator, report).await?;
     say!("The node is empty and has left, and others know: it may be switched off.");
-    Ok(DONE)
+    Ok(EXIT_OK)
 }

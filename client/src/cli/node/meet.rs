@@ -5,26 +5,26 @@ use std::path::Path;
 
 use clap::Args;
 use potluck_node::admin::setup;
-use potluck_proto::human::{Address, HumanError, NODE_PORT};
+use potluck_proto::human::{Address, NODE_PORT, ParseValueError};
 
-use super::{DONE, Own};
+use super::{DataDirArgs, EXIT_OK};
 
 /// Options of `meet`.
 #[derive(Debug, Args)]
 pub(crate) struct MeetArgs {
     #[command(flatten)]
-    pub(super) own: Own,
+    pub(super) own: DataDirArgs,
     /// The present name or address of a member whose port is open: HOST or HOST:PORT
-    #[arg(required = true, value_parser = place)]
+    #[arg(required = true, value_parser = parse_address)]
     pub(super) address: Vec<Address>,
 }
 
 /// Parses `HOST` or `HOST:PORT`.
-pub(super) fn place(text: &str) -> Result<Address, HumanError> {
+pub(super) fn parse_address(text: &str) -> Result<Address, ParseValueError> {
     Address::read(text, NODE_PORT)
 }
 
 pub(super) async fn meet(data: &Path, addresses: &[Address]) -> anyhow::Result<u8> {
     say!("This node has reached {}, and tells the other members where that is.", setup::meet(data, addresses).await?);
-    Ok(DONE)
+    Ok(EXIT_OK)
 }

@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use futures_util::future::LocalBoxFuture;
-use potluck_node::admin::survey::{Replies, gather};
+use potluck_node::admin::survey::{StatusReplies, collect_statuses};
 use potluck_proto::member::MemberTable;
 
 /// Returns the member table of the running node in `data`, and the status of each member that answers it.
 #[must_use]
-pub(crate) fn reports(data: &Path) -> LocalBoxFuture<'_, anyhow::Result<(MemberTable, Replies)>> {
+pub(crate) fn reports(data: &Path) -> LocalBoxFuture<'_, anyhow::Result<(MemberTable, StatusReplies)>> {
     Box::pin(async move {
         let operator = super::connect(data)?;
-        let gathered = gather(&operator).await;
+        let gathered = collect_statuses(&operator).await;
         operator.close().await;
         Ok(gathered?)
     })

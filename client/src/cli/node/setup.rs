@@ -5,20 +5,20 @@ use std::io;
 use anyhow::Context;
 use clap::Args;
 use potluck_node::admin::{AdminError, keep, setup};
-use potluck_node::config::{Config, ConfigArgs};
+use potluck_node::config::{Config, ConfigSources};
 use potluck_node::identity::{self, IdentityError};
 use potluck_node::membership::join::JoinError;
-use potluck_proto::human::{Address, rough, shell_word};
+use potluck_proto::human::{Address, format_size, shell_word};
 use potluck_proto::invite::Invitation;
 use potluck_proto::text::Text;
 
 use super::daemon::run_node;
 use super::flags::ConfigFlags;
-use super::{DONE, INPUT_LIMIT, consent, key, meet};
+use super::{EXIT_OK, INPUT_LIMIT, consent, key, meet};
 
 /// Options of `init` and `join`.
 #[derive(Debug, Args)]
-pub(crate) struct Start {
+pub(crate) struct NodeSetupArgs {
     #[command(flatten)]
     config: ConfigFlags,
     /// Run the node after setting it up, instead of exiting
@@ -33,20 +33,20 @@ pub(crate) struct JoinArgs {
     #[arg(required = true)]
     token: Vec<String>,
     /// The inviter's name or address, if the token's does not work from here
-    #[arg(long, value_name = "ADDRESS", value_parser = meet::place)]
+    #[arg(long, value_name = "ADDRESS", value_parser = meet::parse_address)]
     node: Vec<Address>,
     #[command(flatten)]
-    start: Start,
+    start: NodeSetupArgs,
 }
 
-pub(super) async fn init(start: Start) -> anyhow::Result<u8> {
-    let mut sources = ConfigArgs::from(start.config);
+pub(super) async fn init(start: NodeSetupArgs) -> anyhow::Result<u8> {
+    let mut sources = ConfigSources::from(start.config);
     let config = consent::load(&mut sources).await?;
-    let edit = keep::Change::plan(&config, &sources, is_on_command_line)?;
+    let edit = keep::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let (cluster_key, cert) = setup::found(&config)?;
 
     // Report a failure to save the settings only after the recovery phrase has been shown.
-    let saved = edit.map_or(Ok(()), keep::Change::write);
+    let saved = edit.map_or(Ok(()), keep::ConfigFileEdit::write);
     say!("Cluster {} is founded.\n", cert.cluster());
     say!(
         "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down.\n\
@@ -56,12 +56,12 @@ pub(super) async fn init(start: Start) -> anyhow::Result<u8> {
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
     saved?;
 
-    setup::begin_shares(&config.data, &cluster_key)?;
+    setup::enable_shares(&config.data, &cluster_key)?;
     if start.run {
         return run_node(config).await;
     }
     say!("Next: potluck node run --data {}", shell_word(&config.data));
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
@@ -70,13 +70,13 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
         "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
         text => text.parse()?,
     };
-    setup::add_doors(&mut token, &args.node).await?;
-    let doors = token.doors();
+    setup::add_bootstrap_addresses(&mut token, &args.node).await?;
+    let doors = token.bootstrap_addresses();
 
-    let mut sources = ConfigArgs::from(args.start.config);
+    let mut sources = ConfigSources::from(args.start.config);
     let config = consent::load(&mut sources).await?;
-    let edit = keep::Change::plan(&config, &sources, is_on_command_line)?;
-    let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
+    let edit = keep::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
+    let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let needs_only_addresses = is_member && !args.start.run && edit.is_none();
     let cert = match setup::join(&config, token).await {
         Err(AdminError::Join(JoinError::Identity(IdentityError::Locked(_)))) if needs_only_addresses => {
@@ -96,8 +96,8 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     {
         say!(
             "It offers {}, but only {} count: an invite made with --capacity allows more.",
-            rough(offered),
-            rough(limit)
+            format_size(offered),
+            format_size(limit)
         );
     }
     if let Some(place) = args.node.first() {
@@ -108,16 +108,16 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
         return run_node(config).await;
     }
     say!("Next: potluck node run --data {}", shell_word(&config.data));
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
-pub(super) fn set(sources: &ConfigArgs) -> anyhow::Result<u8> {
+pub(super) fn set(sources: &ConfigSources) -> anyhow::Result<u8> {
     if setup::set(sources, is_on_command_line)? {
         say!("The settings are kept. Restart the node to use them.");
     } else {
         say!("Nothing has changed.");
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Returns whether this flag was typed. The parsed settings do not distinguish a flag from its environment variable.

@@ -4,13 +4,13 @@ use clap::Args;
 use potluck_node::config::Switch;
 use potluck_proto::wire::admin;
 
-use super::{DONE, Own};
+use super::{DataDirArgs, EXIT_OK};
 
 /// Options of `shares`.
 #[derive(Debug, Args)]
 pub(crate) struct SharesArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// "on" or "off". Default: only say which it is
     switch: Option<Switch>,
 }
@@ -24,7 +24,7 @@ pub(super) async fn run(args: SharesArgs) -> anyhow::Result<u8> {
     operator.close().await;
     if !table.admin_records().has_shares() {
         say!("Shares are off: only quotas limit the vaults.");
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
     say!("Shares are on: 'potluck status' shows them. What is stored already stays.");
     for cert in table.vaults().filter(|cert| table.admin_records().owner(&cert.vault()).is_none() && cert.quota() == 0)
@@ -34,5 +34,5 @@ pub(super) async fn run(args: SharesArgs) -> anyhow::Result<u8> {
             cert.vault().short()
         );
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use potluck_node::config::zone;
 use potluck_node::monitoring::page::status_json;
 use potluck_node::network::reach;
-use potluck_proto::human::{Span, many, rough};
+use potluck_proto::human::{Span, format_size, pluralize};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
-use potluck_proto::short::excess_told;
+use potluck_proto::short::excess_message;
 use potluck_proto::{clocks, wire};
 
-use super::{DONE, StatusArgs, connect, print};
+use super::{EXIT_OK, StatusArgs, connect, print};
 
 /// A table of labelled lines. A label in capitals marks a problem.
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
         let mut json = status_json(&status);
         json["name"] = members.as_ref().and_then(|table| table.names().name(&node)).into();
         say!("{json:#}");
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
 
     let mut rows = Rows::default();
@@ -43,7 +43,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     add_storage(&mut rows, &status);
     add_health(&mut rows, &status);
     print(&rows.0)?;
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, members: Option<&MemberTable>) {
@@ -56,7 +56,9 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
     }
     rows.add("software", status.software.clone());
     rows.add("zone", status.zone.clone());
-    for spellings in zone::split(members.into_iter().flat_map(MemberTable::members).map(|record| record.cert.zone())) {
+    for spellings in
+        zone::ambiguous_spellings(members.into_iter().flat_map(MemberTable::members).map(|record| record.cert.zone()))
+    {
         let names = spellings.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" and ");
         let advice = "If they are one place, let the nodes of one leave, and rejoin under the other name";
         rows.add("ZONES", format!("{names} count as different zones. {advice}"));
@@ -64,7 +66,7 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
     rows.add("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
     rows.add("members", format!("{} up of {}", status.members_up, status.members));
     if let Some(found) = &status.reach {
-        rows.add("reached", reach::told(found));
+        rows.add("reached", reach::describe(found));
         if found.is_on_dht {
             let unasked = if found.is_dht_undecided { ", by the founder's choice: set dht to on or off" } else { "" };
             rows.add("published", format!("its address, on BitTorrent's DHT{unasked}"));
@@ -74,34 +76,38 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
 
 fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
     let full = if status.full { ", full: it takes no new shards" } else { "" };
-    rows.add("space", format!("{} used of {}{full}", rough(status.used), rough(status.capacity)));
+    rows.add("space", format!("{} used of {}{full}", format_size(status.used), format_size(status.capacity)));
     if status.excess > 0 {
-        rows.add("too much", excess_told(status.excess, status.excess_left_ms));
+        rows.add("too much", excess_message(status.excess, status.excess_left_ms));
     }
     let ready = match status.trash_ready {
         0 => String::new(),
-        ready => format!(", of which {} go as soon as space is needed", rough(ready)),
+        ready => format!(", of which {} go as soon as space is needed", format_size(ready)),
     };
-    rows.add("trash", format!("{}{ready}", rough(status.trash)));
+    rows.add("trash", format!("{}{ready}", format_size(status.trash)));
     rows.add("shards", status.shards.to_string());
     if let Some(store) = &status.store {
         let share = store.live as f64 * 100.0 / store.bytes.max(1) as f64;
         rows.add(
             "log",
-            format!("{}, {}, {share:.0} % in use", many(store.segments, "segment", "segments"), rough(store.bytes)),
+            format!(
+                "{}, {}, {share:.0} % in use",
+                pluralize(store.segments, "segment", "segments"),
+                format_size(store.bytes)
+            ),
         );
         if store.failures > 0 {
             rows.add(
                 "DISK",
                 format!(
                     "{} abandoned after failed writes: check this node's disk",
-                    many(store.failures, "segment", "segments")
+                    pluralize(store.failures, "segment", "segments")
                 ),
             );
         }
         if store.gaps + store.unusable > 0 {
             let parts = store.gaps + store.unusable;
-            let parts = many(parts, "part", "parts");
+            let parts = pluralize(parts, "part", "parts");
             rows.add("gaps", format!("{parts} of the log could not be read: stop the node, then 'potluck node fsck'"));
         }
     }
@@ -109,10 +115,10 @@ fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
 
 fn add_health(rows: &mut Rows, status: &wire::StatusReply) {
     rows.add("looks after", stripe_summary(status));
-    for short in &status.short {
-        rows.add("short", short.told());
+    for short in &status.shortfalls {
+        rows.add("short", short.message());
     }
-    rows.add("repaired", format!("{} shards, {}", status.repaired_shards, rough(status.repaired_bytes)));
+    rows.add("repaired", format!("{} shards, {}", status.repaired_shards, format_size(status.repaired_bytes)));
     if status.corrupt_shards > 0 {
         rows.add(
             "corrupt",
@@ -126,13 +132,16 @@ fn add_health(rows: &mut Rows, status: &wire::StatusReply) {
             format!("at {there} too, in the last hour: two machines must not run copies of one data folder"),
         );
     }
-    if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
-        rows.add("CLOCK", format!("{off} of the other nodes' clocks: {}", clocks::ADVICE));
+    if let Some(off) = clocks::describe_skew(status.clock_ahead_ms) {
+        rows.add("CLOCK", format!("{off} of the other nodes' clocks: {}", clocks::WRONG_CLOCK_ADVICE));
     }
     if status.left {
         rows.add("leaving", "done: it has left, others know, and it may be switched off".into());
     } else if status.leaving {
-        rows.add("leaving", format!("{} shards still here; {}", status.shards, potluck_node::admin::leave::CANCEL));
+        rows.add(
+            "leaving",
+            format!("{} shards still here; {}", status.shards, potluck_node::admin::leave::CANCEL_HINT),
+        );
     }
     rows.add("http", if status.http.is_empty() { "off".into() } else { format!("http://{}/metrics", status.http) });
 }

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use potluck_node::store::segments::check;
-use potluck_node::store::segments::check::{Depth, Report, State, reserve};
-use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, Space};
-use potluck_node::store::segments::format::Kind;
+use potluck_node::store::segments::check::{CheckDepth, SegmentState, StoreCheckReport, reserve};
+use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, StoreSpace};
+use potluck_node::store::segments::format::RecordKind;
 use potluck_node::store::segments::log::segment_number;
 use potluck_node::store::segments::recovery::STORE_NAME;
-use potluck_proto::human::{many, rough};
+use potluck_proto::human::{format_size, pluralize};
 
-use super::DONE;
+use super::EXIT_OK;
 
 /// How many of the segments with the most dead bytes are shown.
 const MAX_SHOWN_SEGMENTS: usize = 5;
@@ -37,7 +37,7 @@ pub(crate) struct StatsArgs {
 }
 
 /// Finds the store folder. `path` is that folder or the node's data folder.
-pub(super) fn folder_of(path: &Path) -> anyhow::Result<PathBuf> {
+pub(super) fn find_store_folder(path: &Path) -> anyhow::Result<PathBuf> {
     // Inside the store folder, this name is a plain file.
     let inside = path.join(STORE_FOLDER);
     if inside.is_dir() {
@@ -52,7 +52,7 @@ pub(super) fn folder_of(path: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Explains why a store folder could not be opened.
-pub(super) fn not_opened(error: io::Error, path: &Path) -> anyhow::Error {
+pub(super) fn open_error(error: io::Error, path: &Path) -> anyhow::Error {
     if error.kind() == io::ErrorKind::WouldBlock {
         let data = potluck_proto::human::shell_word(path);
         return anyhow::anyhow!("{error} (for a running node, use 'potluck node status --data {data}')");
@@ -61,9 +61,9 @@ pub(super) fn not_opened(error: io::Error, path: &Path) -> anyhow::Error {
 }
 
 pub(super) fn stats(args: &StatsArgs) -> anyhow::Result<u8> {
-    let folder = folder_of(&args.path)?;
-    let disk = FolderDisk::open_to_read(&folder).map_err(|error| not_opened(error, &args.path))?;
-    let report = check::read(&disk, Depth::Listed, &mut |_, _| {})
+    let folder = find_store_folder(&args.path)?;
+    let disk = FolderDisk::open_to_read(&folder).map_err(|error| open_error(error, &args.path))?;
+    let report = check::check_store(&disk, CheckDepth::FootersOnly, &mut |_, _| {})
         .with_context(|| format!("the store in {} cannot be read", folder.display()))?;
     let stats = Stats {
         index: bytes_below(&folder.join(INDEX_FOLDER)).context("cannot read the index folder")?,
@@ -76,7 +76,7 @@ pub(super) fn stats(args: &StatsArgs) -> anyhow::Result<u8> {
     } else {
         super::print(&stats.text())?;
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Returns the total size of the files below a folder, or `None` if the folder does not exist.
@@ -96,21 +96,22 @@ fn bytes_below(folder: &Path) -> io::Result<Option<u64>> {
 
 /// Everything that `store stats` reports.
 struct Stats {
-    report: Report,
+    report: StoreCheckReport,
     /// The size of the index, if there is one.
     index: Option<u64>,
-    space: Space,
+    space: StoreSpace,
     /// Whether writes use direct I/O, in words.
     written: &'static str,
 }
 
 impl Stats {
     fn sealed(&self) -> usize {
-        self.report.segments.iter().filter(|segment| segment.state == State::Sealed).count()
+        self.report.segments.iter().filter(|segment| segment.state == SegmentState::Sealed).count()
     }
 
     fn unusable(&self) -> usize {
-        let usable = |state: &State| matches!(state, State::Sealed | State::Open | State::Empty);
+        let usable =
+            |state: &SegmentState| matches!(state, SegmentState::Sealed | SegmentState::Open | SegmentState::Empty);
         self.report.segments.iter().filter(|segment| !usable(&segment.state)).count()
     }
 
@@ -131,11 +132,11 @@ impl Stats {
         dead
     }
 
-    fn records(&self, kind: Kind) -> u64 {
+    fn records(&self, kind: RecordKind) -> u64 {
         self.report.kinds.get(&kind).copied().unwrap_or(0)
     }
 
-    fn facts(&self, kind: Kind) -> usize {
+    fn facts(&self, kind: RecordKind) -> usize {
         self.report.table.fact_keys(kind).len()
     }
 
@@ -152,12 +153,12 @@ impl Stats {
             some => format!(", {some} that cannot be used: see 'potluck node fsck'"),
         };
         row("segments", format!("{}, {} sealed{unusable}", self.report.segments.len(), self.sealed()));
-        row("files", rough(files));
-        row("live", format!("{} of {} written, {} %", rough(live), rough(bytes), percent(live, bytes)));
-        row("shards", format!("{} wanted, {}", usage.shards, rough(usage.live)));
-        row("trash", format!("{}, {}", many(self.report.trashed(), "shard", "shards"), rough(usage.trash)));
+        row("files", format_size(files));
+        row("live", format!("{} of {} written, {} %", format_size(live), format_size(bytes), percent(live, bytes)));
+        row("shards", format!("{} wanted, {}", usage.shards, format_size(usage.live)));
+        row("trash", format!("{}, {}", pluralize(self.report.trashed(), "shard", "shards"), format_size(usage.trash)));
         for (name, kind) in FACTS {
-            let records = many(self.records(kind), "record", "records");
+            let records = pluralize(self.records(kind), "record", "records");
             row(name, format!("{}, from {records}", self.facts(kind)));
         }
         let kinds = RECORDS.iter().map(|(name, kind)| format!("{} {name}", self.records(*kind)));
@@ -170,12 +171,20 @@ impl Stats {
             let name = if at == 0 { "most dead" } else { "" };
             row(
                 name,
-                format!("segment {segment:016x}: {} of {}, {} %", rough(dead), rough(bytes), percent(dead, bytes)),
+                format!(
+                    "segment {segment:016x}: {} of {}, {} %",
+                    format_size(dead),
+                    format_size(bytes),
+                    percent(dead, bytes)
+                ),
             );
         }
-        row("index", self.index.map_or_else(|| "none: it is made at the next start".into(), rough));
-        let kept = rough(reserve(self.space));
-        row("disk", format!("{} free of {}; {kept} are left free", rough(self.space.free), rough(self.space.total)));
+        row("index", self.index.map_or_else(|| "none: it is made at the next start".into(), format_size));
+        let kept = format_size(reserve(self.space));
+        row(
+            "disk",
+            format!("{} free of {}; {kept} are left free", format_size(self.space.free), format_size(self.space.total)),
+        );
         row("written", self.written.into());
         text
     }
@@ -214,16 +223,17 @@ impl Stats {
 }
 
 /// Records that are identified by their key alone.
-const FACTS: [(&str, Kind); 3] = [("heads", Kind::Head), ("members", Kind::Member), ("sweeps", Kind::LiveSet)];
+const FACTS: [(&str, RecordKind); 3] =
+    [("heads", RecordKind::Head), ("members", RecordKind::Member), ("sweeps", RecordKind::LiveSet)];
 
 /// The other records.
-const RECORDS: [(&str, Kind); 6] = [
-    ("shard", Kind::Shard),
-    ("delete", Kind::Delete),
-    ("trash", Kind::Trash),
-    ("restore", Kind::Restore),
-    ("complete", Kind::Complete),
-    ("padding", Kind::Padding),
+const RECORDS: [(&str, RecordKind); 6] = [
+    ("shard", RecordKind::Shard),
+    ("delete", RecordKind::Delete),
+    ("trash", RecordKind::Trash),
+    ("restore", RecordKind::Restore),
+    ("complete", RecordKind::Complete),
+    ("padding", RecordKind::Padding),
 ];
 
 fn percent(part: u64, whole: u64) -> u64 {

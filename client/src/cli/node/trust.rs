@@ -4,28 +4,28 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use clap::Args;
-use potluck_node::admin::Decision;
-use potluck_node::admin::operator::Operator;
-use potluck_node::admin::which::Which;
+use potluck_node::admin::ClusterDecision;
+use potluck_node::admin::operator::AdminClient;
+use potluck_node::admin::which::NodeSelector;
 use potluck_node::identity;
 use potluck_node::parts::system_clock;
-use potluck_proto::club::Change;
+use potluck_proto::club::ClusterChange;
 use potluck_proto::human::Span;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::time_units::DAY_MS;
 
-use super::club::{agrees, show_first};
-use super::{DONE, Own, StateArgs};
+use super::club::{confirm_on_terminal, print_preview};
+use super::{DataDirArgs, EXIT_OK, TargetNodeArgs};
 
 /// Options of `confirm`.
 #[derive(Debug, Args)]
 pub(crate) struct ConfirmArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// The machines' names, or the first digits of their ids. Ask their owners first whether they are theirs
     #[arg(required = true)]
-    nodes: Vec<Which>,
+    nodes: Vec<NodeSelector>,
 }
 
 pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
@@ -36,19 +36,19 @@ pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
     }
     let labels = operator.members().await?.names().labels();
     for node in nodes {
-        operator.admin(Decision::Confirm(node).call()).await?;
+        operator.admin(ClusterDecision::Confirm(node).to_call()).await?;
         let label = labels.get(&node).cloned().unwrap_or_else(|| node.short());
         say!("{label} is confirmed. The others rely on it from now on.");
     }
     operator.close().await;
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Returns the nodes that `inviter` has admitted, the newest first, each with a line that describes it.
-async fn admitted_nodes(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
+async fn admitted_nodes(operator: &AdminClient, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
     let table = operator.members().await?;
     // Without the file, only the dates are missing.
-    let arrivals = identity::arrivals(data).unwrap_or_default();
+    let arrivals = identity::read_arrivals(data).unwrap_or_default();
     let labels = table.names().labels();
     let me = NodeId::from(operator.peer.key);
     let mut admitted_nodes = Vec::from_iter(table.delegations().admitted_by(inviter).filter(|node| *node != me));
@@ -76,11 +76,11 @@ fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
     certs.into_iter().map(|cert| line(cert.vault())).collect()
 }
 
-pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
+pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let data = &args.own.data;
     let node = super::find_node(&operator, &args.node).await?;
-    show_first(&operator, "Without that machine", Change::Retire(node)).await;
+    print_preview(&operator, "Without that machine", ClusterChange::Retire(node)).await;
 
     let admitted = admitted_nodes(&operator, data, node).await?;
     let vaults = vaults(&operator.members().await?, node);
@@ -89,14 +89,15 @@ pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
         say!("{} has admitted these machines. If it was stolen, the new ones may be the thief's:{list}", node.short());
     }
     let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
-    let chosen =
-        Vec::from_iter(admitted.iter().filter(|(_, line)| is_interactive && agrees(&format!("Evict {line} too?"))));
+    let chosen = Vec::from_iter(
+        admitted.iter().filter(|(_, line)| is_interactive && confirm_on_terminal(&format!("Evict {line} too?"))),
+    );
     // Evict these first, because a delegate can be dismissed only while most members answer.
     for (admitted_node, _) in chosen {
-        operator.admin(Decision::Evict(*admitted_node).call()).await?;
+        operator.admin(ClusterDecision::Evict(*admitted_node).to_call()).await?;
         say!("{} is evicted.", admitted_node.short());
     }
-    let text = operator.admin(Decision::Evict(node).call()).await?.text;
+    let text = operator.admin(ClusterDecision::Evict(node).to_call()).await?.text;
     say!(
         "{} is {text}. It no longer gets shards or a vote. The other nodes rebuild its shards: leave it running, if \
          you trust it, until 'potluck cluster status' says that all is safe.",
@@ -116,19 +117,19 @@ pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
         );
     }
     operator.close().await;
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
-pub(super) async fn declare_lost(args: StateArgs) -> anyhow::Result<u8> {
+pub(super) async fn declare_lost(args: TargetNodeArgs) -> anyhow::Result<u8> {
     let mut operator = super::connect(&args.own.data)?;
     let node = super::find_node(&operator, &args.node).await?;
     // In a cluster of two, the surviving node may declare the other lost without the cluster key.
-    if operator.members().await?.partner(operator.peer.key.into()) == Some(node) {
-        operator.ask_key = None;
+    if operator.members().await?.other_of_two(operator.peer.key.into()) == Some(node) {
+        operator.key_prompt = None;
     }
 
-    show_first(&operator, "Without that machine", Change::Retire(node)).await;
-    let text = operator.admin(Decision::Lost(node).call()).await?.text;
+    print_preview(&operator, "Without that machine", ClusterChange::Retire(node)).await;
+    let text = operator.admin(ClusterDecision::Lost(node).to_call()).await?.text;
     say!("{} is {text}. The others take its place on the ring; if it comes back, it counts again.", node.short());
-    Ok(DONE)
+    Ok(EXIT_OK)
 }

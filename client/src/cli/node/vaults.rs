@@ -8,18 +8,18 @@ use clap::{Args, Subcommand};
 use potluck_node::config::zone;
 use potluck_node::context::running_ms;
 use potluck_node::vaults::endings::Endings;
-use potluck_proto::club::Change;
-use potluck_proto::ending::READ_ONLY;
-use potluck_proto::human::{ByteSize, rough};
+use potluck_proto::club::ClusterChange;
+use potluck_proto::ending::ENDED_VAULT_RETENTION;
+use potluck_proto::human::{ByteSize, format_size};
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
 use potluck_proto::wire;
 use potluck_proto::wire::{admin, reply, request};
 
-use super::club::show_first;
+use super::club::print_preview;
 use super::flags::{path, variable};
-use super::{DONE, Own, Which};
+use super::{DataDirArgs, EXIT_OK, NodeSelector};
 
 /// Options of `vaults`.
 #[derive(Debug, Args)]
@@ -41,23 +41,23 @@ enum VaultsCommand {
     /// End a vault (on the founding node): it becomes read-only, and each node deletes it after 90 days
     #[command(after_help = "Every command warns the vault's owner. Each node counts the 90 days in its own running \
 time. Until they are over, 'potluck node vaults keep' cancels the end and makes the vault writable again.")]
-    End(EndArgs),
+    End(VaultArgs),
     /// Cancel the end of a vault (on the founding node)
-    Keep(EndArgs),
+    Keep(VaultArgs),
     /// Say whose a vault is, so that it counts in that member's share (on the founding node)
     Assign {
         #[command(flatten)]
-        vault: EndArgs,
+        vault: VaultArgs,
         /// A machine of that member, by name or id
-        machine: Which,
+        machine: NodeSelector,
     },
 }
 
 /// Names a vault.
 #[derive(Debug, Args)]
-struct EndArgs {
+struct VaultArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// The vault's member, or the first digits of its id, as 'potluck node vaults' shows them
     vault: String,
 }
@@ -66,7 +66,7 @@ struct EndArgs {
 #[derive(Debug, Args)]
 pub(crate) struct QuotaArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// The vault's member, or the first digits of its id, as 'potluck node vaults' shows them
     vault: String,
     /// The quota, in bytes of shards across all nodes; it takes the place of a share, and 0 removes it
@@ -101,8 +101,8 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let running_ms = running_ms(data)?;
     let days_left = |vault: &VaultId| {
         // The countdown for a vault that was just ended starts within a minute.
-        let left = || endings.of(vault).map_or(READ_ONLY, |count| count.left(running_ms));
-        table.vault_states().ends(vault).then(|| left().as_secs().div_ceil(86_400))
+        let left = || endings.of(vault).map_or(ENDED_VAULT_RETENTION, |count| count.remaining(running_ms));
+        table.vault_states().has_ended(vault).then(|| left().as_secs().div_ceil(86_400))
     };
 
     let mut rows = Vec::new();
@@ -133,17 +133,17 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
             })
         };
         say!("{:#}", serde_json::json!({ "vaults": rows.iter().map(vault).collect::<Vec<_>>() }));
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
     if rows.is_empty() {
         say!("No vault has been admitted: 'potluck node invite --vault' makes an invite for one.");
-        return Ok(DONE);
+        return Ok(EXIT_OK);
     }
     say!("{:<16}  {:>10}  {:>10}  member", "vault", "quota", "on this node");
     for Row { vault, quota, here, days_left } in rows {
         let member = table.admin_records().owner_name(&vault).map_or("nobody".into(), |name| format!("{name:?}"));
         let without = if table.admin_records().has_share(&vault) { "its share" } else { "none" };
-        let quota = if quota == 0 { without.into() } else { rough(quota) };
+        let quota = if quota == 0 { without.into() } else { format_size(quota) };
         let ends = match days_left {
             None => String::new(),
             Some(0) => "  ended: it is being deleted here".into(),
@@ -151,9 +151,9 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
                 format!("  ends: it can only be read, and is deleted here when this node has run {days} days more")
             }
         };
-        say!("{:<16}  {quota:>10}  {:>12}  {member}{ends}", vault.short(), rough(here));
+        say!("{:<16}  {quota:>10}  {:>12}  {member}{ends}", vault.short(), format_size(here));
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
@@ -185,53 +185,53 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     if !reply.text.is_empty() {
         eprintln!("warning: {}", reply.text);
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
-async fn assign(args: EndArgs, machine: &Which) -> anyhow::Result<u8> {
+async fn assign(args: VaultArgs, machine: &NodeSelector) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
     let node = super::find_node(&operator, machine).await?;
-    operator.admin(potluck_node::admin::Decision::Assign(vault, node).call()).await?;
+    operator.admin(potluck_node::admin::ClusterDecision::Assign(vault, node).to_call()).await?;
     say!(
         "Vault {} belongs to {:?}.",
         vault.short(),
         operator.members().await?.admin_records().owner_name(&vault).unwrap_or_default()
     );
     operator.close().await;
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
-async fn end(args: EndArgs) -> anyhow::Result<u8> {
+async fn end(args: VaultArgs) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    show_first(&operator, "Without that vault", Change::End(vault)).await;
+    print_preview(&operator, "Without that vault", ClusterChange::End(vault)).await;
     operator.admin(admin::Kind::End(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
 
     let id = vault.short();
-    let days = READ_ONLY.as_secs() / 86_400;
+    let days = ENDED_VAULT_RETENTION.as_secs() / 86_400;
     say!(
         "Vault {id} ends. From now on it can only be read, and every command warns its owner. A node that \
          has run for {days} days more deletes its share of the vault. Until then 'potluck node vaults keep {id}' \
          cancels this."
     );
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
-async fn keep(args: EndArgs) -> anyhow::Result<u8> {
+async fn keep(args: VaultArgs) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
     operator.admin(admin::Kind::Keep(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
 
     say!("Vault {} stays. The other nodes hear of it within a minute; then it takes new files again.", vault.short());
-    Ok(DONE)
+    Ok(EXIT_OK)
 }
 
 /// Resolves a member's name or a unique id prefix to a vault.
 pub(super) fn find(table: &MemberTable, name_or_id: &str) -> anyhow::Result<VaultId> {
     let all = table.vaults().chain(table.delegations().void_vaults());
     let is_named =
-        |vault: &VaultId| table.admin_records().owner_name(vault).is_some_and(|name| zone::same(name, name_or_id));
+        |vault: &VaultId| table.admin_records().owner_name(vault).is_some_and(|name| zone::is_same(name, name_or_id));
     let mut found =
         all.map(|cert| cert.vault()).filter(|vault| is_named(vault) || vault.to_string().starts_with(name_or_id));
     match (found.next(), found.next()) {

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use potluck_node::monitoring::stale_backups::{WATCHES, Watch, read};
+use potluck_node::monitoring::stale_backups::{VaultWatch, WATCHES, read};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
-use potluck_proto::notice::{Channel, Targets};
+use potluck_proto::notice::{NotificationChannel, NotificationTargets};
 use potluck_proto::time_units::DAY_MS;
 use potluck_sys::durable;
 
-use super::{DONE, Own, vaults};
+use super::{DataDirArgs, EXIT_OK, vaults};
 
 /// How long a vault may store nothing before a notification is sent, unless `--after` is given.
 const DEFAULT_AFTER_MS: u64 = 3 * DAY_MS;
@@ -21,7 +21,7 @@ const DEFAULT_AFTER_MS: u64 = 3 * DAY_MS;
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     #[command(flatten)]
-    own: Own,
+    own: DataDirArgs,
     /// The vault's member, or the first digits of its id. Without it, the watched vaults are listed
     #[arg(required_if_eq("off", "true"))]
     vault: Option<String>,
@@ -38,30 +38,33 @@ pub(crate) struct WatchArgs {
 pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
     let table = super::connect(&args.own.data)?.members().await?;
     let path = args.own.data.join(WATCHES);
-    let mut watches = read::<Watch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
+    let mut watches = read::<VaultWatch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
     if let Some(name) = &args.vault {
         let vault = vaults::find(&table, &name.trim().to_ascii_lowercase())?.to_string();
-        let old = watches.remove(&vault).unwrap_or(Watch { after_ms: DEFAULT_AFTER_MS, notify: Targets::default() });
+        let old = watches
+            .remove(&vault)
+            .unwrap_or(VaultWatch { after_ms: DEFAULT_AFTER_MS, notify: NotificationTargets::default() });
         if !args.off {
-            let notify = args.targets.over(old.notify)?;
+            let notify = args.targets.apply_to(old.notify)?;
             ensure!(!notify.channels().is_empty(), "say where notices go: --mail, --ntfy, --webhook or --ping");
             let after_ms = args.after.map_or(old.after_ms, |span| span.0.as_millis() as u64);
             ensure!(after_ms > 0, "--after must be more than 0");
             for sent in potluck_notify::test(&notify).await {
                 say!("A test went out by {}.", sent.context("nothing was changed, as the test has failed")?.name());
             }
-            watches.insert(vault, Watch { after_ms, notify });
+            watches.insert(vault, VaultWatch { after_ms, notify });
         }
         durable::replace(&path, &serde_json::to_vec_pretty(&watches)?).with_context(|| path.display().to_string())?;
     } else {
-        let has_no_targets = args.targets.over(Targets::default()).is_ok_and(|given| given.channels().is_empty());
+        let has_no_targets =
+            args.targets.apply_to(NotificationTargets::default()).is_ok_and(|given| given.channels().is_empty());
         ensure!(has_no_targets, "name the member whose vault is to be watched: 'potluck node vaults' lists them");
     }
 
     for vault in table.vaults().map(|cert| cert.vault()) {
-        let Some(Watch { after_ms, notify }) = watches.get(&vault.to_string()) else { continue };
+        let Some(VaultWatch { after_ms, notify }) = watches.get(&vault.to_string()) else { continue };
         let whose = table.admin_records().owner_name(&vault).map(|name| format!(" of {name:?}")).unwrap_or_default();
-        let channels = Vec::from_iter(notify.channels().into_iter().map(Channel::name)).join(", ");
+        let channels = Vec::from_iter(notify.channels().into_iter().map(NotificationChannel::name)).join(", ");
         say!(
             "Vault {}{whose}: a silence of {} is told by {channels}.",
             vault.short(),
@@ -71,5 +74,5 @@ pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
     if watches.is_empty() {
         say!("This node watches no vault.");
     }
-    Ok(DONE)
+    Ok(EXIT_OK)
 }

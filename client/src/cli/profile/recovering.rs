@@ -12,27 +12,27 @@ use bytes::Bytes;
 use potluck_engine::ExitCode;
 use potluck_engine::archive::{FileError, RestoreError};
 use potluck_engine::local::home::{Home, VaultFolder};
-use potluck_engine::nightly::{Done, Ending, RunReport, StepFacts, StepKind, nightly_vault, unattended};
-use potluck_engine::recovery::{Recovery, ShutOut, setup_here};
+use potluck_engine::nightly::{FinishedStep, RunReport, StepFacts, StepKind, StepResult, nightly_vault, unattended};
+use potluck_engine::recovery::{PendingRevocation, Recovery, local_setup_record};
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
 
-use crate::cli::context::Context;
-use crate::cli::failure::{self, NotCertain};
-use crate::cli::options::Options;
-use crate::cli::terminal::console::{Console, Job};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{self, UncertainError};
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::cli::terminal::screen::Screen;
 use crate::cli::{exit_code, signalled};
-use crate::operations::selection::keep_folders;
+use crate::operations::selection::add_folders;
 use crate::os::may_write;
 use crate::system::agent_folder::AgentFolder;
-use crate::system::{MachineError, OWN_NODE};
+use crate::system::{OWN_NODE, SystemError};
 
 /// Encodes this computer's settings for a snapshot, if `profile` is a nightly one. Only a backup that `ends_whole_run`
 /// can retire this computer.
-pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {
+pub(super) fn setup_record(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {
     let (home, vault) = nightly_vault(profile)?;
-    let mut setup = setup_here(&vault);
+    let mut setup = local_setup_record(&vault);
     setup.has_node = Some(home.path().join(OWN_NODE).symlink_metadata().is_ok());
     setup.is_last = ends_whole_run;
     let (record, is_whole) = setup.encode();
@@ -45,13 +45,18 @@ pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Op
 
 /// Returns whether a recovery or a revocation is unfinished. An unreadable record counts as unfinished.
 fn has_work(vault: &VaultFolder) -> bool {
-    let is_done = |it: Recovery| !it.is_provisional() && !it.lacks_files(vault) && it.new_folders.is_empty();
-    !Recovery::read(vault).is_ok_and(|it| it.is_none_or(is_done)) || !matches!(ShutOut::read(vault), Ok(None))
+    let is_done = |it: Recovery| !it.is_provisional() && !it.has_missing_files(vault) && it.new_folders.is_empty();
+    !Recovery::read(vault).is_ok_and(|it| it.is_none_or(is_done)) || !matches!(PendingRevocation::read(vault), Ok(None))
 }
 
 /// Continues a recovery, as the run's first step. The step fails only if the backup must wait for it.
-pub(super) async fn carry_on(context: &Context<'_>, profile: &Path, is_agent_run: bool, report: &mut RunReport) {
-    let Context { options, screen, .. } = context;
+pub(super) async fn continue_recovery(
+    context: &CommandContext<'_>,
+    profile: &Path,
+    is_agent_run: bool,
+    report: &mut RunReport,
+) {
+    let CommandContext { options, screen, .. } = context;
     let Some((home, vault)) = nightly_vault(profile) else { return };
     let facts = StepFacts { has_work: has_work(&vault), ..StepFacts::default() };
     let Ok(step) = report.plan(StepKind::Recover, facts) else { return };
@@ -64,12 +69,12 @@ pub(super) async fn carry_on(context: &Context<'_>, profile: &Path, is_agent_run
     result = restore(&home, &vault, is_agent_run, options, screen) => result,
         };
     let cause = match &result {
-        Ok(ExitCode::Success) => return report.note(step.kind, ExitCode::Success),
+        Ok(ExitCode::Success) => return report.record_step_health(step.kind, ExitCode::Success),
         // A recovery that is no longer pending does not hold up the backup, unless it lacked a quorum: if the quorum
         // has returned since, a backup would make outdated files the latest.
         Err(error) if !Recovery::is_pending(&vault) && !error.downcast_ref().is_some_and(lacks_quorum) => {
             screen.warn(format!("the recovery is not finished: {}", failure::text(error)));
-            return report.note(step.kind, failure::exit_code(error));
+            return report.record_step_health(step.kind, failure::exit_code(error));
         }
         Err(error) if error.downcast_ref().is_some_and(RestoreError::is_disk_full) => {
             "Your files cannot come back: this computer's disk is full. Backups wait for them."
@@ -80,7 +85,11 @@ pub(super) async fn carry_on(context: &Context<'_>, profile: &Path, is_agent_run
         _ => "Your files have not come back yet, and no backup is made until they have: 'potluck recover' says why.",
     };
     report.cause = Some(cause);
-    report.end(Done { step, ending: Ending::of_error(exit_code(result, screen)), took: start_time.elapsed() });
+    report.end(FinishedStep {
+        step,
+        ending: StepResult::of_error(exit_code(result, screen)),
+        took: start_time.elapsed(),
+    });
 }
 
 fn lacks_quorum(error: &SessionError) -> bool {
@@ -92,15 +101,16 @@ async fn restore(
     home: &Home,
     vault: &VaultFolder,
     is_agent_run: bool,
-    options: Options,
+    options: CommonOptions,
     screen: &Screen,
 ) -> anyhow::Result<ExitCode> {
-    let busy =
-        |_| NotCertain("the agent still brings your files back, and backs up after that: see 'potluck recover'".into());
-    let _turn = if is_agent_run { None } else { Some(AgentFolder::of(home).turn(vault).map_err(busy)?) };
+    let busy = |_| {
+        UncertainError("the agent still brings your files back, and backs up after that: see 'potluck recover'".into())
+    };
+    let _turn = if is_agent_run { None } else { Some(AgentFolder::of(home).try_lock_work(vault).map_err(busy)?) };
     let mut recovery = Recovery::read(vault)?;
-    let session = Session::open(&Context::new(options, screen)?.environment, unattended(vault)?, None).await?;
-    session.copies().read_from_chosen().await;
+    let session = Session::open(&CommandContext::new(options, screen)?.environment, unattended(vault)?, None).await?;
+    session.copies().read_from_registered().await;
     let run = RecoveryRun { session: &session, home, vault, screen };
     let result = Box::pin(run.all_steps(&mut recovery)).await;
     session.close().await;
@@ -140,25 +150,28 @@ impl RecoveryRun<'_> {
 
     /// Revokes the lost computer's device, if that is still to be done.
     async fn revoke_lost_computer(&self) -> anyhow::Result<()> {
-        let Some(task) = ShutOut::of(self.session, self.vault)? else { return Ok(()) };
-        task.revoke(self.session).await?.ok_or(MachineError::UnreadBackup)?;
+        let Some(task) = PendingRevocation::of(self.session, self.vault)? else { return Ok(()) };
+        task.revoke(self.session).await?.ok_or(SystemError::UnreadBackup)?;
         // A key that is used at night has no passphrase, so the locked key file gets none.
-        if task.locks && self.session.access().guard().has_secret {
+        if task.locks && self.session.access().lock_status().has_secret {
             self.session.access().lock(Protection::Bare).await?;
         }
-        Ok(ShutOut::clear(self.vault)?)
+        Ok(PendingRevocation::clear(self.vault)?)
     }
 
     /// Restores the files that are still missing, and adds the folders that have arrived to the nightly backup.
     async fn restore_files(&self, recovery: &mut Recovery) -> anyhow::Result<()> {
-        if recovery.lacks_files(self.vault) {
-            let console = Console::new(self.screen, Job::Restore { dry_run: false }, recovery.plan.total);
-            recovery.carry_on(self.session, (self.home, self.vault), &console).await?;
-            anyhow::ensure!(!recovery.waits(), NotCertain("some of your files wait for machines that are off".into()));
+        if recovery.has_missing_files(self.vault) {
+            let console = JobReporter::new(self.screen, JobKind::Restore { dry_run: false }, recovery.plan.total);
+            recovery.resume(self.session, (self.home, self.vault), &console).await?;
+            anyhow::ensure!(
+                !recovery.waits_for_nodes(),
+                UncertainError("some of your files wait for machines that are off".into())
+            );
         }
         let arrived = Vec::from_iter(recovery.new_folders.extract_if(.., |folder| folder.exists()));
         if !arrived.is_empty() {
-            keep_folders(self.vault, &arrived).context("the lost computer's newest folders are not backed up here")?;
+            add_folders(self.vault, &arrived).context("the lost computer's newest folders are not backed up here")?;
             recovery.write(self.vault)?;
         }
         Ok(())

@@ -10,23 +10,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use potluck_engine::erase::exclusions;
-use potluck_engine::local::choices::Choices;
+use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::local::lineage::Lineage;
+use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
-    AgentFile, Done, Ending, Journal, Outcome, Profile, RunReport, SelectionLog, Skip, StepFacts, StepId, StepKind,
-    nightly_vault, to_spread, unattended, waits_for_first_friend,
+    AgentFile, AgentJournal, FinishedStep, Profile, RunOutcome, RunReport, SelectionLog, SkipReason, StepFacts, StepId,
+    StepKind, StepResult, nightly_vault, unattended, vault_to_recode, waits_for_first_friend,
 };
 use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
 
 use super::recovering;
-use super::step::{Step, Task, backup_vaults, cause};
-use crate::cli::backups::undelete::end_undone_erasures;
-use crate::cli::context::Context;
+use super::step::{ProfileStep, StepCommand, backup_vaults, failure_summary};
+use crate::cli::backups::undelete::resume_backup_of_unerased_paths;
+use crate::cli::context::CommandContext;
 use crate::cli::failure::Interrupted;
 use crate::cli::mount::staged::has_leftovers;
-use crate::cli::options::Options;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::interruption;
 use crate::cli::{exit_code, failure, signalled};
 use crate::system::scheduled::had_nightly;
@@ -35,10 +35,10 @@ const CANNOT_START: &str = "The backup cannot start: its profile, nightly.toml, 
 
 /// One run of the profile at `path`.
 pub(in crate::cli) struct ProfileRun<'a> {
-    pub(in crate::cli) context: &'a Context<'a>,
+    pub(in crate::cli) context: &'a CommandContext<'a>,
     pub(in crate::cli) path: &'a Path,
     /// Whether the agent has started this run. The agent resumes after an interruption, so that is no failure.
-    pub(in crate::cli) is_agents: bool,
+    pub(in crate::cli) is_agent_run: bool,
     /// How long steps are retried while too few nodes answer.
     pub(in crate::cli) retry: Duration,
     /// The paths of `--disk-gone`, which are passed to each backup.
@@ -50,7 +50,7 @@ impl ProfileRun<'_> {
     pub(in crate::cli) async fn run(&self) -> RunReport {
         let mut report = RunReport::new(self.retry);
         // This comes first, as it adds folders to the profile.
-        Box::pin(recovering::carry_on(self.context, self.path, self.is_agents, &mut report)).await;
+        Box::pin(recovering::continue_recovery(self.context, self.path, self.is_agent_run, &mut report)).await;
         if let Err(error) = Box::pin(self.run_profile(&mut report)).await {
             self.abort_run(error, Duration::ZERO, &mut report);
         }
@@ -58,9 +58,9 @@ impl ProfileRun<'_> {
     }
 
     async fn run_profile(&self, report: &mut RunReport) -> anyhow::Result<()> {
-        let Context { screen, options, environment, .. } = self.context;
+        let CommandContext { screen, options, environment, .. } = self.context;
         let nightly = nightly_vault(self.path);
-        if let Some((_, vault)) = nightly.as_ref().filter(|(_, vault)| !Choices::of(vault).erased.is_empty()) {
+        if let Some((_, vault)) = nightly.as_ref().filter(|(_, vault)| !UserChoices::of(vault).erased.is_empty()) {
             tokio::select! {
                 biased;
                 () = signalled() => {}
@@ -69,25 +69,25 @@ impl ProfileRun<'_> {
         }
         let mut profile = match &nightly {
             // A profile that has vanished is a failure. One that was never written has no folders yet.
-            Some((_, vault)) if self.is_agents && !had_nightly(vault) => Profile::nightly(vault)?,
+            Some((_, vault)) if self.is_agent_run && !had_nightly(vault) => Profile::nightly(vault)?,
             _ => Profile::load(self.path)?,
         };
         if let Some((_, vault)) = &nightly {
             self.follow_disks(&mut profile, vault);
             self.warn_if_not_logged(SelectionLog::note_started(vault, &profile));
         }
-        let steps = Step::all(&profile, options)?;
-        let is_retired = nightly.as_ref().is_some_and(|(_, vault)| Lineage::of(vault).retired.is_some());
+        let steps = ProfileStep::all(&profile, options)?;
+        let is_retired = nightly.as_ref().is_some_and(|(_, vault)| ComputerLineage::of(vault).retired.is_some());
         anyhow::ensure!(
-            self.is_agents || !is_retired,
+            self.is_agent_run || !is_retired,
             "this computer was replaced, and backs up no more: 'potluck join --new-key' takes it into use again"
         );
         let lacks_second_node = nightly.as_ref().is_some_and(|(_, vault)| waits_for_first_friend(vault));
         let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
-        report.is_idle = is_retired || (self.is_agents && (lacks_second_node || has_no_files));
+        report.is_idle = is_retired || (self.is_agent_run && (lacks_second_node || has_no_files));
         let is_idle = report.is_idle;
         // From here on no signal may end the process before `after` has run.
-        let is_interrupted = interruption::has_come();
+        let is_interrupted = interruption::signal_received();
         let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
         if is_interrupted && report.plan(StepKind::Before, facts(true)).is_ok() {
             self.abort_run(Interrupted.into(), Duration::ZERO, report);
@@ -100,7 +100,7 @@ impl ProfileRun<'_> {
 
         self.run_vault_steps(&steps, is_idle, report).await;
         if let Some((_, vault)) = &nightly
-            && matches!(report.outcome(), Outcome::Done | Outcome::Partial | Outcome::Crowded)
+            && matches!(report.outcome(), RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace)
         {
             self.warn_if_not_logged(SelectionLog::note_saved(vault, &profile, (environment.clock)()));
         }
@@ -108,7 +108,7 @@ impl ProfileRun<'_> {
             self.end_exclusions(vault, report);
         }
         let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
-        let is_postponed = self.is_agents && report.exit() == ExitCode::Interrupted;
+        let is_postponed = self.is_agent_run && report.exit() == ExitCode::Interrupted;
         if has_begun && !is_postponed {
             // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
             let is_scheduled = !self.retry.is_zero() || nightly.is_some();
@@ -124,7 +124,7 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the steps between the `before` and `after` commands, as far as they are due.
-    async fn run_vault_steps(&self, sections: &[Step], is_idle: bool, report: &mut RunReport) {
+    async fn run_vault_steps(&self, sections: &[ProfileStep], is_idle: bool, report: &mut RunReport) {
         for kind in
             [StepKind::Flush, StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check, StepKind::Recode]
         {
@@ -135,8 +135,8 @@ impl ProfileRun<'_> {
                     self.run_steps(wanted, report).await;
                     continue;
                 }
-                Err(Skip::LackedRoom) => "some files had no room, so no snapshot is forgotten",
-                Err(Skip::BackupFailed) => "a backup failed, so no snapshot is forgotten or pruned",
+                Err(SkipReason::OutOfSpace) => "some files had no room, so no snapshot is forgotten",
+                Err(SkipReason::BackupFailed) => "a backup failed, so no snapshot is forgotten or pruned",
                 Err(_) => continue,
             };
             self.context.screen.warn(format!("{} is skipped: {why}", kind.name()));
@@ -155,7 +155,7 @@ impl ProfileRun<'_> {
         if let Ok(device) = unattended(vault)
             && let Ok(session) = Session::open(&self.context.environment, device, None).await
         {
-            end_undone_erasures(self.context.screen, &session).await;
+            resume_backup_of_unerased_paths(self.context.screen, &session).await;
             session.close().await;
         }
     }
@@ -182,7 +182,7 @@ impl ProfileRun<'_> {
     /// Updates the profile's paths if their disk is now mounted elsewhere.
     fn follow_disks(&self, profile: &mut Profile, vault: &VaultFolder) {
         let screen = self.context.screen;
-        let moves = match profile.follow_disks(vault, &Journal::read(vault).gaps) {
+        let moves = match profile.follow_disks(vault, &AgentJournal::read(vault).gaps) {
             Ok(moves) => moves,
             Err(why) => return screen.warn(failure::text(&why.into())),
         };
@@ -193,7 +193,7 @@ impl ProfileRun<'_> {
     }
 
     /// Returns the steps of one kind. Flush and recode have no section in a profile, and are added here when needed.
-    async fn steps_of(&self, kind: StepKind, sections: &[Step]) -> Vec<Step> {
+    async fn steps_of(&self, kind: StepKind, sections: &[ProfileStep]) -> Vec<ProfileStep> {
         let screen = self.context.screen;
         let mut steps = Vec::from_iter(sections.iter().filter(|step| step.kind == kind).cloned());
         if kind == StepKind::Flush {
@@ -207,33 +207,33 @@ impl ProfileRun<'_> {
                     has_changes = has_leftovers(screen, &vault) => has_changes,
                 };
                 if has_changes {
-                    let options = Options { vault: Some(vault.name().into()), ..section.options.clone() };
-                    steps.push(Step { kind, options, task: Task::Flush });
+                    let options = CommonOptions { vault: Some(vault.name().into()), ..section.options.clone() };
+                    steps.push(ProfileStep { kind, options, task: StepCommand::Flush });
                 }
                 seen.push(vault);
             }
         } else if kind == StepKind::Recode {
             let warn = |why: &_| screen.warn(format!("cannot tell whether older data has a spare copy: {why}"));
-            if let Ok(Some((home, vault))) = to_spread(self.path).inspect_err(warn) {
+            if let Ok(Some((home, vault))) = vault_to_recode(self.path).inspect_err(warn) {
                 let mut options = sections[0].options.clone();
                 options.home = Some(home.path().into());
                 options.vault = Some(vault.name().into());
-                steps.push(Step { kind, options, task: Task::Recode });
+                steps.push(ProfileStep { kind, options, task: StepCommand::Recode });
             }
         }
         steps
     }
 
     /// Runs each step, retrying it while too few nodes answer.
-    async fn run_steps(&self, steps: Vec<Step>, report: &mut RunReport) {
+    async fn run_steps(&self, steps: Vec<ProfileStep>, report: &mut RunReport) {
         let screen = self.context.screen;
         let count = steps.len();
         for mut step in steps {
             let Ok(id) = report.begin(step.kind) else { return };
-            if let Task::Backup(backup) = &mut step.task {
+            if let StepCommand::Backup(backup) = &mut step.task {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
                 let is_whole = report.exit() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
-                backup.setup = recovering::setup(self.path, is_whole && id.number == count, screen);
+                backup.setup = recovering::setup_record(self.path, is_whole && id.number == count, screen);
             }
             // Carry on even if standard output is on a full disk.
             let _ = screen.remark(format!("== {id}"));
@@ -242,17 +242,17 @@ impl ProfileRun<'_> {
                 let ending = step.clone().run(report, screen).await.unwrap_or_else(|error| {
                     report.errors.push((id, failure::text(&error)));
                     if id.kind == StepKind::Backup {
-                        report.cause = Some(cause(&error));
+                        report.cause = Some(failure_summary(&error));
                     }
-                    Ending::of_error(exit_code(Err(error), screen))
+                    StepResult::of_error(exit_code(Err(error), screen))
                 });
                 let Some(pause) = report.retry(&ending) else { break ending };
                 screen.warn(format!("trying again in {}", human::span(pause)));
                 if tokio::time::timeout(pause, signalled()).await.is_ok() {
-                    break Ending::of_error(ExitCode::Interrupted);
+                    break StepResult::of_error(ExitCode::Interrupted);
                 }
             };
-            report.end(Done { step: id, ending, took: start_time.elapsed() });
+            report.end(FinishedStep { step: id, ending, took: start_time.elapsed() });
         }
     }
 
@@ -261,7 +261,7 @@ impl ProfileRun<'_> {
         let start_time = Instant::now();
         let error = match shell(command, ExitCode::Success) {
             // The command may have done part of its work, which `after` undoes.
-            Ok(_) if interruption::has_come() => Interrupted.into(),
+            Ok(_) if interruption::signal_received() => Interrupted.into(),
             Ok(status) if status.success() => return,
             Ok(status) => anyhow::anyhow!("the command before the run failed ({status}): nothing was done"),
             Err(error) => error,
@@ -271,11 +271,11 @@ impl ProfileRun<'_> {
 
     /// Prints `error`, and records it as a failure of the `before` step, which stops the following steps.
     fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
-        let ending = Ending::of_error(exit_code(Err(error), self.context.screen));
+        let ending = StepResult::of_error(exit_code(Err(error), self.context.screen));
         if ending.code != ExitCode::Interrupted {
             report.cause.get_or_insert(CANNOT_START);
         }
-        report.end(Done { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
+        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
     }
 
     /// Runs the `after` command.
@@ -286,7 +286,7 @@ impl ProfileRun<'_> {
             Some(126 | 127) => ExitCode::Missing,
             _ => ExitCode::Success,
         });
-        report.note(StepKind::After, exit_code(ended, self.context.screen));
+        report.record_step_health(StepKind::After, exit_code(ended, self.context.screen));
     }
 }
 

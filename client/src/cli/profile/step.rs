@@ -5,96 +5,96 @@ use futures_util::FutureExt;
 use potluck_engine::ExitCode;
 use potluck_engine::archive::StoreError;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::nightly::{Ending, Profile, ProfileError, RunReport, Section, StepKind};
+use potluck_engine::nightly::{Profile, ProfileError, ProfileSection, RunReport, StepKind, StepResult};
 use potluck_engine::session::SessionError;
 
-use crate::cli::backups::backup::{Backup, backup};
-use crate::cli::backups::snapshots::{Forget, forget};
-use crate::cli::context::Context;
-use crate::cli::failure::{self, Usage};
+use crate::cli::backups::backup::{BackupArgs, backup};
+use crate::cli::backups::snapshots::{ForgetArgs, forget};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{self, UsageError};
 use crate::cli::mount::{Mount, mount};
-use crate::cli::options::Options;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::upkeep::check::{Check, check};
-use crate::cli::upkeep::prune::{Prune, prune};
-use crate::cli::upkeep::recode::{Recode, recode};
+use crate::cli::upkeep::check::{CheckArgs, check};
+use crate::cli::upkeep::prune::{PruneArgs, prune};
+use crate::cli::upkeep::recode::{RecodeArgs, recode};
 use crate::cli::{FROM_NOT_ACCEPTED, unless_interrupted};
 
 #[derive(Debug, Clone)]
-pub(super) struct Step {
+pub(super) struct ProfileStep {
     pub(super) kind: StepKind,
     /// The section's common options, with those of the whole run as defaults.
-    pub(super) options: Options,
-    pub(super) task: Task,
+    pub(super) options: CommonOptions,
+    pub(super) task: StepCommand,
 }
 
 /// The command that a step runs, with its arguments.
 #[derive(Debug, Clone)]
-pub(super) enum Task {
+pub(super) enum StepCommand {
     /// Uploads the changes that a mount has left in staging.
     Flush,
-    Backup(Box<Backup>),
-    Forget(Box<Forget>),
-    Prune(Prune),
-    Check(Check),
+    Backup(Box<BackupArgs>),
+    Forget(Box<ForgetArgs>),
+    Prune(PruneArgs),
+    Check(CheckArgs),
     Recode,
 }
 
-impl Task {
-    pub(super) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+impl StepCommand {
+    pub(super) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         Ok(match section.step.kind {
-            StepKind::Backup => Self::Backup(Backup::read(section)?.into()),
-            StepKind::Forget => Self::Forget(Forget::read(section)?.into()),
-            StepKind::Prune => Self::Prune(Prune::read(section)?),
-            _ => Self::Check(Check::read(section)?),
+            StepKind::Backup => Self::Backup(BackupArgs::read(section)?.into()),
+            StepKind::Forget => Self::Forget(ForgetArgs::read(section)?.into()),
+            StepKind::Prune => Self::Prune(PruneArgs::read(section)?),
+            _ => Self::Check(CheckArgs::read(section)?),
         })
     }
 }
 
-impl Step {
+impl ProfileStep {
     /// Parses all sections of a profile. `run` holds the options of the whole run.
-    pub(super) fn all(profile: &Profile, run: &Options) -> Result<Vec<Self>, ProfileError> {
-        let read = |section: &Section<'_>| {
-            let task = Task::read(section)?;
+    pub(super) fn all(profile: &Profile, run: &CommonOptions) -> Result<Vec<Self>, ProfileError> {
+        let read = |section: &ProfileSection<'_>| {
+            let task = StepCommand::read(section)?;
             section.finish()?;
-            Ok(Self { kind: section.step.kind, options: Options::read(section)?.over(run), task })
+            Ok(Self { kind: section.step.kind, options: CommonOptions::read(section)?.with_defaults(run), task })
         };
         profile.sections()?.iter().map(read).collect()
     }
 
     /// Returns the step's vault, if it can be found. Otherwise the step reports the error when it runs.
     pub(super) fn vault(&self, screen: &Screen) -> Option<VaultFolder> {
-        Context::new(self.options.clone(), screen).ok()?.folder().ok()
+        CommandContext::new(self.options.clone(), screen).ok()?.folder().ok()
     }
 
     /// Runs the step once, without retries.
-    pub(super) async fn run(self, report: &mut RunReport, screen: &Screen) -> anyhow::Result<Ending> {
+    pub(super) async fn run(self, report: &mut RunReport, screen: &Screen) -> anyhow::Result<StepResult> {
         const INTERRUPT_HINT: &str = "Nothing is lost: the next run goes on from there.";
         let Self { kind, options, task } = self;
-        anyhow::ensure!(options.sources.is_empty() || kind == StepKind::Check, Usage(FROM_NOT_ACCEPTED.into()));
-        let context = &Context::new(options.clone(), screen)?;
+        anyhow::ensure!(options.sources.is_empty() || kind == StepKind::Check, UsageError(FROM_NOT_ACCEPTED.into()));
+        let context = &CommandContext::new(options.clone(), screen)?;
         let work = match task {
             // A backup handles signals itself.
-            Task::Backup(args) => {
+            StepCommand::Backup(args) => {
                 let (ending, done) = Box::pin(backup(context, *args)).await?;
                 report.gaps.extend(done.iter().flat_map(|done| done.stats.gaps.all()).cloned());
                 report.made.extend(done.map(|done| done.id));
                 return Ok(ending);
             }
-            Task::Flush => mount(Mount::flush(options), &context.options, screen).boxed_local(),
-            Task::Forget(args) => forget(context, *args).boxed_local(),
-            Task::Prune(args) => prune(context, args).boxed_local(),
-            Task::Check(args) => check(context, args).boxed_local(),
-            Task::Recode => recode(context, Recode::nightly(options)).boxed_local(),
+            StepCommand::Flush => mount(Mount::flush(options), &context.options, screen).boxed_local(),
+            StepCommand::Forget(args) => forget(context, *args).boxed_local(),
+            StepCommand::Prune(args) => prune(context, args).boxed_local(),
+            StepCommand::Check(args) => check(context, args).boxed_local(),
+            StepCommand::Recode => recode(context, RecodeArgs::nightly(options)).boxed_local(),
         };
-        unless_interrupted(screen, INTERRUPT_HINT, work).await.map(Ending::of)
+        unless_interrupted(screen, INTERRUPT_HINT, work).await.map(StepResult::of)
     }
 }
 
 /// Returns the vault of each backup step, or `None` for a dry run.
-pub(super) fn backup_vaults(steps: &[Step], screen: &Screen) -> Vec<Option<VaultFolder>> {
-    let vault = |step: &Step| match &step.task {
-        Task::Backup(backup) => Some(step.vault(screen).filter(|_| !backup.dry_run)),
+pub(super) fn backup_vaults(steps: &[ProfileStep], screen: &Screen) -> Vec<Option<VaultFolder>> {
+    let vault = |step: &ProfileStep| match &step.task {
+        StepCommand::Backup(backup) => Some(step.vault(screen).filter(|_| !backup.dry_run)),
         _ => None,
     };
     steps.iter().filter_map(vault).collect()
@@ -102,7 +102,7 @@ pub(super) fn backup_vaults(steps: &[Step], screen: &Screen) -> Vec<Option<Vault
 
 /// Returns a fixed sentence on why a backup has failed, for a notification. The error's own text is not sent, because
 /// it may name files.
-pub(super) fn cause(error: &anyhow::Error) -> &'static str {
+pub(super) fn failure_summary(error: &anyhow::Error) -> &'static str {
     let session = error.chain().find_map(|cause| cause.downcast_ref::<SessionError>());
     let disk = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
     match (error.downcast_ref(), session, failure::exit_code(error)) {

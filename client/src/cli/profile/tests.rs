@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use clap::{CommandFactory, FromArgMatches};
 
-use super::step::Task;
+use super::step::StepCommand;
 use super::*;
 use crate::cli::Arguments;
 
-fn read(text: &str) -> Result<Vec<Step>, String> {
+fn read(text: &str) -> Result<Vec<ProfileStep>, String> {
     let profile = Profile::parse(Path::new("p"), text);
-    profile.and_then(|profile| Step::all(&profile, &Options::default())).map_err(|error| error.to_string())
+    profile.and_then(|profile| ProfileStep::all(&profile, &CommonOptions::default())).map_err(|error| error.to_string())
 }
 
 /// Each flag is tried with every sample, and together with each other flag. Both readers must agree.
@@ -23,7 +23,7 @@ fn the_keys_of_a_section_are_the_flags_of_its_command() {
         let flags = BTreeSet::from_iter(command.get_arguments().map(|flag| flag.get_long().unwrap_or("paths")));
         let profile = Profile::parse(Path::new("p"), &format!("[{name}]")).unwrap();
         let section = &profile.sections().unwrap()[0];
-        Task::read(section).unwrap();
+        StepCommand::read(section).unwrap();
         assert_eq!(BTreeSet::from_iter(section.finish().unwrap()), flags);
 
         let mut parser = Arguments::command();
@@ -101,7 +101,7 @@ fn errors_about_long_lines_stay_short() {
 fn job_names_are_unique() {
     let of = |path, lasting: &[(&str, &str)]| {
         let lasting: Vec<_> = lasting.iter().map(|(name, value)| (*name, (*value).to_string())).collect();
-        job(Path::new(path), &lasting)
+        job_name(Path::new(path), &lasting)
     };
     assert_eq!(of("/a/potluck.toml", &[("passphrase-file", "/p")]), "potluck");
     assert!(of("/a/home.toml", &[]).starts_with("potluck-home-"));

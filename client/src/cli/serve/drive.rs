@@ -9,10 +9,10 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
 use potluck_engine::{ExitCode, human};
-use potluck_gateway::{Doors, Keys, Protocol, Rights, Settings};
+use potluck_gateway::{AccessKeyStore, AccessRights, GatewayProtocol, GatewaySettings, Listeners};
 
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
 use crate::cli::signalled;
 use crate::os::drive::{Drive, DriveCommand, Share};
 
@@ -41,18 +41,18 @@ async fn run(commands: Vec<DriveCommand>) -> anyhow::Result<()> {
 }
 
 /// Serves the vault over WebDAV and connects it as a drive at `place`, until a signal arrives.
-pub(in crate::cli) async fn mount(context: &Context<'_>, place: Option<&Path>) -> anyhow::Result<ExitCode> {
-    let drive = Drive::at(place).map_err(|why| Usage(why.into()))?;
+pub(in crate::cli) async fn mount(context: &CommandContext<'_>, place: Option<&Path>) -> anyhow::Result<ExitCode> {
+    let drive = Drive::at(place).map_err(|why| UsageError(why.into()))?;
     let session = Box::pin(context.open()).await?;
-    let mut settings = Settings::default();
-    settings.listen.push((Protocol::Webdav, (Ipv4Addr::LOCALHOST, 0).into()));
+    let mut settings = GatewaySettings::default();
+    settings.listen.push((GatewayProtocol::Webdav, (Ipv4Addr::LOCALHOST, 0).into()));
     settings.tls = true;
-    let listeners = Doors::open(session.folder(), &settings, session.host()).await?;
+    let listeners = Listeners::open(session.folder(), &settings, session.host()).await?;
     let (_, url) = listeners.urls().pop().context("the gateway has no address")?;
     let authority = listeners.certificate.as_ref().context("the gateway has no certificate")?.file.clone();
-    let keys = Keys::of(session.folder());
+    let keys = AccessKeyStore::of(session.folder());
     keys.remove(KEY_NAME)?;
-    let key = keys.add_with_snapshots(KEY_NAME, Rights::ReadWrite)?;
+    let key = keys.add_with_snapshots(KEY_NAME, AccessRights::ReadWrite)?;
     let connected = async {
         let share = Share { url: &url, user: &key.id, password: &key.secret, authority: &authority };
         context.screen.note("the system may ask whether to trust this gateway's certificate");

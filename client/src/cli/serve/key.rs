@@ -7,12 +7,12 @@ use std::io::{IsTerminal, stderr, stdin};
 use clap::Subcommand;
 use potluck_engine::human;
 use potluck_engine::local::home::VaultFolder;
-use potluck_gateway::{Key, Keys, Rights};
+use potluck_gateway::{AccessKey, AccessKeyStore, AccessRights};
 use serde_json::{Value, json};
 
-use crate::cli::failure::{Missing, Usage};
+use crate::cli::failure::{NotFoundError, UsageError};
 use crate::cli::gaps::mark_rotating;
-use crate::cli::options::Options;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
@@ -42,45 +42,45 @@ pub(super) enum KeyCommand {
         #[arg(long, conflicts_with = "folder")]
         snapshots: bool,
         #[command(flatten)]
-        options: Options,
+        options: CommonOptions,
     },
     /// List the keys, without their secrets
     #[command(alias = "ls")]
-    List(Options),
+    List(CommonOptions),
     /// Remove a key. A running gateway refuses it from its next request on
     #[command(alias = "rm")]
     Remove {
         /// Its name or its id
         name: String,
         #[command(flatten)]
-        options: Options,
+        options: CommonOptions,
     },
 }
 
 impl KeyCommand {
-    pub(super) fn options(&self) -> &Options {
+    pub(super) fn options(&self) -> &CommonOptions {
         let (Self::Add { options, .. } | Self::List(options) | Self::Remove { options, .. }) = self;
         options
     }
 }
 
 /// Returns a key as JSON, without its secret.
-fn object(key: &Key) -> Value {
-    let Key { name, id, rights, folder, snapshots, .. } = key;
+fn object(key: &AccessKey) -> Value {
+    let AccessKey { name, id, rights, folder, snapshots, .. } = key;
     json!({ "name": name, "id": id, "rights": rights, "folder": format!("/{folder}"), "snapshots": snapshots })
 }
 
 pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> anyhow::Result<()> {
-    let keys = Keys::of(vault);
+    let keys = AccessKeyStore::of(vault);
     match command {
         KeyCommand::Add { name, read_only, append_only, folder, rotates, snapshots, .. } => {
-            let rights = if append_only { Rights::AppendOnly } else { Rights::ReadWrite };
+            let rights = if append_only { AccessRights::AppendOnly } else { AccessRights::ReadWrite };
             let folder = folder.replace(std::path::MAIN_SEPARATOR, "/");
             let may_rotate = !read_only && !append_only && !folder.trim_matches('/').is_empty();
-            anyhow::ensure!(may_rotate || !rotates, Usage("only a folder can rotate, not the whole vault".into()));
+            anyhow::ensure!(may_rotate || !rotates, UsageError("only a folder can rotate, not the whole vault".into()));
             let is_asked = may_rotate && !rotates && !screen.json && stdin().is_terminal() && stderr().is_terminal();
-            let rotates = rotates || (is_asked && prompt::yes(ROTATION_QUESTION, false)?);
-            let rights = if read_only { Rights::ReadOnly } else { rights };
+            let rotates = rotates || (is_asked && prompt::ask_yes_no(ROTATION_QUESTION, false)?);
+            let rights = if read_only { AccessRights::ReadOnly } else { rights };
             let key =
                 if snapshots { keys.add_with_snapshots(&name, rights) } else { keys.add(&name, rights, &folder) }?;
             let mut object = object(&key);
@@ -111,7 +111,7 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
             let all = keys.list()?;
             let mut table = Table::new(0, &[]);
             let columns = ["name", "id", "rights", "folder"];
-            table.head(&columns);
+            table.header(&columns);
             for key in all.iter().map(object) {
                 table.row(columns.map(|name| human::name(key[name].as_str().unwrap_or_default().as_bytes()).into()));
             }
@@ -124,7 +124,7 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
         KeyCommand::Remove { name, .. } => {
             let key = keys
                 .remove(&name)?
-                .ok_or_else(|| Missing(format!("there is no key {name:?}: see 'potluck serve key list'")))?;
+                .ok_or_else(|| NotFoundError(format!("there is no key {name:?}: see 'potluck serve key list'")))?;
             if screen.json {
                 screen.object(&object(&key))?
             } else {

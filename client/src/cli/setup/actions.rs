@@ -15,8 +15,8 @@ use serde::Deserialize;
 
 use self::form::FormDialogue;
 use super::web_prompter::read_line;
-use crate::cli::context::Context;
-use crate::page::Key;
+use crate::cli::context::CommandContext;
+use crate::page::HexPath;
 
 /// The request that starts an action. Nodes and vaults are identified by their short ids.
 #[derive(Deserialize)]
@@ -58,11 +58,11 @@ enum ActionRequest {
     /// Assume the founder's role.
     TakeOver,
     Erase {
-        key: Key,
+        key: HexPath,
     },
     Give {
         source: String,
-        key: Key,
+        key: HexPath,
     },
     Receive,
     /// Apply the remedy for the problem that the engine lists with this subject.
@@ -73,7 +73,7 @@ enum ActionRequest {
 }
 
 /// Runs `potluck agent errand`. The first line of standard input is the request.
-pub(crate) async fn run_action(context: &Context<'_>) -> anyhow::Result<()> {
+pub(crate) async fn run_action(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let ui = FormDialogue { context };
     match read_line()? {
         ActionRequest::Address => node::address(&ui),

@@ -5,19 +5,19 @@ use std::path::PathBuf;
 
 use clap::Args;
 use potluck_engine::{ExitCode, human};
-use potluck_node::admin::{Admits, InviteTerms, Invited, OpenInvite, Text};
+use potluck_node::admin::{AsText, CreatedInvite, InviteScope, InviteTerms, OpenInvite};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use serde_json::json;
 
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::machine::host;
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::machine::host_context;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::operations::invite::{Inviter, OfflineNode};
-use crate::system::node::OwnNode;
+use crate::system::node::LocalNode;
 
 #[derive(Debug, Args)]
 pub(crate) struct Invite {
@@ -43,15 +43,16 @@ pub(crate) struct Invite {
     #[arg(long, value_name = "DIR", env = "POTLUCK_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
+pub(crate) fn invite(context: &CommandContext<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let node = OwnNode::find(host(context), args.data.clone())?;
+    let node = LocalNode::find(host_context(context), args.data.clone())?;
     let inviter = Inviter::of(&node)?;
     if args.list || args.cancel.is_some() {
-        let lines = OpenInvite::lines(&inviter.open(args.cancel.clone())?, args.cancel.is_some(), screen.json);
+        let lines =
+            OpenInvite::lines(&inviter.pending_invites(args.cancel.clone())?, args.cancel.is_some(), screen.json);
         lines.iter().try_for_each(|line| screen.line(line))?;
         return Ok(ExitCode::Success);
     }
@@ -67,24 +68,24 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
         name: args.name.clone().unwrap_or_default(),
         quota: args.quota.map(|size| size.0),
         valid_for: args.valid_for.0,
-        replaces: replaces.map(Text),
-        ..InviteTerms::usual(Admits::Both)
+        replaces: replaces.map(AsText),
+        ..InviteTerms::defaults(InviteScope::Both)
     };
-    let Invited { token, name, remarks, .. } = &inviter.apply(&terms)?;
+    let CreatedInvite { token, name, warnings, .. } = &inviter.apply(&terms)?;
     // A token changes nothing until it is used, so the forecast can be shown after creating it.
     terms.name.clone_from(name);
     match inviter.preview(&terms) {
         Ok(forecast) => eprintln!("{forecast}"),
         Err(why) => eprintln!("warning: the consequences cannot be shown: {why}"),
     }
-    for remark in remarks {
+    for remark in warnings {
         eprintln!("{remark}");
     }
     if screen.json {
         screen.object(&json!({ "token": token }))?;
-    } else if screen.is_watched() {
+    } else if screen.is_interactive() {
         let whom = args.name.as_ref().map_or("your friend".into(), |name| human::name(name.as_bytes()));
-        screen.code(token)?;
+        screen.qr_code(token)?;
         screen.line(format!(
             "\nSend this command to {whom} alone. It works once, within {}, while this machine is on:",
             args.valid_for
@@ -98,7 +99,7 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
 
 /// Returns whether a user sees the output and can answer. A script that captures the token is never asked.
 fn can_ask(screen: &Screen) -> bool {
-    screen.is_watched() && std::io::stdin().is_terminal()
+    screen.is_interactive() && std::io::stdin().is_terminal()
 }
 
 /// Fails if a member already has this name and the user means someone else. A script only gets a warning.
@@ -109,8 +110,8 @@ fn confirm_same_member(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> an
     if !can_ask(screen) {
         let word = human::shell_word(name);
         screen.warn(format!("{fact}. For another person, run 'potluck invite --cancel {word}', and use another name"));
-    } else if !prompt::yes(&format!("{fact}.\nIs it for the same person?"), false)? {
-        return Err(Usage("no invite was made: choose a name that no member has".into()).into());
+    } else if !prompt::ask_yes_no(&format!("{fact}.\nIs it for the same person?"), false)? {
+        return Err(UsageError("no invite was made: choose a name that no member has".into()).into());
     }
     Ok(())
 }
@@ -121,7 +122,7 @@ fn offer_replacement(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> anyh
         let id = node.short();
         if !can_ask(screen) {
             screen.warn(format!("{label} is absent: if it is gone for good, invite with '--replace {id}' instead"));
-        } else if prompt::yes(
+        } else if prompt::ask_yes_no(
             &format!("{label} is absent. Is it gone for good, and does the new machine replace it?"),
             false,
         )? {

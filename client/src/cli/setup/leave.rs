@@ -10,10 +10,10 @@ use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::passphrase_if_any;
-use crate::cli::context::Context;
-use crate::cli::machine::host;
+use crate::cli::context::CommandContext;
+use crate::cli::machine::host_context;
 use crate::cli::mount::leaving;
-use crate::cli::options::Options;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::prompt;
 use crate::cli::vault::delete::delete_all;
 use crate::operations;
@@ -36,23 +36,23 @@ pub(crate) struct Leave {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<ExitCode> {
+pub(crate) async fn leave(context: &CommandContext<'_>, args: Leave) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let leave = operations::leave::Leave::survey(host(context), args.data)?;
+    let leave = operations::leave::LeaveOperation::survey(host_context(context), args.data)?;
     if args.cancel {
         return report_cancellation(context, leave.cancel()?);
     }
     let checked = leave.check(args.force)?;
     let folder = human::path(leave.node.data());
     if args.end_vault {
-        leave.may_end_vault()?;
+        leave.check_vault_may_end()?;
     }
     let mut ends_vault = args.end_vault;
     if !args.yes {
-        if leave.may_end_vault().is_ok() && !ends_vault && std::io::stdin().is_terminal() {
+        if leave.check_vault_may_end().is_ok() && !ends_vault && std::io::stdin().is_terminal() {
             let answer =
                 super::terminal_prompter::line("Do your backups stay in the cluster? Type delete to end them", "stay")?;
             ends_vault = answer.eq_ignore_ascii_case("delete");
@@ -65,7 +65,7 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
             Some(_) => format!("The node in {folder} will be stopped, with the others' data on it.\n"),
         };
         let backups = if ends_vault { "are DELETED, with all files of the vault" } else { "stay" };
-        prompt::agree(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
+        prompt::confirm(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
     }
 
     let session = if ends_vault { Some(context.open_as_owner().await?) } else { None };
@@ -92,7 +92,7 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
     if !leave.vaults.is_empty() && !ends_vault {
         screen
             .remark("Your backups are kept, and so are their keys on this machine. No new ones are made at night.")?;
-        if let Some(addresses) = leave.other_members() {
+        if let Some(addresses) = leave.remaining_addresses() {
             let addresses = addresses.join(" and the address ");
             screen.remark(format!(
                 "Your recovery sheet may name only this machine: add the address {addresses} to it."
@@ -102,7 +102,7 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
     Ok(ExitCode::Success)
 }
 
-fn report_cancellation(context: &Context<'_>, was_leaving: bool) -> anyhow::Result<ExitCode> {
+fn report_cancellation(context: &CommandContext<'_>, was_leaving: bool) -> anyhow::Result<ExitCode> {
     if context.screen.json {
         context.screen.object(&json!({ "cancelled": was_leaving }))?;
     }

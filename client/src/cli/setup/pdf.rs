@@ -133,7 +133,7 @@ pub(super) fn render(paper: &PrintedPaper) -> Zeroizing<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use potluck_engine::archive::{Secret, Secrets};
+    use potluck_engine::archive::{SecretFinder, SecretKind};
     use potluck_engine::vault::keys::VaultSecret;
     use potluck_engine::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode};
     use potluck_proto::human::{Address, NODE_PORT};
@@ -156,12 +156,12 @@ mod tests {
     #[test]
     fn backups_recognise_both_papers_but_not_the_sheet_of_another_vault() {
         let sheet = full_sheet(1);
-        let secrets = Secrets { vault: sheet.secret.keys().vault(), cluster: sheet.cluster };
+        let secrets = SecretFinder { vault: sheet.secret.keys().vault(), cluster: sheet.cluster };
         let find = |paper: PrintedPaper| secrets.find(&render(&paper));
-        assert_eq!(find(PrintedPaper::of_sheet(&sheet)), Some(Secret::Words));
-        assert_eq!(find(PrintedPaper::of_cluster_key(&CLUSTER_SEED.into())), Some(Secret::ClusterKey));
+        assert_eq!(find(PrintedPaper::of_sheet(&sheet)), Some(SecretKind::RecoveryPhrase));
+        assert_eq!(find(PrintedPaper::of_cluster_key(&CLUSTER_SEED.into())), Some(SecretKind::ClusterKey));
         assert_eq!(find(PrintedPaper::of_sheet(&full_sheet(2))), None);
-        let note = format!("To do: print '{}'", Secrets::sheet_title(secrets.vault));
+        let note = format!("To do: print '{}'", SecretFinder::sheet_title(secrets.vault));
         assert_eq!(secrets.find(note.as_bytes()), None);
     }
 

@@ -10,27 +10,27 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::cluster::address::NodeAddress;
-use potluck_engine::local::copies::Copies;
+use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::{VaultFolder, expanded};
-use potluck_engine::nightly::Outcome;
-use potluck_engine::recovery::{Plan, Recovery};
+use potluck_engine::nightly::RunOutcome;
+use potluck_engine::recovery::{Recovery, RecoveryPlan};
 use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::text::same_name;
 
 use super::terminal_prompter::TerminalPrompter;
-use super::{arrive, needs_terminal, read_cluster_key, switch};
-use crate::cli::context::Context;
-use crate::cli::context::from::Folders;
-use crate::cli::failure::{NotCertain, Usage};
-use crate::cli::machine::host;
-use crate::cli::options::Options;
-use crate::cli::terminal::meter::Meter;
+use super::{finish_setup, needs_terminal, read_cluster_key, switch};
+use crate::cli::context::CommandContext;
+use crate::cli::context::from::SourceFolders;
+use crate::cli::failure::{UncertainError, UsageError};
+use crate::cli::machine::host_context;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
 use crate::operations::setup;
 use crate::operations::setup::{RecoveryOptions, SetupMode, SetupOptions};
 use crate::system::agent_folder::AgentFolder;
-use crate::system::agent_report::{Report, recovery_object};
+use crate::system::agent_report::{AgentReport, recovery_object};
 
 /// The time between two polls of the agent's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -81,57 +81,61 @@ pub(crate) struct Recover {
     #[arg(long)]
     no_service: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
 impl Recover {
     /// Returns whether the flags are satisfied by the existing `plan`. A theft or another backup always needs a new
     /// plan.
-    fn agrees_with(&self, plan: &Plan) -> bool {
+    fn agrees_with(&self, plan: &RecoveryPlan) -> bool {
         let is_its_home = |target: &PathBuf| {
             // The target's disk may be unplugged.
             let target = expanded(target.clone());
             let real = potluck_sys::os::canonical(&target).or_else(|_| std::path::absolute(&target));
-            real.is_ok_and(|real| real == plan.places.home)
+            real.is_ok_and(|real| real == plan.locations.home)
         };
         let is_its_computer = self.computer.as_ref().is_none_or(|name| same_name(&plan.host, name));
         !self.stolen && self.backup.is_none() && is_its_computer && self.target.as_ref().is_none_or(is_its_home)
     }
 }
 
-pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
+pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyhow::Result<ExitCode> {
     let mut copies = Vec::new();
     if !context.options.sources.is_empty() {
-        let folders = Folders::of(context)?;
+        let folders = SourceFolders::of(context)?;
         let question = "Is your club still there? Then your newest files and your settings come back too.";
         needs_terminal(args.yes)?;
         let has_cluster =
-            context.options.words.is_none() && (args.yes || args.at.is_some() || prompt::yes(question, true)?);
+            context.options.words.is_none() && (args.yes || args.at.is_some() || prompt::ask_yes_no(question, true)?);
         if !has_cluster {
             return Box::pin(recover_without_cluster(context, &folders, &args)).await;
         }
         context.screen.note("asking the club for what is newer. If it is gone, give the sheet with --words instead");
         anyhow::ensure!(
             folders.copies.len() == context.options.sources.len(),
-            Usage("beside a club, --from takes only copies".into())
+            UsageError("beside a club, --from takes only copies".into())
         );
         for copy in &folders.copies {
-            Copies::choose(&host(context).chosen_vault()?, copy.path(), (context.environment.clock)())?;
+            RegisteredCopies::register(
+                &host_context(context).chosen_vault()?,
+                copy.path(),
+                (context.environment.clock)(),
+            )?;
         }
         copies = folders.copies;
     }
 
-    let mut context = context.at(args.at.clone());
+    let mut context = context.via_node(args.at.clone());
     context.options.sources.clear();
     let context = &context;
-    let vault = host(context).chosen_vault()?;
+    let vault = host_context(context).chosen_vault()?;
     let began_ms = (context.environment.clock)();
-    let known = Report::of(&vault, began_ms)?.and_then(|report| report.recovery);
+    let known = AgentReport::of(&vault, began_ms)?.and_then(|report| report.recovery);
     let is_unfinished = Recovery::unfinished(&vault).is_some();
     // Once a recovery has finished, an interactive run or a computer's name starts a new one.
     if known.is_some_and(|it| args.agrees_with(&it.plan) && (is_unfinished || (args.yes && args.computer.is_none()))) {
         if is_unfinished {
-            AgentFolder::of(&context.home).request(&vault)?;
+            AgentFolder::of(&context.home).request_backup(&vault)?;
             open::start(context)?;
         }
         return watch(context, &vault, began_ms).await;
@@ -139,7 +143,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
 
     needs_terminal(args.yes)?;
     let words = args.sheet.as_deref().or(context.options.words.as_deref());
-    let loss = RecoveryOptions {
+    let recovery = RecoveryOptions {
         computer: args.computer,
         is_stolen: args.stolen,
         since_ms: args.since,
@@ -147,31 +151,36 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         backup: args.backup,
         still_works: args.replace,
     };
-    let secrets = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
+    let secret_files = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
     let setup_options = SetupOptions {
         is_interactive: !args.yes,
         no_service: args.no_service,
         searches_dht: args.dht,
         cluster_key: read_cluster_key(args.cluster_key.as_deref())?,
-        secrets,
-        loss,
+        secret_files,
+        recovery,
         ..SetupOptions::default()
     };
     let prompter =
         TerminalPrompter { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
-    let outcome = Box::pin(setup::set_up(host(context), &prompter, SetupMode::Lost, &setup_options)).await;
+    let outcome =
+        Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::RecoverLost, &setup_options)).await;
     for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {
-        Copies::forget(&vault, copy.path())?;
+        RegisteredCopies::forget(&vault, copy.path())?;
         if outcome.is_ok() {
             context.screen.warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
         }
     }
-    arrive(context, &outcome?, true).await
+    finish_setup(context, &outcome?, true).await
 }
 
 /// Restores from the copies in `folders` alone, and sets nothing up.
-async fn recover_without_cluster(context: &Context<'_>, folders: &Folders, args: &Recover) -> anyhow::Result<ExitCode> {
-    let mut context = context.at(None);
+async fn recover_without_cluster(
+    context: &CommandContext<'_>,
+    folders: &SourceFolders,
+    args: &Recover,
+) -> anyhow::Result<ExitCode> {
+    let mut context = context.via_node(None);
     // Open the copy with the recovery phrase, because this computer's own key would hide its backups.
     context.options.words = context.options.words.take().or(args.sheet.clone()).or(Some("-".into()));
     let session = folders.open(&context, None, false).await?;
@@ -181,12 +190,16 @@ async fn recover_without_cluster(context: &Context<'_>, folders: &Folders, args:
 }
 
 /// Shows the agent's progress until the files are restored, or one of its runs has ended without them.
-pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: u64) -> anyhow::Result<ExitCode> {
+pub(super) async fn watch(
+    context: &CommandContext<'_>,
+    vault: &VaultFolder,
+    began_ms: u64,
+) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let clock = &context.environment.clock;
-    let read = || Report::of(vault, clock())?.context("the agent no longer looks after this vault");
-    let last_run = |report: &Report| {
-        report.journal.runs.last().filter(|run| run.outcome != Outcome::Unfinished).map(|run| run.ended_ms)
+    let read = || AgentReport::of(vault, clock())?.context("the agent no longer looks after this vault");
+    let last_run = |report: &AgentReport| {
+        report.journal.runs.last().filter(|run| run.outcome != RunOutcome::Unfinished).map(|run| run.ended_ms)
     };
     let before = read()?;
     if before.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none()) {
@@ -196,17 +209,17 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: 
     let retry_ms = Recovery::unfinished(vault).and_then(|it| it.ended_ms).filter(|ms| *ms < began_ms).map(|_| clock());
     if retry_ms.is_some() {
         screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
-        AgentFolder::of(&context.home).request(vault)?;
+        AgentFolder::of(&context.home).request_backup(vault)?;
     }
-    let meter = Meter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total));
+    let meter = ProgressMeter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total));
 
     let mut interrupted = std::pin::pin!(signalled());
     loop {
         let report = read()?;
         let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
         let has_tried =
-            |ms| report.journal.runs.iter().any(|run| run.begun_ms >= ms && run.outcome != Outcome::Unfinished);
-        let is_complete = !recovery.is_provisional() && !recovery.lacks_files(vault);
+            |ms| report.journal.runs.iter().any(|run| run.begun_ms >= ms && run.outcome != RunOutcome::Unfinished);
+        let is_complete = !recovery.is_provisional() && !recovery.has_missing_files(vault);
         if recovery.ended_ms.is_some() && (is_complete || retry_ms.is_none_or(has_tried)) {
             drop(meter);
             let next = if !recovery.is_provisional() && is_complete {
@@ -234,7 +247,11 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: 
                  'potluck recover --computer none'",
                 details[1..].join("; ")
             );
-            return Err(if outcome == Outcome::Failed { anyhow::Error::msg(text) } else { NotCertain(text).into() });
+            return Err(if outcome == RunOutcome::Failed {
+                anyhow::Error::msg(text)
+            } else {
+                UncertainError(text).into()
+            });
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -247,7 +264,11 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: 
     }
 }
 
-fn print_summary(Context { screen, .. }: &Context<'_>, recovery: &Recovery, next: &str) -> anyhow::Result<ExitCode> {
+fn print_summary(
+    CommandContext { screen, .. }: &CommandContext<'_>,
+    recovery: &Recovery,
+    next: &str,
+) -> anyhow::Result<ExitCode> {
     let Recovery { tally, plan, .. } = recovery;
     if screen.json {
         screen.object(&recovery_object(recovery))?;
@@ -257,7 +278,7 @@ fn print_summary(Context { screen, .. }: &Context<'_>, recovery: &Recovery, next
     screen.remark(format!("Back from {host}: {files}. {next}"))?;
     if tally.put_aside > 0 {
         let files = human::count(tally.put_aside, "file");
-        let aside = human::path(&plan.places.aside);
+        let aside = human::path(&plan.locations.aside);
         screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;
     }
     for note in &plan.notes {

@@ -51,9 +51,10 @@ impl Service {
             Self::Start { user, anew } => service::start(user, anew, print_notice)?,
             Self::Remove { erase } => service::remove(erase)?,
             Self::Call { data } => {
-                elevation::answer(&data, std::io::stdin(), std::io::stdout(), crate::cli::node::parse_settings).await?
+                elevation::execute_request(&data, std::io::stdin(), std::io::stdout(), crate::cli::node::parse_settings)
+                    .await?
             }
-            Self::Helper => elevation::help(std::io::stdin(), std::io::stdout().lock())?,
+            Self::Helper => elevation::run_root_helper(std::io::stdin(), std::io::stdout().lock())?,
             Self::System { words } => service::for_system(&words)?,
         }
         Ok(())

@@ -12,21 +12,21 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::text::phrase::{self, PhraseError};
 use zeroize::Zeroizing;
 
-use crate::cli::context::Context;
-use crate::cli::failure::{Interrupted, Usage};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{Interrupted, UsageError};
 use crate::cli::machine::node_command;
-use crate::cli::sheet::{self, NewSheet};
-use crate::cli::terminal::words::words_or_sheet;
+use crate::cli::sheet::{self, NewSheetFile};
+use crate::cli::terminal::words::read_phrase_or_sheet;
 use crate::cli::terminal::{passphrase, prompt};
 use crate::operations::setup::{
     BackupSummary, ComputerSummary, FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion,
-    ModeAnswer, ModeChoice, Plan, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, SpaceOffers,
-    TextQuestion, YesNoQuestion,
+    ModeAnswer, ModeChoice, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, RecoveryPreview, SharedDiskAnswer,
+    SpaceOffers, TextQuestion, YesNoQuestion,
 };
-use crate::system::MachineError;
+use crate::system::SystemError;
 use crate::system::host::Passphrase;
 use crate::system::join::PassphraseUse;
-use crate::system::node::OwnNode;
+use crate::system::node::LocalNode;
 
 const MODES: [(ModeChoice, &str); 5] = [
     (ModeChoice::Invited, "I have an invitation."),
@@ -38,7 +38,7 @@ const MODES: [(ModeChoice, &str); 5] = [
 
 /// The terminal's `Prompter`, with the command-line flags that affect it.
 pub(super) struct TerminalPrompter<'a> {
-    pub(super) context: &'a Context<'a>,
+    pub(super) context: &'a CommandContext<'a>,
     /// `--yes`: ask nothing.
     pub(super) yes: bool,
     /// The file with an existing vault's recovery phrase, and the file for a new vault's recovery sheet.
@@ -66,7 +66,7 @@ fn number(question: &str, (first, last): (usize, usize), has_default: bool) -> a
     }
 }
 
-fn print_rejection(rejection: Option<&MachineError>) {
+fn print_rejection(rejection: Option<&SystemError>) {
     if let Some(rejection) = rejection {
         eprintln!("{}.", capital(&rejection.to_string()));
     }
@@ -90,7 +90,7 @@ fn choose_computer(
 }
 
 /// Offers the backup from before each mass deletion. Returns the chosen id, or `None` for the last backup.
-fn backup_before_loss(plan: &Plan) -> anyhow::Result<Option<String>> {
+fn backup_before_loss(plan: &RecoveryPreview) -> anyhow::Result<Option<String>> {
     let offers = Vec::from_iter(plan.backups.iter().filter(|backup| backup.lost_after.is_some()));
     eprintln!("\n  1  The last backup, of {}: those files went on purpose.", human::date(plan.time_ms));
     for (number, BackupSummary { time_ms, lost_after, .. }) in (2..).zip(&offers) {
@@ -102,7 +102,7 @@ fn backup_before_loss(plan: &Plan) -> anyhow::Result<Option<String>> {
     Ok(chosen.checked_sub(2).map(|at| offers[at].id.clone()))
 }
 
-fn plan_text(Plan { name, time_ms, moves, aside, bytes, notes, settings, .. }: &Plan) -> String {
+fn plan_text(RecoveryPreview { name, time_ms, moves, aside, bytes, notes, settings, .. }: &RecoveryPreview) -> String {
     let moves = String::from_iter(moves.iter().map(|(old, new)| format!("\n  {old}  ->  {new}")));
     format!(
         "\n{} come back from {name}, as they were on {}:{moves}\nNothing here is overwritten. If a file's place is taken, it \
@@ -195,13 +195,13 @@ impl Prompter for TerminalPrompter<'_> {
             }
             YesNoQuestion::PublishOnDht { terms } => (format!("\n{terms}\nPublish it?"), false),
         };
-        prompt::yes(&text, default)
+        prompt::ask_yes_no(&text, default)
     }
 
     fn ask_text(
         &self,
         question: TextQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> anyhow::Result<Zeroizing<String>> {
         print_rejection(rejection);
         let is_repeated = rejection.is_some();
@@ -232,7 +232,7 @@ impl Prompter for TerminalPrompter<'_> {
         Ok(text.into())
     }
 
-    fn ask_mode(&self, rejection: Option<&MachineError>) -> anyhow::Result<ModeAnswer> {
+    fn ask_mode(&self, rejection: Option<&SystemError>) -> anyhow::Result<ModeAnswer> {
         print_rejection(rejection);
         for (number, (_, text)) in (1..).zip(MODES) {
             eprintln!("  {number}  {text}");
@@ -248,24 +248,24 @@ impl Prompter for TerminalPrompter<'_> {
         Ok(ModeAnswer { choice: Some(choice), token: token.into() })
     }
 
-    fn ask_recovery_phrase(&self, _: bool, rejection: Option<&MachineError>) -> anyhow::Result<RecoveryPhraseAnswer> {
+    fn ask_recovery_phrase(&self, _: bool, rejection: Option<&SystemError>) -> anyhow::Result<RecoveryPhraseAnswer> {
         print_rejection(rejection);
         // Once the file's contents were rejected, the user types the words.
         let file = if rejection.is_none() { self.words } else { None };
-        Ok(RecoveryPhraseAnswer { text: words_or_sheet(file)?, address: String::new() })
+        Ok(RecoveryPhraseAnswer { text: read_phrase_or_sheet(file)?, address: String::new() })
     }
 
     fn ask_lost_computer(
         &self,
         question: LostComputerQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> anyhow::Result<LostComputerAnswer> {
         print_rejection(rejection);
         let index = if question.asks_which { choose_computer(question)? } else { None };
         let is_lost = !question.replaces && (!question.asks_which || index.is_some());
         let was_stolen = is_lost
             && (!question.asks_theft
-                || prompt::yes("Was it stolen, or infected? Then it is shut out at once.", false)?);
+                || prompt::ask_yes_no("Was it stolen, or infected? Then it is shut out at once.", false)?);
         let last_safe_at = if was_stolen {
             line("When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know", "")?
         } else {
@@ -274,7 +274,7 @@ impl Prompter for TerminalPrompter<'_> {
         Ok(LostComputerAnswer { index, was_stolen, last_safe_at })
     }
 
-    fn ask_recovery(&self, plan: &Plan, rejection: Option<&MachineError>) -> anyhow::Result<RecoveryAnswer> {
+    fn ask_recovery(&self, plan: &RecoveryPreview, rejection: Option<&SystemError>) -> anyhow::Result<RecoveryAnswer> {
         print_rejection(rejection);
         let screen = self.context.screen;
         if self.yes {
@@ -310,11 +310,11 @@ impl Prompter for TerminalPrompter<'_> {
             for line in plan.commands.lines() {
                 eprintln!("    {line}");
             }
-            allows_commands = prompt::yes("Did you write them, and may they run here?", false)?;
+            allows_commands = prompt::ask_yes_no("Did you write them, and may they run here?", false)?;
         }
         let question =
             if plan.is_shut_out || plan.replaces { "Begin?" } else { "Begin, and shut the lost computer out?" };
-        Ok(if prompt::yes(question, true)? {
+        Ok(if prompt::ask_yes_no(question, true)? {
             RecoveryAnswer::Begin { allows_commands }
         } else {
             RecoveryAnswer::Cancel
@@ -324,7 +324,7 @@ impl Prompter for TerminalPrompter<'_> {
     fn ask_folders(
         &self,
         question: FoldersQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> anyhow::Result<FoldersAnswer> {
         print_rejection(rejection);
         let mut answer = FoldersAnswer::default();
@@ -342,7 +342,7 @@ impl Prompter for TerminalPrompter<'_> {
         Ok(answer)
     }
 
-    fn ask_shared_disk(&self, rejection: Option<&MachineError>) -> anyhow::Result<SharedDiskAnswer> {
+    fn ask_shared_disk(&self, rejection: Option<&SystemError>) -> anyhow::Result<SharedDiskAnswer> {
         print_rejection(rejection);
         eprintln!(
             "\nUntil a friend joins, your backups would lie on the same disk as your files. That protects little: if the \
@@ -362,23 +362,25 @@ impl Prompter for TerminalPrompter<'_> {
     fn prepare(&self, vault: &VaultFolder) -> anyhow::Result<()> {
         match self.sheet {
             _ if vault.is_set_up() => Ok(()),
-            Some(file) => NewSheet::at(file).map(drop),
+            Some(file) => NewSheetFile::at(file).map(drop),
             None if self.yes => {
-                Err(Usage("--yes needs --sheet FILE for the recovery sheet. Nothing was changed".into()).into())
+                Err(UsageError("--yes needs --sheet FILE for the recovery sheet. Nothing was changed".into()).into())
             }
             None => Ok(()),
         }
     }
 
     fn words(&self, for_locking: bool) -> anyhow::Result<VaultSecret> {
-        if for_locking { sheet::ask_for_paper(self.context) } else { self.context.ask_words() }
+        if for_locking { sheet::require_phrase(self.context) } else { self.context.recovery_phrase() }
     }
 
     fn passphrase(&self, need: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> anyhow::Result<Passphrase> {
         match need {
             PassphraseUse::Opening => passphrase::ask(&self.context.options, vault).map(Some),
             PassphraseUse::Revoking => super::passphrase_if_any(self.context, vault),
-            PassphraseUse::Protecting if !self.no_passphrase => passphrase::offer(&self.context.options, may_ask),
+            PassphraseUse::Protecting if !self.no_passphrase => {
+                passphrase::choose_optional(&self.context.options, may_ask)
+            }
             PassphraseUse::Protecting | PassphraseUse::Nothing => Ok(None),
         }
     }
@@ -391,7 +393,7 @@ impl Prompter for TerminalPrompter<'_> {
         match self.sheet {
             Some(file) if file_holds_sheet(file, sheet) => {}
             Some(file) => {
-                NewSheet::at(file)?.write(sheet)?;
+                NewSheetFile::at(file)?.write(sheet)?;
                 screen
                     .remark(format!("The recovery sheet is in {}: print it, and delete the file.", file.display()))?;
             }
@@ -399,13 +401,13 @@ impl Prompter for TerminalPrompter<'_> {
             None => {
                 screen.line("")?;
                 sheet::show(screen, sheet)?;
-                return sheet::ask_for_a_word(screen, sheet);
+                return sheet::confirm_written_down(screen, sheet);
             }
         }
         Ok(true)
     }
 
-    fn deliver_cluster_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
+    fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let screen = self.context.screen;
         let file = self.key_file();
         if self.yes && file.is_none() {
@@ -419,10 +421,10 @@ impl Prompter for TerminalPrompter<'_> {
                  invite. Write them down too.\n{}",
                 *words
             );
-            return Ok(sheet::is_on_paper(screen, &VaultSecret::from_words(&words)?)?.then_some(words));
+            return Ok(sheet::quiz_word(screen, &VaultSecret::from_words(&words)?)?.then_some(words));
         };
         if !std::fs::read(&file).is_ok_and(|earlier| earlier == words.as_bytes()) {
-            NewSheet::at(&file)?.write_text(&words)?;
+            NewSheetFile::at(&file)?.write_text(&words)?;
         }
         screen.remark(format!("The cluster's key is in {}: print it too, and delete the file.", file.display()))?;
         Ok(Some(words))

@@ -11,33 +11,33 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
 use potluck_engine::vault::sheet::RecoverySheet;
-use potluck_node::admin::Decision;
+use potluck_node::admin::ClusterDecision;
 use potluck_proto::text::phrase;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::pdf;
-use crate::cli::context::Context;
-use crate::cli::failure::{Interrupted, Usage};
-use crate::cli::machine::host;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{Interrupted, UsageError};
+use crate::cli::machine::host_context;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::theft_advice;
 use crate::explain;
 use crate::operations::governance::ClusterAdmin;
-use crate::operations::selection::on_disk;
+use crate::operations::selection::to_local_path;
 use crate::operations::setup;
 use crate::operations::setup::{
-    FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion, ModeAnswer, ModeChoice, Plan,
-    PrintedPaper, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, SetupMode, SetupOptions, SharedDiskAnswer,
+    FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion, ModeAnswer, ModeChoice, PrintedPaper,
+    Prompter, RecoveryAnswer, RecoveryPhraseAnswer, RecoveryPreview, SetupMode, SetupOptions, SharedDiskAnswer,
     TextQuestion, YesNoQuestion, ask_until_valid,
 };
-use crate::system::MachineError;
+use crate::system::SystemError;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::host::Passphrase;
 use crate::system::join::PassphraseUse;
-use crate::system::node::OwnNode;
+use crate::system::node::LocalNode;
 
 /// The maximum length of an answer, in bytes.
 const ANSWER_LIMIT: u64 = 1 << 20;
@@ -56,7 +56,7 @@ enum WireQuestion<'a> {
     #[serde(rename = "computer")]
     LostComputer(LostComputerQuestion<'a>),
     #[serde(rename = "recovery")]
-    Recovery(&'a Plan),
+    Recovery(&'a RecoveryPreview),
     #[serde(rename = "folders")]
     Folders { name: Option<&'a str>, folders: Option<Vec<String>> },
     #[serde(rename = "alone")]
@@ -96,32 +96,33 @@ struct PaperQuestion<'a> {
 }
 
 /// Runs `potluck agent guide`, which sets this computer up and leaves the first backup to the agent.
-pub(crate) async fn run_wizard(context: &Context<'_>) -> anyhow::Result<()> {
+pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let options = SetupOptions { is_interactive: true, ..SetupOptions::default() };
     let outcome =
-        Box::pin(setup::set_up(host(context), &WebPrompter(context.screen), SetupMode::Asked, &options)).await?;
+        Box::pin(setup::set_up(host_context(context), &WebPrompter(context.screen), SetupMode::Ask, &options)).await?;
     let theft = outcome.locked_out.iter().flat_map(|out| theft_advice(&outcome.join.vault, out));
     for advice in theft.chain(crate::os::lacks_disk_access().map(Message::plain)) {
-        context.screen.tell(advice);
+        context.screen.warn_message(advice);
     }
     // A recovery ends with a backup of its own.
     if !outcome.recovers {
-        AgentFolder::of(&context.home).request(&outcome.join.vault)?;
+        AgentFolder::of(&context.home).request_backup(&outcome.join.vault)?;
     }
     Ok(())
 }
 
 /// Runs `potluck agent reach`, which prints whether the node is reachable. It first lets the node `deputy` invite, if
 /// one is given. Standard input holds the cluster key, if that is needed.
-pub(crate) fn reach(context: &Context<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
+pub(crate) fn reach(context: &CommandContext<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
     let key = prompt::read_bounded(std::io::stdin().lock())?;
-    let admin = ClusterAdmin::find(host(context))?;
+    let admin = ClusterAdmin::find(host_context(context))?;
     if let Some(deputy) = deputy {
-        let decisions = admin.machines(&[deputy.into()]).into_iter().map(Decision::Delegate).collect::<Vec<_>>();
+        let decisions =
+            admin.nodes_by_id(&[deputy.into()]).into_iter().map(ClusterDecision::Delegate).collect::<Vec<_>>();
         anyhow::ensure!(!decisions.is_empty(), Message::plain("that machine is no member any more"));
         admin.apply(decisions, admin.lacks_key().then_some(&key))?;
     }
-    Ok(context.screen.object(&json!(admin.examine()?))?)
+    Ok(context.screen.object(&json!(admin.test_reachability()?))?)
 }
 
 /// Reads one line of JSON from standard input. The end of the input counts as an interruption.
@@ -135,7 +136,7 @@ pub(super) fn read_line<T: serde::de::DeserializeOwned>() -> anyhow::Result<T> {
 
 /// Converts a path from the web UI, which uses the snapshot form of paths, to a local path.
 fn to_local(path: &Path) -> PathBuf {
-    on_disk(path).unwrap_or_else(|| path.into())
+    to_local_path(path).unwrap_or_else(|| path.into())
 }
 
 impl WebPrompter<'_> {
@@ -146,7 +147,7 @@ impl WebPrompter<'_> {
         read_line()
     }
 
-    fn ask(&self, question: &impl Serialize, rejection: Option<&MachineError>) -> anyhow::Result<WireAnswer> {
+    fn ask(&self, question: &impl Serialize, rejection: Option<&SystemError>) -> anyhow::Result<WireAnswer> {
         self.exchange(question, rejection.map(|why| explain::error(why)))
     }
 
@@ -173,7 +174,7 @@ impl Prompter for WebPrompter<'_> {
     fn ask_text(
         &self,
         question: TextQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> anyhow::Result<Zeroizing<String>> {
         let answer = self.ask(&question, rejection)?;
         Ok(match question {
@@ -182,7 +183,7 @@ impl Prompter for WebPrompter<'_> {
         })
     }
 
-    fn ask_mode(&self, rejection: Option<&MachineError>) -> anyhow::Result<ModeAnswer> {
+    fn ask_mode(&self, rejection: Option<&SystemError>) -> anyhow::Result<ModeAnswer> {
         let answer = self.ask(&WireQuestion::Mode, rejection)?;
         Ok(ModeAnswer { choice: answer.way, token: answer.text })
     }
@@ -190,7 +191,7 @@ impl Prompter for WebPrompter<'_> {
     fn ask_recovery_phrase(
         &self,
         needs_address: bool,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> anyhow::Result<RecoveryPhraseAnswer> {
         let answer = self.ask(&WireQuestion::RecoveryPhrase { needs_address }, rejection)?;
         Ok(RecoveryPhraseAnswer { text: answer.text, address: answer.address })
@@ -199,13 +200,13 @@ impl Prompter for WebPrompter<'_> {
     fn ask_lost_computer(
         &self,
         question: LostComputerQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> anyhow::Result<LostComputerAnswer> {
         let answer = self.ask(&WireQuestion::LostComputer(question), rejection)?;
         Ok(LostComputerAnswer { index: answer.computer, was_stolen: answer.yes, last_safe_at: answer.text.to_string() })
     }
 
-    fn ask_recovery(&self, plan: &Plan, rejection: Option<&MachineError>) -> anyhow::Result<RecoveryAnswer> {
+    fn ask_recovery(&self, plan: &RecoveryPreview, rejection: Option<&SystemError>) -> anyhow::Result<RecoveryAnswer> {
         let answer = self.ask(&WireQuestion::Recovery(plan), rejection)?;
         Ok(if let Some(id) = answer.backup {
             RecoveryAnswer::OtherBackup(id)
@@ -221,7 +222,7 @@ impl Prompter for WebPrompter<'_> {
     fn ask_folders(
         &self,
         question: FoldersQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> anyhow::Result<FoldersAnswer> {
         let to_stored = |path: &PathBuf| as_stored(path).to_string_lossy().into_owned();
         let folders = question.default_folders.map(|folders| folders.iter().map(to_stored).collect());
@@ -233,7 +234,7 @@ impl Prompter for WebPrompter<'_> {
         })
     }
 
-    fn ask_shared_disk(&self, rejection: Option<&MachineError>) -> anyhow::Result<SharedDiskAnswer> {
+    fn ask_shared_disk(&self, rejection: Option<&SystemError>) -> anyhow::Result<SharedDiskAnswer> {
         let answer = self.ask(&WireQuestion::SharedDisk, rejection)?;
         Ok(match answer.text.trim() {
             "" if answer.yes => SharedDiskAnswer::WaitForFriend,
@@ -250,7 +251,7 @@ impl Prompter for WebPrompter<'_> {
         ask_until_valid(
             None,
             |rejection| self.ask_recovery_phrase(false, rejection.as_ref()),
-            |answer| VaultSecret::from_words(&answer.text).map_err(|why| MachineError::Garbled(Message::plain(why))),
+            |answer| VaultSecret::from_words(&answer.text).map_err(|why| SystemError::Unparsable(Message::plain(why))),
         )
     }
 
@@ -259,7 +260,7 @@ impl Prompter for WebPrompter<'_> {
             PassphraseUse::Opening => {
                 let text = "this vault has a passphrase: run 'potluck join' at a terminal";
                 let plain = "Your backups have a passphrase, and only a terminal can ask for that.";
-                Err(anyhow::Error::new(Usage(text.into())).context(Message::new(plain, text)))
+                Err(anyhow::Error::new(UsageError(text.into())).context(Message::new(plain, text)))
             }
             _ => Ok(None),
         }
@@ -269,7 +270,7 @@ impl Prompter for WebPrompter<'_> {
         self.show("sheet", &PrintedPaper::of_sheet(sheet)).map(|()| true)
     }
 
-    fn deliver_cluster_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
+    fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let words = Zeroizing::new(node.cluster_key()?);
         self.show("key", &PrintedPaper::of_cluster_key(&phrase::read(&words)?)).map(|()| Some(words))
     }

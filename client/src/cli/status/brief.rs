@@ -1,52 +1,56 @@
 //! The short form of `potluck status`, which is the default at a terminal. It has the same facts as the web UI's
 //! overview. A healthy status fits in 12 lines of 100 columns.
 
-use potluck_engine::health::{Effect, FileRoom, ProblemKind, Status};
+use potluck_engine::health::{Effect, HealthStatus, ProblemKind, SpaceUsage};
 use potluck_engine::human;
 use potluck_proto::notice::Urgency;
-use potluck_proto::verdict::{Answer, State};
+use potluck_proto::verdict::{MemberState, SafetyAnswer};
 
-use super::backups::when;
+use super::backups::time_with_age;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::system::agent_report::Report;
+use crate::system::agent_report::AgentReport;
 use crate::system::copies;
 
-pub(super) fn table(status: &Status, agent: Option<&Report>) -> Table {
+pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
     let mut table = Table::new(0, &[]);
-    table.fact("last backup", Cell::yielding(last_backup(status)));
+    table.labelled_row("last backup", Cell::shrinkable(last_backup(status)));
     if let Some(agent) = agent {
-        table.fact("Potluck", agent.text());
+        table.labelled_row("Potluck", agent.describe());
         for why in agent.undelivered().iter() {
-            table.fact("", format!("a notice is not delivered yet by {why}"));
+            table.labelled_row("", format!("a notice is not delivered yet by {why}"));
         }
     }
     let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(status.now_ms));
     for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, status.now_ms)) {
-        table.fact("copy", line);
+        table.labelled_row("copy", line);
     }
     super::displaced::add_to(status, &mut table);
-    if let Some(room) = status.file_room() {
-        table.fact("room", self::room(room));
+    if let Some(room) = status.space_usage() {
+        table.labelled_row("room", self::room(room));
     }
     if let Some(reports) = &status.reports {
-        let count = |states: &[State]| reports.overview.members.iter().filter(|it| states.contains(&it.state)).count();
-        let on = count(&[State::Up, State::Full, State::Leaving]);
-        table.fact("machines", format!("{on} of {} are on", on + count(&[State::Away, State::Excluded])));
+        let count =
+            |states: &[MemberState]| reports.overview.members.iter().filter(|it| states.contains(&it.state)).count();
+        let on = count(&[MemberState::Up, MemberState::Full, MemberState::Leaving]);
+        table.labelled_row(
+            "machines",
+            format!("{on} of {} are on", on + count(&[MemberState::Away, MemberState::Excluded])),
+        );
     }
     super::add_dht(status, &mut table);
     add_problems(status, &mut table);
     for wait in status.unfinished_work() {
-        table.fact("waiting", human::name(wait.as_bytes()));
+        table.labelled_row("waiting", human::name(wait.as_bytes()));
     }
-    table.fact("more", "'potluck status --all'");
+    table.labelled_row("more", "'potluck status --all'");
     table
 }
 
-fn last_backup(status: &Status) -> String {
+fn last_backup(status: &HealthStatus) -> String {
     match status.last_backup().map(|last| &last.snapshot) {
         Some(last) => format!(
             "{}, {} of {}{}",
-            when(last.time_ms, status.now_ms),
+            time_with_age(last.time_ms, status.now_ms),
             human::size(last.size()),
             human::name(last.host.as_bytes()),
             if last.complete { "" } else { ", not finished" }
@@ -57,7 +61,7 @@ fn last_backup(status: &Status) -> String {
 }
 
 /// Formats the used space, the guaranteed free space, and what can be borrowed from other members' shares.
-fn room(FileRoom { used, sure, borrowed, .. }: FileRoom) -> String {
+fn room(SpaceUsage { used, sure, borrowed, .. }: SpaceUsage) -> String {
     let used = used.map(|bytes| format!("{} used, ", human::size(bytes))).unwrap_or_default();
     let loan =
         if borrowed > 0 { format!(", and {} that you can borrow", human::size(borrowed)) } else { String::new() };
@@ -65,9 +69,9 @@ fn room(FileRoom { used, sure, borrowed, .. }: FileRoom) -> String {
 }
 
 /// Adds a row for each problem except the leading one, which the verdict above the table already states.
-fn add_problems(status: &Status, table: &mut Table) {
+fn add_problems(status: &HealthStatus, table: &mut Table) {
     let problems = status.problems();
-    let leading = status.leading(&problems);
+    let leading = status.leading_problem(&problems);
     for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
         let is_informational = problem.effect == Effect::None && problem.kind.policy().urgency == Urgency::Normal;
         let (label, line) = match problem.kind {
@@ -75,10 +79,10 @@ fn add_problems(status: &Status, table: &mut Table) {
             _ if is_informational => ("note", problem.short_line()),
             _ => ("careful", problem.line()),
         };
-        table.fact(label, human::name(line.as_bytes()));
+        table.labelled_row(label, human::name(line.as_bytes()));
     }
     let cluster_verdict = status.verdict_on_stored();
-    if status.answer_on_stored().answer == Answer::Yes && cluster_verdict.answer != Answer::Yes {
-        table.fact("others' data", cluster_verdict.text);
+    if status.answer_on_stored().answer == SafetyAnswer::Yes && cluster_verdict.answer != SafetyAnswer::Yes {
+        table.labelled_row("others' data", cluster_verdict.text);
     }
 }

@@ -4,7 +4,7 @@
 //! status lists those folders until the user deletes them.
 
 use potluck_engine::archive::DisplacedFolder;
-use potluck_engine::health::Status;
+use potluck_engine::health::HealthStatus;
 use potluck_engine::human;
 use potluck_engine::local::home::VaultFolder;
 use serde::Serialize;
@@ -28,16 +28,19 @@ pub(super) fn objects(vault: &VaultFolder) -> Vec<FolderObject> {
     DisplacedFolder::all(vault).into_iter().map(object).collect()
 }
 
-pub(super) fn add_to(status: &Status, table: &mut Table) {
+pub(super) fn add_to(status: &HealthStatus, table: &mut Table) {
     let folders = status.vault.as_ref().map(DisplacedFolder::all).unwrap_or_default();
     let (older, newest) = folders.split_at(folders.len().saturating_sub(MAX_SHOWN));
     for DisplacedFolder { path, bytes, .. } in newest.iter().rev() {
         let size = human::size(*bytes);
-        table.fact("moved aside", format!("{size} in {}: take what you need, then delete it", human::path(path)));
+        table.labelled_row(
+            "moved aside",
+            format!("{size} in {}: take what you need, then delete it", human::path(path)),
+        );
     }
     if !older.is_empty() {
         let size = human::size(older.iter().map(|folder| folder.bytes).sum());
         let count = human::count(older.len() as u64, "older folder");
-        table.fact("", format!("and {size} in {count}: 'potluck status --json' lists all"));
+        table.labelled_row("", format!("and {size} in {count}: 'potluck status --json' lists all"));
     }
 }

@@ -6,15 +6,15 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use potluck_engine::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
+use potluck_engine::archive::{Event, FileError, PatternWarnings, Phase, Reporter, SecretKind, UnreadableParts};
 use potluck_engine::human::short;
-use potluck_engine::session::OUTAGE;
+use potluck_engine::session::OUTAGE_TIMEOUT;
 use potluck_engine::tasks::{Notice, Observer};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 
-use super::meter::Meter;
+use super::meter::ProgressMeter;
 use super::screen::Screen;
 use crate::cli::failure;
 use crate::os::NameBytes;
@@ -27,30 +27,30 @@ const MAX_NAMED_PATTERNS: usize = 5;
 
 /// The kind of job that is reported. It selects the wording.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Job {
+pub(crate) enum JobKind {
     Backup,
     Put,
     Restore { dry_run: bool },
 }
 
 /// The reporter of a running job. Its progress bar disappears when it is dropped.
-pub(crate) struct Console<'a> {
+pub(crate) struct JobReporter<'a> {
     screen: &'a Screen,
-    job: Job,
-    pub(crate) meter: Meter,
+    job: JobKind,
+    pub(crate) meter: ProgressMeter,
     /// Warnings that a later pass of a restore must not repeat.
     shown: Mutex<HashSet<String>>,
     left_out_count: AtomicU64,
 }
 
-impl<'a> Console<'a> {
+impl<'a> JobReporter<'a> {
     /// Starts a bar for `total` bytes; 0 means unknown.
-    pub(crate) fn new(screen: &'a Screen, job: Job, total: u64) -> Self {
-        let label = if matches!(job, Job::Restore { .. }) { "fetching" } else { "storing" };
+    pub(crate) fn new(screen: &'a Screen, job: JobKind, total: u64) -> Self {
+        let label = if matches!(job, JobKind::Restore { .. }) { "fetching" } else { "storing" };
         Self {
             screen,
             job,
-            meter: Meter::bytes(screen, label, total),
+            meter: ProgressMeter::bytes(screen, label, total),
             shown: Mutex::default(),
             left_out_count: AtomicU64::new(0),
         }
@@ -66,18 +66,18 @@ impl<'a> Console<'a> {
         if nth > MAX_NAMED {
             return;
         }
-        let is_repeated = matches!(self.job, Job::Restore { .. }) && !self.shown.lock().insert(text.clone());
+        let is_repeated = matches!(self.job, JobKind::Restore { .. }) && !self.shown.lock().insert(text.clone());
         if !is_repeated {
-            self.meter.aside(|| self.screen.warn(text));
+            self.meter.suspend(|| self.screen.warn(text));
         }
     }
 
     fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
-        let label = if self.job == Job::Backup { "not read" } else { "left out" };
+        let label = if self.job == JobKind::Backup { "not read" } else { "left out" };
         let path = human::path(path);
         // A restore names every file that it cannot read from the vault, however many there are.
-        let is_lost = matches!((self.job, &reason), (Job::Restore { .. }, FileError::Session(_)));
+        let is_lost = matches!((self.job, &reason), (JobKind::Restore { .. }, FileError::Session(_)));
         let nth = if is_lost { 1 } else { nth };
         let what = match reason {
             FileError::XattrsDropped(..) => format!("{path} is {reason}; --exclude-xattr NAME ends this warning"),
@@ -91,20 +91,20 @@ impl<'a> Console<'a> {
             reason => format!("{path}: {}", failure::text(&reason.into())),
         };
         self.warn(nth, format!("{label}: {what}"));
-        if nth == MAX_NAMED + 1 && !matches!(self.job, Job::Restore { .. }) {
+        if nth == MAX_NAMED + 1 && !matches!(self.job, JobKind::Restore { .. }) {
             self.warn(1, format!("{label}: more, not named here"));
         }
     }
 }
 
-impl Reporter for Console<'_> {
+impl Reporter for JobReporter<'_> {
     fn report(&self, event: Event<'_>) {
         let Self { screen, meter, .. } = self;
         match event {
-            Event::Phase(Phase::Indexing) => meter.say("looking at what the vault has"),
-            Event::Phase(Phase::Transferring) => meter.say(""),
-            Event::Phase(Phase::Waiting) => meter.say("waiting for nodes"),
-            Event::Phase(Phase::Committing) => meter.say("committing"),
+            Event::Phase(Phase::Indexing) => meter.set_activity("looking at what the vault has"),
+            Event::Phase(Phase::Transferring) => meter.set_activity(""),
+            Event::Phase(Phase::Waiting) => meter.set_activity("waiting for nodes"),
+            Event::Phase(Phase::Committing) => meter.set_activity("committing"),
             Event::PassStarted => meter.set(0),
             Event::Advanced(bytes) => meter.add(bytes),
             Event::LeftOut { path, reason, nth } => self.left_out(path, reason, nth),
@@ -113,15 +113,15 @@ impl Reporter for Console<'_> {
             }
             Event::Lost { path, nth } => self
                 .warn(nth, format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path))),
-            Event::Replaced { path, moved_to, .. } if self.job == (Job::Restore { dry_run: true }) => {
+            Event::Replaced { path, moved_to, .. } if self.job == (JobKind::Restore { dry_run: true }) => {
                 let verb = if moved_to.is_some() { "move aside and replace" } else { "replace" };
                 // If standard output cannot be written, printing the summary fails too and ends the command.
-                let _ =
-                    meter.aside(|| screen.remark(format!("would {verb} {}", human::name(path.as_os_str().as_bytes()))));
+                let _ = meter
+                    .suspend(|| screen.remark(format!("would {verb} {}", human::name(path.as_os_str().as_bytes()))));
             }
             Event::Replaced { path, moved_to, nth: ..=MAX_NAMED } => {
                 let old = if moved_to.is_some() { ", and moved the old version aside" } else { "" };
-                meter.aside(|| screen.note(format!("replaced {}{old}", human::path(path))))
+                meter.suspend(|| screen.note(format!("replaced {}{old}", human::path(path))))
             }
             Event::Replaced { .. } => {}
             Event::Renamed { key, path, nth } => {
@@ -136,18 +136,18 @@ impl Reporter for Console<'_> {
                 self.warn(nth, format!("{} had extended attributes that the snapshot lacks", human::key(key)))
             }
             Event::Protected(why) => self.warn(1, why.to_string()),
-            event => meter.aside(|| screen.report(event)),
+            event => meter.suspend(|| screen.report(event)),
         }
     }
 }
 
 /// Prints the engine's notices with the progress bar hidden.
-impl Observer for Console<'_> {
+impl Observer for JobReporter<'_> {
     fn notice(&self, notice: Notice<'_>) {
         if matches!(notice, Notice::NotPackable(_)) {
             self.left_out_count.fetch_add(1, Ordering::Relaxed);
         }
-        self.meter.aside(|| self.screen.notice(notice));
+        self.meter.suspend(|| self.screen.notice(notice));
     }
 }
 
@@ -175,8 +175,8 @@ impl Reporter for Screen {
                     if away.is_empty() { "'potluck cluster status' says more".into() } else { needed_nodes(away) };
                 self.warn(format!(
                     "too few nodes answer: {remedy}. Waiting up to {} minutes{}",
-                    OUTAGE.as_secs() / 60,
-                    self.absence()
+                    OUTAGE_TIMEOUT.as_secs() / 60,
+                    self.offline_nodes_hint()
                 ));
             }
             Event::Displaced { files, folders } => self.warn(format!("moved {}", displaced_files(files, folders))),
@@ -265,16 +265,16 @@ fn why_left_out(store: &Path) -> &'static str {
     }
 }
 
-fn warn_of_secret(screen: &Screen, path: &Path, secret: Secret, was_stored: bool) {
+fn warn_of_secret(screen: &Screen, path: &Path, secret: SecretKind, was_stored: bool) {
     let what = format!(
         "{} holds {secret}, and is left out unless you name it: every device of the vault could read it there",
         human::path(path)
     );
     match secret {
         _ if was_stored => screen.warn(format!("{what}. Earlier snapshots have this file: consider forgetting them")),
-        Secret::Words => screen.warn(format!("{what}. Keep the words on paper")),
+        SecretKind::RecoveryPhrase => screen.warn(format!("{what}. Keep the words on paper")),
         // These files belong on the machine, so there is nothing to do.
-        Secret::DeviceKey | Secret::ClusterKey | Secret::GatewayKey => screen.note(what),
+        SecretKind::DeviceKey | SecretKind::ClusterKey | SecretKind::GatewayKey => screen.note(what),
     }
 }
 
@@ -288,8 +288,8 @@ fn needed_nodes(away: &[NodeId]) -> String {
 }
 
 /// Warns once about all unreadable parts of a tree. Returns the exit code, which is a success if there were none.
-pub(crate) fn warn_of_unlisted(screen: &Screen, unlisted: &Unlisted) -> ExitCode {
-    let Some(why) = &unlisted.why else { return ExitCode::Success };
+pub(crate) fn warn_of_unlisted(screen: &Screen, unlisted: &UnreadableParts) -> ExitCode {
+    let Some(why) = &unlisted.last_error else { return ExitCode::Success };
     let files = human::count(unlisted.files, "file");
     let bytes = human::size(unlisted.bytes);
     screen.warn(format!("{files} ({bytes}) cannot be listed and are left out: {why}"));

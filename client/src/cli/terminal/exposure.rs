@@ -6,12 +6,12 @@
 use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::session::SessionError;
-use potluck_engine::tasks::theft::Exposure;
+use potluck_engine::tasks::theft::PhraseExposure;
 
 use super::screen::Screen;
 
 /// Warns about each file that contains the phrase, or that the search was incomplete. Returns the search's result.
-pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionError>) -> Exposure {
+pub(crate) fn warn_of_exposed_phrase(screen: &Screen, found: Result<PhraseExposure, SessionError>) -> PhraseExposure {
     let found = found.inspect_err(|why| screen.warn(format!("the vault cannot be read: {why}"))).unwrap_or_default();
     for file in &found.files {
         let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short(id))).join(" ");
@@ -28,7 +28,7 @@ pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionErro
             file.path,
             steps.join(", and ")
         );
-        screen.tell(Message::new(plain, text));
+        screen.warn_message(Message::new(plain, text));
     }
     if !found.files.is_empty() {
         screen.warn(
@@ -37,7 +37,7 @@ pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionErro
              move --help'",
         );
     } else if !found.complete {
-        screen.tell(Message::new(
+        screen.warn_message(Message::new(
             "Not all backups could be searched for your 24 words. If you have ever backed them up, a thief may have them.",
             "not all files were searched for the words. If you have ever backed your sheet up, use 'potluck find'",
         ));
@@ -47,10 +47,10 @@ pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionErro
 
 /// Warns after a theft: about copies of the phrase, and, if its time is unknown, that the newest changes may be the
 /// thief's.
-pub(crate) fn tell_of_search(screen: &Screen, found: Result<Exposure, SessionError>, knows_time: bool) {
-    warn_of_words(screen, found);
+pub(crate) fn warn_after_theft(screen: &Screen, found: Result<PhraseExposure, SessionError>, knows_time: bool) {
+    warn_of_exposed_phrase(screen, found);
     if !knows_time {
-        screen.tell(Message::new(
+        screen.warn_message(Message::new(
             "The thief may have changed files before the last backup. If one looks wrong, “Find files” has its \
              earlier versions.",
             "without the time of the theft, the newest snapshots and changes may be the thief's: look at 'potluck \

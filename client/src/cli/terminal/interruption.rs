@@ -46,7 +46,7 @@ pub(crate) async fn signalled() {
 }
 
 /// Starts catching signals, as [`signalled`] does. Returns whether one has arrived.
-pub(crate) fn has_come() -> bool {
+pub(crate) fn signal_received() -> bool {
     signalled().now_or_never().is_some()
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn report(screen: &Screen, hint: &str) -> ExitCode {
 }
 
 /// Registers a temporary file for the watchdog to remove. Only the first call has an effect.
-pub(crate) fn remove_when_overdue(path: &Path) {
+pub(crate) fn register_temporary_file(path: &Path) {
     TEMPORARY_FILE.get_or_init(|| path.into());
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn remove_when_overdue(path: &Path) {
 /// or a hung disk.
 ///
 /// The command may go on working for `grace` before it cleans up.
-pub(crate) fn die_when_overdue(grace: Duration) {
+pub(crate) fn start_watchdog(grace: Duration) {
     const POLL_INTERVAL: Duration = Duration::from_millis(500);
     // Without this thread, the command still ends once it is no longer blocked.
     let _ = std::thread::Builder::new().spawn(move || {

@@ -12,13 +12,13 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use potluck_engine::human;
 use potluck_engine::session::{Progress, Session};
-use potluck_engine::tasks::PATIENCE;
+use potluck_engine::tasks::SLOW_WAIT_THRESHOLD;
 use potluck_proto::sync::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use self::backlog::{Backlog, Look};
+use self::backlog::{UploadBacklog, UploadSample};
 use super::screen::Screen;
 use crate::cli::os;
 
@@ -38,16 +38,16 @@ const BAR_WIDTH: usize = 8;
 const BAR_TEMPLATE: &str = "{spinner} {prefix} {bar:8} {wide_msg}";
 
 /// A transfer must run this long before its end is estimated.
-const FORETOLD: Duration = Duration::from_secs(1);
+const MIN_TIME_FOR_ESTIMATE: Duration = Duration::from_secs(1);
 
 /// The time constant of the smoothed speed.
 const SMOOTHING_TIME: Duration = Duration::from_secs(3);
 
 /// Traffic below this many bytes per second is taken to be keep-alives.
-const ALIVE: f64 = 4096.0;
+const KEEP_ALIVE_RATE: f64 = 4096.0;
 
 /// A progress bar that disappears on drop. It is cut to one line, so the most important parts come first.
-pub(crate) struct Meter {
+pub(crate) struct ProgressMeter {
     bar: ProgressBar,
     /// A spinner's label, shown before its message.
     label: String,
@@ -80,7 +80,7 @@ struct TransferStats {
     age: Duration,
     /// Time since anything moved.
     since_activity: Duration,
-    backlog: Backlog,
+    backlog: UploadBacklog,
 }
 
 /// Returns the weight of the latest interval, `time`, in an exponential moving average that has run for `age`. Early
@@ -98,7 +98,7 @@ struct Sample {
     read: u64,
     /// The bytes read that have to be uploaded.
     new: u64,
-    shards: Look,
+    shards: UploadSample,
     /// The session's total traffic in bytes.
     traffic: u64,
 }
@@ -112,7 +112,7 @@ impl TransferStats {
         Sample {
             read: progress.bytes_read.load(Ordering::Relaxed),
             new: progress.bytes_new.load(Ordering::Relaxed),
-            shards: Look {
+            shards: UploadSample {
                 sent: progress.bytes_sent.load(Ordering::Relaxed),
                 waiting: progress.bytes_waiting.load(Ordering::Relaxed),
                 putting: session.cluster().writer().is_putting(),
@@ -123,7 +123,7 @@ impl TransferStats {
 
     /// Records a sample taken `time` after the last one. Bytes that still wait for their upload are not done.
     fn record(&mut self, sample: Sample, time: Duration) {
-        self.backlog.step(sample.shards, sample.traffic.saturating_sub(self.traffic), time);
+        self.backlog.record(sample.shards, sample.traffic.saturating_sub(self.traffic), time);
         let unsent = (sample.new as f64 * self.backlog.unsent_share()) as u64;
         // The estimate may fall, but only a new pass may move the bar back.
         let done = sample.read.saturating_sub(unsent).max(self.done).min(sample.read);
@@ -152,7 +152,7 @@ impl TransferStats {
 
     /// Records the total network traffic, `time` after the last sample.
     fn record_traffic(&mut self, traffic: u64, time: Duration) {
-        if traffic.abs_diff(self.traffic) as f64 > ALIVE * time.as_secs_f64() {
+        if traffic.abs_diff(self.traffic) as f64 > KEEP_ALIVE_RATE * time.as_secs_f64() {
             self.since_activity = Duration::ZERO;
         }
         self.traffic = traffic;
@@ -162,15 +162,16 @@ impl TransferStats {
     /// inflates it.
     fn speed(&self) -> f64 {
         let mean = self.done as f64 / self.age.as_secs_f64().max(1e-3);
-        if self.since_progress < PATIENCE { self.rate } else { self.rate.min(mean) }
+        if self.since_progress < SLOW_WAIT_THRESHOLD { self.rate } else { self.rate.min(mean) }
     }
 
     /// Estimates the time until both reading and sending end.
     fn left(&self, total: u64) -> Option<Duration> {
         let unread = total.saturating_sub(self.read) as f64;
         let reading = (unread > 0.0).then(|| unread / self.speed());
-        let left = reading.into_iter().chain(self.backlog.left(unread / self.read.max(1) as f64)).reduce(f64::max)?;
-        let known = self.age >= FORETOLD && total > 0 && left.is_finite();
+        let left =
+            reading.into_iter().chain(self.backlog.seconds_left(unread / self.read.max(1) as f64)).reduce(f64::max)?;
+        let known = self.age >= MIN_TIME_FOR_ESTIMATE && total > 0 && left.is_finite();
         known.then(|| Duration::from_secs_f64(left.clamp(0.0, 1e9)))
     }
 
@@ -183,10 +184,10 @@ impl TransferStats {
         let left = self.left(total).map(|left| format!("{} left", short_duration(left)));
         if !self.note.is_empty() {
             parts.push(self.note.clone());
-            if self.read >= total && self.since_activity < PATIENCE {
+            if self.read >= total && self.since_activity < SLOW_WAIT_THRESHOLD {
                 parts.extend(left);
             }
-        } else if self.since_activity >= PATIENCE {
+        } else if self.since_activity >= SLOW_WAIT_THRESHOLD {
             parts.push("waiting for nodes".into());
         } else {
             parts.push(human::speed(self.speed() as u64, Duration::from_secs(1)));
@@ -264,12 +265,12 @@ fn set_template(bar: &ProgressBar, template: &str) {
     }
 }
 
-impl Meter {
+impl ProgressMeter {
     /// Creates a bar for `total` bytes; 0 means unknown. Needs a Tokio runtime.
     pub(crate) fn bytes(screen: &Screen, label: &str, total: u64) -> Self {
         let template = if total == 0 { "{spinner} {prefix}  {wide_msg}" } else { BAR_TEMPLATE };
         let mut meter = Self::with(screen, label, total, template);
-        if !screen.measures() {
+        if !screen.shows_progress() {
             return meter;
         }
         let transfer = Arc::new(Mutex::new(TransferStats::default()));
@@ -278,7 +279,7 @@ impl Meter {
         let screen = screen.clone();
         let label = label.to_string();
         meter.sampler = Some(tokio::spawn(async move {
-            let interval = if screen.reports() { JSON_INTERVAL } else { TICK };
+            let interval = if screen.prints_json_progress() { JSON_INTERVAL } else { TICK };
             let mut ticks = tokio::time::interval_at(Instant::now() + interval, interval);
             let mut last = Instant::now();
             loop {
@@ -300,8 +301,8 @@ impl Meter {
                     bar.set_position(transfer.done);
                 }
                 let total = bar.length().unwrap_or(0);
-                if screen.reports() {
-                    screen.side_object(&transfer.object(&label, total));
+                if screen.prints_json_progress() {
+                    screen.object_to_stderr(&transfer.object(&label, total));
                 } else {
                     bar.set_message(transfer.line(total, text_width(&label)));
                 }
@@ -311,7 +312,7 @@ impl Meter {
     }
 
     /// Creates a bar for `total` items, or a spinner if that is 0.
-    pub(crate) fn things(screen: &Screen, label: &str, total: u64) -> Self {
+    pub(crate) fn items(screen: &Screen, label: &str, total: u64) -> Self {
         let template =
             if total == 0 { "{spinner} {wide_msg}" } else { "{spinner} {prefix} {bar:8} {pos} of {len}  {wide_msg}" };
         let mut meter = Self::with(screen, label, total, template);
@@ -323,7 +324,7 @@ impl Meter {
     }
 
     fn with(screen: &Screen, label: &str, total: u64, template: &str) -> Self {
-        let target = if screen.draws() { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        let target = if screen.draws_progress() { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target((total > 0).then_some(total), target);
         set_template(&bar, template);
         bar.set_prefix(label.to_string());
@@ -351,7 +352,7 @@ impl Meter {
     }
 
     /// Shows the current activity.
-    pub(crate) fn say(&self, text: impl Into<String>) {
+    pub(crate) fn set_activity(&self, text: impl Into<String>) {
         let text = text.into();
         match &self.transfer {
             Some(transfer) => transfer.lock().note = text,
@@ -361,19 +362,19 @@ impl Meter {
     }
 
     /// Returns a function that any task can call to print a warning with the bar hidden.
-    pub(crate) fn warner(&self, screen: &Screen) -> impl Fn(&str) + Send + Sync + 'static {
+    pub(crate) fn warning_sink(&self, screen: &Screen) -> impl Fn(&str) + Send + Sync + 'static {
         let bar = self.bar.clone();
         let screen = screen.clone();
         move |text| bar.suspend(|| screen.warn(text))
     }
 
     /// Runs `print` with the bar hidden.
-    pub(crate) fn aside<T>(&self, print: impl FnOnce() -> T) -> T {
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
         self.bar.suspend(print)
     }
 }
 
-impl Drop for Meter {
+impl Drop for ProgressMeter {
     fn drop(&mut self) {
         if let Some(sampler) = &self.sampler {
             sampler.abort();
@@ -395,7 +396,7 @@ mod tests {
         transfer.step(0, 0, TICK);
         assert_eq!(transfer.line(total, WIDTH), "0 B of 105 GB  0.0 MB/s  0 B sent", "no end is foretold yet");
         for tick in 1..=600 {
-            let shards = Look { sent: tick * 23_000_000, ..Look::default() };
+            let shards = UploadSample { sent: tick * 23_000_000, ..UploadSample::default() };
             transfer.record(Sample { read: tick * 12_000_000, shards, ..Sample::default() }, TICK);
             let line = transfer.line(total, WIDTH);
             assert!(line.len() <= WIDTH && line.contains("sent"), "{line}");
@@ -434,19 +435,22 @@ mod tests {
         let mut transfer = TransferStats::default();
         let total = 40_000_000;
         // All is read at once, and twice as much leaves in 20 seconds.
-        let shards = Look { sent: 0, waiting: 2 * total, putting: true };
+        let shards = UploadSample { sent: 0, waiting: 2 * total, putting: true };
         let mut sample = Sample { read: total, new: total, shards, traffic: 0 };
         for tick in 1..200 {
             sample.traffic += 420_000;
             transfer.record(sample, TICK);
             assert!(transfer.done.abs_diff(total / 200 * u64::from(tick)) < total / 50, "{tick}: {}", transfer.done);
             assert!(transfer.sent.abs_diff(2 * transfer.done) < 10, "{tick}: {}", transfer.sent);
-            assert!(tick < 10 || transfer.left(total).unwrap().abs_diff(TICK * (200 - tick)) < FORETOLD, "{tick}");
+            assert!(
+                tick < 10 || transfer.left(total).unwrap().abs_diff(TICK * (200 - tick)) < MIN_TIME_FOR_ESTIMATE,
+                "{tick}"
+            );
         }
         sample.traffic += total;
         transfer.record(sample, TICK);
         assert!(transfer.line(total, DEFAULT_COLUMNS).starts_with("39.2 MB of 40"), "nothing is acknowledged yet");
-        transfer.record(Sample { shards: Look { sent: 2 * total, ..Look::default() }, ..sample }, TICK);
+        transfer.record(Sample { shards: UploadSample { sent: 2 * total, ..UploadSample::default() }, ..sample }, TICK);
         assert_eq!(transfer.done, total);
         assert_eq!(transfer.left(total), None, "nobody knows how long the commit takes");
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use potluck_engine::archive::{Event, Reporter};
-use potluck_engine::health::doubts;
+use potluck_engine::health::staleness_warnings;
 use potluck_engine::human;
 use potluck_engine::human::short;
 use potluck_engine::session::{Progress, Session};
@@ -14,13 +14,13 @@ use potluck_engine::tasks::{Notice, Observer};
 use potluck_engine::vault::merge::{Conflict, ConflictKind};
 use potluck_proto::text::excerpt;
 
-use super::meter::Meter;
+use super::meter::ProgressMeter;
 use super::screen::Screen;
 use crate::cli::failure;
 
 impl Observer for Screen {
     fn working_on(&self, what: &str, progress: &Arc<Progress>, session: &Session) -> Box<dyn Send> {
-        let mut meter = Meter::bytes(self, what, 0);
+        let mut meter = ProgressMeter::bytes(self, what, 0);
         meter.follow(progress, session);
         Box::new(meter)
     }
@@ -28,13 +28,13 @@ impl Observer for Screen {
     fn notice(&self, notice: Notice<'_>) {
         match notice {
             Notice::BuildsOn(state) => {
-                for warning in doubts(state) {
+                for warning in staleness_warnings(state) {
                     self.warn(warning);
                 }
             }
             Notice::Conflicts(conflicts) => {
                 for conflict in conflicts {
-                    self.warn(conflict_words(conflict));
+                    self.warn(describe_conflict(conflict));
                 }
             }
             Notice::Incomplete(picked) => self.warn(format!(
@@ -64,7 +64,7 @@ impl Observer for Screen {
                  sooner, run 'potluck give PATH --to NAME --end', and prune again",
                 human::date(until_ms)
             )),
-            Notice::Mended(text) => self.note(text),
+            Notice::TreesRepaired(text) => self.note(text),
             Notice::NoMatch(why) => self.warn(failure::text(&why.into())),
             Notice::UnknownTag(tag) => {
                 self.warn(format!("no snapshot has the tag \"{}\": it keeps nothing", excerpt(tag)))
@@ -88,29 +88,29 @@ impl Observer for Screen {
     }
 
     fn waiting_for(&self, what: &str) -> Box<dyn Send> {
-        Box::new(Meter::things(self, &format!("waiting for {what}"), 0))
+        Box::new(ProgressMeter::items(self, &format!("waiting for {what}"), 0))
     }
 }
 
 /// An observer that passes notices to a command's own function, and events and spinners to the screen.
-pub(crate) struct Relay<'a, F> {
+pub(crate) struct NoticeHandler<'a, F> {
     screen: &'a Screen,
     notice: F,
 }
 
-impl<'a, F: Fn(Notice<'_>) + Sync> Relay<'a, F> {
+impl<'a, F: Fn(Notice<'_>) + Sync> NoticeHandler<'a, F> {
     pub(crate) fn new(screen: &'a Screen, notice: F) -> Self {
         Self { screen, notice }
     }
 }
 
-impl<F: Sync> Reporter for Relay<'_, F> {
+impl<F: Sync> Reporter for NoticeHandler<'_, F> {
     fn report(&self, event: Event<'_>) {
         self.screen.report(event);
     }
 }
 
-impl<F: Fn(Notice<'_>) + Sync> Observer for Relay<'_, F> {
+impl<F: Fn(Notice<'_>) + Sync> Observer for NoticeHandler<'_, F> {
     fn notice(&self, notice: Notice<'_>) {
         (self.notice)(notice);
     }
@@ -121,7 +121,7 @@ impl<F: Fn(Notice<'_>) + Sync> Observer for Relay<'_, F> {
 }
 
 /// Describes a conflict between two devices' changes, and where the other version was kept.
-pub(crate) fn conflict_words(conflict: &Conflict) -> String {
+pub(crate) fn describe_conflict(conflict: &Conflict) -> String {
     let path = human::name(&conflict.path);
     let copy = human::name(&conflict.copy);
     match conflict.kind() {

@@ -6,14 +6,14 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use potluck_engine::local::home::{VaultFolder, expanded};
-use potluck_engine::vault::keyfile::spelling;
+use potluck_engine::vault::keyfile::normalize_passphrase;
 use potluck_process::output::spawn_piped;
 use potluck_process::signals::forward_ctrl_c;
 use potluck_proto::text::{Decoded, TextError, excerpt};
 use zeroize::Zeroizing;
 
-use crate::cli::failure::{Interrupted, NoPassphrase};
-use crate::cli::options::Options;
+use crate::cli::failure::{Interrupted, PassphraseError};
+use crate::cli::options::CommonOptions;
 
 /// Environment variable that holds the passphrase.
 pub(crate) const VARIABLE: &str = "POTLUCK_PASSPHRASE";
@@ -22,10 +22,10 @@ pub(crate) const VARIABLE: &str = "POTLUCK_PASSPHRASE";
 const NON_INTERACTIVE_SOURCES: &str = "--passphrase-file, --passphrase-command or POTLUCK_PASSPHRASE";
 
 /// Longest passphrase, in bytes.
-pub(crate) const LIMIT: usize = 1024;
+pub(crate) const MAX_BYTES: usize = 1024;
 
 /// The most bytes that are read from a file. The longest passphrase fits in any encoding.
-const READ_LIMIT: usize = 4 * LIMIT;
+const READ_LIMIT: usize = 4 * MAX_BYTES;
 
 /// Shortest new passphrase, in characters. A thief with the key file could try all shorter ones.
 const MIN_CHARS: usize = 8;
@@ -34,7 +34,7 @@ const MIN_CHARS: usize = 8;
 const MAX_ATTEMPTS: usize = 3;
 
 /// Returns the passphrase from the options or the environment, if any.
-fn from_options(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> {
+fn from_options(options: &CommonOptions) -> anyhow::Result<Option<Zeroizing<String>>> {
     if let Some(command) = &options.passphrase_command {
         return from_command(command).map(Some);
     }
@@ -49,14 +49,14 @@ fn from_options(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> 
 }
 
 /// Returns the passphrase of an existing vault. The last attempt is not verified here: opening the vault does that.
-pub(crate) fn ask(options: &Options, vault: &VaultFolder) -> anyhow::Result<Zeroizing<String>> {
+pub(crate) fn ask(options: &CommonOptions, vault: &VaultFolder) -> anyhow::Result<Zeroizing<String>> {
     if let Some(text) = from_options(options)? {
         return Ok(text);
     }
     let typed = || prompt_once(&format!("Passphrase of vault {}: ", vault.name()), NON_INTERACTIVE_SOURCES);
     for _ in 1..MAX_ATTEMPTS {
         let text = typed()?;
-        if !vault.refuses(&text)? {
+        if !vault.is_wrong_passphrase(&text)? {
             return Ok(text);
         }
         eprintln!("That is not the passphrase.");
@@ -65,7 +65,7 @@ pub(crate) fn ask(options: &Options, vault: &VaultFolder) -> anyhow::Result<Zero
 }
 
 /// Returns a passphrase for a new key file. At a terminal it is asked for twice.
-pub(crate) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
+pub(crate) fn choose(options: &CommonOptions) -> anyhow::Result<Zeroizing<String>> {
     let text = match from_options(options)? {
         Some(text) => text,
         None => prompt_twice(NON_INTERACTIVE_SOURCES)?,
@@ -75,7 +75,7 @@ pub(crate) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
 }
 
 /// Like [`choose`], but the passphrase is optional. The user is prompted only if `may_prompt` is set.
-pub(crate) fn offer(options: &Options, may_prompt: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
+pub(crate) fn choose_optional(options: &CommonOptions, may_prompt: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
     if let Some(text) = from_options(options)? {
         return Ok(check_length(&text).map(|()| Some(text))?);
     }
@@ -90,7 +90,9 @@ pub(crate) fn offer(options: &Options, may_prompt: bool) -> anyhow::Result<Optio
             return Ok(None);
         } else if check_length(&text).is_err() {
             eprintln!("It needs at least {MIN_CHARS} characters.");
-        } else if spelling(&prompt_once("Repeat the passphrase: ", NON_INTERACTIVE_SOURCES)?) == spelling(&text) {
+        } else if normalize_passphrase(&prompt_once("Repeat the passphrase: ", NON_INTERACTIVE_SOURCES)?)
+            == normalize_passphrase(&text)
+        {
             return Ok(Some(text));
         } else {
             eprintln!("The two differ.");
@@ -100,7 +102,7 @@ pub(crate) fn offer(options: &Options, may_prompt: bool) -> anyhow::Result<Optio
 
 /// Returns a replacement passphrase, from `file` or the terminal. The options and the environment still hold the old
 /// one.
-pub(crate) fn choose_another(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
+pub(crate) fn choose_replacement(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     let text = match file {
         Some(path) => from_file(path)?,
         None => prompt_twice("--new-passphrase-file for the new one, or --no-passphrase")?,
@@ -113,8 +115,8 @@ fn prompt_twice(alternatives: &str) -> anyhow::Result<Zeroizing<String>> {
     let text =
         prompt_once(&format!("New passphrase for this device, at least {MIN_CHARS} characters: "), alternatives)?;
     check_length(&text)?;
-    if spelling(&prompt_once("Repeat the passphrase: ", alternatives)?) != spelling(&text) {
-        return Err(NoPassphrase("the two passphrases differ: nothing was changed".into()).into());
+    if normalize_passphrase(&prompt_once("Repeat the passphrase: ", alternatives)?) != normalize_passphrase(&text) {
+        return Err(PassphraseError("the two passphrases differ: nothing was changed".into()).into());
     }
     Ok(text)
 }
@@ -124,11 +126,11 @@ fn from_file(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     read().with_context(|| format!("cannot read the passphrase in {}", path.display()))
 }
 
-fn check_length(text: &str) -> Result<(), NoPassphrase> {
-    if spelling(text).chars().count() >= MIN_CHARS {
+fn check_length(text: &str) -> Result<(), PassphraseError> {
+    if normalize_passphrase(text).chars().count() >= MIN_CHARS {
         return Ok(());
     }
-    Err(NoPassphrase(format!(
+    Err(PassphraseError(format!(
         "a passphrase needs at least {MIN_CHARS} characters; if this device needs none, say so with --no-passphrase"
     )))
 }
@@ -140,7 +142,7 @@ fn prompt_once(prompt: &str, alternatives: &str) -> anyhow::Result<Zeroizing<Str
     }
     // This reads from the terminal itself, because standard input may be a file to store.
     let prompt = prompt.to_owned();
-    let answer = super::prompt::typed(|| forward_ctrl_c(|| rpassword::prompt_password(prompt)))?;
+    let answer = super::prompt::read_interruptibly(|| forward_ctrl_c(|| rpassword::prompt_password(prompt)))?;
     answer.map(Zeroizing::new).map_err(|error| match error.kind() {
         // A command that catches signals survives Ctrl-C at the prompt.
         ErrorKind::Interrupted => Interrupted.into(),
@@ -150,7 +152,7 @@ fn prompt_once(prompt: &str, alternatives: &str) -> anyhow::Result<Zeroizing<Str
 
 fn no_terminal_error(alternatives: &str) -> anyhow::Error {
     let why = format!("a passphrase is needed and there is no terminal to prompt on: use {alternatives}");
-    NoPassphrase(why).into()
+    PassphraseError(why).into()
 }
 
 fn from_command(command: &str) -> anyhow::Result<Zeroizing<String>> {
@@ -183,9 +185,9 @@ fn first_line(mut source: impl Read) -> anyhow::Result<Zeroizing<String>> {
     let line = Zeroizing::new(line.to_owned());
     match line.len() {
         0 => bail!("its first line is empty"),
-        1..=LIMIT if decoded.first_invalid_line() == Some(1) => Err(TextError::Encoding(1).into()),
-        1..=LIMIT => Ok(line),
-        _ => bail!("its first line is longer than {LIMIT} bytes"),
+        1..=MAX_BYTES if decoded.first_invalid_line() == Some(1) => Err(TextError::Encoding(1).into()),
+        1..=MAX_BYTES => Ok(line),
+        _ => bail!("its first line is longer than {MAX_BYTES} bytes"),
     }
 }
 
@@ -203,13 +205,14 @@ mod tests {
         assert_eq!(*first_line(&b"key\n\0\xff"[..]).unwrap(), "key");
         assert!(check_length("\u{feff}short   ").is_err());
         assert!(first_line(&b"\n"[..]).is_err());
-        assert!(first_line(&vec![b'x'; LIMIT + 1][..]).is_err());
+        assert!(first_line(&vec![b'x'; MAX_BYTES + 1][..]).is_err());
         assert!(first_line(&[0xff, b'\n'][..]).is_err());
     }
 
     #[test]
     fn passphrase_command_is_run_and_its_failure_is_reported() {
-        let options = |command: &str| Options { passphrase_command: Some(command.into()), ..Options::default() };
+        let options =
+            |command: &str| CommonOptions { passphrase_command: Some(command.into()), ..CommonOptions::default() };
         assert_eq!(*from_options(&options("echo correct horse")).unwrap().unwrap(), "correct horse");
         assert!(from_options(&options("echo x; exit 3")).is_err());
         assert!(choose(&options("echo short")).unwrap_err().to_string().contains("at least 8"));

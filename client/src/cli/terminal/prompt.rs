@@ -10,7 +10,7 @@ use potluck_process::signals::StopSignal;
 use potluck_proto::text::{Text, bare};
 use zeroize::Zeroizing;
 
-use crate::cli::failure::{Interrupted, Usage};
+use crate::cli::failure::{Interrupted, UsageError};
 
 /// Longest answer, token or recovery sheet that is read, in bytes.
 const MAX_INPUT_BYTES: u64 = 64 << 10;
@@ -19,7 +19,7 @@ const MAX_INPUT_BYTES: u64 = 64 << 10;
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a blocking `read` of the user's input on its own thread. At a signal, the thread is abandoned and this fails.
-pub(super) fn typed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
+pub(super) fn read_interruptibly<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
     let (sender, answer) = mpsc::channel();
     std::thread::Builder::new().spawn(move || _ = sender.send(read())).context("cannot start a thread")?;
     while StopSignal::caught().is_none() {
@@ -36,7 +36,7 @@ pub(super) fn typed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static
 /// Prints a question and returns the trimmed answer, or `None` if the input has ended.
 pub(crate) fn ask(question: &str) -> anyhow::Result<Option<Zeroizing<String>>> {
     eprint!("{question}");
-    let line = typed(|| {
+    let line = read_interruptibly(|| {
         let mut line = Zeroizing::new(String::new());
         std::io::stdin().lock().take(MAX_INPUT_BYTES).read_line(&mut line).map(|_| line)
     })?;
@@ -45,7 +45,11 @@ pub(crate) fn ask(question: &str) -> anyhow::Result<Option<Zeroizing<String>>> {
 }
 
 /// Repeats a question until `read` accepts the answer. An empty answer means `default`.
-pub(crate) fn until<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
+pub(crate) fn ask_until_valid<T>(
+    question: &str,
+    default: T,
+    read: impl Fn(&str) -> Result<T, String>,
+) -> anyhow::Result<T> {
     loop {
         match ask(question)?.ok_or(Interrupted)?.as_str() {
             "" => return Ok(default),
@@ -58,21 +62,22 @@ pub(crate) fn until<T>(question: &str, default: T, read: impl Fn(&str) -> Result
 }
 
 /// Asks for a yes or a no.
-pub(crate) fn yes(question: &str, default: bool) -> anyhow::Result<bool> {
+pub(crate) fn ask_yes_no(question: &str, default: bool) -> anyhow::Result<bool> {
     let read = |answer: &str| match bare(answer).to_lowercase().as_str() {
         "y" | "yes" | "on" | "true" | "1" => Ok(true),
         "n" | "no" | "off" | "false" | "0" => Ok(false),
         _ => Err("Type yes or no.".into()),
     };
-    until(&format!("{question} [{}]: ", if default { "Y/n" } else { "y/N" }), default, read)
+    ask_until_valid(&format!("{question} [{}]: ", if default { "Y/n" } else { "y/N" }), default, read)
 }
 
 /// Asks for confirmation. Fails if there is no terminal, or the answer is not "yes".
-pub(crate) fn agree(question: &str) -> anyhow::Result<()> {
+pub(crate) fn confirm(question: &str) -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() {
-        return Err(
-            Usage("this needs confirmation and there is no terminal: add --yes. Nothing was changed".into()).into()
-        );
+        return Err(UsageError(
+            "this needs confirmation and there is no terminal: add --yes. Nothing was changed".into(),
+        )
+        .into());
     }
     let is_yes =
         ask(&format!("{question}Type yes to continue: "))?.is_some_and(|word| word.eq_ignore_ascii_case("yes"));
@@ -85,7 +90,7 @@ pub(crate) fn paste(what: &str) -> anyhow::Result<Zeroizing<String>> {
     if std::io::stdin().is_terminal() {
         eprintln!("Type or paste {what}, then press Ctrl-D on a line of its own:");
     }
-    typed(|| read_bounded(std::io::stdin().lock()))?
+    read_interruptibly(|| read_bounded(std::io::stdin().lock()))?
 }
 
 /// Returns a token given as arguments, or on standard input for `-`. A token that was wrapped or written in groups

@@ -8,14 +8,14 @@ use std::io::{self, IsTerminal};
 use std::sync::Arc;
 
 use owo_colors::{OwoColorize, Style};
-use potluck_engine::cluster::members::Absentees;
+use potluck_engine::cluster::members::AbsentMembers;
 use potluck_engine::message::Message;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::sync::Mutex;
 
 use super::qr;
 use crate::child;
-use crate::cli::options::Options;
+use crate::cli::options::CommonOptions;
 use crate::cli::{os, process};
 
 /// The longest warning or error, in columns, however long the input that it quotes.
@@ -37,12 +37,12 @@ pub(crate) struct Screen {
     err_colour: bool,
     err_terminal: bool,
     /// The offline nodes, as seen by the session that was opened last.
-    absentees: Arc<Mutex<Option<Absentees>>>,
+    absentees: Arc<Mutex<Option<AbsentMembers>>>,
 }
 
 impl Screen {
     /// Creates a screen for the process's own streams, detecting terminals and colour support.
-    pub(crate) fn real(options: Options) -> Self {
+    pub(crate) fn real(options: CommonOptions) -> Self {
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let plain = set("NO_COLOR") || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
         let out = io::stdout().is_terminal();
@@ -59,8 +59,8 @@ impl Screen {
     }
 
     /// Creates a screen that never uses colours or progress bars.
-    pub(crate) fn plain(options: &Options) -> Self {
-        let Options { json, quiet, .. } = *options;
+    pub(crate) fn plain(options: &CommonOptions) -> Self {
+        let CommonOptions { json, quiet, .. } = *options;
         Self {
             json,
             quiet,
@@ -78,22 +78,22 @@ impl Screen {
     }
 
     /// Returns whether a progress bar may be drawn on standard error.
-    pub(crate) fn draws(&self) -> bool {
+    pub(crate) fn draws_progress(&self) -> bool {
         self.err_terminal && !self.json && !self.quiet
     }
 
     /// Returns whether progress is shown at all, as a bar or as JSON.
-    pub(crate) fn measures(&self) -> bool {
-        self.draws() || self.reports()
+    pub(crate) fn shows_progress(&self) -> bool {
+        self.draws_progress() || self.prints_json_progress()
     }
 
     /// Returns whether progress is shown as JSON on standard error.
-    pub(crate) fn reports(&self) -> bool {
+    pub(crate) fn prints_json_progress(&self) -> bool {
         self.json && !self.quiet
     }
 
     /// Prints JSON on standard error.
-    pub(crate) fn side_object(&self, value: &serde_json::Value) {
+    pub(crate) fn object_to_stderr(&self, value: &serde_json::Value) {
         process::err(value);
     }
 
@@ -102,7 +102,7 @@ impl Screen {
         if child::sends_messages() {
             line["message"] = serde_json::json!(message);
         }
-        self.side_object(&line);
+        self.object_to_stderr(&line);
     }
 
     /// Applies `style` to `text` if standard output has colours.
@@ -121,13 +121,13 @@ impl Screen {
     }
 
     /// Returns whether standard output is a terminal, and neither `--json` nor `--quiet` is given.
-    pub(crate) fn is_watched(&self) -> bool {
+    pub(crate) fn is_interactive(&self) -> bool {
         io::stdout().is_terminal() && !self.json && !self.quiet
     }
 
     /// Draws a QR code, black on white, if the output is interactive.
-    pub(crate) fn code(&self, text: &str) -> io::Result<()> {
-        if self.is_watched() {
+    pub(crate) fn qr_code(&self, text: &str) -> io::Result<()> {
+        if self.is_interactive() {
             for line in qr::lines(text) {
                 self.line(self.paint(line, Style::new().black().on_bright_white()))?;
             }
@@ -147,11 +147,11 @@ impl Screen {
 
     /// Prints a warning on standard error, even with `--quiet`.
     pub(crate) fn warn(&self, text: impl Display) {
-        self.tell(Message::folded(text.to_string()));
+        self.warn_message(Message::details_only(text.to_string()));
     }
 
     /// Like `warn`, for a warning that also has a wording for the web UI.
-    pub(crate) fn tell(&self, mut warning: Message) {
+    pub(crate) fn warn_message(&self, mut warning: Message) {
         warning.text = sanitize(&warning.text);
         let text = &warning.text;
         if self.json {
@@ -169,14 +169,14 @@ impl Screen {
     }
 
     /// Sets the source from which later messages name the offline nodes.
-    pub(crate) fn watch(&self, absentees: Absentees) {
+    pub(crate) fn track_offline_nodes(&self, absentees: AbsentMembers) {
         *self.absentees.lock() = Some(absentees);
     }
 
     /// Returns a suffix for a message that names the offline nodes and says how to declare one lost. It is empty if
     /// there are none.
-    pub(crate) fn absence(&self) -> String {
-        let absent = self.absentees.lock().as_ref().map(Absentees::list).unwrap_or_default();
+    pub(crate) fn offline_nodes_hint(&self) -> String {
+        let absent = self.absentees.lock().as_ref().map(AbsentMembers::list).unwrap_or_default();
         let which = match &absent[..] {
             [] => return String::new(),
             [(only, _)] => only.short(),
@@ -193,12 +193,12 @@ impl Screen {
 
     /// Prints the error that ends the command.
     pub(crate) fn error(&self, text: &str, code: ExitCode) {
-        self.fail(Message::folded(text), code);
+        self.error_message(Message::details_only(text), code);
     }
 
     /// Like `error`, for an error that also has a wording for the web UI.
-    pub(crate) fn fail(&self, mut error: Message, code: ExitCode) {
-        let absence = if code == ExitCode::Unavailable { self.absence() } else { String::new() };
+    pub(crate) fn error_message(&self, mut error: Message, code: ExitCode) {
+        let absence = if code == ExitCode::Unavailable { self.offline_nodes_hint() } else { String::new() };
         error.text = sanitize(&format!("{}{absence}", error.text));
         let text = &error.text;
         if self.json {

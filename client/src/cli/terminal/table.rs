@@ -44,7 +44,7 @@ impl Cell {
     }
 
     /// Creates a cell for a path or a name, which is shortened in the middle if the terminal is too narrow.
-    pub(crate) fn yielding(text: impl Into<String>) -> Self {
+    pub(crate) fn shrinkable(text: impl Into<String>) -> Self {
         Self { can_shrink: true, ..Self::from(text) }
     }
 }
@@ -57,7 +57,7 @@ impl Table {
     }
 
     /// Adds the names of the columns.
-    pub(crate) fn head(&mut self, names: &[&str]) {
+    pub(crate) fn header(&mut self, names: &[&str]) {
         self.rows.push(names.iter().map(|name| Cell::styled(*name, Style::new().dimmed())).collect());
     }
 
@@ -66,7 +66,7 @@ impl Table {
     }
 
     /// Adds a row with a label and a value.
-    pub(crate) fn fact(&mut self, name: &str, value: impl Into<Cell>) {
+    pub(crate) fn labelled_row(&mut self, name: &str, value: impl Into<Cell>) {
         self.row([Cell::styled(name, Style::new().dimmed()), value.into()]);
     }
 
@@ -115,25 +115,25 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::options::Options;
+    use crate::cli::options::CommonOptions;
 
     #[test]
     fn columns_are_aligned_without_trailing_spaces() {
         let mut table = Table::new(2, &[1]);
-        table.head(&["node", "bytes", ""]);
+        table.header(&["node", "bytes", ""]);
         table.row(["aé".into(), "5".into(), "x".into()]);
         table.row(["bcdef".into(), "1000".into(), "".into()]);
         // Tests have no terminal: no colour.
-        let text = table.render(&Screen::real(Options::default()));
+        let text = table.render(&Screen::real(CommonOptions::default()));
         assert_eq!(text, "  node   bytes\n  aé         5  x\n  bcdef   1000");
     }
 
     #[test]
     fn paths_are_shortened_only_on_a_narrow_terminal() {
         let mut table = Table::new(0, &[]);
-        table.row([Cell::yielding("/srv/photos/2026/summer/cat.jpg"), "forgotten".into()]);
-        table.row([Cell::yielding("/写真/写真/写真/写真/猫.jpg"), "daily".into()]);
-        let mut screen = Screen::real(Options::default());
+        table.row([Cell::shrinkable("/srv/photos/2026/summer/cat.jpg"), "forgotten".into()]);
+        table.row([Cell::shrinkable("/写真/写真/写真/写真/猫.jpg"), "daily".into()]);
+        let mut screen = Screen::real(CommonOptions::default());
         screen.columns = Some(26);
         assert_eq!(table.render(&screen), "/srv/ph…cat.jpg  forgotten\n/写真/…/猫.jpg   daily");
         screen.columns = None;

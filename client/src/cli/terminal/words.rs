@@ -15,10 +15,10 @@ use potluck_proto::text::phrase::{PhraseError, hint};
 use zeroize::Zeroizing;
 
 use super::prompt;
-use crate::cli::failure::NoKey;
+use crate::cli::failure::KeyError;
 
 /// Reads a whole sheet from `file`, or from standard input if that is `None` or `-`.
-pub(crate) fn whole_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
+pub(crate) fn read_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     match file.filter(|path| *path != Path::new("-")) {
         Some(path) => {
             prompt::read_bounded(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
@@ -28,9 +28,9 @@ pub(crate) fn whole_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<Strin
 }
 
 /// Reads a sheet or only the phrase. At a terminal, the input ends after the 24th word.
-pub(crate) fn words_or_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
+pub(crate) fn read_phrase_or_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     if file.is_some_and(|path| path != Path::new("-")) || !std::io::stdin().is_terminal() {
-        return whole_sheet(file);
+        return read_sheet(file);
     }
     eprintln!("Type the 24 words of your recovery sheet, on one line or on several:");
     let mut text = Zeroizing::new(String::new());
@@ -50,13 +50,13 @@ pub(crate) fn words_or_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<St
 }
 
 /// Reads and parses the vault's secret. Without a file, it needs a terminal.
-pub(crate) fn read_words(file: Option<&Path>) -> anyhow::Result<VaultSecret> {
+pub(crate) fn read_secret(file: Option<&Path>) -> anyhow::Result<VaultSecret> {
     if file.is_none() && !std::io::stdin().is_terminal() {
         return Err(SessionError::NotOwner.into());
     }
-    let text = words_or_sheet(file)?;
+    let text = read_phrase_or_sheet(file)?;
     let words = text.parse().map(|sheet: RecoverySheet| sheet.secret).or_else(|_| VaultSecret::from_words(&text));
-    Ok(words.map_err(|error| NoKey(format!("the words cannot be read: {error}")))?)
+    Ok(words.map_err(|error| KeyError(format!("the words cannot be read: {error}")))?)
 }
 
 /// At a terminal, asks again for each misspelt word, so that the user need not retype the whole phrase.

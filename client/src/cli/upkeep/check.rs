@@ -9,20 +9,22 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use potluck_engine::health::Guarded;
-use potluck_engine::nightly::{ProfileError, Section};
-use potluck_engine::session::{Absent, Broken, Lacking, Portion, Progress, Session, SessionError, State};
+use potluck_engine::health::TheftProtection;
+use potluck_engine::nightly::{ProfileError, ProfileSection};
+use potluck_engine::session::{
+    DegradedStripe, Progress, Session, SessionError, State, StripeSample, UnavailableNodes, UnreadablePart,
+};
 use potluck_engine::tasks::check::severity;
 use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use super::prune::tell_losses;
+use super::prune::warn_of_losses;
 use crate::cli::advice::lost_state_advice;
-use crate::cli::context::Context;
-use crate::cli::context::from::Folders;
-use crate::cli::options::Options;
-use crate::cli::terminal::meter::Meter;
+use crate::cli::context::CommandContext;
+use crate::cli::context::from::SourceFolders;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
 
@@ -43,25 +45,25 @@ A check that is interrupted after a minute or more goes on where it was, if you 
 The exit code is 5 if some files cannot be read now or would not survive the loss of one more node, and 6 if \
 something is damaged or lacks too many pieces while no node is away or declared lost."
 )]
-pub(crate) struct Check {
+pub(crate) struct CheckArgs {
     /// Read and compare the bytes of all files too
     #[arg(long)]
     read_data: bool,
     /// Read a random part of them, e.g. 5%, or the second of seven parts as 2/7
-    #[arg(long, value_name = "PART", value_parser = portion, conflicts_with = "read_data")]
+    #[arg(long, value_name = "PART", value_parser = parse_subset, conflicts_with = "read_data")]
     read_data_subset: Option<DataSubset>,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-impl Check {
+impl CheckArgs {
     /// Reads the options from a section of a profile.
-    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+    pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("read-data-subset", &["read-data"])?;
         Ok(Self {
             read_data: section.switch("read-data")?,
-            read_data_subset: section.one("read-data-subset", portion)?,
-            options: Options::read(section)?,
+            read_data_subset: section.one("read-data-subset", parse_subset)?,
+            options: CommonOptions::read(section)?,
         })
     }
 }
@@ -75,7 +77,7 @@ enum DataSubset {
     Nth(u64, u64),
 }
 
-fn portion(text: &str) -> Result<DataSubset, String> {
+fn parse_subset(text: &str) -> Result<DataSubset, String> {
     let wrong = || "a part is written like 5% or 2/7".to_string();
     if text.contains('%') {
         let potluck_proto::human::Percent(percent) = text.parse().map_err(|_| wrong())?;
@@ -87,20 +89,20 @@ fn portion(text: &str) -> Result<DataSubset, String> {
     if (1..=of).contains(&number) { Ok(DataSubset::Nth(number, of)) } else { Err(wrong()) }
 }
 
-pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<ExitCode> {
+pub(crate) async fn check(context: &CommandContext<'_>, check: CheckArgs) -> anyhow::Result<ExitCode> {
     let session = match &context.options.sources[..] {
         [] => context.open().await?,
-        _ => Box::pin(Folders::of(context)?.open(context, context.passphrase()?, false)).await?,
+        _ => Box::pin(SourceFolders::of(context)?.open(context, context.passphrase()?, false)).await?,
     };
     let state = state(context, &session).await?;
     let portion = match check.read_data_subset {
-        _ if check.read_data => Some(Portion::all()),
+        _ if check.read_data => Some(StripeSample::all()),
         None => None,
-        Some(DataSubset::Random(share)) => Some(Portion::random(share, session.now_ms())),
-        Some(DataSubset::Nth(number, of)) => Some(Portion::nth(number, of)),
+        Some(DataSubset::Random(share)) => Some(StripeSample::random(share, session.now_ms())),
+        Some(DataSubset::Nth(number, of)) => Some(StripeSample::nth(number, of)),
     };
     let progress = Arc::new(Progress::default());
-    let mut meter = Meter::bytes(context.screen, "checking", 0);
+    let mut meter = ProgressMeter::bytes(context.screen, "checking", 0);
     meter.follow(&progress, &session);
     let start_time = Instant::now();
     let checked = session.maintenance().check(&state, portion, &progress).await?;
@@ -110,7 +112,8 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         screen.warn(warning);
     }
     // Counts the stripes that tolerate further failures (`Some(1)`), none (`Some(0)`), or are unreadable (`None`).
-    let lacking = |spare| checked.lacking.iter().filter(|stripe| stripe.spare().min(Some(1)) == spare).count() as u64;
+    let lacking =
+        |spare| checked.degraded.iter().filter(|stripe| stripe.tolerated_losses().min(Some(1)) == spare).count() as u64;
     if screen.json {
         let mut object = json!(checked);
         object["seconds"] = start_time.elapsed().as_secs_f64().into();
@@ -120,10 +123,14 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             "{} entries in {}, {} of them {}{} ({})",
             checked.entries,
             human::count(checked.stripes, "block"),
-            checked.whole,
+            checked.complete_stripes,
             // Unlike nodes, folders prove nothing until they are read.
             if session.copies().has_only_folders() { "present" } else { "whole" },
-            if checked.read > 0 { format!("; {} read and verified", human::size(checked.read)) } else { String::new() },
+            if checked.bytes_read > 0 {
+                format!("; {} read and verified", human::size(checked.bytes_read))
+            } else {
+                String::new()
+            },
             human::span(start_time.elapsed()),
         ))?;
         if checked.unproved > 0 {
@@ -132,8 +139,8 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
                 human::count(checked.unproved, "piece")
             ));
         }
-        if !checked.lacking.is_empty() {
-            screen.remark(degraded_stripes_table(&checked.lacking).render(screen))?;
+        if !checked.degraded.is_empty() {
+            screen.remark(degraded_stripes_table(&checked.degraded).render(screen))?;
         }
         if lacking(Some(1)) > 0 {
             screen.warn(
@@ -151,17 +158,17 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             let why = if session.copies().has_only_folders() {
                 NOT_IN_FOLDERS
             } else {
-                unreadable(Absent::of(&session, checked.away))
+                unreadable(UnavailableNodes::of(&session, checked.unavailable_nodes))
             };
             screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }
-        tell_losses(screen, &checked.losses);
-        let damaged_files = warn_of_damaged_files(screen, &checked.wrong);
+        warn_of_losses(screen, &checked.losses);
+        let damaged_files = warn_of_damaged_files(screen, &checked.broken);
         if lacking(None) > 0 && damaged_files > 0 && !check.read_data {
             screen.note("some of these files may still be readable: 'potluck check --read-data' tries each of them");
         }
     }
-    if check.read_data_subset.is_some() && checked.read == 0 && checked.wrong.is_empty() {
+    if check.read_data_subset.is_some() && checked.bytes_read == 0 && checked.broken.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
     // If only an earlier state of a copy could be read, the copy is damaged, even if that state is intact.
@@ -172,22 +179,22 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
 }
 
 /// Names the files that have unreadable parts, each once. Returns how many there are.
-fn warn_of_damaged_files(screen: &Screen, faults: &[Broken]) -> usize {
+fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadablePart]) -> usize {
     // For each path, its first fault and the number of its faults.
-    let mut files: BTreeMap<&Bytes, (&Broken, u64)> = BTreeMap::new();
+    let mut files: BTreeMap<&Bytes, (&UnreadablePart, u64)> = BTreeMap::new();
     for fault in faults.iter().filter(|fault| !fault.is_node()) {
         let (_, count) = files.entry(&fault.near).or_insert((fault, 0));
         *count += 1;
     }
 
-    for (path, (Broken { whose, why, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
-        let name = format!("{} (in {whose})", human::name(path));
-        let why = match why {
-            SessionError::Read(why) => why.to_string(),
-            why => why.to_string(),
+    for (path, (UnreadablePart { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
+        let name = format!("{} (in {tree})", human::name(path));
+        let error = match error {
+            SessionError::Read(error) => error.to_string(),
+            error => error.to_string(),
         };
         let more = if *count > 1 { format!(", in {count} places") } else { String::new() };
-        screen.warn(format!("{name}: {why}{more}"));
+        screen.warn(format!("{name}: {error}{more}"));
     }
     if files.len() > MAX_NAMED_FILES {
         screen.warn(format!("{} more files have faults, and are not named here", files.len() - MAX_NAMED_FILES));
@@ -197,9 +204,9 @@ fn warn_of_damaged_files(screen: &Screen, faults: &[Broken]) -> usize {
 
 /// Searches the vault's history for large deletions and other signs of theft. `status` does so too, but runs out of
 /// time in a large vault.
-async fn check_for_theft(context: &Context<'_>, session: &Session, state: &State) -> ExitCode {
+async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state: &State) -> ExitCode {
     let screen = context.screen;
-    let mut guard = Guarded::of(session);
+    let mut guard = TheftProtection::of(session);
     if session.copies().has_only_folders() {
         return ExitCode::Success;
     }
@@ -222,12 +229,12 @@ async fn check_for_theft(context: &Context<'_>, session: &Session, state: &State
 }
 
 /// Reads the newest state. If that is lost, a warning says how to continue.
-async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
+async fn state(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
     let state = context.state(session, false).await;
     if state.as_ref().map_or(true, State::lacks_commits)
         && let Ok(Some(lost)) = session.history().lost_state().await
     {
-        let advice = lost_state_advice(Absent::of(session, lost.away), lost.is_partial());
+        let advice = lost_state_advice(UnavailableNodes::of(session, lost.absent_nodes), lost.is_partial());
         let when = human::date(lost.committed_ms);
         context.screen.warn(format!("the vault's newest state, of {when}, cannot be read. {advice}"));
     }
@@ -235,23 +242,25 @@ async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State
 }
 
 /// Explains why some stripes have too few shards to be read.
-fn unreadable(absent: Absent) -> &'static str {
+fn unreadable(absent: UnavailableNodes) -> &'static str {
     match absent {
-        Absent::Silent(_) => "cannot be read until more of the nodes that hold them are back",
-        Absent::Lost(_) => "cannot be read, although all members answer: only lost nodes may have the rest",
+        UnavailableNodes::Unreachable(_) => "cannot be read until more of the nodes that hold them are back",
+        UnavailableNodes::DeclaredLost(_) => {
+            "cannot be read, although all members answer: only lost nodes may have the rest"
+        }
         _ => "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes is lost",
     }
 }
 
 /// Returns a table of the stripes that lack shards, starting with those that tolerate the fewest failures.
-fn degraded_stripes_table(lacking: &[Lacking]) -> Table {
-    let mut groups: BTreeMap<_, Vec<&Lacking>> = BTreeMap::new();
+fn degraded_stripes_table(lacking: &[DegradedStripe]) -> Table {
+    let mut groups: BTreeMap<_, Vec<&DegradedStripe>> = BTreeMap::new();
     for stripe in lacking {
         let scheme = stripe.scheme.map(|scheme| (scheme.k(), scheme.m()));
-        groups.entry((stripe.spare(), scheme, stripe.proved)).or_default().push(stripe);
+        groups.entry((stripe.tolerated_losses(), scheme, stripe.proved)).or_default().push(stripe);
     }
     let mut table = Table::new(0, &[0, 1]);
-    table.head(&["BLOCKS", "PIECES IN PLACE", "SCHEME", "FOR EXAMPLE"]);
+    table.header(&["BLOCKS", "PIECES IN PLACE", "SCHEME", "FOR EXAMPLE"]);
     for ((_, _, proved), stripes) in groups {
         let scheme = stripes[0].scheme.map_or_else(|| "not known".into(), |scheme| scheme.to_string());
         let row = [stripes.len().to_string(), proved.to_string(), scheme, stripes[0].stripe.to_string()];
@@ -266,9 +275,12 @@ mod tests {
 
     #[test]
     fn subsets_are_percentages_or_fractions() {
-        assert_eq!((portion("5%"), portion("2/7")), (Ok(DataSubset::Random(0.05)), Ok(DataSubset::Nth(2, 7))));
+        assert_eq!(
+            (parse_subset("5%"), parse_subset("2/7")),
+            (Ok(DataSubset::Random(0.05)), Ok(DataSubset::Nth(2, 7)))
+        );
         for wrong in ["", "5", "0%", "101%", "0/3", "4/3", "a/b", "-1%"] {
-            assert!(portion(wrong).is_err(), "{wrong}");
+            assert!(parse_subset(wrong).is_err(), "{wrong}");
         }
     }
 }

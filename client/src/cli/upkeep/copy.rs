@@ -8,23 +8,23 @@ use std::time::Instant;
 
 use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
-use potluck_engine::local::copies::Copies;
+use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::nightly::{Profile, unattended};
-use potluck_engine::session::{Progress, Session, UpdateOptions, Updated};
+use potluck_engine::session::{CopyUpdateOptions, CopyUpdateReport, Progress, Session};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use crate::cli::context::Context;
-use crate::cli::context::from::copy_below;
-use crate::cli::failure::{self, Missing, Usage};
-use crate::cli::options::Options;
-use crate::cli::terminal::meter::Meter;
+use crate::cli::context::CommandContext;
+use crate::cli::context::from::find_copy_in;
+use crate::cli::failure::{self, NotFoundError, UsageError};
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::meter::ProgressMeter;
 use crate::system::copies;
 
 #[derive(Debug, Args)]
 #[command(after_help = "The copy stays encrypted. From now on the agent updates it whenever its disk is there.\n\
 With your 24 words it is all that a restore needs: 'potluck restore --from DIR --words FILE --target FOLDER'.")]
-pub(crate) struct Copy {
+pub(crate) struct CopyArgs {
     /// A new folder, such as /media/disk/Potluck, or the one with the copy
     #[arg(value_name = "DIR")]
     folder: PathBuf,
@@ -41,23 +41,23 @@ pub(crate) struct Copy {
     #[arg(long, conflicts_with_all = ["verify", "accept_loss", "free"])]
     forget: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<ExitCode> {
+pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let path = copies::real_path(&args.folder)?;
     let name = human::path(&path);
     if args.forget {
-        let was_chosen = Copies::forget(&context.folder()?, &path)?;
+        let was_chosen = RegisteredCopies::forget(&context.folder()?, &path)?;
         anyhow::ensure!(
             was_chosen,
-            Missing(format!("{name} is none of this computer's copies: 'potluck status' lists them"))
+            NotFoundError(format!("{name} is none of this computer's copies: 'potluck status' lists them"))
         );
         screen.remark(format!("Potluck leaves {name} alone from now on."))?;
         return Ok(ExitCode::Success);
     }
-    let mut context = context.at(None);
+    let mut context = context.via_node(None);
     let exists = !matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
     if !exists {
         refuse_wrong_place(&path, args.verify || args.free)?;
@@ -69,15 +69,15 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     let context = &context;
     let session = context.open().await?;
     let start_time = Instant::now();
-    Copies::follow_disks(session.folder())?;
+    RegisteredCopies::follow_disks(session.folder())?;
     let copy = copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
     if !session.copies().has_only_folders() && copies::is_beside_originals(session.folder(), &path) {
         screen.note(format!("{name} is on the disk of this computer's keys or files, and would be lost with it"));
     }
-    let mut options = UpdateOptions::default();
-    options.verifies_all = args.verify;
-    options.accepts_loss = args.accept_loss;
-    options.frees = args.free;
+    let mut options = CopyUpdateOptions::default();
+    options.verify_all = args.verify;
+    options.accept_loss = args.accept_loss;
+    options.free_space = args.free;
     let updated = update(context, &session, &path, Ok(copy), options).await;
     session.close().await;
     let updated = updated?;
@@ -87,7 +87,8 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
         object["seconds"] = start_time.elapsed().as_secs_f64().into();
         screen.object(&object)?;
     }
-    let Updated { blocks, fetched_bytes, verified, deleted, leftovers, given_back, not_taken, .. } = updated;
+    let CopyUpdateReport { blocks, fetched_bytes, verified, deleted, leftovers, restored_to_cluster, rejected, .. } =
+        updated;
     let details = [(verified, "read back"), (deleted, "deleted"), (leftovers, "kept for earlier states")];
     let details = details.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
     let blocks = human::count(blocks, "block");
@@ -97,13 +98,16 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
         if exists { "" } else { "new " },
         String::from_iter(details)
     ))?;
-    if given_back > 0 {
-        screen.remark(format!("The cluster had lost {}, and has them again.", human::count(given_back, "block")))?;
+    if restored_to_cluster > 0 {
+        screen.remark(format!(
+            "The cluster had lost {}, and has them again.",
+            human::count(restored_to_cluster, "block")
+        ))?;
     }
     if updated.salvaged_bytes > 0 {
         screen.remark(format!("Mended {} of lost data.", human::size(updated.salvaged_bytes)))?;
     }
-    Ok(match (updated.lost, not_taken) {
+    Ok(match (updated.lost, rejected) {
         (0, 0) => ExitCode::Success,
         (0, _) => ExitCode::Unavailable,
         _ => ExitCode::Damaged,
@@ -112,11 +116,11 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
 
 /// Refuses a path that is probably a mistake, because a new copy downloads the whole vault.
 fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
-    anyhow::ensure!(!path.is_file(), Usage(format!("{} is a file: name a folder", human::path(path))));
+    anyhow::ensure!(!path.is_file(), UsageError(format!("{} is a file: name a folder", human::path(path))));
     let above = path.ancestors().find(|above| CopyFolder::open(above).is_ok()).map(PathBuf::from);
-    if let Some(copy) = above.or_else(|| copy_below(path)) {
+    if let Some(copy) = above.or_else(|| find_copy_in(path)) {
         return Err(
-            Usage(format!("there is a copy in {}: name that, or a folder beside it", human::path(&copy))).into()
+            UsageError(format!("there is a copy in {}: name that, or a folder beside it", human::path(&copy))).into()
         );
     }
     anyhow::ensure!(!must_exist, CopyError::Absent(path.into()));
@@ -126,27 +130,27 @@ fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
 /// Updates a copy, records the result for `status`, and warns about problems. An error in `copy` is recorded as a
 /// failed update.
 pub(crate) async fn update(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
     path: &Path,
     copy: anyhow::Result<CopyFolder>,
-    options: UpdateOptions,
-) -> anyhow::Result<Updated> {
+    options: CopyUpdateOptions,
+) -> anyhow::Result<CopyUpdateReport> {
     let screen = context.screen;
     let progress = Arc::new(Progress::default());
     let start_ms = (context.environment.clock)();
-    let mut meter = Meter::bytes(screen, "copying", 0);
+    let mut meter = ProgressMeter::bytes(screen, "copying", 0);
     meter.follow(&progress, session);
     let updated = async {
         let copy = copy?;
-        Copies::note_disk(session.folder(), path, copy.identify(start_ms)?, start_ms)?;
+        RegisteredCopies::record_disk(session.folder(), path, copy.ensure_disk_id(start_ms)?, start_ms)?;
         anyhow::Ok(session.copies().update_copy(&copy, options, &progress).await?)
     }
     .await;
     drop(meter);
     let vault = session.folder();
     let now_ms = (context.environment.clock)();
-    Copies::note(
+    RegisteredCopies::record_update(
         vault,
         path,
         updated.as_ref().map(|it| (start_ms, it.lost)).map_err(|why| (failure::text(why), now_ms)),
@@ -160,36 +164,36 @@ pub(crate) async fn update(
     if updated.lost > 0 && updated.leftovers > 0 {
         screen.warn("until that loss is mended or accepted, the copy keeps all its earlier states, and with them any erased files");
     }
-    if updated.mended > 0 {
-        Copies::note_damage(vault, path, now_ms)?;
-        let blocks = human::count(updated.mended, "damaged block");
+    if updated.repaired > 0 {
+        RegisteredCopies::record_damage(vault, path, now_ms)?;
+        let blocks = human::count(updated.repaired, "damaged block");
         screen.warn(format!("{blocks} of the copy had to be fetched again: its disk may be failing"));
     }
     if let Some(why) = &updated.refusal {
-        let blocks = human::count(updated.not_taken, "block");
+        let blocks = human::count(updated.rejected, "block");
         screen.warn(format!("the cluster has lost {blocks} that the copy has, and does not take them back: {why}"));
     }
     Ok(updated)
 }
 
 /// Runs `agent copy`: updates the remembered copies that are due and whose disks are connected.
-pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
+pub(crate) async fn update_due_copies(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
     let clock = &context.environment.clock;
     let download = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default().download;
-    let speed = potluck_engine::session::Speed { download, ..context.environment.speed };
+    let speed = potluck_engine::session::RateLimits { download, ..context.environment.speed };
     let environment = potluck_engine::session::Environment { speed, ..context.environment.clone() };
     for path in copies::due(&vault, clock()) {
         match Session::open(&environment, unattended(&vault)?, None).await {
             Ok(session) => {
-                let copy = CopyFolder::of(&path, session.vault_id()).map_err(Into::into);
-                let updated = update(context, &session, &path, copy, UpdateOptions::default()).await;
+                let copy = CopyFolder::open_for(&path, session.vault_id()).map_err(Into::into);
+                let updated = update(context, &session, &path, copy, CopyUpdateOptions::default()).await;
                 if let Err(why) = &updated {
                     context.screen.warn(failure::text(why));
                 }
                 session.close().await;
             }
-            Err(why) => Copies::note(&vault, &path, Err((why.to_string(), clock())))?,
+            Err(why) => RegisteredCopies::record_update(&vault, &path, Err((why.to_string(), clock())))?,
         }
     }
     Ok(())

@@ -4,18 +4,18 @@
 use std::sync::Arc;
 
 use clap::Args;
-use potluck_engine::nightly::{ProfileError, Section};
-use potluck_engine::session::{Absent, Loss, Losses, Plan, Progress, Session};
+use potluck_engine::nightly::{ProfileError, ProfileSection};
+use potluck_engine::session::{Progress, PrunePlan, Session, TreeLoss, UnavailableNodes, VaultLosses};
 use potluck_engine::tasks::prune::{COMMITS, MAX_UNUSED, PruneOptions};
 use potluck_engine::tasks::{Notice, Observer, TaskError, prune as task};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::failure;
-use crate::cli::options::Options;
-use crate::cli::terminal::meter::Meter;
-use crate::cli::terminal::notices::Relay;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::meter::ProgressMeter;
+use crate::cli::terminal::notices::NoticeHandler;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
 
@@ -26,7 +26,7 @@ back. A locked vault keeps it 30 days longer.\n\
 Other devices may write meanwhile, and a prune can be interrupted and run again at any time.\n\
 If part of a snapshot's file list cannot be read, nothing is pruned. If that part is gone for good, use \
 '--accept-loss ID': the snapshot keeps all other files.")]
-pub(crate) struct Prune {
+pub(crate) struct PruneArgs {
     /// Repack a block of data if more than this percentage of it is unused
     #[arg(long, value_name = "PERCENT", default_value_t = MAX_UNUSED, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
@@ -43,24 +43,24 @@ pub(crate) struct Prune {
     #[arg(long, short = 'n')]
     dry_run: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-impl Prune {
+impl PruneArgs {
     /// Reads the options from a section of a profile.
-    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+    pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         Ok(Self {
             max_unused: section.one("max-unused", potluck_proto::human::Percent::whole)?.unwrap_or(MAX_UNUSED),
             accept_loss: accepted_losses(section)?,
             now: section.switch("now")?,
             dry_run: section.switch("dry-run")?,
-            options: Options::read(section)?,
+            options: CommonOptions::read(section)?,
         })
     }
 }
 
 /// Reads `accept-loss` from a profile. Like the flag, it needs no list of ids: it may be `true`.
-pub(crate) fn accepted_losses(section: &Section<'_>) -> Result<Vec<String>, ProfileError> {
+pub(crate) fn accepted_losses(section: &ProfileSection<'_>) -> Result<Vec<String>, ProfileError> {
     if matches!(section.switch("accept-loss"), Ok(true)) {
         return Ok(vec![COMMITS.into()]);
     }
@@ -69,19 +69,19 @@ pub(crate) fn accepted_losses(section: &Section<'_>) -> Result<Vec<String>, Prof
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Stats {
+pub(crate) struct StatsArgs {
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let screen = context.screen;
     let state = context.state(&session, false).await?;
     let snapshots = context.snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
-    tell_losses(screen, &plan.losses);
-    let leftover = session.capacity().on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
+    warn_of_losses(screen, &plan.losses);
+    let leftover = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
     let in_snapshots: u64 =
         snapshots.iter().filter_map(|snapshots| Some(snapshots.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
@@ -98,14 +98,24 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         }))?;
     } else {
         let mut table = Table::new(0, &[]);
-        table.fact("present files", format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)));
-        table.fact("snapshots", format!("{}, {} if each were restored", snapshots.len(), human::size(in_snapshots)));
-        table.fact("stored", format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)));
-        table.fact("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
+        table.labelled_row(
+            "present files",
+            format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)),
+        );
+        table.labelled_row(
+            "snapshots",
+            format!("{}, {} if each were restored", snapshots.len(), human::size(in_snapshots)),
+        );
+        table.labelled_row(
+            "stored",
+            format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)),
+        );
+        table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
         if let Some(bytes @ 1..) = leftover {
-            let when = if session.access().guard().delay.is_zero() { "" } else { " after the vault's delay" };
+            let when =
+                if session.access().lock_status().grace_period.is_zero() { "" } else { " after the vault's delay" };
             let what = format!("of failed uploads and older states: 'potluck prune' frees them{when}");
-            table.fact("left over", format!("about {} {what}", human::size(bytes)));
+            table.labelled_row("left over", format!("about {} {what}", human::size(bytes)));
         }
         screen.line(table.render(screen))?;
     }
@@ -113,13 +123,13 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::Success)
 }
 
-pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<ExitCode> {
+pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let mut options = PruneOptions::default();
     options.max_unused = args.max_unused;
     options.accept_loss = args.accept_loss;
     options.now = args.now;
-    if args.now && !args.dry_run && !session.access().guard().delay.is_zero() {
+    if args.now && !args.dry_run && !session.access().lock_status().grace_period.is_zero() {
         context.unlock(&session)?;
     }
     let code = if args.dry_run {
@@ -133,37 +143,41 @@ pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<
 }
 
 /// Prunes the vault. `forget --prune`, `vault recode` and `vault delete` call this too.
-pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &PruneOptions) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    context: &CommandContext<'_>,
+    session: &Session,
+    options: &PruneOptions,
+) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let prune = task::Prune::plan(session, options, screen).await?;
-    tell_losses(screen, &prune.planned().losses);
+    warn_of_losses(screen, &prune.planned().losses);
     let prune = match prune.accept().await {
-        Err(why @ TaskError::Losses { absent: Absent::Nobody, .. }) => {
+        Err(why @ TaskError::Losses { absent: UnavailableNodes::AllAvailable, .. }) => {
             let code = why.exit();
             screen.warn(failure::text(&why.into()));
             return Ok(code);
         }
         prune => prune?,
     };
-    screen.remark(needed(screen, prune.planned()))?;
+    screen.remark(describe_plan(screen, prune.planned()))?;
     let progress = Arc::new(Progress::default());
-    let mut meter = Meter::bytes(screen, "pruning", 0);
+    let mut meter = ProgressMeter::bytes(screen, "pruning", 0);
     meter.follow(&progress, session);
-    let observer = Relay::new(screen, |notice| match notice {
-        Notice::Swept => meter.say("waiting for nodes"),
+    let observer = NoticeHandler::new(screen, |notice| match notice {
+        Notice::LiveSetPublished => meter.set_activity("waiting for nodes"),
         notice => screen.notice(notice),
     });
     let pruned = prune.run(&progress, &observer).await?;
     drop(meter);
     if screen.json {
         screen.object(&json!(pruned))?;
-    } else if !options.now && !session.access().guard().delay.is_zero() {
+    } else if !options.now && !session.access().lock_status().grace_period.is_zero() {
         screen.remark(format!(
             "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. That \
              room returns by {}. With the words, 'potluck prune --now' frees it at once",
             human::size(pruned.waiting_bytes),
-            potluck_proto::human::Span(session.access().guard().delay),
-            human::date(session.now_ms() + session.access().guard().delay.as_millis() as u64)
+            potluck_proto::human::Span(session.access().lock_status().grace_period),
+            human::date(session.now_ms() + session.access().lock_status().grace_period.as_millis() as u64)
         ))?;
     } else {
         let so_far = if pruned.done { "" } else { " so far (more will follow)" };
@@ -187,24 +201,24 @@ pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &Prun
 }
 
 /// Describes how much data stays and how much is repacked. Warns about data that must wait for the next prune.
-fn needed(screen: &Screen, plan: &Plan) -> String {
-    if plan.put_off > 0 {
+fn describe_plan(screen: &Screen, plan: &PrunePlan) -> String {
+    if plan.postponed > 0 {
         screen.warn(format!(
             "{} are left for the next prune: there is not enough space to move the live data stored with them",
-            human::size(plan.put_off)
+            human::size(plan.postponed)
         ));
     }
-    let moves = match plan.moves {
+    let moves = match plan.bytes_to_move {
         0 => String::new(),
         moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed)),
     };
     format!("files and snapshots need {}{moves}", human::size(plan.needed))
 }
 
-async fn dry_run(screen: &Screen, session: &Session, plan: &Plan) -> anyhow::Result<ExitCode> {
-    tell_losses(screen, &plan.losses);
-    let needed = needed(screen, plan);
-    let unneeded = session.capacity().on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
+async fn dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> anyhow::Result<ExitCode> {
+    warn_of_losses(screen, &plan.losses);
+    let needed = describe_plan(screen, plan);
+    let unneeded = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
     if screen.json {
         let mut object = json!(plan);
         object["unneeded_on_nodes_bytes"] = json!(unneeded);
@@ -221,20 +235,21 @@ async fn dry_run(screen: &Screen, session: &Session, plan: &Plan) -> anyhow::Res
 }
 
 /// Warns about the unreadable parts of files and snapshots.
-pub(crate) fn tell_losses(screen: &Screen, losses: &Losses) {
-    let (commits, parts): (Vec<&Loss>, Vec<&Loss>) = losses.all.iter().partition(|loss| loss.is_commit());
+pub(crate) fn warn_of_losses(screen: &Screen, losses: &VaultLosses) {
+    let (commits, parts): (Vec<&TreeLoss>, Vec<&TreeLoss>) = losses.all.iter().partition(|loss| loss.is_commit());
     for loss in &commits {
         screen.warn(&loss.why);
     }
-    for Loss { whose, entries, bytes, why, .. } in parts {
+    for TreeLoss { whose, entries, bytes, why, .. } in parts {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
         screen.warn(format!("{whose}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
-    if losses.are_final() {
+    if losses.appear_permanent() {
         screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
     }
-    if !commits.is_empty() && !losses.passing {
-        let unless = if losses.away > 0 { "unless an absent or lost node brings those backups back, " } else { "" };
+    if !commits.is_empty() && !losses.is_transient {
+        let unless =
+            if losses.unavailable_nodes > 0 { "unless an absent or lost node brings those backups back, " } else { "" };
         screen.warn(format!("{unless}'potluck prune --accept-loss snapshots' ends the warnings about that device"));
     }
 }
@@ -247,7 +262,7 @@ mod tests {
     #[derive(Parser)]
     struct TestParser {
         #[command(flatten)]
-        prune: Prune,
+        prune: PruneArgs,
     }
 
     #[test]

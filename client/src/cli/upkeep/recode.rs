@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use clap::Args;
-use potluck_engine::session::{Progress, Session, Weak};
+use potluck_engine::session::{Progress, Session, WeakStripes};
 use potluck_engine::tasks::prune::PruneOptions;
 use potluck_engine::tasks::{Notice, Observer, recode as task};
 use potluck_engine::{ExitCode, human};
@@ -14,10 +14,10 @@ use potluck_proto::sync::Mutex;
 use serde_json::json;
 
 use super::prune;
-use crate::cli::context::Context;
-use crate::cli::options::Options;
-use crate::cli::terminal::meter::Meter;
-use crate::cli::terminal::notices::Relay;
+use crate::cli::context::CommandContext;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::meter::ProgressMeter;
+use crate::cli::terminal::notices::NoticeHandler;
 
 #[derive(Debug, Args)]
 #[command(
@@ -26,7 +26,7 @@ with that node, however many there are now.\n\
 This command stores such data again with the current scheme. It can be interrupted and run again. The old copies use \
 space until --prune or 'potluck prune'."
 )]
-pub(crate) struct Recode {
+pub(crate) struct RecodeArgs {
     /// Only show what would be recoded
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -36,17 +36,17 @@ pub(crate) struct Recode {
     #[arg(skip)]
     is_nightly: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-impl Recode {
+impl RecodeArgs {
     /// Returns the arguments for the nightly step: `vault recode --prune`, for one night's part of the data.
-    pub(crate) fn nightly(options: Options) -> Self {
+    pub(crate) fn nightly(options: CommonOptions) -> Self {
         Self { dry_run: false, prune: true, is_nightly: true, options }
     }
 }
 
-pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Result<ExitCode> {
+pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let planned = if recode.is_nightly {
@@ -60,8 +60,8 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
         return Ok(ExitCode::Success);
     };
     let weak = planned.weak();
-    if weak.unread > 0 {
-        let parts = human::count(weak.unread, "part");
+    if weak.unreadable_parts > 0 {
+        let parts = human::count(weak.unreadable_parts, "part");
         context.screen.warn(format!(
             "{parts} of the file lists cannot be read: the data in them stays as it is. 'potluck check' says more"
         ));
@@ -98,7 +98,7 @@ fn tolerance(session: &Session) -> String {
 }
 
 /// Prints what would be recoded.
-fn print_plan(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::Result<()> {
+fn print_plan(context: &CommandContext<'_>, session: &Session, weak: &WeakStripes) -> std::io::Result<()> {
     let screen = context.screen;
     let tolerance = tolerance(session);
     if screen.json {
@@ -112,7 +112,7 @@ fn print_plan(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io:
 
 /// Recodes the planned data, showing a progress bar.
 async fn run_plan(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
     planned: &mut task::Recode<'_>,
 ) -> anyhow::Result<ExitCode> {
@@ -120,13 +120,13 @@ async fn run_plan(
     let writer = context.writer(session).await?;
     let size = human::size(planned.weak().bytes);
     let progress = Arc::new(Progress::default());
-    let mut meter = Meter::bytes(screen, "coding", 0);
+    let mut meter = ProgressMeter::bytes(screen, "coding", 0);
     meter.follow(&progress, session);
     let meter = Mutex::new(Some(meter));
-    let observer = Relay::new(screen, |notice| match notice {
+    let observer = NoticeHandler::new(screen, |notice| match notice {
         Notice::Committing => {
             if let Some(meter) = meter.lock().as_ref() {
-                meter.say("committing");
+                meter.set_activity("committing");
             }
         }
         notice => {

@@ -5,18 +5,22 @@ use potluck_engine::human;
 use potluck_engine::session::{ListedSnapshot, Session, SessionError, State, latest};
 use serde_json::Value;
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 
 /// The snapshots and the live files in one state of a vault.
-pub(super) struct Holds<'s> {
+pub(super) struct VaultContents<'s> {
     state: &'s State,
     listed: Vec<ListedSnapshot>,
     /// The snapshot that 'latest' names.
     latest: Option<ListedSnapshot>,
 }
 
-impl<'s> Holds<'s> {
-    pub(super) async fn of(context: &Context<'_>, session: &Session, state: &'s State) -> Result<Self, SessionError> {
+impl<'s> VaultContents<'s> {
+    pub(super) async fn of(
+        context: &CommandContext<'_>,
+        session: &Session,
+        state: &'s State,
+    ) -> Result<Self, SessionError> {
         let listed = context.snapshots(session, state).await?;
         let latest = latest(&listed, |listed| session.snapshot_list().owns(listed), session.now_ms()).cloned();
         Ok(Self { state, listed, latest })
@@ -24,7 +28,7 @@ impl<'s> Holds<'s> {
 
     /// Formats the numbers of snapshots and live files.
     pub(super) fn text(&self) -> String {
-        let entries = potluck_proto::human::many(self.state.files, "entry", "entries");
+        let entries = potluck_proto::human::pluralize(self.state.files, "entry", "entries");
         let live_files = format!("{entries}, {}", human::size(self.state.bytes));
         let snapshots = human::count(self.listed.len() as u64, "snapshot");
         match (self.listed.len(), self.state.files) {

@@ -2,14 +2,14 @@
 
 use clap::Args;
 use potluck_engine::session::Session;
-use potluck_engine::tasks::delete::Deletion;
+use potluck_engine::tasks::delete::VaultDeletion;
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::mount::staged::Doomed;
-use crate::cli::options::Options;
-use crate::cli::terminal::prompt::agree;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::prompt::confirm;
 use crate::cli::upkeep::prune;
 
 #[derive(Debug, Args)]
@@ -18,30 +18,30 @@ use crate::cli::upkeep::prune;
 added devices. The nodes keep the data in their trash for seven days, or whatever their operators chose: until then \
 'potluck undelete' brings snapshots back."
 )]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
-pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<ExitCode> {
+pub(super) async fn delete(context: &CommandContext<'_>, delete: DeleteArgs) -> anyhow::Result<ExitCode> {
     delete_all(context, context.open_as_owner().await?, delete.yes).await
 }
 
 /// Empties the vault and prunes it. Asks for confirmation unless `is_confirmed` is set.
 pub(crate) async fn delete_all(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: Session,
     is_confirmed: bool,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    Deletion::check_right(&session)?;
+    VaultDeletion::check_is_owner(&session)?;
     // Take over the mounts' staging before counting, because a mount that has ended may still be uploading.
     let staged = Doomed::take(screen, &session).await?;
-    let deletion = Deletion::plan(&session, &context.state(&session, false).await?).await?;
-    let Deletion { name, devices, .. } = &deletion;
+    let deletion = VaultDeletion::plan(&session, &context.state(&session, false).await?).await?;
+    let VaultDeletion { name, devices, .. } = &deletion;
     let what = format!(
         "{} with {} and {}",
         human::count(deletion.files, "present file"),
@@ -53,7 +53,7 @@ pub(crate) async fn delete_all(
             [] => String::new(),
             devices => format!("Devices to be revoked permanently: {}.\n", devices.join(", ")),
         };
-        agree(&format!(
+        confirm(&format!(
             "This deletes everything in vault {name}, for all of its devices: {what}.\n{revoked}After a few days \
              nobody can bring it back.\n"
         ))?;
@@ -71,7 +71,7 @@ pub(crate) async fn delete_all(
          their trash 'potluck undelete' brings snapshots back",
         session.folder().path().display()
     ))?;
-    if !deletion.nightlies.is_empty() {
+    if !deletion.nightly_devices.is_empty() {
         screen.remark("Its nightly backups have ended: 'potluck join' sets them up again")?;
     }
     session.close().await;

@@ -10,9 +10,9 @@ use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::cert::Rights;
 use serde_json::json;
 
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::options::Options;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::options::CommonOptions;
 use crate::cli::terminal::table::{Cell, Table};
 
 /// The caveat after a revocation that has not changed the vault's keys.
@@ -22,21 +22,21 @@ const UNCHANGED_KEYS_WARNING: &str = "It keeps the vault's keys: anyone who had 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeviceCommand {
     /// Add a device, and print its token for 'potluck join' or 'potluck vault join'
-    Add(Add),
+    Add(AddDeviceArgs),
     /// List the added devices
-    List(List),
+    List(ListDevicesArgs),
     /// Revoke a device's access permanently
-    Revoke(Revoke),
+    Revoke(RevokeArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Add {
+pub(crate) struct AddDeviceArgs {
     /// Name of the device; the same name with the same rights prints the same token again
     #[arg(value_name = "NAME")]
     name: String,
     /// What the device may do
-    #[arg(long, value_enum, default_value_t = Role::Backup)]
-    may: Role,
+    #[arg(long, value_enum, default_value_t = DeviceRole::Backup)]
+    may: DeviceRole,
     /// When access ends (default: never): 2026-12-19 (inclusive), '2026-12-19 10:30' or 2026-12-19T10:30:00Z
     #[arg(long, value_name = "TIME", value_parser = dates::parse_end)]
     until: Option<u64>,
@@ -47,17 +47,17 @@ pub(crate) struct Add {
     #[arg(long, conflicts_with = "short")]
     long: bool,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct List {
+pub(crate) struct ListDevicesArgs {
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Revoke {
+pub(crate) struct RevokeArgs {
     /// The name that the device was added with
     #[arg(value_name = "NAME")]
     name: String,
@@ -66,11 +66,11 @@ pub(crate) struct Revoke {
     #[arg(long)]
     new_keys: bool,
     #[command(flatten)]
-    options: Options,
+    options: CommonOptions,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Role {
+enum DeviceRole {
     /// List and restore
     Read,
     /// Also add snapshots, but not change or remove anything
@@ -79,18 +79,18 @@ enum Role {
     Everything,
 }
 
-impl Role {
+impl DeviceRole {
     fn rights(self) -> Rights {
         match self {
             Self::Read => Rights::READ,
-            Self::Backup => Rights::READ.and(Rights::WRITE),
+            Self::Backup => Rights::READ.union(Rights::WRITE),
             Self::Everything => Rights::ALL,
         }
     }
 }
 
 /// Returns the value of `--may` that corresponds to these rights.
-pub(crate) fn may(rights: Rights) -> &'static str {
+pub(crate) fn role_name(rights: Rights) -> &'static str {
     if rights.contains(Rights::ALL) {
         "everything"
     } else if rights.contains(Rights::WRITE) {
@@ -101,7 +101,7 @@ pub(crate) fn may(rights: Rights) -> &'static str {
 }
 
 impl DeviceCommand {
-    pub(crate) fn options(&self) -> &Options {
+    pub(crate) fn options(&self) -> &CommonOptions {
         match self {
             Self::Add(add) => &add.options,
             Self::List(list) => &list.options,
@@ -110,7 +110,7 @@ impl DeviceCommand {
     }
 }
 
-pub(crate) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(context: &CommandContext<'_>, command: DeviceCommand) -> anyhow::Result<ExitCode> {
     match command {
         DeviceCommand::Add(add) => self::add(context, add).await,
         DeviceCommand::List(_) => list(context).await,
@@ -118,12 +118,12 @@ pub(crate) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow
     }
 }
 
-async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
+async fn add(context: &CommandContext<'_>, add: AddDeviceArgs) -> anyhow::Result<ExitCode> {
     let session = context.open_as_owner().await?;
     let token = session.devices().add(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
     let screen = context.screen;
-    let wants_short = add.short || (screen.is_watched() && !add.long);
-    let short = if wants_short { session.devices().shorten(&token).await } else { None };
+    let wants_short = add.short || (screen.is_interactive() && !add.long);
+    let short = if wants_short { session.devices().create_short_token(&token).await } else { None };
     if wants_short && short.is_none() {
         screen.warn("no node keeps the keys for a short token, as they are old or away: this is the long one");
     }
@@ -134,7 +134,7 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
         screen.object(&value)?;
     } else {
         if short.is_some() {
-            screen.code(&text)?;
+            screen.qr_code(&text)?;
         }
         screen.line(text)?;
         screen.remark("")?;
@@ -144,7 +144,7 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
         screen.remark(format!(
             "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'{}.",
             human::shell_word(&add.name),
-            if session.access().guard().epoch == 0 { "; and after that too, if they run a node" } else { "" }
+            if session.access().lock_status().epoch == 0 { "; and after that too, if they run a node" } else { "" }
         ))?;
     }
     session.close().await;
@@ -153,15 +153,15 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
 
 /// Returns the state from which to list the devices. After the first key change, the list is no longer part of the
 /// vault's state, which a thief may have made unreadable, so an empty state is used.
-async fn list_state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
-    if session.access().guard().epoch > 0 {
+async fn list_state(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
+    if session.access().lock_status().epoch > 0 {
         Ok(session.offline().blank_state().await?)
     } else {
         context.state(session, false).await
     }
 }
 
-async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+async fn list(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = list_state(context, &session).await?;
     let (devices, unlisted) = session.devices().list_readable(&state).await?;
@@ -184,19 +184,19 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         )?;
     } else {
         let mut table = Table::new(0, &[]);
-        table.head(&["device", "may", "since", "until"]);
+        table.header(&["device", "may", "since", "until"]);
         for device in &devices {
             let until = match (device.revoked, device.cert.expires_ms()) {
                 (true, _) => Cell::styled("revoked", Style::new().yellow()),
                 (_, 0) => "-".into(),
-                (_, ms) if device.cert.expired(now_ms) => Cell::styled(human::date(ms), Style::new().yellow()),
+                (_, ms) if device.cert.is_expired(now_ms) => Cell::styled(human::date(ms), Style::new().yellow()),
                 (_, ms) => human::date(ms).into(),
             };
             let since = human::date(device.cert.issued_ms());
             let suffix = if device.cert.device() == session.device() { " (this one)" } else { "" };
             table.row([
                 (human::name(device.name.as_bytes()) + suffix).into(),
-                may(device.cert.rights()).into(),
+                role_name(device.cert.rights()).into(),
                 since.into(),
                 until,
             ]);
@@ -208,13 +208,13 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::Success)
 }
 
-async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCode> {
+async fn revoke(context: &CommandContext<'_>, revoke: RevokeArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = list_state(context, &session).await?;
     let name = &revoke.name;
     let screen = context.screen;
     let (devices, unlisted) = session.devices().list_readable(&state).await?;
-    let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::LIVE_SET);
+    let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::PRUNE);
     let may_have_own_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
     if !is_known && unlisted.lost > 0 {
@@ -223,7 +223,7 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
         let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its \
                     secret, which cannot be taken back: if a thief may know its passphrase, make a new vault, and see \
                     'potluck vault move'";
-        return Err(Usage(format!("no device was let in as {name:?}: {what}")).into());
+        return Err(UsageError(format!("no device was let in as {name:?}: {what}")).into());
     }
     context.unlock(&session)?;
     if revoke.new_keys {
@@ -231,7 +231,7 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
     } else {
         session.devices().revoke(name).await?
     }
-    let has_new_keys = session.access().guard().epoch > 0;
+    let has_new_keys = session.access().lock_status().epoch > 0;
     if screen.json {
         screen.object(&json!({ "name": name, "revoked": true, "new_keys": has_new_keys }))?;
     } else {
@@ -258,10 +258,10 @@ fn object(device: &Device, now_ms: u64) -> serde_json::Value {
     json!({
         "name": device.name,
         "device": device.cert.device().to_string(),
-        "may": may(device.cert.rights()),
+        "may": role_name(device.cert.rights()),
         "since_ms": device.cert.issued_ms(),
         "until_ms": (expires_ms != 0).then_some(expires_ms),
         "revoked": device.revoked,
-        "valid": !device.revoked && !device.cert.expired(now_ms),
+        "valid": !device.revoked && !device.cert.is_expired(now_ms),
     })
 }

@@ -6,20 +6,20 @@
 use std::time::Duration;
 
 use clap::Args;
-use potluck_engine::health::Guarded;
+use potluck_engine::health::TheftProtection;
 use potluck_engine::session::Session;
 use potluck_engine::session::access::phrase_check;
-use potluck_engine::tasks::theft::Exposure;
+use potluck_engine::tasks::theft::PhraseExposure;
 use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 use serde_json::json;
 
 use super::protection;
-use crate::cli::context::Context;
-use crate::cli::options::Options;
-use crate::cli::sheet::ask_for_paper;
-use crate::cli::terminal::exposure::warn_of_words;
+use crate::cli::context::CommandContext;
+use crate::cli::options::CommonOptions;
+use crate::cli::sheet::require_phrase;
+use crate::cli::terminal::exposure::warn_of_exposed_phrase;
 
 /// A longer grace period is taken to be a typo.
 const MAX_DELAY: Duration = Duration::from_secs(3650 * 86_400);
@@ -30,23 +30,23 @@ const MAX_DELAY: Duration = Duration::from_secs(3650 * 86_400);
 change the delay or free space at once. Upgrade the vault's other machines before: older versions cannot read it any \
 more."
 )]
-pub(crate) struct Lock {
+pub(crate) struct LockArgs {
     /// Keep the passphrase, and so the nightly backup's own device. Default: one key without it, for day and night
     #[arg(long)]
     keep_passphrase: bool,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "Deleted data counts in the vault's share until the delay is over. Versions before 0.3 cannot \
 read a vault that has ever had a delay.")]
-pub(crate) struct Delay {
+pub(crate) struct DelayArgs {
     /// The new delay, e.g. 14d, or off; omit it to show the delay
     #[arg(value_name = "TIME", value_parser = parse_delay)]
     delay: Option<Duration>,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 fn parse_delay(text: &str) -> Result<Duration, String> {
@@ -57,11 +57,11 @@ fn parse_delay(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<ExitCode> {
+pub(super) async fn lock(context: &CommandContext<'_>, args: LockArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let passphrase = context.passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
-    session.access().unlock(ask_for_paper(context)?)?;
+    session.access().unlock(require_phrase(context)?)?;
     // The nightly backup cannot type a passphrase, so a key that it shares gets none.
     let has_nightly_device = session.folder().nightly_home().path().exists();
     let new_passphrase = if args.keep_passphrase || !has_nightly_device { passphrase.clone() } else { None };
@@ -69,7 +69,7 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
     if new_passphrase != passphrase {
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
-    crate::system::join::use_one_key(crate::cli::machine::host(context), session.folder()).await?;
+    crate::system::join::switch_to_own_key(crate::cli::machine::host_context(context), session.folder()).await?;
     let exposure = search_for_phrase(context, &session).await;
     print_protection(context, &session, Some(&exposure))?;
     screen.remark(
@@ -80,10 +80,10 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
 }
 
 /// Runs `vault sheet --check`: tests the user's recovery phrase against the vault.
-pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+pub(super) fn check_phrase(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let folder = context.folder()?;
-    let words = context.ask_words()?;
-    phrase_check::check_words(&folder, &words, (context.environment.clock)())?;
+    let words = context.recovery_phrase()?;
+    phrase_check::check_phrase(&folder, &words, (context.environment.clock)())?;
     if context.screen.json {
         context.screen.object(&json!({ "checked": true }))?;
     } else {
@@ -92,14 +92,14 @@ pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::Success)
 }
 
-pub(super) async fn delay(context: &Context<'_>, args: Delay) -> anyhow::Result<ExitCode> {
+pub(super) async fn delay(context: &CommandContext<'_>, args: DelayArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     // Before the first key epoch there is no grace period, so turning it off changes nothing.
     if let Some(delay) = args.delay
-        && (session.access().guard().epoch > 0 || !delay.is_zero())
+        && (session.access().lock_status().epoch > 0 || !delay.is_zero())
     {
         context.unlock(&session)?;
-        waiting(context.screen, "nodes to take the new delay", session.access().set_delay(delay)).await?;
+        waiting(context.screen, "nodes to take the new delay", session.access().set_grace_period(delay)).await?;
     }
     print_protection(context, &session, None)?;
     session.close().await;
@@ -107,16 +107,20 @@ pub(super) async fn delay(context: &Context<'_>, args: Delay) -> anyhow::Result<
 }
 
 /// Searches the vault for files that contain its recovery phrase, and warns about them.
-async fn search_for_phrase(context: &Context<'_>, session: &Session) -> Exposure {
+async fn search_for_phrase(context: &CommandContext<'_>, session: &Session) -> PhraseExposure {
     let found =
-        waiting(context.screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
-    warn_of_words(context.screen, found)
+        waiting(context.screen, "a search of the vault for its words", Box::pin(PhraseExposure::search(session))).await;
+    warn_of_exposed_phrase(context.screen, found)
 }
 
-fn print_protection(context: &Context<'_>, session: &Session, exposure: Option<&Exposure>) -> std::io::Result<()> {
+fn print_protection(
+    context: &CommandContext<'_>,
+    session: &Session,
+    exposure: Option<&PhraseExposure>,
+) -> std::io::Result<()> {
     let screen = context.screen;
-    let guard = Guarded::of(session);
-    let Guarded { locked, epoch, delay_seconds, outdated, .. } = &guard;
+    let guard = TheftProtection::of(session);
+    let TheftProtection { locked, epoch, delay_seconds, outdated, .. } = &guard;
     if screen.json {
         screen.object(&json!({
             "locked": locked, "epoch": epoch, "delay_seconds": delay_seconds, "outdated": outdated, "words_in": exposure,

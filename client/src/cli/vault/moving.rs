@@ -7,20 +7,20 @@ use std::sync::Arc;
 use clap::Args;
 use potluck_engine::local::home::MOVED;
 use potluck_engine::session::write::unpublished;
-use potluck_engine::session::{OUTAGE, Progress, State};
+use potluck_engine::session::{OUTAGE_TIMEOUT, Progress, State};
 use potluck_engine::tasks::TaskError;
-use potluck_engine::tasks::moving::Move;
+use potluck_engine::tasks::moving::VaultMove;
 use potluck_engine::{ExitCode, dates, human};
 use potluck_sys::durable;
 use serde_json::json;
 
 use super::delete::delete_all;
-use crate::cli::context::Context;
-use crate::cli::failure::{NotCertain, Usage};
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{UncertainError, UsageError};
 use crate::cli::mount::staged;
-use crate::cli::options::Options;
-use crate::cli::terminal::meter::Meter;
-use crate::cli::terminal::prompt::agree;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::meter::ProgressMeter;
+use crate::cli::terminal::prompt::confirm;
 use crate::system::agent;
 
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ use crate::system::agent;
 machine, and the cluster needs room for both vaults. If the move is interrupted, run it again.\n\
 With --from, the data comes from a copy, the new vault may be in another club, and nothing is deleted."
 )]
-pub(crate) struct MoveVault {
+pub(crate) struct MoveArgs {
     /// The new vault's name on this machine
     #[arg(long, value_name = "NAME")]
     to: String,
@@ -43,26 +43,27 @@ pub(crate) struct MoveVault {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 /// Moves the selected vault into the one called `name`, and deletes it. The caller has obtained the user's
 /// confirmation.
-pub(in crate::cli) async fn move_into(context: &Context<'_>, name: &str) -> anyhow::Result<ExitCode> {
-    run(context, MoveVault { to: name.into(), at: None, keep: false, yes: true, options: Options::default() }).await
+pub(in crate::cli) async fn move_into(context: &CommandContext<'_>, name: &str) -> anyhow::Result<ExitCode> {
+    run(context, MoveArgs { to: name.into(), at: None, keep: false, yes: true, options: CommonOptions::default() })
+        .await
 }
 
-pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext<'_>, args: MoveArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let deletes_old = !args.keep && args.at.is_none() && context.options.sources.is_empty();
     let name = &args.to;
-    let options = Options { sources: Vec::new(), ..context.options.clone() };
-    let to = Context { vault: Some(name.clone()), options, ..context.at(None) }.open().await?;
+    let options = CommonOptions { sources: Vec::new(), ..context.options.clone() };
+    let to = CommandContext { vault: Some(name.clone()), options, ..context.via_node(None) }.open().await?;
     let from = if deletes_old { context.open_as_owner().await? } else { context.open().await? };
     let mut state = context.state_at(&from, args.at, deletes_old).await?;
-    let mut planned = Move::plan(&from, &state, &to).await?;
+    let mut planned = VaultMove::plan(&from, &state, &to).await?;
     if deletes_old && !args.yes {
-        agree(&format!(
+        confirm(&format!(
             "Once vault {name} has all of it, vault {} is deleted, and its devices revoked.\n",
             from.folder().name()
         ))?;
@@ -70,13 +71,13 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
     if deletes_old && unpublished::publish_unfinished_files(&from, &state).await? {
         screen.warn("files that a mount has not finished writing are moved as conflict copies");
         state = context.state(&from, true).await?;
-        planned = Move::plan(&from, &state, &to).await?;
+        planned = VaultMove::plan(&from, &state, &to).await?;
     }
-    from.connection().outlast(OUTAGE);
-    to.connection().outlast(OUTAGE);
+    from.connection().retry_outages_for(OUTAGE_TIMEOUT);
+    to.connection().retry_outages_for(OUTAGE_TIMEOUT);
     let meter = |label| {
         let progress = Arc::new(Progress::default());
-        let mut meter = Meter::bytes(screen, label, 0);
+        let mut meter = ProgressMeter::bytes(screen, label, 0);
         meter.follow(&progress, &to);
         (progress, meter)
     };
@@ -100,7 +101,7 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
         human::count(copied.snapshots, "snapshot"),
         human::count(copied.files, "present file")
     ))?;
-    if !potluck_engine::local::copies::Copies::of(from.folder()).all.is_empty() {
+    if !potluck_engine::local::copies::RegisteredCopies::of(from.folder()).all.is_empty() {
         screen
             .note(format!("your copies stay with the old vault: 'potluck copy NEW-FOLDER --vault {name}' begins one"));
     }
@@ -112,7 +113,7 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
 
     // Delete the old vault only if nothing has changed in it since it was copied.
     if !staged::waits(screen, from.folder()).await.is_empty() {
-        return Err(Usage(
+        return Err(UsageError(
             "the old vault stays, as changes of a mount wait: 'potluck mount --flush', then run this again".into(),
         )
         .into());
@@ -120,14 +121,14 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
     let trees = |state: &State| [&state.root, &state.snapshots].map(|root| root.as_ref().map(|root| root.id));
     if trees(&context.state(&from, true).await?) != trees(&state) {
         return Err(
-            NotCertain("the old vault stays, as a device has changed it meanwhile: run this again".into()).into()
+            UncertainError("the old vault stays, as a device has changed it meanwhile: run this again".into()).into()
         );
     }
     planned.record_predecessor().await?;
     to.close().await;
     let old = from.folder().clone();
     let new = context.home.only_or_default(Some(name))?;
-    agent::hand_over(&old, &new, from.now_ms())?;
+    agent::move_to_vault(&old, &new, from.now_ms())?;
     let code = delete_all(context, from, true).await?;
     if code == ExitCode::Success {
         durable::replace(&old.path().join(MOVED), b"")?;

@@ -13,25 +13,25 @@ use potluck_engine::cluster::join::JoinError;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::{Message, Remedy};
 use potluck_engine::session::{Session, SessionError, State};
-use potluck_engine::tasks::theft::{Exposure, LockedOut, Theft};
+use potluck_engine::tasks::theft::{LockOutReport, PhraseExposure, TheftResponse};
 use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, dates, human};
 use serde_json::json;
 
-use super::{Keeping, named_folder, new_folder, protection, show_found};
-use crate::cli::backups::undelete::tell_undone;
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
+use super::{KeyFileFlags, named_folder, new_folder, print_vault_summary, protection};
+use crate::cli::backups::undelete::print_undo_result;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
 use crate::cli::mount::staged;
-use crate::cli::options::Options;
-use crate::cli::sheet::Paper;
-use crate::cli::terminal::exposure::tell_of_search;
+use crate::cli::options::CommonOptions;
+use crate::cli::sheet::SheetInput;
+use crate::cli::terminal::exposure::warn_after_theft;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::words::read_words;
+use crate::cli::terminal::words::read_secret;
 use crate::cli::terminal::{passphrase, prompt};
 
 #[derive(Debug, Args)]
-pub(crate) struct Recover {
+pub(crate) struct VaultRecoverArgs {
     /// File with the recovery sheet; omit it or give - to type or paste the sheet
     #[arg(long, value_name = "FILE")]
     sheet: Option<PathBuf>,
@@ -53,31 +53,31 @@ pub(crate) struct Recover {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    keeping: Keeping,
+    keeping: KeyFileFlags,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
-pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
+pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let is_interactive = !args.yes && std::io::stdin().is_terminal();
     if args.stolen && !args.yes && !is_interactive {
-        return Err(Usage("there is no terminal for the questions: add --yes. Nothing was changed".into()).into());
+        return Err(UsageError("there is no terminal for the questions: add --yes. Nothing was changed".into()).into());
     }
     let folder = named_folder(context, &args.keeping)?;
     let file = args.sheet.as_deref().or(context.options.words.as_deref());
     let (session, passphrase, found) = if args.stolen && folder.is_set_up() {
-        let own = Context { vault: Some(folder.name().into()), ..context.at(None) };
+        let own = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
         let passphrase = own.passphrase()?;
         let session = own.open_with(passphrase.clone()).await?;
-        session.access().unlock(read_words(file)?)?;
+        session.access().unlock(read_secret(file)?)?;
         (session, passphrase, None)
     } else {
         let folder = new_folder(context, &args.keeping)?;
-        let sheet_input = Paper::read(context, file)?;
-        // `offer` asks again after a typo, so that the user need not retype the recovery phrase.
+        let sheet_input = SheetInput::read(context, file)?;
+        // `choose_optional` asks again after a typo, so that the user need not retype the recovery phrase.
         let passphrase =
-            if args.keeping.no_passphrase { None } else { passphrase::offer(&context.options, !args.yes)? };
+            if args.keeping.no_passphrase { None } else { passphrase::choose_optional(&context.options, !args.yes)? };
         let found = sheet_input.recover(context, folder, protection(&passphrase)).await;
         if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
             context.screen.warn(
@@ -90,12 +90,13 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         staged::rescue_stranded(context, &session).await;
         (session, passphrase, Some(recovered.state))
     };
-    let is_stolen = args.stolen || (is_interactive && prompt::yes("Was the old machine stolen, or infected?", false)?);
-    if is_stolen || session.access().guard().was_locked {
+    let is_stolen =
+        args.stolen || (is_interactive && prompt::ask_yes_no("Was the old machine stolen, or infected?", false)?);
+    if is_stolen || session.access().lock_status().was_locked {
         match waiting(screen, "nodes to list this machine", session.access().lock(protection(&passphrase))).await {
             Ok(()) => screen.remark("This machine is locked: it does not keep the words.")?,
             // Without a quorum, the nodes that are up can still accept the revocations.
-            Err(SessionError::NoQuorum(_)) if is_stolen && session.access().guard().was_locked => {
+            Err(SessionError::NoQuorum(_)) if is_stolen && session.access().lock_status().was_locked => {
                 screen.warn("this machine has the words until this command succeeds")
             }
             Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(LOCKOUT_UNFINISHED)),
@@ -107,13 +108,13 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         Some(state) if !is_stolen => state,
         _ => context.state(&session, false).await?,
     };
-    show_found(context, &session, &state).await?;
+    print_vault_summary(context, &session, &state).await?;
     if !lockout.as_ref().is_some_and(|lockout| lockout.secret_exposed) {
         screen.remark(
             "'potluck recover' puts a lost computer's files and settings here. 'potluck join' only sets up backups.",
         )?;
     }
-    let code = lockout.map_or(Ok(ExitCode::Success), |lockout| tell_of_theft(screen, session.folder(), &lockout))?;
+    let code = lockout.map_or(Ok(ExitCode::Success), |lockout| print_lockout(screen, session.folder(), &lockout))?;
     session.close().await;
     Ok(code)
 }
@@ -123,19 +124,19 @@ const LOCKOUT_UNFINISHED: &str = "the vault is on this machine, but this is NOT 
 
 /// Asks which devices were stolen and when, revokes them, and undoes the deletions since then.
 async fn lock_out(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
-    args: &Recover,
+    args: &VaultRecoverArgs,
     is_interactive: bool,
-) -> anyhow::Result<LockedOut> {
-    let theft = Theft::survey(session).await?;
+) -> anyhow::Result<LockOutReport> {
+    let theft = TheftResponse::survey(session).await?;
     let mut stolen = args.device.clone();
     if args.device.is_empty() {
         for device in theft.devices() {
             let question =
                 format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));
-            let is_likely = Theft::suspects(device);
-            let was_stolen = if is_interactive { prompt::yes(&question, is_likely)? } else { is_likely };
+            let is_likely = TheftResponse::is_likely_owners(device);
+            let was_stolen = if is_interactive { prompt::ask_yes_no(&question, is_likely)? } else { is_likely };
             if was_stolen {
                 stolen.push(device.name.clone());
             }
@@ -143,19 +144,19 @@ async fn lock_out(
     }
     let question = "When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know: ";
     let since = match args.since {
-        None if is_interactive => prompt::until(question, None, |answer| dates::parse(answer).map(Some))?,
+        None if is_interactive => prompt::ask_until_valid(question, None, |answer| dates::parse(answer).map(Some))?,
         given => given,
     };
     let mut lockout = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(LOCKOUT_UNFINISHED)?;
     let found =
-        waiting(context.screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
+        waiting(context.screen, "a search of the vault for its words", Box::pin(PhraseExposure::search(session))).await;
     lockout.secret_exposed |= found.as_ref().is_ok_and(|found| !found.files.is_empty());
-    tell_of_search(context.screen, found, since.is_some());
+    warn_after_theft(context.screen, found, since.is_some());
     Ok(lockout)
 }
 
 /// Prints the result of locking a thief out, and the steps that remain.
-pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, lockout: &LockedOut) -> anyhow::Result<ExitCode> {
+pub(crate) fn print_lockout(screen: &Screen, vault: &VaultFolder, lockout: &LockOutReport) -> anyhow::Result<ExitCode> {
     if screen.json {
         screen.object(&json!(lockout))?;
     }
@@ -170,7 +171,7 @@ pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, lockout: &Lock
         ))?;
     }
     let code = match &lockout.undone {
-        Some(undone) => tell_undone(screen, undone)?,
+        Some(undone) => print_undo_result(screen, undone)?,
         None => {
             screen.warn("no machine that is up keeps a history, so nothing was brought back: try 'potluck undelete'");
             ExitCode::LeftOut
@@ -189,12 +190,12 @@ pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, lockout: &Lock
 
 /// Returns the advice after a theft, in order: evicting the stolen computer's node, changing the recovery phrase, and
 /// what is still missing.
-pub(crate) fn theft_advice(vault: &VaultFolder, lockout: &LockedOut) -> [Message; 3] {
+pub(crate) fn theft_advice(vault: &VaultFolder, lockout: &LockOutReport) -> [Message; 3] {
     [eviction_advice(vault, lockout), new_phrase_advice(vault, lockout), still_missing(lockout)]
 }
 
 /// Explains how to remove the stolen computer's node from the cluster.
-fn eviction_advice(vault: &VaultFolder, lockout: &LockedOut) -> Message {
+fn eviction_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
     let (label, id) = lockout.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
     let mut text = format!(
         "If {} ran on that machine, the founder now runs 'potluck node evict {id}' on the founder's machine. If that is \
@@ -226,11 +227,11 @@ fn eviction_advice(vault: &VaultFolder, lockout: &LockedOut) -> Message {
     };
     let plain =
         format!("{step} If you have the founder's paper with the club's key, you can do that here yourself. {guests}");
-    Message::new(plain.trim_end(), text).offering(&Remedy::EvictMachine { node })
+    Message::new(plain.trim_end(), text).with_remedy(&Remedy::EvictMachine { node })
 }
 
 /// Explains when and how to move to a vault with a new recovery phrase.
-fn new_phrase_advice(vault: &VaultFolder, lockout: &LockedOut) -> Message {
+fn new_phrase_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
     const DANGER: &str = "the thief has your 24 words, and can still read and delete everything";
     let advice = format!(
         "{DANGER}. Then move into a vault with new words, with a token from the founder: 'potluck vault create TOKEN \
@@ -256,16 +257,16 @@ fn new_phrase_advice(vault: &VaultFolder, lockout: &LockedOut) -> Message {
             format!("If your 24 words were stored on the stolen computer, {advice}."),
         )
     };
-    message.offering(&Remedy::NewWords)
+    message.with_remedy(&Remedy::NewWords)
 }
 
 /// Says which of the deleted data has not come back.
-fn still_missing(lockout: &LockedOut) -> Message {
+fn still_missing(lockout: &LockOutReport) -> Message {
     let (Some(undone), Some(snapshots)) = (&lockout.undone, lockout.still_missing) else {
         let uncertainty = "It is not known whether anything is still missing";
         let plain = format!("{uncertainty}. Look at the deleted files when more machines are on.");
         return Message::new(plain, format!("{uncertainty}: run this again when more machines are up."))
-            .offering(&Remedy::FindDeleted);
+            .with_remedy(&Remedy::FindDeleted);
     };
     let mut missing = Vec::from_iter(lockout.still_lost.iter().map(|large| large.text()));
     if undone.unreadable > 0 {
@@ -280,7 +281,7 @@ fn still_missing(lockout: &LockedOut) -> Message {
 
     if !missing.is_empty() {
         Message::new("Some of what was deleted has not come back.", format!("Still missing: {}.", missing.join("; ")))
-            .offering(&Remedy::FindDeleted)
+            .with_remedy(&Remedy::FindDeleted)
     } else if undone.snapshots + undone.files > 0 {
         Message::new(
             "The recovery has undone recent removals from your backups, as they may have been the thief's. If one was \

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use super::printed_paper::{ADDRESSES_HEADING, RECOVERY_HEADING};
-use super::prompter::{Prompter, RecoveryPhraseAnswer, TextQuestion, Wizard, YesNoQuestion, refuse};
+use super::prompter::{Prompter, RecoveryPhraseAnswer, TextQuestion, Wizard, YesNoQuestion, reject};
 use super::{DeviceCode, SetupOptions};
-use crate::system::error::MachineError;
+use crate::system::error::SystemError;
 use crate::system::host::{HostContext, Passphrase, SetupEvent, refuse_sudo};
 use crate::system::join::{PassphraseUse, protection};
 
@@ -47,17 +47,17 @@ struct EnteredSheet {
     printed: Option<NodeAddress>,
 }
 
-fn address(typed: &str) -> Result<Option<NodeAddress>, MachineError> {
+fn address(typed: &str) -> Result<Option<NodeAddress>, SystemError> {
     let typed = Some(typed.trim()).filter(|typed| !typed.is_empty());
-    typed.map(str::parse).transpose().or_else(refuse)
+    typed.map(str::parse).transpose().or_else(reject)
 }
 
-fn paper(answer: RecoveryPhraseAnswer) -> Result<EnteredSheet, MachineError> {
+fn parse_sheet(answer: RecoveryPhraseAnswer) -> Result<EnteredSheet, SystemError> {
     let (secret, sheet) = match (answer.text.parse::<RecoverySheet>(), VaultSecret::from_words(&answer.text)) {
         (Ok(sheet), _) => (sheet.secret.clone(), Some(sheet).filter(|sheet| !sheet.nodes.is_empty())),
         (_, Ok(secret)) => (secret, None),
         (Err(SheetError::Words(why)), _) | (_, Err(why)) => {
-            return Err(MachineError::Garbled(Message::plain(format!("the words cannot be read: {why}"))));
+            return Err(SystemError::Unparsable(Message::plain(format!("the words cannot be read: {why}"))));
         }
     };
     Ok(EnteredSheet { secret, sheet, address: address(&answer.address)?, printed: printed_addresses(&answer.text) })
@@ -83,7 +83,7 @@ pub(super) async fn open<P: Prompter>(
     refuse_sudo()?;
     let vault = host.chosen_vault()?;
     let known = host.environment.node.clone().or(known);
-    let need = match vault.needs_passphrase().map_err(MachineError::from)? {
+    let need = match vault.needs_passphrase().map_err(SystemError::from)? {
         Some(true) => Some(PassphraseUse::Opening),
         _ => (!vault.is_set_up()).then_some(PassphraseUse::Protecting),
     };
@@ -91,8 +91,8 @@ pub(super) async fn open<P: Prompter>(
 
     let needs_address = || known.is_none() && !vault.is_set_up();
     let ask_phrase =
-        |prompter: &P, rejection: Option<&MachineError>| prompter.ask_recovery_phrase(needs_address(), rejection);
-    let mut paper = wizard.until(ask_phrase, paper)?;
+        |prompter: &P, rejection: Option<&SystemError>| prompter.ask_recovery_phrase(needs_address(), rejection);
+    let mut paper = wizard.ask(ask_phrase, parse_sheet)?;
     let mut searches_dht = if host.environment.has_dht() { options.searches_dht } else { Some(false) };
     let may_ask_for_dht = searches_dht.is_none();
     let (session, state) = loop {
@@ -108,14 +108,14 @@ pub(super) async fn open<P: Prompter>(
         }
         let rejection = match found {
             Ok(Some(found)) => break found,
-            Ok(None) => (!wizard.is_interactive).then_some(MachineError::NoAddress),
-            Err(why @ (SessionError::OtherWords | SessionError::Join(JoinError::UnknownVault))) => {
-                let other = wizard.after(Some(why.into()), ask_phrase, self::paper)?;
+            Ok(None) => (!wizard.is_interactive).then_some(SystemError::NoAddress),
+            Err(why @ (SessionError::WrongPhrase | SessionError::Join(JoinError::UnknownVault))) => {
+                let other = wizard.ask_again(Some(why.into()), ask_phrase, self::parse_sheet)?;
                 paper = EnteredSheet { address: other.address.or(paper.address), ..other };
                 continue;
             }
             Err(SessionError::Join(JoinError::Unreachable { last, .. })) => {
-                Some(MachineError::Unreached(Message::new(
+                Some(SystemError::Unreachable(Message::new(
                     format!("No machine of your club answers. {ADDRESS_ADVICE}."),
                     format!(
                         "no machine of your club answers ({last}). {ADDRESS_ADVICE}, and 'potluck cluster status' lists it as \"open\""
@@ -123,17 +123,17 @@ pub(super) async fn open<P: Prompter>(
                 )))
             }
             Err(why @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster)) => Some(why.into()),
-            Err(why) => return Err(MachineError::from(why).into()),
+            Err(why) => return Err(SystemError::from(why).into()),
         };
         let may_repeat =
             environment.node.is_some() || paper.sheet.is_some() || may_ask_for_dht || searches_dht == Some(true);
         let validate = |typed: Zeroizing<String>| match address(&typed)? {
-            None if !may_repeat => refuse("without an address, the club cannot be found"),
+            None if !may_repeat => reject("without an address, the club cannot be found"),
             address => Ok(address),
         };
         let ask_address =
-            |prompter: &P, rejection: Option<&MachineError>| prompter.ask_text(TextQuestion::MemberAddress, rejection);
-        match wizard.after(rejection, ask_address, validate)? {
+            |prompter: &P, rejection: Option<&SystemError>| prompter.ask_text(TextQuestion::MemberAddress, rejection);
+        match wizard.ask_again(rejection, ask_address, validate)? {
             Some(address) => paper.address = Some(address),
             // A user who has no other address may want the DHT search after all.
             None if may_ask_for_dht && searches_dht == Some(false) => searches_dht = None,
@@ -141,7 +141,7 @@ pub(super) async fn open<P: Prompter>(
         }
     };
     host.words.get_or_init(|| paper.secret.clone());
-    phrase_check::check_words(&vault, &paper.secret, session.now_ms()).map_err(MachineError::from)?;
+    phrase_check::check_phrase(&vault, &paper.secret, session.now_ms()).map_err(SystemError::from)?;
     Ok((session, state, passphrase))
 }
 
@@ -161,7 +161,7 @@ fn agrees_to_search<P: Prompter>(
         Some(agrees) => agrees,
         None if wizard.is_interactive => wizard.confirm(YesNoQuestion::SearchDht { terms: SEARCH_TERMS })?,
         None => {
-            host.listener.report(SetupEvent::Doubt(Message::folded(DHT_HINT)));
+            host.listener.report(SetupEvent::Warning(Message::details_only(DHT_HINT)));
             false
         }
     };
@@ -179,7 +179,7 @@ async fn open_vault_by_dht(
     let deadline = Instant::now() + DHT_SEARCH_TIMEOUT;
     let mut tried = Vec::new();
     while Instant::now() < deadline {
-        let hints = host.environment.hints(paper.secret.keys().vault().0);
+        let hints = host.environment.dht_addresses(paper.secret.keys().vault().0);
         let mut hints = waiting(host.observer, "BitTorrent's DHT to say where your club is", hints).await;
         hints.retain(|hint| !tried.contains(hint));
         if hints.is_empty() {
@@ -209,10 +209,10 @@ async fn open_vault(
     let environment = host.environment;
     let protection = protection(passphrase);
     if vault.is_set_up() {
-        phrase_check::check_words(vault, secret, (environment.clock)())?;
+        phrase_check::check_phrase(vault, secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
         session.access().unlock(secret.clone())?;
-        session.copies().read_from_chosen().await;
+        session.copies().read_from_registered().await;
         let state = match waiting(host.observer, WAIT, session.state()).await {
             // An unreadable head from a thief must not lock the owner out.
             Err(why) => session.history().past().await.last_readable().await.ok_or(why)?,
@@ -234,21 +234,21 @@ async fn open_vault(
 }
 
 /// Sets this computer up as the device that `code` describes. Does nothing if it already is that device.
-pub(super) async fn use_code(host: HostContext<'_>, code: DeviceCode) -> Result<(), MachineError> {
+pub(super) async fn use_code(host: HostContext<'_>, code: DeviceCode) -> Result<(), SystemError> {
     refuse_sudo()?;
     let vault = host.chosen_vault()?;
     let environment = host.environment;
     let token = match code {
         DeviceCode::Long(token) => *token,
         DeviceCode::Short(short) => {
-            waiting(host.observer, "this computer's keys", setup::lengthen(environment, short)).await?
+            waiting(host.observer, "this computer's keys", setup::fetch_device_token(environment, short)).await?
         }
     };
     let joined = Box::pin(async {
         if !vault.is_set_up() {
             Session::join_vault(environment, vault, &token, Protection::Bare).await?.0.close().await;
         } else if vault.device()? != token.cert.device() {
-            Session::succeed(environment, vault, &token, Protection::Bare).await?.0.close().await;
+            Session::replace_device(environment, vault, &token, Protection::Bare).await?.0.close().await;
         }
         Ok::<_, SessionError>(())
     });
@@ -277,7 +277,7 @@ mod tests {
                 PaperBlock::Addresses => addresses.as_str(),
             });
             let text = Vec::from_iter(texts).join("\n");
-            let read = paper(RecoveryPhraseAnswer { text: text.into(), address: String::new() }).unwrap();
+            let read = parse_sheet(RecoveryPhraseAnswer { text: text.into(), address: String::new() }).unwrap();
             assert_eq!(read.printed.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
         }
     }

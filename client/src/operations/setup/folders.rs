@@ -11,8 +11,8 @@ use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_proto::text::bare;
 
-use super::prompter::{FoldersAnswer, FoldersQuestion, Prompter, Wizard, YesNoQuestion, refuse};
-use crate::system::error::MachineError;
+use super::prompter::{FoldersAnswer, FoldersQuestion, Prompter, Wizard, YesNoQuestion, reject};
+use crate::system::error::SystemError;
 use crate::system::host::{HostContext, SetupEvent};
 
 /// How many folder levels are searched for symlinks, and how many of those are offered for backup.
@@ -41,8 +41,8 @@ pub(super) fn choose<P: Prompter>(
     present: Option<Vec<PathBuf>>,
 ) -> Result<FolderChoice, P::Error> {
     let default = given.clone().or(present).or_else(|| Some(vec![std::env::home_dir()?]));
-    let default =
-        default.ok_or(MachineError::Refused(Message::folded("HOME is not set: name what to keep with --folder")))?;
+    let default = default
+        .ok_or(SystemError::Refused(Message::details_only("HOME is not set: name what to keep with --folder")))?;
     if !wizard.is_interactive || (given.is_some() && !asks_name) {
         return Ok(FolderChoice { name: None, folders: default, skipped: Vec::new() });
     }
@@ -53,7 +53,7 @@ pub(super) fn choose<P: Prompter>(
         None => parse_folder_list(typed),
     };
     let validate = |answer: FoldersAnswer| {
-        let name = if asks_name { Some(super::name(&answer.name)?) } else { None };
+        let name = if asks_name { Some(super::parse_member_name(&answer.name)?) } else { None };
         let folders = match &given {
             Some(given) => given.clone(),
             None => answer.folders.iter().map(resolve).collect::<Result<Vec<_>, _>>()?.concat(),
@@ -64,14 +64,14 @@ pub(super) fn choose<P: Prompter>(
         default_name: asks_name.then_some(&login),
         default_folders: given.is_none().then_some(&default),
     };
-    wizard.until(|prompter, rejection| prompter.ask_folders(question, rejection), validate)
+    wizard.ask(|prompter, rejection| prompter.ask_folders(question, rejection), validate)
 }
 
 /// Fails if the profile takes its files from a list or a command. An empty selection would end that backup unnoticed.
-pub(super) fn refuse_to_end_custom_backup(vault: &VaultFolder) -> Result<(), MachineError> {
+pub(super) fn refuse_to_end_custom_backup(vault: &VaultFolder) -> Result<(), SystemError> {
     let profile = Profile::nightly(vault)?;
     if profile.paths("paths")?.is_empty() && profile.backup()?.has_files() {
-        return Err(MachineError::Refused(Message::new(
+        return Err(SystemError::Refused(Message::new(
             "This computer has a nightly backup that was written by hand. Tick a folder, so that it goes on.",
             "nightly.toml names its files in another way than by paths. Add a --folder to keep that backup, \
              or end it with --no-folders",
@@ -86,11 +86,11 @@ pub(super) fn is_covered_by_manual_profile(
     vault: &VaultFolder,
     folders: &[PathBuf],
     unwanted: &[PathBuf],
-) -> Result<bool, MachineError> {
+) -> Result<bool, SystemError> {
     let mut profile = Profile::nightly(vault)?;
     let are_same = BTreeSet::from_iter(&profile.folders()?) == BTreeSet::from_iter(folders);
     if profile.is_changed_by_hand() && are_same && !folders.is_empty() {
-        profile.leave_out(unwanted, folders)?;
+        profile.exclude(unwanted, folders)?;
         return Ok(true);
     }
     Ok(profile.backup().map(|_| false)?)
@@ -105,8 +105,9 @@ pub(super) fn with_link_targets<P: Prompter>(
     // The backup will report an unreadable folder.
     let Ok(source) = Source::files(&folders) else { return Ok(folders) };
     let real = folders.iter().flat_map(|folder| potluck_sys::os::canonical(folder));
-    let links =
-        Vec::from_iter(real.flat_map(|folder| source.links_out(&folder, LINK_SEARCH_DEPTH)).take(MAX_LINKS_OFFERED));
+    let links = Vec::from_iter(
+        real.flat_map(|folder| source.outward_links(&folder, LINK_SEARCH_DEPTH)).take(MAX_LINKS_OFFERED),
+    );
     for (link, place) in links.into_iter().filter(|(_, target)| target.to_str().is_some()) {
         let link = &human::path(&link);
         let target = &human::path(&place);
@@ -125,7 +126,7 @@ pub(super) fn report_default_exclusions(
     host: HostContext<'_>,
     vault: &VaultFolder,
     folders: &[PathBuf],
-) -> Result<(), MachineError> {
+) -> Result<(), SystemError> {
     if folders.is_empty() {
         return Ok(());
     }
@@ -138,7 +139,7 @@ pub(super) fn report_default_exclusions(
         host.listener.report(SetupEvent::MountLeftOut(mount_point));
     }
     if !profile.path.exists() {
-        if let bytes @ MIN_REPORTED_BYTES.. = source.saved_within(MEASURE_TIMEOUT) {
+        if let bytes @ MIN_REPORTED_BYTES.. = source.excluded_size_within(MEASURE_TIMEOUT) {
             host.listener.report(SetupEvent::TrashLeftOut { bytes });
         }
     } else if kinds.is_empty() {
@@ -148,31 +149,31 @@ pub(super) fn report_default_exclusions(
 }
 
 /// Resolves an existing folder on an additional disk for the node.
-pub(super) fn disk(named: &Path) -> Result<PathBuf, MachineError> {
+pub(super) fn resolve_disk(named: &Path) -> Result<PathBuf, SystemError> {
     let found = potluck_sys::os::canonical(&expanded(named.into())).ok().filter(|found| found.is_dir());
-    found.map_or_else(|| refuse(format!("there is no folder {}. Nothing was changed", human::path(named))), Ok)
+    found.map_or_else(|| reject(format!("there is no folder {}. Nothing was changed", human::path(named))), Ok)
 }
 
 /// Resolves the folder that receives a lost computer's files, and creates it if its parent exists.
-pub(super) fn target(named: &Path) -> Result<PathBuf, MachineError> {
+pub(super) fn resolve_target(named: &Path) -> Result<PathBuf, SystemError> {
     let place = std::path::absolute(expanded(named.into()))?;
     match std::fs::create_dir(&place) {
         Err(error) if !place.is_dir() => {
             let fact = format!("{} cannot be made", human::path(&place));
-            Err(MachineError::Refused(Message::new(
+            Err(SystemError::Refused(Message::new(
                 format!("{fact}. Choose another folder."),
                 format!("{fact}: {error}"),
             )))
         }
-        _ if !crate::os::may_write(&place) => refuse(format!("you may not write in {}", human::path(&place))),
-        _ => folder(&potluck_sys::os::canonical(&place)?),
+        _ if !crate::os::may_write(&place) => reject(format!("you may not write in {}", human::path(&place))),
+        _ => resolve_folder(&potluck_sys::os::canonical(&place)?),
     }
 }
 
 /// Parses a list of folders separated by commas or spaces. An existing path is never split.
-fn parse_folder_list(answer: &str) -> Result<Vec<PathBuf>, MachineError> {
-    let each = |parts: &mut dyn Iterator<Item = &str>| -> Result<Vec<PathBuf>, MachineError> {
-        parts.map(bare).filter(|part| !part.is_empty()).map(|part| folder(Path::new(part))).collect()
+fn parse_folder_list(answer: &str) -> Result<Vec<PathBuf>, SystemError> {
+    let each = |parts: &mut dyn Iterator<Item = &str>| -> Result<Vec<PathBuf>, SystemError> {
+        parts.map(bare).filter(|part| !part.is_empty()).map(|part| resolve_folder(Path::new(part))).collect()
     };
     if answer.eq_ignore_ascii_case("none") {
         return Ok(Vec::new());
@@ -185,14 +186,14 @@ fn parse_folder_list(answer: &str) -> Result<Vec<PathBuf>, MachineError> {
 }
 
 /// Resolves a path to back up. A relative path is looked up in the working directory, and then in the home folder.
-pub(super) fn folder(named: &Path) -> Result<PathBuf, MachineError> {
+pub(super) fn resolve_folder(named: &Path) -> Result<PathBuf, SystemError> {
     let places = [Some(expanded(named.into())), std::env::home_dir().map(|home| home.join(named))];
     let found =
         places.into_iter().flatten().find(|place| place.exists()).and_then(|place| std::path::absolute(place).ok());
     match found {
         Some(path) if path.to_str().is_some() => Ok(path.components().collect()),
-        Some(path) => refuse(format!("the name {} is not UTF-8: name a folder above it", human::path(&path))),
-        None => refuse(format!("there is no folder {}", human::path(named))),
+        Some(path) => reject(format!("the name {} is not UTF-8: name a folder above it", human::path(&path))),
+        None => reject(format!("there is no folder {}", human::path(named))),
     }
 }
 

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use potluck_engine::archive::paths::as_stored;
 use potluck_engine::archive::{PathKind, readable_snapshots};
 use potluck_engine::human;
-use potluck_engine::local::choices::Choices;
-use potluck_engine::local::copies::Copies;
+use potluck_engine::local::choices::UserChoices;
+use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{Profile, Settings};
-use potluck_engine::recovery::{LostComputer, Places, Plan};
+use potluck_engine::nightly::{AgentSettings, Profile};
+use potluck_engine::recovery::{LostComputer, RecoveryLocations, RecoveryPlan};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::setup::RecordedCopy;
 use potluck_proto::human::Span;
@@ -22,7 +22,7 @@ use toml::{Table, Value};
 
 use crate::os;
 use crate::system::agent;
-use crate::system::error::{MachineError, step, write_error};
+use crate::system::error::{SystemError, step, write_error};
 use crate::system::host::{HostContext, Passphrase, SetupEvent};
 use crate::system::nightly::NightlyBackup;
 
@@ -49,24 +49,24 @@ const FORMER_PROFILE: &str = "nightly.former.toml";
 #[derive(Default)]
 pub(super) struct InheritedSettings {
     folders: Vec<PathBuf>,
-    settings: Option<Settings>,
-    choices: Option<Choices>,
+    settings: Option<AgentSettings>,
+    choices: Option<UserChoices>,
     /// The copies that continue here, and those that the member has to set up again.
     copies: Vec<RecordedCopy>,
     ended_copies: Vec<RecordedCopy>,
     /// The text of the profile, its harmless keys, and its other keys.
     profile: Option<String>,
-    plain: Table,
-    rest: Table,
+    harmless: Table,
+    needs_consent: Table,
     /// Whether a thief may have written these settings.
-    is_doubted: bool,
+    is_untrusted: bool,
     /// The paths that were erased from the backups, if a thief may have erased them.
     erased: Vec<String>,
 }
 
 /// Splits a profile into its harmless keys and the others, and drops the backed-up paths and the device. Exclusions are
 /// translated to local paths, except below the `awaited` folders, whose disks are expected to return.
-fn split(profile: Table, places: &Places, awaited: &[PathBuf]) -> (Table, Table) {
+fn split(profile: Table, places: &RecoveryLocations, awaited: &[PathBuf]) -> (Table, Table) {
     let (mut plain, mut rest): (Table, Table) =
         profile.into_iter().partition(|(key, _)| BANDWIDTH_KEYS.contains(&key.as_str()));
     rest.retain(|key, _| !["home", "vault", "paths"].contains(&key));
@@ -81,7 +81,7 @@ fn split(profile: Table, places: &Places, awaited: &[PathBuf]) -> (Table, Table)
                     Path::new(text).starts_with(it) || Path::new(text).starts_with(as_stored(it))
                 };
                 let text = value.as_str().filter(|text| !awaited.iter().any(|folder| is_in(text, folder)));
-                let place = text.and_then(|text| Some((places.of_setting(text)?, text.ends_with('/'))));
+                let place = text.and_then(|text| Some((places.local_path_of_setting(text)?, text.ends_with('/'))));
                 place.map_or(value.clone(), |(place, is_folder)| match key {
                     "exclude" => format!("{}{}", as_stored(&place).display(), if is_folder { "/" } else { "" }).into(),
                     _ => place.display().to_string().into(),
@@ -131,7 +131,7 @@ fn merged(mut plain: Table, rest: Table) -> Table {
 }
 
 /// Describes where notifications are sent, without revealing any password.
-fn describe_targets(Settings { notify, .. }: &Settings) -> String {
+fn describe_targets(AgentSettings { notify, .. }: &AgentSettings) -> String {
     let host = |address: &str| {
         let authority = address.split_once("://").map_or(address, |(_, rest)| rest).split(['/', '?']).next();
         authority.and_then(|authority| authority.rsplit('@').next()).unwrap_or_default().to_owned()
@@ -156,63 +156,83 @@ fn describe_targets(Settings { notify, .. }: &Settings) -> String {
 impl InheritedSettings {
     /// Reads the settings of `lost`. If a thief may have written them, retention keeps at least the default backups,
     /// and everything in the profile but the default exclusions needs the user's consent.
-    pub(super) fn of(lost: &LostComputer, plan: &Plan) -> Self {
-        let places = &plan.places;
+    pub(super) fn of(lost: &LostComputer, plan: &RecoveryPlan) -> Self {
+        let places = &plan.locations;
         let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
-        let fetched = lost.main().snapshot.paths.iter().filter(|path| !plan.spares(path));
-        let folders = fetched.map(|path| places.of(path)).chain(awaited.clone()).collect();
+        let fetched = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
+        let folders = fetched.map(|path| places.local_path(path)).chain(awaited.clone()).collect();
         let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
-        let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<Settings>().ok());
-        let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<Choices>(text).ok());
+        let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<AgentSettings>().ok());
+        let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<UserChoices>(text).ok());
         let read = |text: &str| Profile::parse(FORMER_PROFILE.as_ref(), text).ok().map(Profile::into_table);
         let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
-        let (mut plain, mut rest) =
+        let (mut harmless, mut needs_consent) =
             profile.clone().map(|(_, table)| split(table, places, &awaited)).unwrap_or_default();
 
         let mut erased = Vec::new();
-        if places.is_doubted {
+        if places.is_untrusted {
             erased.extend(choices.iter().flat_map(|it| &it.erased).map(|it| it.path.clone()));
             if let Some(settings) = &mut settings {
                 settings.keep = settings.keep.longer(Default::default());
             }
-            rest = merged(std::mem::take(&mut plain), rest);
+            needs_consent = merged(std::mem::take(&mut harmless), needs_consent);
             choices = None;
-            plain = default_exclusions(&rest);
-            let former_keys = profile.as_ref().and_then(|(_, table)| places.of_setting(table.get("home")?.as_str()?));
-            if has_only_defaults(&rest, &plain, &Vec::from_iter(os::caches().into_iter().chain(former_keys))) {
-                rest.clear();
+            harmless = default_exclusions(&needs_consent);
+            let former_keys =
+                profile.as_ref().and_then(|(_, table)| places.local_path_of_setting(table.get("home")?.as_str()?));
+            if has_only_defaults(
+                &needs_consent,
+                &harmless,
+                &Vec::from_iter(os::caches().into_iter().chain(former_keys)),
+            ) {
+                needs_consent.clear();
             }
         }
-        if let Some(Choices { accepted, erased, .. }) = &mut choices {
-            let moved = |path: &str| Some(as_stored(&places.of_setting(path)?).display().to_string());
+        if let Some(UserChoices { accepted, erased, .. }) = &mut choices {
+            let moved = |path: &str| Some(as_stored(&places.local_path_of_setting(path)?).display().to_string());
             *accepted = accepted.iter().filter_map(|(kind, path)| Some((*kind, moved(path)?))).collect();
             for paths in erased.iter_mut().flat_map(|it| [&mut it.dropped, &mut it.excluded]) {
-                *paths = paths.iter().filter_map(|path| places.of_setting(path.to_str()?)).collect();
+                *paths = paths.iter().filter_map(|path| places.local_path_of_setting(path.to_str()?)).collect();
             }
         }
 
         // The agent writes only to an existing copy of this vault, but merely probing a path can contact a thief's
         // server.
-        let continues = |copy: &RecordedCopy| !places.is_doubted && Path::new(&copy.path).is_absolute();
+        let continues = |copy: &RecordedCopy| !places.is_untrusted && Path::new(&copy.path).is_absolute();
         let (copies, ended_copies) = lost.copies().into_iter().partition(continues);
         let profile = profile.map(|(text, _)| text);
-        let is_doubted = places.is_doubted;
-        Self { folders, settings, choices, copies, ended_copies, profile, plain, rest, is_doubted, erased }
+        let is_untrusted = places.is_untrusted;
+        Self {
+            folders,
+            settings,
+            choices,
+            copies,
+            ended_copies,
+            profile,
+            harmless,
+            needs_consent,
+            is_untrusted,
+            erased,
+        }
     }
 
     /// Describes which settings are restored, and which are not.
-    pub(super) fn sentences(&self) -> Vec<Message> {
-        let schedule = self.settings.as_ref().map(|it @ Settings { every, time: (hour, minute), hours, .. }| {
-            let hours = if *hours == Default::default() { String::new() } else { format!(", within {hours}") };
-            let rhythm = match every.as_secs() {
-                86_400 => "every day at".into(),
-                3600 => "every hour, counted from".into(),
-                seconds if seconds % 3600 == 0 => format!("every {} hours, counted from", seconds / 3600),
-                _ => format!("every {}, counted from", Span(*every)),
-            };
-            format!("Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.", describe_targets(it))
-        });
-        let keys = self.plain.iter().flat_map(|(key, value)| match value {
+    pub(super) fn describe(&self) -> Vec<Message> {
+        let schedule =
+            self.settings.as_ref().map(|it @ AgentSettings { every, time: (hour, minute), hours, .. }| {
+                let hours = if *hours == Default::default() { String::new() } else { format!(", within {hours}") };
+                let rhythm = match every.as_secs() {
+                    86_400 => "every day at".into(),
+                    3600 => "every hour, counted from".into(),
+                    seconds if seconds % 3600 == 0 => format!("every {} hours, counted from", seconds / 3600),
+                    _ => format!("every {}, counted from", Span(*every)),
+                };
+                format!(
+                    "Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.",
+                    describe_targets(it)
+                )
+            });
+        let keys = self.harmless.iter().flat_map(|(key, value)| match value {
             Value::Table(filters) => Vec::from_iter(filters),
             value => vec![(key, value)],
         });
@@ -221,7 +241,7 @@ impl InheritedSettings {
             None => Some(Message::plain("It does not say what was left out of the backups either.")),
             Some(_) => (!rules.is_empty()).then(|| {
                 let text = format!("These exclusions and speed limits are taken over: {}.", rules.join("; "));
-                if self.is_doubted {
+                if self.is_untrusted {
                     Message::new("The trash and the usual caches stay out of your backups.", text)
                 } else {
                     Message::new(
@@ -260,17 +280,17 @@ impl InheritedSettings {
     pub(super) fn commands(&self) -> String {
         let metrics = self.settings.iter().map(|it| &it.metrics).filter(|path| !path.as_os_str().is_empty());
         let metrics = metrics.map(|path| format!("# The agent writes its metrics to {}\n", path.display()));
-        let text = metrics.collect::<String>() + &self.rest.to_string();
+        let text = metrics.collect::<String>() + &self.needs_consent.to_string();
         Vec::from_iter(text.lines().map(|line| human::name(line.as_bytes()))).join("\n")
     }
 
     /// Saves the settings, unless this computer has already made backups with its own. Returns the folders to back up.
-    pub(super) fn take(
+    pub(super) fn apply(
         mut self,
         host: HostContext<'_>,
         vault: &VaultFolder,
         takes_commands: bool,
-    ) -> Result<Vec<PathBuf>, MachineError> {
+    ) -> Result<Vec<PathBuf>, SystemError> {
         let nightly = NightlyBackup::of(vault)?;
         let has_commands = !self.commands().is_empty();
         let own = nightly.changeable_folders()?.unwrap_or_default();
@@ -278,7 +298,7 @@ impl InheritedSettings {
         let own = Vec::from_iter(own.into_iter().filter(|folder| !self.folders.contains(folder) && nightly.has_run()));
         self.folders.extend(own);
         for RecordedCopy { path, updated_ms } in &self.copies {
-            Copies::inherit(vault, path.as_ref(), *updated_ms, (host.environment.clock)())
+            RegisteredCopies::inherit(vault, path.as_ref(), *updated_ms, (host.environment.clock)())
                 .map_err(step("the list of copies is not saved"))?;
         }
         if nightly.has_run() {
@@ -293,28 +313,28 @@ impl InheritedSettings {
             agent::save_settings(vault, &settings, (host.environment.clock)())?;
         }
         if let Some(choices) = self.choices {
-            Choices::change(vault, |own| *own = choices).map_err(step("the choices are not saved"))?;
+            UserChoices::change(vault, |own| *own = choices).map_err(step("the choices are not saved"))?;
         }
         let text = self.profile.unwrap_or_default();
-        let is_one_backup = self.rest.get("backup").is_none_or(Value::is_table);
+        let is_one_backup = self.needs_consent.get("backup").is_none_or(Value::is_table);
         if has_commands && !(takes_commands && is_one_backup) {
             let file = vault.path().join(FORMER_PROFILE);
             durable::replace(&file, text.as_bytes()).map_err(write_error(&file))?;
             host.listener.report(SetupEvent::CommandsLeftOut(&file));
-            self.rest.clear();
+            self.needs_consent.clear();
         }
         // Potluck's own folder can be excluded only from a folder that exists.
         for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
             durable::make_plain_folder(folder).map_err(write_error(folder))?;
         }
-        nightly.begin_with(merged(self.plain, self.rest), &self.folders).map(|()| self.folders)
+        nightly.initialize_profile(merged(self.harmless, self.needs_consent), &self.folders).map(|()| self.folders)
     }
 }
 
 /// Copies the notification targets from the member's most recent other computer. A failure only causes a warning.
-pub(super) async fn notices(host: HostContext<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
+pub(super) async fn copy_notification_targets(host: HostContext<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
     let taken = Box::pin(async {
-        if Settings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
+        if AgentSettings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
             return Ok(None);
         }
         let session = host.open(vault, passphrase).await?;
@@ -327,17 +347,19 @@ pub(super) async fn notices(host: HostContext<'_>, vault: &VaultFolder, passphra
         let settings =
             |it: &LostComputer| Some((it.host().to_owned(), it.setup.as_ref()?.0.agent.as_ref()?.parse().ok()?));
         let mut computers = computers?.into_iter().filter(|it| it.is_owners && !it.is_revoked);
-        let Some((name, Settings { notify, .. })) = computers.find_map(|it| settings(&it)) else { return Ok(None) };
-        let mut own = Settings::default();
+        let Some((name, AgentSettings { notify, .. })) = computers.find_map(|it| settings(&it)) else {
+            return Ok(None);
+        };
+        let mut own = AgentSettings::default();
         own.enabled = false;
         own.notify = notify;
         // Pings from this computer would hide that the other one has stopped.
         own.notify.ping.clear();
         agent::save_settings(vault, &own, (host.environment.clock)())?;
-        Ok::<_, MachineError>(Some((name, describe_targets(&own))))
+        Ok::<_, SystemError>(Some((name, describe_targets(&own))))
     });
     host.listener
-        .report(SetupEvent::NoticesTaken(waiting(host.observer, "your other computers' settings", taken).await));
+        .report(SetupEvent::NotificationsCopied(waiting(host.observer, "your other computers' settings", taken).await));
 }
 
 #[cfg(unix)]

@@ -2,7 +2,7 @@
 //!
 //! The browser and `cli/setup/pdf.rs` both render these blocks, so that the screen and the PDF agree.
 
-use potluck_engine::archive::Secrets;
+use potluck_engine::archive::SecretFinder;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::id::ClusterId;
@@ -64,7 +64,7 @@ impl PrintedPaper {
                  keep their machines running until you have.",
             ),
         ];
-        let title = Secrets::sheet_title(sheet.secret.keys().vault());
+        let title = SecretFinder::sheet_title(sheet.secret.keys().vault());
         Self { title, words: sheet.secret.words(), addresses: sheet.addresses(), blocks }
     }
 
@@ -77,7 +77,7 @@ impl PrintedPaper {
                  invite from a new computer if this one is lost. Keep them apart from this computer.",
             ),
         ];
-        let title = Secrets::cluster_key_title(ClusterId::from(SecretKey::from_seed(key).public()));
+        let title = SecretFinder::cluster_key_title(ClusterId::from(SecretKey::from_seed(key).public()));
         Self { title, words: VaultSecret::from_bytes(**key).words(), addresses: Vec::new(), blocks }
     }
 }

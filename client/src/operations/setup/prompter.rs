@@ -9,56 +9,60 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::sheet::RecoverySheet;
-use potluck_proto::club::Prospect;
+use potluck_proto::club::OfferEstimate;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::system::error::MachineError;
+use crate::system::error::SystemError;
 use crate::system::host::Passphrase;
 use crate::system::join::PassphraseUse;
-use crate::system::node::OwnNode;
+use crate::system::node::LocalNode;
 
 /// A front end of the setup wizard. It presents questions and secrets, and decides nothing.
 ///
 /// Each `rejection` parameter explains what was wrong with the previous answer to the same question.
 pub(crate) trait Prompter {
-    type Error: From<MachineError>;
+    type Error: From<SystemError>;
 
     fn confirm(&self, question: YesNoQuestion<'_>) -> Result<bool, Self::Error>;
 
     fn ask_text(
         &self,
         question: TextQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> Result<Zeroizing<String>, Self::Error>;
 
     /// Asks which kind of setup to run.
-    fn ask_mode(&self, rejection: Option<&MachineError>) -> Result<ModeAnswer, Self::Error>;
+    fn ask_mode(&self, rejection: Option<&SystemError>) -> Result<ModeAnswer, Self::Error>;
 
     /// Asks for the recovery phrase or the whole sheet. `needs_address` is set if no member's address is known.
     fn ask_recovery_phrase(
         &self,
         needs_address: bool,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> Result<RecoveryPhraseAnswer, Self::Error>;
 
     fn ask_lost_computer(
         &self,
         question: LostComputerQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> Result<LostComputerAnswer, Self::Error>;
 
     /// Shows the plan of a recovery, and asks whether to begin it.
-    fn ask_recovery(&self, plan: &Plan, rejection: Option<&MachineError>) -> Result<RecoveryAnswer, Self::Error>;
+    fn ask_recovery(
+        &self,
+        plan: &RecoveryPreview,
+        rejection: Option<&SystemError>,
+    ) -> Result<RecoveryAnswer, Self::Error>;
 
     fn ask_folders(
         &self,
         question: FoldersQuestion<'_>,
-        rejection: Option<&MachineError>,
+        rejection: Option<&SystemError>,
     ) -> Result<FoldersAnswer, Self::Error>;
 
     /// Asks a founder what to do about an only node that would share a disk with the backed-up files.
-    fn ask_shared_disk(&self, rejection: Option<&MachineError>) -> Result<SharedDiskAnswer, Self::Error>;
+    fn ask_shared_disk(&self, rejection: Option<&SystemError>) -> Result<SharedDiskAnswer, Self::Error>;
 
     /// Fails if `vault` is new and its recovery sheet could not be delivered to the user.
     fn prepare(&self, vault: &VaultFolder) -> Result<(), Self::Error>;
@@ -73,7 +77,7 @@ pub(crate) trait Prompter {
     fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> Result<bool, Self::Error>;
 
     /// Delivers the cluster key to the user. Returns its words if they are now safe outside this computer.
-    fn deliver_cluster_key(&self, node: &OwnNode<'_>) -> Result<Option<Zeroizing<String>>, Self::Error>;
+    fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> Result<Option<Zeroizing<String>>, Self::Error>;
 }
 
 /// A question that is answered with yes or no.
@@ -226,7 +230,7 @@ pub(crate) struct BackupSummary {
 
 /// The plan of a recovery, as the user sees it.
 #[derive(Serialize)]
-pub(crate) struct Plan {
+pub(crate) struct RecoveryPreview {
     pub(crate) name: String,
     pub(crate) time_ms: u64,
     /// Whether the lost computer is already revoked. If not, it is revoked when the recovery begins.
@@ -265,14 +269,14 @@ pub(crate) struct SpaceOffers {
     pub(crate) default: u64,
     pub(crate) may_give_nothing: bool,
     /// Suggested offers with their effects, smallest first. Empty if the other members are unknown.
-    pub(crate) prospects: Vec<Prospect>,
+    pub(crate) prospects: Vec<OfferEstimate>,
     /// A sentence with the assumptions behind `prospects`, or an empty string.
     pub(crate) premise: &'static str,
 }
 
 /// Rejects an answer with a message that suits both front ends.
-pub(super) fn refuse<T>(why: impl std::fmt::Display) -> Result<T, MachineError> {
-    Err(MachineError::Refused(Message::plain(why)))
+pub(super) fn reject<T>(why: impl std::fmt::Display) -> Result<T, SystemError> {
+    Err(SystemError::Refused(Message::plain(why)))
 }
 
 /// Calls `ask` until `validate` accepts its answer. `ask` receives the rejection of the previous answer, if any.
@@ -304,31 +308,31 @@ impl<P: Prompter> Wizard<'_, P> {
     }
 
     /// Asks `question` until `validate` accepts the text.
-    pub(super) fn text<T>(
+    pub(super) fn ask_text<T>(
         &self,
         question: TextQuestion<'_>,
-        validate: impl Fn(Zeroizing<String>) -> Result<T, MachineError>,
+        validate: impl Fn(Zeroizing<String>) -> Result<T, SystemError>,
     ) -> Result<T, P::Error> {
-        self.until(|prompter, rejection| prompter.ask_text(question, rejection), validate)
+        self.ask(|prompter, rejection| prompter.ask_text(question, rejection), validate)
     }
 
     /// Calls `ask` until `validate` accepts the answer. In a non-interactive run, the first rejection ends the setup.
-    pub(super) fn until<A, T>(
+    pub(super) fn ask<A, T>(
         &self,
-        ask: impl Fn(&P, Option<&MachineError>) -> Result<A, P::Error>,
-        validate: impl Fn(A) -> Result<T, MachineError>,
+        ask: impl Fn(&P, Option<&SystemError>) -> Result<A, P::Error>,
+        validate: impl Fn(A) -> Result<T, SystemError>,
     ) -> Result<T, P::Error> {
-        self.after(None, ask, validate)
+        self.ask_again(None, ask, validate)
     }
 
     /// Like `ask`, but starts with the `rejection` of an earlier answer.
-    pub(super) fn after<A, T>(
+    pub(super) fn ask_again<A, T>(
         &self,
-        rejection: Option<MachineError>,
-        ask: impl Fn(&P, Option<&MachineError>) -> Result<A, P::Error>,
-        validate: impl Fn(A) -> Result<T, MachineError>,
+        rejection: Option<SystemError>,
+        ask: impl Fn(&P, Option<&SystemError>) -> Result<A, P::Error>,
+        validate: impl Fn(A) -> Result<T, SystemError>,
     ) -> Result<T, P::Error> {
-        let ask_user = |rejection: Option<MachineError>| match rejection {
+        let ask_user = |rejection: Option<SystemError>| match rejection {
             Some(error) if !self.is_interactive => Err(error.into()),
             rejection => ask(self.prompter, rejection.as_ref()),
         };

@@ -6,15 +6,15 @@
 use std::net::SocketAddr;
 
 use potluck_net::dht::Dht;
-use potluck_node::admin::{About, Setting};
-use potluck_node::network::route::{Family, how_to_forward, is_in_private_network, own_address};
+use potluck_node::admin::{NodeInfo, Setting};
+use potluck_node::network::route::{IpFamily, is_in_private_network, own_address, port_forwarding_advice};
 use potluck_proto::advertisement::is_global;
 use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
 
 use super::SetupOptions;
-use super::prompter::{Prompter, TextQuestion, Wizard, YesNoQuestion, refuse};
-use crate::system::error::MachineError;
+use super::prompter::{Prompter, TextQuestion, Wizard, YesNoQuestion, reject};
+use crate::system::error::SystemError;
 use crate::system::host::{HostContext, SetupEvent};
 use crate::system::join::Join;
 
@@ -24,18 +24,18 @@ fn has_setting(options: &SetupOptions, flags: &[Setting]) -> bool {
 }
 
 fn is_behind_router() -> bool {
-    own_address(Family::V4).is_some_and(|ip| !is_global(ip))
+    own_address(IpFamily::V4).is_some_and(|ip| !is_global(ip))
 }
 
 /// Returns the address at which other computers on the LAN reach a local program that listens on `listens`.
 pub(crate) fn lan_address(listens: SocketAddr) -> SocketAddr {
-    let own = own_address(Family::V4).filter(|_| listens.ip().is_unspecified());
+    let own = own_address(IpFamily::V4).filter(|_| listens.ip().is_unspecified());
     SocketAddr::new(own.unwrap_or(listens.ip()), listens.port())
 }
 
 /// Returns whether the address works from outside the LAN, at least within a private network such as a VPN.
 fn is_external(address: &Address) -> bool {
-    !address.is_inner() || matches!(address, Address::Numeric(at) if is_in_private_network(at.ip()))
+    !address.is_lan_only() || matches!(address, Address::Numeric(at) if is_in_private_network(at.ip()))
 }
 
 /// Like `is_external`, but excludes numeric IPv6 addresses, which not every friend can reach.
@@ -43,7 +43,7 @@ fn is_widely_reachable(address: &Address) -> bool {
     is_external(address) && !matches!(address, Address::Numeric(SocketAddr::V6(_)))
 }
 /// Asks a founder behind a router whether to enable port mapping. Returns the node's setting if the answer is yes.
-pub(super) fn port_mapping<P: Prompter>(
+pub(super) fn ask_port_mapping<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
     options: &SetupOptions,
@@ -66,7 +66,7 @@ fn could_publish(options: &SetupOptions) -> bool {
     let is_local = |(flag, at): &(Setting, String)| {
         *flag == Setting::Listen && at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback())
     };
-    Dht::is_allowed() && own_address(Family::V4).is_some() && !options.settings.iter().any(is_local)
+    Dht::is_allowed() && own_address(IpFamily::V4).is_some() && !options.settings.iter().any(is_local)
 }
 
 fn agrees_to_dht<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<bool, P::Error> {
@@ -78,11 +78,11 @@ fn agrees_to_dht<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) ->
 pub(super) fn offer_dht_to_joiner<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    about: About,
+    about: NodeInfo,
     options: &SetupOptions,
-) -> Result<About, P::Error> {
+) -> Result<NodeInfo, P::Error> {
     let is_used =
-        !about.is_founders() && about.known_members().is_some_and(|table| table.routes().has_founder_chosen_dht());
+        !about.is_founding_node() && about.member_table().is_some_and(|table| table.routes().has_founder_chosen_dht());
     if is_used && join.about().is_none() && agrees_to_dht(wizard, options)? {
         Ok(join.change_setting(Setting::Dht, "on")?)
     } else {
@@ -91,7 +91,7 @@ pub(super) fn offer_dht_to_joiner<P: Prompter>(
 }
 
 /// Asks a founder whether to publish the address on the DHT. Returns the node's setting if the answer is yes.
-pub(super) fn dht<P: Prompter>(
+pub(super) fn ask_founder_about_dht<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
     options: &SetupOptions,
@@ -101,57 +101,62 @@ pub(super) fn dht<P: Prompter>(
 }
 
 /// Asks for an external address if the node is the cluster's only one and has none. Returns the node's updated state.
-pub(super) fn settle<P: Prompter>(
+pub(super) fn ask_external_address<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    about: About,
+    about: NodeInfo,
     options: &SetupOptions,
-) -> Result<About, P::Error> {
-    let Some(table) = about.known_members().filter(|table| table.members().count() == 1) else { return Ok(about) };
-    let mut doors = table.routes().doors(about.node.parse().ok(), |_| false).into_iter().map(|(_, address)| address);
+) -> Result<NodeInfo, P::Error> {
+    let Some(table) = about.member_table().filter(|table| table.members().count() == 1) else { return Ok(about) };
+    let mut doors =
+        table.routes().bootstrap_addresses(about.node.parse().ok(), |_| false).into_iter().map(|(_, address)| address);
     if let Some(address) = doors.find(is_widely_reachable) {
-        host.listener.report(SetupEvent::Door(&address));
+        host.listener.report(SetupEvent::ExternalAddress(&address));
         return Ok(about);
     }
     if !wizard.is_interactive || has_setting(options, &[Setting::Advertise]) || about.listen.ip().is_loopback() {
         return Ok(about);
     }
     let port = about.listen.port();
-    let question = TextQuestion::ExternalAddress { forward: &how_to_forward(port), has_refused: about.maps_port };
-    match wizard.text(question, |typed| parse_external_address(&typed, port))? {
+    let question =
+        TextQuestion::ExternalAddress { forward: &port_forwarding_advice(port), has_refused: about.maps_port };
+    match wizard.ask_text(question, |typed| parse_external_address(&typed, port))? {
         Some(address) => Ok(join.advertise(&address)?),
         None => Ok(about),
     }
 }
 
 /// Parses and validates an external address. Returns `None` for empty input.
-pub(crate) fn parse_external_address(typed: &str, port: u16) -> Result<Option<Address>, MachineError> {
+pub(crate) fn parse_external_address(typed: &str, port: u16) -> Result<Option<Address>, SystemError> {
     match Address::read(typed, port) {
         _ if typed.trim().is_empty() => Ok(None),
         Ok(address) if !is_external(&address) => {
-            refuse("that works only inside this house. Your router's page shows the outside address")
+            reject("that works only inside this house. Your router's page shows the outside address")
         }
         Ok(Address::Named(host, _)) if host.len() > HOST_LIMIT => {
-            refuse(format!("an invite holds a name of at most {HOST_LIMIT} letters"))
+            reject(format!("an invite holds a name of at most {HOST_LIMIT} letters"))
         }
-        address => address.map(Some).or_else(refuse),
+        address => address.map(Some).or_else(reject),
     }
 }
 
 /// Returns whether an invite from this node would contain an address that works from outside the LAN.
-pub(crate) fn has_external_address(about: &About) -> bool {
-    let doors =
-        about.known_members().map(|table| table.routes().doors(about.node.parse().ok(), |_| true)).unwrap_or_default();
+pub(crate) fn has_external_address(about: &NodeInfo) -> bool {
+    let doors = about
+        .member_table()
+        .map(|table| table.routes().bootstrap_addresses(about.node.parse().ok(), |_| true))
+        .unwrap_or_default();
     doors.iter().any(|(_, address)| is_widely_reachable(address))
 }
 
 /// Returns whether the cluster depends on one publicly reachable node, and this node could become a second one.
-pub(crate) fn could_add_second_entry(about: &About) -> bool {
-    let Some((table, own)) = about.known_members().zip(about.node.parse().ok()) else { return false };
+pub(crate) fn could_add_second_entry(about: &NodeInfo) -> bool {
+    let Some((table, own)) = about.member_table().zip(about.node.parse().ok()) else { return false };
     let is_on_home_network = is_behind_router() && about.listen.ip().is_unspecified();
     // A cluster within one LAN or private network needs no forwarded port.
-    let spans_lans = table.routes().doors(None, |node| *node != own).iter().any(|(_, address)| !address.is_inner());
-    let is_closed = !about.is_founders() && !about.maps_port && !table.routes().way(&own).is_open();
-    is_on_home_network && spans_lans && is_closed && table.routes().open_doors().len() < 2
+    let spans_lans =
+        table.routes().bootstrap_addresses(None, |node| *node != own).iter().any(|(_, address)| !address.is_lan_only());
+    let is_closed = !about.is_founding_node() && !about.maps_port && !table.routes().reachability(&own).is_public();
+    is_on_home_network && spans_lans && is_closed && table.routes().public_addresses().len() < 2
 }

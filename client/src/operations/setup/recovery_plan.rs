@@ -12,9 +12,9 @@ use potluck_engine::session::{ListedSnapshot, Session, State};
 use potluck_proto::text::bare;
 
 use super::inherited_settings::InheritedSettings;
-use super::prompter::{BackupSummary, Plan, Prompter, RecoveryAnswer, Wizard, YesNoQuestion, refuse};
+use super::prompter::{BackupSummary, Prompter, RecoveryAnswer, RecoveryPreview, Wizard, YesNoQuestion, reject};
 use super::{RecoveryOptions, folders};
-use crate::system::error::MachineError;
+use crate::system::error::SystemError;
 use crate::system::node::free_in;
 
 const GIVES_SPACE: &str = "The lost computer gave space to the club. This one gives as much in its place, as far as its \
@@ -61,19 +61,19 @@ pub(crate) async fn as_of(
     state: &State,
     computer: &LostComputer,
     backup: Option<&str>,
-) -> Result<LostComputer, MachineError> {
+) -> Result<LostComputer, SystemError> {
     let Some(typed) = backup else { return Ok(computer.clone()) };
     let line = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
         format!("\n  {}  {}, {}", human::short(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
     };
-    let unknown = || MachineError::WhichBackup(computer.backups.iter().map(line).collect());
+    let unknown = || SystemError::WhichBackup(computer.backups.iter().map(line).collect());
     Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
 }
 
 /// Asks whether the disk of each absent folder has survived. `answers` caches the replies across plans.
 fn ask_for_disks<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    plan: &mut recovery::Plan,
+    plan: &mut recovery::RecoveryPlan,
     answers: &mut BTreeMap<PathBuf, bool>,
 ) -> Result<(), P::Error> {
     for absent in plan.absent_folders() {
@@ -82,7 +82,7 @@ fn ask_for_disks<P: Prompter>(
             let question = YesNoQuestion::DiskSurvived { folder, bytes: absent.bytes, is_likely: absent.is_external() };
             answers.insert(absent.place.clone(), wizard.confirm(question)?);
         }
-        plan.decide(&absent, answers.get(&absent.place).copied());
+        plan.decide_on_disk(&absent, answers.get(&absent.place).copied());
     }
     Ok(())
 }
@@ -94,37 +94,37 @@ pub(super) struct RecoveryPlanner<'a> {
     pub(super) lost: &'a LostComputer,
     pub(super) loss: &'a RecoveryOptions,
     /// Whether a thief may have made the computer's last backups.
-    pub(super) is_doubted: bool,
+    pub(super) is_untrusted: bool,
 }
 
 impl RecoveryPlanner<'_> {
     /// Shows plans until the user approves one. Resumes an unfinished recovery of the same computer and target.
-    pub(super) async fn agree<P: Prompter>(&self, wizard: &Wizard<'_, P>) -> Result<ApprovedRecovery, P::Error> {
+    pub(super) async fn get_approval<P: Prompter>(&self, wizard: &Wizard<'_, P>) -> Result<ApprovedRecovery, P::Error> {
         let Self { session, state, lost, loss, .. } = *self;
         let vault = session.folder();
         let unfinished = Recovery::unfinished(vault);
         // An explicitly chosen backup also replaces the files that a finished recovery has restored.
-        let last = Recovery::read(vault).ok().flatten().filter(|it| it.plan.is_of(lost));
+        let last = Recovery::read(vault).ok().flatten().filter(|it| it.plan.is_for(lost));
         let to_continue = |backup: &Option<String>| last.clone().filter(|_| unfinished.is_some() || backup.is_some());
         let mut backup = loss.backup.clone();
         let own = std::env::home_dir().map(|home| potluck_sys::os::canonical(&home).unwrap_or(home));
         let mut home = match &loss.target {
-            Some(target) => folders::target(target)?,
-            None => to_continue(&backup).map(|it| it.plan.places.home).or(own).ok_or(MachineError::NoHome)?,
+            Some(target) => folders::resolve_target(target)?,
+            None => to_continue(&backup).map(|it| it.plan.locations.home).or(own).ok_or(SystemError::NoHome)?,
         };
         let mut disk_answers = BTreeMap::new();
         loop {
-            let earlier = to_continue(&backup).filter(|it| it.plan.places.home == home);
+            let earlier = to_continue(&backup).filter(|it| it.plan.locations.home == home);
             let abandon_note = unfinished.as_ref().filter(|_| earlier.is_none()).map(|Recovery { plan, .. }| {
                 let name = human::name(plan.host.as_bytes());
-                format!("This gives up the unfinished recovery of {name} into {}.", human::path(&plan.places.home))
+                format!("This gives up the unfinished recovery of {name} into {}.", human::path(&plan.locations.home))
             });
             let then = as_of(session, state, lost, backup.as_deref()).await?;
 
             // The earlier plan is reused unless the user has chosen a backup or reported a theft since.
             let covers_theft = |it: &Recovery| !loss.is_stolen || (it.plan.is_stolen && loss.since_ms.is_none());
             // The answers about disks are saved only together with the settings.
-            let has_disks = |it: &Recovery| vault.nightly_profile().exists() || !it.plan.spares_any();
+            let has_disks = |it: &Recovery| vault.nightly_profile().exists() || !it.plan.has_surviving_disks();
             let reuses_earlier =
                 backup.is_none() && earlier.as_ref().is_some_and(|it| covers_theft(it) && has_disks(it));
             let mut recovery = match earlier {
@@ -143,18 +143,18 @@ impl RecoveryPlanner<'_> {
             plan.notes.extend(abandon_note.map(Message::plain));
             // In a non-interactive run, the prompter only displays the plan.
             match wizard
-                .until(|prompter, rejection| prompter.ask_recovery(&plan, rejection), |answer| self.validate(answer))?
+                .ask(|prompter, rejection| prompter.ask_recovery(&plan, rejection), |answer| self.validate(answer))?
             {
                 PlanDecision::OtherHome(other) => home = other,
                 PlanDecision::OtherBackup(id) => backup = Some(id),
                 PlanDecision::Begin { takes_commands } => {
                     if wizard.is_interactive && plan.asks_backup {
-                        recovery.plan.settle_losses();
+                        recovery.plan.drop_loss_notes();
                     }
                     let Some(inherited) = inherited.map(Box::new) else { return Ok(ApprovedRecovery::Unchanged) };
                     return Ok(ApprovedRecovery::Plan { recovery: recovery.into(), inherited, takes_commands });
                 }
-                PlanDecision::Stop => return Err(MachineError::NotBegun.into()),
+                PlanDecision::Stop => return Err(SystemError::NotBegun.into()),
             }
         }
     }
@@ -165,27 +165,31 @@ impl RecoveryPlanner<'_> {
         computer: &LostComputer,
         home: &Path,
         is_interactive: bool,
-    ) -> Result<recovery::Plan, MachineError> {
+    ) -> Result<recovery::RecoveryPlan, SystemError> {
         // Choosing another backup does not make a stolen computer trustworthy again.
         let was_stolen = earlier.is_some_and(|it| it.plan.is_stolen) && !self.loss.is_stolen;
-        let target = (home, self.is_doubted || was_stolen);
-        let plan = recovery::Plan::of((self.session, self.state), computer, target, crate::os::may_write);
+        let target = (home, self.is_untrusted || was_stolen);
+        let plan = recovery::RecoveryPlan::of((self.session, self.state), computer, target, crate::os::may_write);
         let mut plan = Box::pin(plan).await?;
         plan.is_stolen = self.loss.is_stolen || was_stolen;
         if !is_interactive {
-            plan.take_unasked();
+            plan.accept_losses_unasked();
         }
         Ok(plan)
     }
 
     /// Builds the summary of a plan that the user sees.
-    fn summarize(&self, recovery: &Recovery, inherited: Option<&InheritedSettings>) -> Result<Plan, MachineError> {
+    fn summarize(
+        &self,
+        recovery: &Recovery,
+        inherited: Option<&InheritedSettings>,
+    ) -> Result<RecoveryPreview, SystemError> {
         let Recovery { plan, tally, .. } = recovery;
         let is_shut_out = self.loss.is_stolen || self.lost.is_revoked;
         let replaces = !is_shut_out && (self.loss.still_works || recovery.awaits_last_backup());
         let mut notes = plan.messages();
-        if plan.places.is_doubted {
-            let aside = human::path(&plan.places.aside);
+        if plan.locations.is_untrusted {
+            let aside = human::path(&plan.locations.aside);
             let plain = format!(
                 "The thief may have changed the settings of your programs. So those settings are not used here: they \
                  go into {aside}."
@@ -198,7 +202,7 @@ impl RecoveryPlanner<'_> {
                 format!("{TWIN}, run 'potluck join --new-key' there."),
             ));
         }
-        let mut settings = inherited.map_or_else(|| vec![Message::plain(ALREADY_BEGUN)], InheritedSettings::sentences);
+        let mut settings = inherited.map_or_else(|| vec![Message::plain(ALREADY_BEGUN)], InheritedSettings::describe);
         let had_node = self.lost.setup.as_ref().is_some_and(|(setup, _)| setup.has_node == Some(true));
         if had_node && !self.loss.still_works {
             let holds_key =
@@ -217,30 +221,30 @@ impl RecoveryPlanner<'_> {
             bytes: kept.snapshot.size(),
             lost_after: plan.losses.iter().find(|loss| loss.before.as_ref() == Some(&kept.id)).map(|loss| loss.files),
         };
-        Ok(Plan {
+        Ok(RecoveryPreview {
             name: human::name(self.lost.host().as_bytes()),
             time_ms: plan.backup_ms,
             is_shut_out,
             replaces,
             backups: self.lost.backups.iter().rev().map(listed).collect(),
             asks_backup: !plan.is_chosen && !plan.losses.is_empty(),
-            moves: plan.moves().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
-            aside: human::path(&plan.places.aside),
+            moves: plan.path_mappings().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
+            aside: human::path(&plan.locations.aside),
             notes,
             bytes: plan.total,
-            free: free_in(&plan.places.home)?.saturating_add(tally.bytes),
+            free: free_in(&plan.locations.home)?.saturating_add(tally.bytes),
             settings,
             commands: inherited.map(InheritedSettings::commands).unwrap_or_default(),
         })
     }
 
-    fn validate(&self, answer: RecoveryAnswer) -> Result<PlanDecision, MachineError> {
+    fn validate(&self, answer: RecoveryAnswer) -> Result<PlanDecision, SystemError> {
         Ok(match answer {
             RecoveryAnswer::OtherBackup(id) if self.lost.backup(&id).is_none() => {
-                return refuse("choose one of the backups");
+                return reject("choose one of the backups");
             }
             RecoveryAnswer::OtherBackup(id) => PlanDecision::OtherBackup(id),
-            RecoveryAnswer::OtherTarget(typed) => PlanDecision::OtherHome(folders::target(Path::new(&typed))?),
+            RecoveryAnswer::OtherTarget(typed) => PlanDecision::OtherHome(folders::resolve_target(Path::new(&typed))?),
             RecoveryAnswer::Begin { allows_commands } => PlanDecision::Begin { takes_commands: allows_commands },
             RecoveryAnswer::Cancel => PlanDecision::Stop,
         })

@@ -3,12 +3,12 @@
 //! *Locking* removes the recovery phrase from a computer, which then has only its own revocable device key.
 
 use potluck_engine::message::Message;
-use potluck_engine::recovery::{LostComputer, ShutOut};
+use potluck_engine::recovery::{LostComputer, PendingRevocation};
 use potluck_engine::session::{Session, SessionError};
-use potluck_engine::tasks::theft::{Exposure, LockedOut, Theft};
+use potluck_engine::tasks::theft::{LockOutReport, PhraseExposure, TheftResponse};
 use potluck_engine::tasks::waiting;
 
-use crate::system::error::{MachineError, step, step_with};
+use crate::system::error::{SystemError, step, step_with};
 use crate::system::host::{HostContext, Passphrase, SetupEvent};
 use crate::system::join::protection;
 
@@ -25,14 +25,14 @@ const UNSAVED: &str = "the note to shut the lost computer out cannot be kept";
 
 /// Revokes a computer that was lost but not stolen, and then locks this one if `locks` is set. The agent retries
 /// failures.
-pub(super) async fn retire(
+pub(super) async fn revoke_lost_computer(
     host: HostContext<'_>,
     session: &Session,
     lost: Option<&LostComputer>,
     (locks, passphrase): (bool, &Passphrase),
-) -> Result<(), MachineError> {
+) -> Result<(), SystemError> {
     let vault = session.folder();
-    let earlier = ShutOut::read(vault).map_err(step(UNSAVED))?;
+    let earlier = PendingRevocation::read(vault).map_err(step(UNSAVED))?;
     if lost.is_none() && earlier.is_none() {
         return if locks { lock(host, session, passphrase, false).await } else { Ok(()) };
     }
@@ -45,31 +45,31 @@ pub(super) async fn retire(
 
     let name = lost.map_or("the lost computer", LostComputer::host);
     let names = waiting(host.observer, "the machines to shut the lost computer out", Box::pin(task.revoke(session)));
-    let names = names.await.map_err(MachineError::from).and_then(|names| names.ok_or(MachineError::UnreadBackup));
+    let names = names.await.map_err(SystemError::from).and_then(|names| names.ok_or(SystemError::UnreadBackup));
     let is_revoked = names.is_ok();
-    let agent_has_words = || passphrase.is_none() && session.access().guard().has_secret;
+    let agent_has_words = || passphrase.is_none() && session.access().lock_status().has_secret;
     match names {
         Err(why) if agent_has_words() => {
-            host.listener.report(SetupEvent::ShutOutLater { name, why });
+            host.listener.report(SetupEvent::RevocationDeferred { name, why });
             return Ok(());
         }
-        names => host.listener.report(SetupEvent::ShutOut { name, names }),
+        names => host.listener.report(SetupEvent::Revoked { name, names }),
     }
     if locks {
         lock(host, session, passphrase, false).await?;
     }
     let agent_must_lock = locks && agent_has_words();
-    if is_revoked && !agent_must_lock { ShutOut::clear(vault).map_err(step(UNSAVED)) } else { Ok(()) }
+    if is_revoked && !agent_must_lock { PendingRevocation::clear(vault).map_err(step(UNSAVED)) } else { Ok(()) }
 }
 
 /// Removes the lost computer's node from the ring of a two-node cluster, which could not accept writes otherwise.
 pub(super) async fn retire_lost_node(host: HostContext<'_>, session: &Session, lost: Option<&LostComputer>) {
     // Old backups do not record whether the computer had a node. A node that was only offline rejoins when it starts.
     if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {
-        let retired = Box::pin(session.own_node().retire_own_machine(host.environment));
+        let retired = Box::pin(session.own_node().retire_in_cluster_of_two(host.environment));
         let retired = waiting(host.observer, "your friend's machine to go on alone", retired).await;
         if let Some(result) = retired.transpose() {
-            host.listener.report(SetupEvent::MachineRetired(result));
+            host.listener.report(SetupEvent::NodeRetired(result));
         }
     }
 }
@@ -80,12 +80,15 @@ pub(super) async fn lock(
     session: &Session,
     passphrase: &Passphrase,
     is_stolen: bool,
-) -> Result<(), MachineError> {
+) -> Result<(), SystemError> {
     let locked = Box::pin(session.access().lock(protection(passphrase)));
     match waiting(host.observer, "the machines to list this computer", locked).await {
         Ok(()) => {}
         // Even without a quorum, the nodes that are online can accept the revocations.
-        Err(why) if !is_stolen || (matches!(why, SessionError::NoQuorum(_)) && session.access().guard().was_locked) => {
+        Err(why)
+            if !is_stolen
+                || (matches!(why, SessionError::NoQuorum(_)) && session.access().lock_status().was_locked) =>
+        {
             host.listener.report(SetupEvent::NotLocked(why));
         }
         Err(why) => return Err(step_with(thief_not_locked_out())(why)),
@@ -99,20 +102,20 @@ pub(super) async fn lock_out(
     session: &Session,
     (computers, stolen): (&[LostComputer], Option<&LostComputer>),
     since_ms: Option<u64>,
-) -> Result<LockedOut, MachineError> {
+) -> Result<LockOutReport, SystemError> {
     let out = Box::pin(async {
-        let theft = Theft::survey(session).await?;
+        let theft = TheftResponse::survey(session).await?;
         let names = theft.devices().filter(|device| {
             let has = |computer: &LostComputer| computer.devices.contains(&device.cert.device());
-            stolen.map_or(Theft::suspects(device) && !computers.iter().any(has), has)
+            stolen.map_or(TheftResponse::is_likely_owners(device) && !computers.iter().any(has), has)
         });
         let names = names.map(|device| device.name.clone()).collect();
         theft.lock_out(names, since_ms, host.observer).await
     });
     let mut out = out.await.map_err(step_with(thief_not_locked_out()))?;
     let exposure =
-        waiting(host.observer, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
+        waiting(host.observer, "a search of the vault for its words", Box::pin(PhraseExposure::search(session))).await;
     out.secret_exposed |= exposure.as_ref().is_ok_and(|found| !found.files.is_empty());
-    host.listener.report(SetupEvent::Searched { exposure, knows_time: since_ms.is_some() });
+    host.listener.report(SetupEvent::ExposureSearched { exposure, knows_time: since_ms.is_some() });
     Ok(out)
 }

@@ -1,7 +1,7 @@
 //! The setup step that chooses how much disk space the member offers.
 //!
-//! It suggests several offers. For each one, a `Prospect` estimates how much the member could store, and how many node
-//! failures the cluster would tolerate.
+//! It suggests several offers. For each one, a `OfferEstimate` estimates how much the member could store, and how many
+//! node failures the cluster would tolerate.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,15 @@ use std::time::Duration;
 use potluck_engine::archive::{Excludes, PathKind, Pattern, Source};
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::message::Message;
-use potluck_proto::club::Prospect;
+use potluck_proto::club::OfferEstimate;
 use potluck_proto::human::ByteSize;
 use zeroize::Zeroizing;
 
-use super::prompter::{Prompter, SharedDiskAnswer, SpaceOffers, TextQuestion, Wizard, YesNoQuestion, refuse};
+use super::prompter::{Prompter, SharedDiskAnswer, SpaceOffers, TextQuestion, Wizard, YesNoQuestion, reject};
 use super::{ClusterPreview, EarlyAnswers, folders};
 use crate::operations::space::{self, MIN_OFFER, SpaceChange};
 use crate::system::copies::real_path;
-use crate::system::error::MachineError;
+use crate::system::error::SystemError;
 use crate::system::host::SetupEvent;
 use crate::system::join::Join;
 
@@ -30,14 +30,14 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The throughput of a backup on uplinks of 10 and 40 Mbit/s, in bytes per second. A tenth is protocol overhead.
 const TYPICAL_UPLINKS: [u64; 2] = [1_125_000, 4_500_000];
 
-/// Returns `count` quarters of `free`, rounded down to gigabytes, or to megabytes on a small disk.
+/// Returns `count` quarters of `free_space`, rounded down to gigabytes, or to megabytes on a small disk.
 fn quarters(count: u64, free: u64) -> u64 {
     let unit = if free >= 4 * GB { GB } else { GB / 1000 };
     (free / 4 * count / unit).max(1) * unit
 }
 
 /// Returns the size of `folders` without caches and `skipped` paths, and whether the measurement finished in time.
-fn need(folders: &[PathBuf], skipped: &[PathBuf]) -> (u64, bool) {
+fn measure_folders(folders: &[PathBuf], skipped: &[PathBuf]) -> (u64, bool) {
     let caches =
         crate::os::caches().iter().chain(skipped).filter_map(|path| path.to_str()).map(Pattern::path).collect();
     let excludes = Excludes { caches: true, ..Excludes::default() };
@@ -56,15 +56,20 @@ fn round_sizes(max_offer: u64) -> impl Iterator<Item = u64> {
 }
 
 /// Returns the smallest offer, from `usual` upwards, with which the cluster tolerates two failures. Returns `usual` if
-/// no offer within three quarters of `free` achieves that.
-fn default_offer(of: impl Fn(u64) -> Prospect, usual: u64, free: u64) -> u64 {
+/// no offer within three quarters of `free_space` achieves that.
+fn default_offer(of: impl Fn(u64) -> OfferEstimate, usual: u64, free: u64) -> u64 {
     let max_offer = quarters(3, free);
     let larger = round_sizes(max_offer).chain([max_offer]).filter(|given| *given > usual);
     [usual].into_iter().chain(larger).find(|given| of(*given).losses >= 2).unwrap_or(usual)
 }
 
-/// Returns the offers to suggest, up to `max_offer` bytes. They include the default, and the smallest that fits `need`.
-fn prospects(of: impl Fn(u64) -> Prospect, (default, max_offer): (u64, u64), need: u64) -> Vec<Prospect> {
+/// Returns the offers to suggest, up to `max_offer` bytes. They include the default, and the smallest that fits
+/// `measure_folders`.
+fn suggested_offers(
+    of: impl Fn(u64) -> OfferEstimate,
+    (default, max_offer): (u64, u64),
+    need: u64,
+) -> Vec<OfferEstimate> {
     let enough = round_sizes(max_offer).find(|given| of(*given).files >= need);
     let offers =
         BTreeSet::from_iter([0, default, quarters(2, max_offer), quarters(3, max_offer)].into_iter().chain(enough));
@@ -86,9 +91,9 @@ pub(super) fn choose<P: Prompter>(
     (disks, folders, skipped): (&[PathBuf], &[PathBuf], &[PathBuf]),
     EarlyAnswers { cluster, name, found, .. }: &EarlyAnswers,
 ) -> Result<ByteSize, P::Error> {
-    let free = join.free(disks)?;
+    let free = join.free_space(disks)?;
     let present = join.current_capacity();
-    let former = join.former_space.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
+    let former = join.former_capacity.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
     let mut default = present.or(former).unwrap_or(quarters(1, free).max(MIN_OFFER.min(free)));
     let max_offer = space::limit(join, disks)?;
     if !wizard.is_interactive {
@@ -97,15 +102,15 @@ pub(super) fn choose<P: Prompter>(
 
     // Measure only in a first setup. A later run just changes the amount, and recovered files are already stored.
     let is_first = join.about().is_none() && found.is_none();
-    let (need, is_measured) = if is_first { need(folders, skipped) } else { (0, true) };
+    let (need, is_measured) = if is_first { measure_folders(folders, skipped) } else { (0, true) };
     let cluster = cluster.as_ref().filter(|_| join.about().is_none());
     let prospects = match cluster {
         Some(ClusterPreview { table, zone, quota }) => {
-            let of = |given| Prospect::of(table, name.as_ref().unwrap_or(zone), *quota, given);
+            let of = |given| OfferEstimate::of(table, name.as_ref().unwrap_or(zone), *quota, given);
             default = default_offer(of, default, free);
-            prospects(of, (default, max_offer), need)
+            suggested_offers(of, (default, max_offer), need)
         }
-        None if join.founds() => prospects(Prospect::of_founder, (default, max_offer), need).split_off(1),
+        None if join.founds() => suggested_offers(OfferEstimate::of_founder, (default, max_offer), need).split_off(1),
         None => Vec::new(),
     };
     let premise = match cluster {
@@ -131,15 +136,15 @@ pub(super) fn choose<P: Prompter>(
         let size = match &text[..] {
             "" => ByteSize(default),
             "none" | "nothing" | "no" | "0" => ByteSize(0),
-            _ => ByteSize::space(&typed).or_else(refuse)?,
+            _ => ByteSize::space(&typed).or_else(reject)?,
         };
         space::check(join, size, max_offer)
     };
-    wizard.text(TextQuestion::Space(&offers), validate)
+    wizard.ask_text(TextQuestion::Space(&offers), validate)
 }
 
 /// Accepts an amount from the command line. It may exceed the free space, which can grow later.
-pub(super) fn given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, MachineError> {
+pub(super) fn accept_given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, SystemError> {
     space::check_minimum(join, space)?;
     // An unreadable disk is reported when the node starts.
     if let Some(max_offer) = space::limit(join, disks).ok().filter(|max_offer| space.0 > *max_offer) {
@@ -149,7 +154,7 @@ pub(super) fn given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Resu
 }
 
 /// Returns a successor's offer: the `former` node's capacity, so that the cluster's scheme and shares stay the same,
-/// but at most three quarters of `free`. Returns `None` if that is less than a tenth of `former`.
+/// but at most three quarters of `free_space`. Returns `None` if that is less than a tenth of `former`.
 pub(super) fn successor_offer(former: u64, free: u64) -> Option<ByteSize> {
     Some(former.min(quarters(3, free))).filter(|bytes| *bytes >= former / 10).map(ByteSize)
 }
@@ -170,11 +175,11 @@ pub(super) fn resolve_shared_disk<P: Prompter>(
     if !wizard.is_interactive || !join.is_founding_unfinished() || has_disks || !is_beside_files(join.node.data()) {
         return Ok(false);
     }
-    let (disk, waits) = wizard.until(P::ask_shared_disk, |answer| match answer {
+    let (disk, waits) = wizard.ask(P::ask_shared_disk, |answer| match answer {
         SharedDiskAnswer::BackUpNow => Ok((None, false)),
         SharedDiskAnswer::WaitForFriend => Ok((None, true)),
-        SharedDiskAnswer::UseDisk(typed) => match folders::disk(typed.as_ref())? {
-            disk if is_beside_files(&disk) => refuse("that folder is on the same disk as your files"),
+        SharedDiskAnswer::UseDisk(typed) => match folders::resolve_disk(typed.as_ref())? {
+            disk if is_beside_files(&disk) => reject("that folder is on the same disk as your files"),
             disk => Ok((Some(disk), false)),
         },
     })?;
@@ -194,9 +199,9 @@ pub(super) fn confirm_change<P: Prompter>(
     let Some(consequences) = (SpaceChange { join, space }).preview() else { return Ok(()) };
     let text = format!("If this machine gives {space}:\n{consequences}");
     if !wizard.is_interactive || !consequences.is_harmful() {
-        join.host().listener.report(SetupEvent::Foreseen(text));
+        join.host().listener.report(SetupEvent::Preview(text));
     } else if !wizard.confirm(YesNoQuestion::AcceptHarm { consequences: &text })? {
-        return Err(MachineError::Refused(Message::plain("this machine gives as much as before")).into());
+        return Err(SystemError::Refused(Message::plain("this machine gives as much as before")).into());
     }
     Ok(())
 }
@@ -214,11 +219,11 @@ mod tests {
     #[test]
     fn no_larger_offer_is_suggested_that_lowers_fault_tolerance() {
         let of = |given| {
-            let mut prospect = Prospect::of_founder(given);
+            let mut prospect = OfferEstimate::of_founder(given);
             prospect.losses = if given > 500 * GB { 1 } else { 2 };
             prospect
         };
-        let suggested = prospects(of, (250 * GB, 1000 * GB), 0).into_iter().map(|it| it.given / GB);
+        let suggested = suggested_offers(of, (250 * GB, 1000 * GB), 0).into_iter().map(|it| it.given / GB);
         assert_eq!(suggested.max(), Some(500));
     }
 
@@ -226,7 +231,7 @@ mod tests {
     fn the_default_offer_tolerates_two_failures_if_the_disk_allows() {
         let with_two_losses_from = |least: u64| {
             let of = |given| {
-                let mut prospect = Prospect::of_founder(given);
+                let mut prospect = OfferEstimate::of_founder(given);
                 prospect.losses = if given >= least * GB { 2 } else { 1 };
                 prospect
             };

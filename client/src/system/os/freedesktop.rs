@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use crate::system::error::{MachineError, step};
+use crate::system::error::{SystemError, step};
 use crate::system::job;
 use crate::system::job::{for_systemd, user_folder};
 
@@ -20,20 +20,20 @@ pub(crate) fn service_log() -> String {
     "'sudo journalctl -u potluck-node'".into()
 }
 
-fn systemctl(args: &[&str]) -> Result<(), MachineError> {
+fn systemctl(args: &[&str]) -> Result<(), SystemError> {
     let done = job::systemctl().args(args).stdin(Stdio::null()).output().map_err(step("cannot call systemctl"))?;
     if done.status.success() {
         Ok(())
     } else {
-        Err(MachineError::Process(String::from_utf8_lossy(&done.stderr).trim().into()))
+        Err(SystemError::Process(String::from_utf8_lossy(&done.stderr).trim().into()))
     }
 }
 
-fn unit(name: &str) -> Result<PathBuf, MachineError> {
+fn unit(name: &str) -> Result<PathBuf, SystemError> {
     Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join(format!("systemd/user/{name}.service")))
 }
 
-fn menu_entry(name: &str) -> Result<PathBuf, MachineError> {
+fn menu_entry(name: &str) -> Result<PathBuf, SystemError> {
     Ok(user_folder("XDG_DATA_HOME", ".local/share")?.join(format!("applications/{name}.desktop")))
 }
 
@@ -63,18 +63,18 @@ impl AgentAutostart {
     }
 
     /// Starts the agent's service. Returns `None` if no service is installed.
-    pub(crate) fn start(&self) -> Option<Result<(), MachineError>> {
+    pub(crate) fn start(&self) -> Option<Result<(), SystemError>> {
         // Reload first: a manager that started before an encrypted home was unlocked has not seen the unit.
 
         self.has_unit().then(|| systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["start", &self.name])))
     }
 
-    fn login_entry(&self) -> Result<PathBuf, MachineError> {
+    fn login_entry(&self) -> Result<PathBuf, SystemError> {
         Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join(format!("autostart/{}.desktop", self.name)))
     }
 
     /// Adds the web UI to the desktop's menu, and optionally an autostart entry and a service for the agent.
-    pub(crate) fn install(&self, program: &Path, at_login: bool, as_service: bool) -> Result<(), MachineError> {
+    pub(crate) fn install(&self, program: &Path, at_login: bool, as_service: bool) -> Result<(), SystemError> {
         let write = |path: PathBuf, text: String| job::write_unit(&path, &(marker(&self.home) + &text));
         let line = |quote: fn(&str) -> String, verb: &str| {
             format!("{} --home {} {verb}", quote(&program.to_string_lossy()), quote(&self.home.to_string_lossy()))
@@ -106,7 +106,7 @@ impl AgentAutostart {
     }
 
     /// Removes everything that `install` has written.
-    pub(crate) fn remove(&self) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self) -> Result<(), SystemError> {
         if self.has_unit() {
             // A failure is harmless, because the service cannot start again without its file.
             let _ = systemctl(&["disable", &self.name]);

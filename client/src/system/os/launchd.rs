@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::system::error::{MachineError, step};
+use crate::system::error::{SystemError, step};
 use crate::system::job::{launchd_job, write_unit};
 
 /// The keys of a job that starts at login, and restarts after a failure.
@@ -23,7 +23,7 @@ pub(crate) fn service_log() -> String {
     "~/Library/Logs/potluck-node*.log".into()
 }
 
-pub(super) fn launchctl(args: &[&str]) -> Result<String, MachineError> {
+pub(super) fn launchctl(args: &[&str]) -> Result<String, SystemError> {
     let done = Command::new("/bin/launchctl")
         .args(args)
         .stdin(Stdio::null())
@@ -32,7 +32,7 @@ pub(super) fn launchctl(args: &[&str]) -> Result<String, MachineError> {
     if done.status.success() {
         Ok(String::from_utf8_lossy(&done.stdout).into())
     } else {
-        Err(MachineError::Process(format!("launchctl: {}", String::from_utf8_lossy(&done.stderr).trim())))
+        Err(SystemError::Process(format!("launchctl: {}", String::from_utf8_lossy(&done.stderr).trim())))
     }
 }
 
@@ -48,7 +48,7 @@ impl LoginJob {
         format!("gui/{}/{}", crate::os::user_id(), self.0)
     }
 
-    pub(super) fn install(&self, args: &[&Path]) -> Result<(), MachineError> {
+    pub(super) fn install(&self, args: &[&Path]) -> Result<(), SystemError> {
         let args = args.iter().map(|word| word.display().to_string());
         let file = self.file();
         let text = launchd_job(&self.0, args, KEEP_ALIVE_KEYS, &user_home().to_string_lossy());
@@ -61,7 +61,7 @@ impl LoginJob {
             .is_ok_and(|output| output.contains("pid = ") || output.contains("never exited"))
     }
 
-    pub(super) fn start(&self, restart: bool) -> Result<(), MachineError> {
+    pub(super) fn start(&self, restart: bool) -> Result<(), SystemError> {
         let target = self.target();
         let started = match launchctl(&["print", &target]) {
             Err(_) => {
@@ -73,7 +73,7 @@ impl LoginJob {
         started.map(drop)
     }
 
-    pub(super) fn remove(&self) -> Result<(), MachineError> {
+    pub(super) fn remove(&self) -> Result<(), SystemError> {
         // A failure is harmless: the job may not be loaded, and it cannot start again without its file.
         let _ = launchctl(&["bootout", &self.target()]);
         if self.file().exists() { Ok(fs::remove_file(self.file())?) } else { Ok(()) }
@@ -91,15 +91,15 @@ impl AgentAutostart {
         Self { home: home.into(), job: LoginJob(format!("potluck-agent-{}", &hash[..6])) }
     }
 
-    pub(crate) fn start(&self) -> Option<Result<(), MachineError>> {
+    pub(crate) fn start(&self) -> Option<Result<(), SystemError>> {
         self.job.file().exists().then(|| self.job.start(false))
     }
 
-    pub(crate) fn install(&self, program: &Path, at_login: bool, _: bool) -> Result<(), MachineError> {
+    pub(crate) fn install(&self, program: &Path, at_login: bool, _: bool) -> Result<(), SystemError> {
         if at_login { self.job.install(&[program, "agent".as_ref(), "--home".as_ref(), &self.home]) } else { Ok(()) }
     }
 
-    pub(crate) fn remove(&self) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self) -> Result<(), SystemError> {
         self.job.remove()
     }
 }

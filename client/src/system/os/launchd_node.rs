@@ -15,7 +15,7 @@ use potluck_sys::os::Termination;
 use super::launchd::{LoginJob, launchctl, service_data, user_home};
 use crate::os::replace_with_mode;
 use crate::system::WEB_UI_VARIABLE;
-use crate::system::error::{MachineError, step, write_error};
+use crate::system::error::{SystemError, step, write_error};
 use crate::system::job::launchd_job;
 use crate::system::polling::{NODE_TIMEOUT, poll_until};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
@@ -82,13 +82,13 @@ pub(crate) fn is_active() -> bool {
     pid().is_some() || at_login().is_active()
 }
 
-fn stop() -> Result<(), MachineError> {
+fn stop() -> Result<(), SystemError> {
     let Some(old) = pid() else { return Ok(()) };
     Termination::ask(old).map_err(step("cannot stop the node"))?;
-    poll_until(NODE_TIMEOUT, || (pid() != Some(old)).then_some(())).ok_or(MachineError::DoesNotStop(old))
+    poll_until(NODE_TIMEOUT, || (pid() != Some(old)).then_some(())).ok_or(SystemError::DoesNotStop(old))
 }
 
-fn as_administrator(script: &str, text: &str) -> Result<(), MachineError> {
+fn as_administrator(script: &str, text: &str) -> Result<(), SystemError> {
     let (program, first) = if std::env::var_os(WEB_UI_VARIABLE).is_some() {
         ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR])
     } else {
@@ -98,28 +98,28 @@ fn as_administrator(script: &str, text: &str) -> Result<(), MachineError> {
     output(Command::new(program).args(first).args(words)).map(drop)
 }
 
-fn output(command: &mut Command) -> Result<String, MachineError> {
+fn output(command: &mut Command) -> Result<String, SystemError> {
     let done = command.output()?;
     let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
-    if done.status.success() { Ok(out) } else { Err(MachineError::Process(err)) }
+    if done.status.success() { Ok(out) } else { Err(SystemError::Process(err)) }
 }
 
 fn words() -> [PathBuf; 5] {
     [program(), "node".into(), "run".into(), "--data".into(), service_data()]
 }
 
-fn daemon_plist() -> Result<String, MachineError> {
+fn daemon_plist() -> Result<String, SystemError> {
     let user = output(Command::new("/usr/bin/id").arg("-un"))?;
     let keys = format!("<key>UserName</key>\n  <string>{user}</string>\n  <key>KeepAlive</key>\n  <true/>");
     let words = words().map(|word| word.display().to_string());
     Ok(launchd_job(&label(), words.into_iter(), &keys, &user_home().to_string_lossy()))
 }
 
-pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
-    Err(MachineError::Process("launchd runs 'potluck node run' itself".into()))
+pub(crate) fn for_system(_: &[String]) -> Result<(), SystemError> {
+    Err(SystemError::Process("launchd runs 'potluck node run' itself".into()))
 }
 
-pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let data = service_data();
     let copy = program();
     durable::make_folder(&data).map_err(write_error(&data))?;
@@ -130,13 +130,13 @@ pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(
     Ok(())
 }
 
-pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let text = daemon_plist()?;
     if state().is_none() || !fs::read_to_string(file()).is_ok_and(|installed| installed == text) {
         // Create the log now, because launchd would create it as root.
         run(Command::new("/usr/bin/touch").arg(user_home().join(format!("Library/Logs/{}.log", label()))), "")?;
         if let Err(why) = as_administrator(INSTALL, &text) {
-            report(ServiceNotice::NoLinger(MachineError::Process(format!(
+            report(ServiceNotice::NoLinger(SystemError::Process(format!(
                 "so does the node, and macOS may cut it off from this house. 'potluck join' tries again to make it a \
                  daemon ({why})"
             ))));
@@ -147,15 +147,15 @@ pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Re
     } else if restart {
         stop()?;
     }
-    poll_until(START_TIMEOUT, pid).map(drop).ok_or(MachineError::ServiceDoesNotStart)
+    poll_until(START_TIMEOUT, pid).map(drop).ok_or(SystemError::ServiceDoesNotStart)
 }
 
-pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
+pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
     at_login().remove()?;
     if Path::new(&file()).exists() {
         as_administrator(REMOVE, "").map_err(step("the node's daemon is not removed"))?;
     }
     let has_ended = || (!matches!(Identity::open(&service_data()), Err(IdentityError::Locked(_)))).then_some(());
-    poll_until(NODE_TIMEOUT, has_ended).ok_or(MachineError::Process("the node does not stop".into()))?;
+    poll_until(NODE_TIMEOUT, has_ended).ok_or(SystemError::Process("the node does not stop".into()))?;
     if erase { erase_node(&service_data()) } else { Ok(()) }
 }

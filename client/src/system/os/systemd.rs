@@ -6,12 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use potluck_node::store::segments::disk::shelves::SHELF;
+use potluck_node::store::segments::disk::shelves::DATA_DIR_NAME;
 use potluck_sys::durable;
 
 use super::freedesktop::SERVICE_DATA;
 use crate::os::replace_with_mode;
-use crate::system::error::{MachineError, step, write_error};
+use crate::system::error::{SystemError, step, write_error};
 use crate::system::service::{ServiceNotice, erase_node, is_newer, replacement, run};
 
 const UNIT: &str = "potluck-node.service";
@@ -44,8 +44,8 @@ pub(crate) fn program() -> PathBuf {
 }
 
 /// Runs `potluck service system`, which only Windows uses.
-pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
-    Err(MachineError::Process("systemd runs 'potluck node run' itself".into()))
+pub(crate) fn for_system(_: &[String]) -> Result<(), SystemError> {
+    Err(SystemError::Process("systemd runs 'potluck node run' itself".into()))
 }
 
 fn is_ours(path: &str) -> bool {
@@ -66,18 +66,18 @@ pub(crate) fn is_active() -> bool {
     call("systemctl", &["is-active", "--quiet", UNIT]).is_ok()
 }
 
-fn call(program: &str, args: &[&str]) -> Result<(), MachineError> {
+fn call(program: &str, args: &[&str]) -> Result<(), SystemError> {
     run(Command::new(program).args(args), "")
 }
 
-fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), MachineError> {
+fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), SystemError> {
     let path = Path::new(path);
     let made = durable::make_plain_folder(&path.with_file_name(""));
     made.and_then(|()| replace_with_mode(path, contents, mode)).map_err(write_error(path))
 }
 
 /// Removes the files that [`prepare`] has written, but not the program.
-fn remove_ours() -> Result<(), MachineError> {
+fn remove_ours() -> Result<(), SystemError> {
     let mut ours = [OUR_UNIT, OUR_SYSCTL].into_iter().filter(|path| is_ours(path));
     ours.try_for_each(|path| fs::remove_file(path).map_err(step(format!("cannot remove {path}"))))
 }
@@ -97,7 +97,7 @@ fn raised_buffers() -> String {
 }
 
 /// Appends `line` to one of Potluck's files unless it is already there. A new file begins with `head`.
-fn append(path: &str, head: &str, line: &str) -> Result<(), MachineError> {
+fn append(path: &str, head: &str, line: &str) -> Result<(), SystemError> {
     let old = durable::read(Path::new(path))?
         .map_or_else(|| [MARKER, head].concat(), |old| String::from_utf8_lossy(&old).into());
     if old.lines().any(|known| known == line) {
@@ -108,13 +108,13 @@ fn append(path: &str, head: &str, line: &str) -> Result<(), MachineError> {
 }
 
 /// Fails if the service cannot enter `disk`. Desktops mount disks in a folder that only the logged-in user may enter.
-fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
+fn refuse_private_mount(disk: &Path) -> Result<(), SystemError> {
     let is_on_desktop = disk.starts_with("/media") || disk.starts_with("/run/media");
     let mut probe = Command::new("runuser");
     if !is_on_desktop || run(probe.args(["-u", "potluck", "--", "test", "-x"]).arg(disk), "").is_ok() {
         return Ok(());
     }
-    Err(MachineError::Process(format!(
+    Err(SystemError::Process(format!(
         "the node's service cannot enter {}: your desktop mounts that disk for you alone. The disk was not added. \
          Have it mounted at start-up below /mnt, with 'Edit Mount Options' in the program Disks or with a line in \
          /etc/fstab, and choose it there",
@@ -123,18 +123,18 @@ fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
 }
 
 /// Creates the node's folder on `disk`, and makes only that folder visible to the service.
-fn grant_disk(disk: &Path) -> Result<(), MachineError> {
+fn grant_disk(disk: &Path) -> Result<(), SystemError> {
     refuse_private_mount(disk)?;
-    let folder = disk.join(SHELF);
+    let folder = disk.join(DATA_DIR_NAME);
     if folder.is_symlink() {
-        return Err(MachineError::Process(format!(
+        return Err(SystemError::Process(format!(
             "{} is a link: name the disk itself",
             potluck_engine::human::path(&folder)
         )));
     }
     let is_plain = |path: &&str| !path.contains(|letter: char| letter.is_control() || "\"\\:%".contains(letter));
     let folder = folder.to_str().filter(is_plain).ok_or_else(|| {
-        MachineError::Process(format!("systemd cannot name {disk:?}: mount the disk at a path without quotes, : and %"))
+        SystemError::Process(format!("systemd cannot name {disk:?}: mount the disk at a path without quotes, : and %"))
     })?;
     let no_owner = "the node's user cannot own a folder on that disk. One with exFAT has no owners: format it with ext4, \
                     or mount it with uid=potluck,gid=potluck";
@@ -143,7 +143,7 @@ fn grant_disk(disk: &Path) -> Result<(), MachineError> {
 }
 
 /// Creates the node's user, data directory and unit, and gives it access to the additional `disks`.
-pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     run(Command::new("systemd-sysusers").arg("-"), include_str!("systemd/user"))?;
     call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
     disks.iter().try_for_each(|disk| grant_disk(disk))?;
@@ -169,7 +169,7 @@ pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Resu
 }
 
 /// Enables and starts the service; `restart` restarts a running one. Lets the services of `user` run without a login.
-pub(crate) fn start(user: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn start(user: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     share_pause_file(user)?;
     call("systemctl", &["enable", UNIT])?;
     call("systemctl", &[if restart { "restart" } else { "start" }, UNIT])?;
@@ -194,7 +194,7 @@ pub(crate) fn pause_file() -> PathBuf {
 fn share_pause_file(user: u32) -> std::io::Result<()> {
     use std::os::unix::fs::{MetadataExt, chown, lchown, symlink};
     if !Path::new(PAUSE_FILE).exists() {
-        durable::publish(Path::new(PAUSE_FILE), b"0")?;
+        durable::replace_public(Path::new(PAUSE_FILE), b"0")?;
     }
     let link = Path::new(SERVICE_DATA).join(potluck_node::throttle::PAUSE);
     let data = fs::metadata(SERVICE_DATA)?;
@@ -206,7 +206,7 @@ fn share_pause_file(user: u32) -> std::io::Result<()> {
 }
 
 /// Stops the node and removes its unit. With `erase`, also deletes its data.
-pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
+pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
     if is_packaged() || Path::new(OUR_UNIT).exists() {
         call("systemctl", &["disable", "--now", UNIT])?;
     }

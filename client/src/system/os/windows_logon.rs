@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use winreg::HKCU;
 
 use crate::os::windows::{folder, quoted};
-use crate::system::error::{MachineError, step};
+use crate::system::error::{SystemError, step};
 
 const AT_LOGON: &str = r"Software\Microsoft\Windows\CurrentVersion\Run";
 
@@ -35,11 +35,11 @@ impl AgentAutostart {
         Self { home: home.into(), name: format!("potluck-agent-{}", &hash[..6]) }
     }
 
-    pub(crate) fn start(&self) -> Option<Result<(), MachineError>> {
+    pub(crate) fn start(&self) -> Option<Result<(), SystemError>> {
         None
     }
 
-    pub(crate) fn install(&self, program: &Path, at_login: bool, _: bool) -> Result<(), MachineError> {
+    pub(crate) fn install(&self, program: &Path, at_login: bool, _: bool) -> Result<(), SystemError> {
         let line = format!("{} --home {} agent start", quoted(&[program]), quoted(&[&self.home]));
         let write = || {
             HKCU.create_subkey(AT_LOGON)?.0.set_value(&self.name, &line)?;
@@ -48,7 +48,7 @@ impl AgentAutostart {
         if at_login { write().map_err(step("the registry cannot be written")) } else { Ok(()) }
     }
 
-    pub(crate) fn remove(&self) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self) -> Result<(), SystemError> {
         match HKCU.create_subkey(AT_LOGON)?.0.delete_value(&self.name).and_then(|()| HKCU.delete_subkey(BY_NAME)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(step("the agent still starts at logon")),

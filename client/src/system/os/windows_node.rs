@@ -9,7 +9,7 @@ use std::os::windows::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use potluck_node::store::segments::disk::shelves::SHELF;
+use potluck_node::store::segments::disk::shelves::DATA_DIR_NAME;
 use potluck_sys::durable;
 use potluck_sys::os::retry_while_locked;
 use potluck_sys::os::windows::{SERVICE, access};
@@ -22,7 +22,7 @@ use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use super::windows_host;
 use super::windows_logon::{LOGS, service_data};
 use crate::os::windows::{calls, folder, quoted, system_program};
-use crate::system::error::{MachineError, at, step, write_error};
+use crate::system::error::{SystemError, at, step, write_error};
 use crate::system::polling::{NODE_TIMEOUT, poll_until};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
 
@@ -58,11 +58,11 @@ pub(crate) fn is_active() -> bool {
         .is_ok_and(|it| it.current_state != ServiceState::Stopped)
 }
 
-fn firewall(verb: &str, rest: &str) -> Result<(), MachineError> {
+fn firewall(verb: &str, rest: &str) -> Result<(), SystemError> {
     run(system_program("netsh.exe").raw_arg(format!("advfirewall firewall {verb} rule name={SERVICE}{rest}")), "")
 }
 
-pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let config = open(ServiceAccess::QUERY_CONFIG | ServiceAccess::START).and_then(|it| it.query_config());
     if update_for(&program(), &report)?.is_none()
         && config.is_ok_and(|it| it.start_type == ServiceStartType::AutoStart)
@@ -76,7 +76,7 @@ pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Resu
         .map_err(step("the node's service is not installed ('--no-service' does without)"))
 }
 
-pub(crate) fn start(_: u32, restart: bool, _: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn start(_: u32, restart: bool, _: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     if restart {
         stop()?;
     }
@@ -84,18 +84,18 @@ pub(crate) fn start(_: u32, restart: bool, _: impl Fn(ServiceNotice)) -> Result<
     if is_active() { Ok(()) } else { begin().map_err(step("cannot start the node's service")) }
 }
 
-fn stop() -> Result<(), MachineError> {
+fn stop() -> Result<(), SystemError> {
     // A service that is starting or stopping refuses the request.
     let ask = || if is_active() { open(ServiceAccess::STOP).and_then(|it| it.stop()).map(drop) } else { Ok(()) };
     match poll_until(NODE_TIMEOUT, || ask().ok().filter(|()| !is_active())) {
         Some(()) => Ok(()),
         None => Err(ask().map_or_else(step("cannot stop the node's service"), |()| {
-            MachineError::Process("the node's service does not stop".into())
+            SystemError::Process("the node's service does not stop".into())
         })),
     }
 }
 
-pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
+pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
     if open(ServiceAccess::QUERY_STATUS).is_ok() {
         elevated("uninstall", &[]).map_err(step("the node's service is not removed"))?;
     }
@@ -109,7 +109,7 @@ pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
 }
 
 /// Runs a step of `for_system` as an administrator. That process shares no pipe, so it writes its error to a file.
-fn elevated(verb: &str, args: &[PathBuf]) -> Result<(), MachineError> {
+fn elevated(verb: &str, args: &[PathBuf]) -> Result<(), SystemError> {
     let folder = tempfile::tempdir()?;
     let report = folder.path().join("error");
     let args = Vec::from_iter([&report].into_iter().chain(args).map(PathBuf::as_path));
@@ -120,17 +120,17 @@ fn elevated(verb: &str, args: &[PathBuf]) -> Result<(), MachineError> {
     )? {
         0 => Ok(()),
         code => {
-            Err(MachineError::Process(fs::read_to_string(report).unwrap_or(format!("the step has ended with {code}"))))
+            Err(SystemError::Process(fs::read_to_string(report).unwrap_or(format!("the step has ended with {code}"))))
         }
     }
 }
 
-pub(crate) fn for_system(args: &[String]) -> Result<(), MachineError> {
+pub(crate) fn for_system(args: &[String]) -> Result<(), SystemError> {
     let (report, done) = match &Vec::from_iter(args.iter().map(String::as_str))[..] {
         ["run", data] => return windows_host::run(data.into()).map_err(step("only Windows itself starts the service")),
         ["install", report, user, disks @ ..] => (*report, install(user, disks)),
         ["uninstall", report] => (*report, uninstall()),
-        _ => return Err(MachineError::Process("there is no such step".into())),
+        _ => return Err(SystemError::Process("there is no such step".into())),
     };
     if let Err(error) = &done {
         let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
@@ -139,8 +139,8 @@ pub(crate) fn for_system(args: &[String]) -> Result<(), MachineError> {
     done
 }
 
-fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
-    for folder in disks.iter().map(|disk| Path::new(disk).join(SHELF)).chain([service_data()]) {
+fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
+    for folder in disks.iter().map(|disk| Path::new(disk).join(DATA_DIR_NAME)).chain([service_data()]) {
         access::reserve_folder(&folder, &[access::ACCOUNT, user]).map_err(at(&folder))?;
     }
     let (program, update) = (program(), update_for(&program(), &drop)?);
@@ -207,7 +207,7 @@ fn register(program: &Path) -> windows_service::Result<()> {
     })
 }
 
-fn uninstall() -> Result<(), MachineError> {
+fn uninstall() -> Result<(), SystemError> {
     stop()?;
     if firewall("show", "").is_ok() {
         firewall("delete", "")?;

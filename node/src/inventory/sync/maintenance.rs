@@ -10,14 +10,14 @@ use std::time::Duration;
 use potluck_proto::id::StripeId;
 use tokio::time::{Instant, sleep};
 
-use super::{INTERVAL, InventorySync};
+use super::{CHECK_INTERVAL, InventorySync};
 use crate::context::Subsystem;
-use crate::inventory::Enrolled;
-use crate::inventory::holdings::Shards;
-use crate::inventory::stripes::Need;
+use crate::inventory::EnrolledStripe;
+use crate::inventory::holdings::HeldShards;
+use crate::inventory::stripes::ListState;
 use crate::os::memory;
 use crate::policy::shift;
-use crate::store::{Held, VaultTag};
+use crate::store::{ShardInfo, VaultTag};
 
 /// Shards that are read from the store's table at once.
 const PAGE_SIZE: usize = 4096;
@@ -35,8 +35,8 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     if let Err(error) = sync.blocking(load).await {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
-    inventory.following_due.notify_one();
-    inventory.sharing_due.notify_one();
+    inventory.update_due.notify_one();
+    inventory.replication_due.notify_one();
     let mut saved = Instant::now();
     let mut adopt_from = Instant::now();
     loop {
@@ -49,7 +49,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
             adopt_from = Instant::now() + adopt_nominees(sync).await;
         }
         if inventory.has_unwritten() {
-            let _ = sync.blocking(|sync| sync.inventory.write_lines()).await;
+            let _ = sync.blocking(|sync| sync.inventory.flush()).await;
         }
         if saved.elapsed() >= SAVE_INTERVAL && shift::is_time_to_save(sync.ctx.now_ms(), saved.elapsed()) {
             saved = Instant::now();
@@ -59,8 +59,8 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         }
         tokio::select! {
             biased;
-            () = inventory.upkeep_due.notified() => {}
-            () = sleep(INTERVAL) => {}
+            () = inventory.maintenance_due.notified() => {}
+            () = sleep(CHECK_INTERVAL) => {}
         }
     }
 }
@@ -68,7 +68,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
 /// Loads the inventory, and returns the memory that loading took to the system. Blocks on the disk.
 fn load(sync: &InventorySync) {
     sync.inventory.load();
-    memory::give_back();
+    memory::trim_heap();
 }
 
 /// Reads the vaults of the stripes whose records name none. Blocks on the disk.
@@ -83,14 +83,14 @@ fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
 async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
     let own = &sync.inventory.own;
     let counted = Arc::new(sync.inventory.counted());
-    let adopt_all = async |page: Vec<(StripeId, Vec<Held>)>| {
+    let adopt_all = async |page: Vec<(StripeId, Vec<ShardInfo>)>| {
         let counted = counted.clone();
         let adopted = sync.blocking(move |sync| adopt(sync, &counted, &page));
         own.nominate(adopted.await.unwrap_or_default());
     };
     if let Some(nominees) = own.take_nominees() {
         if !nominees.is_empty() {
-            adopt_all(nominees.into_iter().map(|stripe| (stripe, sync.store.held(&stripe))).collect()).await;
+            adopt_all(nominees.into_iter().map(|stripe| (stripe, sync.store.shards_of(&stripe))).collect()).await;
         }
         return Duration::ZERO;
     }
@@ -108,17 +108,21 @@ async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
 }
 
 /// Lists those of `stripes` that qualify, and returns those that may yet get enough holders. Blocks on the disk.
-fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -> Vec<StripeId> {
-    let mut new = BTreeMap::<VaultTag, Vec<Enrolled>>::new();
+fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<ShardInfo>)]) -> Vec<StripeId> {
+    let mut new = BTreeMap::<VaultTag, Vec<EnrolledStripe>>::new();
     let mut undecided = Vec::new();
     for (stripe, held) in stripes {
-        let Some(Shards { bytes, live_set, .. }) = Shards::among(held) else { continue };
+        let Some(HeldShards { bytes, live_set, .. }) = HeldShards::among(held) else { continue };
         let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
-        match sync.inventory.known(vault, stripe) {
+        match sync.inventory.entry(vault, stripe) {
             _ if counted.binary_search(&vault).is_err() => {}
-            Some(known) if known.need != Need::Unlisted => {}
+            Some(known) if known.need != ListState::Unlisted => {}
             Some(known) if known.is_placed || held.iter().any(|held| held.complete) => {
-                new.entry(vault).or_default().push(Enrolled { stripe: *stripe, live_set: live_set.into(), bytes });
+                new.entry(vault).or_default().push(EnrolledStripe {
+                    stripe: *stripe,
+                    live_set: live_set.into(),
+                    bytes,
+                });
             }
             _ => undecided.push(*stripe),
         }

@@ -13,7 +13,7 @@ use potluck_proto::wire;
 use potluck_proto::wire::request;
 use tokio::time::{Instant, sleep};
 
-use super::{CALL_DEADLINE, InventorySync, for_each_due};
+use super::{CALL_TIMEOUT, InventorySync, for_each_due};
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -30,7 +30,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         if !changed.is_empty() {
             pending.extend(counting_nodes(&view, &changed));
         }
-        pending.retain(|node| !view.gone(node));
+        pending.retain(|node| !view.is_gone(node));
         pending.iter().copied().filter(|node| view.is_up(node)).collect()
     };
     let work = |node| {
@@ -88,10 +88,10 @@ fn counting_nodes(view: &View, vaults: &BTreeSet<VaultTag>) -> BTreeSet<NodeId> 
 async fn notify_node(sync: &InventorySync, node: NodeId) -> bool {
     let view = sync.membership.view();
     if node == view.me {
-        sync.inventory.ask(&node);
+        sync.inventory.poll_node(&node);
         return true;
     }
     let Some(peer) = view.peer(&node) else { return true };
     let call = request::Kind::HoldingsChanged(wire::HoldingsChanged {});
-    sync.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await.is_ok()
+    sync.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await.is_ok()
 }

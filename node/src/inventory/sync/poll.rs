@@ -13,11 +13,11 @@ use potluck_proto::wire;
 use potluck_proto::wire::{HoldingsReply, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CALL_DEADLINE, InventorySync, backoff, for_each_due, serve};
+use super::{CALL_TIMEOUT, InventorySync, backoff, for_each_due, serve};
 use crate::context::Subsystem;
 use crate::inventory::holdings;
-use crate::inventory::holdings::{STRIPES_A_REPLY, bounds};
-use crate::inventory::sources::{Answered, Cursor, Question};
+use crate::inventory::holdings::{MAX_STRIPES_PER_REPLY, bounds};
+use crate::inventory::sources::{Cursor, Poll, PollResult};
 use crate::inventory::stripes::Prefix;
 use crate::membership::View;
 use crate::store::VaultTag;
@@ -42,12 +42,12 @@ const CALLS_WITHOUT_PAUSE: u32 = 4;
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let period = MAX_POLL_INTERVAL.min(sync.max_holdings_age);
     let mut due = || sync.inventory.due(&sync.membership.view(), period);
-    for_each_due(&sync.inventory.question_due, &mut due, &|node| ask(sync, node).map(move |()| node).boxed()).await;
+    for_each_due(&sync.inventory.poll_due, &mut due, &|node| ask(sync, node).map(move |()| node).boxed()).await;
 }
 
 async fn ask(sync: &Arc<InventorySync>, node: NodeId) {
     let view = sync.membership.view();
-    let Some(poll) = sync.inventory.begin(&view, &node) else { return sleep(backoff(1)).await };
+    let Some(poll) = sync.inventory.begin_poll(&view, &node) else { return sleep(backoff(1)).await };
     let poller = Poller { sync, view: &view, node, vaults: sync.inventory.counted() };
     let mut views = sync.membership.watch();
     let answered = tokio::select! {
@@ -56,7 +56,7 @@ async fn ask(sync: &Arc<InventorySync>, node: NodeId) {
         // A node that has gone down or restarted will not answer.
         _ = views.wait_for(|now| !poll.is_current(now, &node)) => None,
     };
-    match sync.inventory.end(&node, &poll, answered) {
+    match sync.inventory.end_poll(&node, &poll, answered) {
         0 => {}
         failures => sleep(backoff(failures)).await,
     }
@@ -71,7 +71,7 @@ struct Poller<'a> {
 }
 
 impl Poller<'_> {
-    async fn ask(&self, poll: &Question) -> Option<Answered> {
+    async fn ask(&self, poll: &Poll) -> Option<PollResult> {
         let last = poll.last.as_ref().filter(|last| last.live_sets.keys().eq(&self.vaults));
         let current = last.filter(|last| last.compared.elapsed() < COMPARE_INTERVAL);
         let (mut cursor, mut compared) =
@@ -92,7 +92,7 @@ impl Poller<'_> {
             if !reply.has_more {
                 let live_sets = self.vaults.iter().copied().zip(reply.live_sets).collect();
                 self.catch_up_with(&live_sets);
-                return Some(Answered { cursor, live_sets, compared });
+                return Some(PollResult { cursor, live_sets, compared });
             }
         }
         None
@@ -114,7 +114,7 @@ impl Poller<'_> {
             let last = all.last()?.1;
             next = reply.last.min(last).checked_add(1);
             // A reply ends early only when it is full.
-            if reply.last < last && reply.lines.len() < STRIPES_A_REPLY {
+            if reply.last < last && reply.lines.len() < MAX_STRIPES_PER_REPLY {
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -134,7 +134,7 @@ impl Poller<'_> {
         let lines = reply.lines.clone();
         let applied = self.sync.blocking(move |sync| {
             let all = holdings::decode(&vaults, &lines).inspect_err(|error| tracing::debug!(%error, "bad holdings"));
-            sync.inventory.hear((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))
+            sync.inventory.apply_holdings((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))
         });
         applied.await.ok()?
     }
@@ -144,16 +144,16 @@ impl Poller<'_> {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
             let theirs = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
             if theirs > self.sync.vaults.live_sets.number(&vault) {
-                self.sync.vaults.live_sets.tell(vault, theirs);
-            } else if theirs > self.sync.inventory.swept(VaultTag::from(&vault)) {
-                self.sync.inventory.following_due.notify_one();
+                self.sync.vaults.live_sets.hint(vault, theirs);
+            } else if theirs > self.sync.inventory.applied_live_set(VaultTag::from(&vault)) {
+                self.sync.inventory.update_due.notify_one();
             }
         }
     }
 
     /// Sends one `Holdings` request. Returns `None` if the node gives no valid reply.
     async fn call(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Option<HoldingsReply> {
-        let deadline = if compare.is_some() { COMPARE_TIMEOUT } else { CALL_DEADLINE };
+        let deadline = if compare.is_some() { COMPARE_TIMEOUT } else { CALL_TIMEOUT };
         let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
         let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };
         if self.node == self.view.me {

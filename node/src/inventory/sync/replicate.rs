@@ -15,10 +15,10 @@ use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use tokio::time::{Instant, sleep};
 
-use super::{CALL_DEADLINE, InventorySync};
+use super::{CALL_TIMEOUT, InventorySync};
 use crate::context::Subsystem;
 use crate::inventory::book::pages;
-use crate::inventory::{Enrolled, replicated};
+use crate::inventory::{EnrolledStripe, replicated};
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -35,7 +35,7 @@ const MAX_CONCURRENT_COMPARISONS: usize = 16;
 pub(crate) async fn enroll(
     sync: &Arc<InventorySync>,
     vault: VaultId,
-    mut stripes: Vec<Enrolled>,
+    mut stripes: Vec<EnrolledStripe>,
 ) -> Result<bool, wire::Error> {
     stripes.retain(|it| !sync.vaults.live_sets.has_dropped(&vault, &it.stripe, it.live_set));
     if stripes.is_empty() {
@@ -52,20 +52,20 @@ pub(crate) async fn answer(
     call: wire::Enroll,
 ) -> Result<wire::EnrollReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
-    let stripes = Enrolled::read(&call.stripes)?;
+    let stripes = EnrolledStripe::read(&call.stripes)?;
     if sync.membership.view().table.vault(&vault).is_none() {
         return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
     }
     let tag = VaultTag::from(&vault);
     let has_listed_all = enroll(sync, vault, stripes.clone()).await?;
     if call.lacking {
-        let is_held = |stripe: &StripeId| sync.store.held(stripe).iter().any(|held| held.vault == tag);
+        let is_held = |stripe: &StripeId| sync.store.shards_of(stripe).iter().any(|held| held.vault == tag);
         for enrolled in &stripes {
             if is_held(&enrolled.stripe) {
-                sync.alerts.add(enrolled.stripe);
+                sync.alerts.add_loss(enrolled.stripe);
             }
         }
-        sync.inventory.ask_all();
+        sync.inventory.poll_all();
     }
     let own = if call.sums.is_empty() { Some(Vec::new()) } else { sync.inventory.sums(tag).filter(|_| has_listed_all) };
     let filling = || wire::Error::new(Code::Overloaded, "this node is still filling its inventory");
@@ -87,9 +87,9 @@ pub(crate) async fn answer(
 ///
 /// Otherwise, if this node then lost its disk, no other replica might miss the stripes of those heads. What does not
 /// arrive in time follows with the next comparison.
-pub(crate) async fn tell_ahead(sync: &Arc<InventorySync>, node: NodeId, vault: VaultId) {
+pub(crate) async fn send_list_ahead(sync: &Arc<InventorySync>, node: NodeId, vault: VaultId) {
     let view = sync.membership.view();
-    if view.head_list(&vault).contains(&node) {
+    if view.head_replicas(&vault).contains(&node) {
         _ = tokio::time::timeout(SEND_AHEAD_TIMEOUT, send_list(sync, &view, node, vault)).await;
     }
 }
@@ -111,9 +111,9 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         for vault in replicated(&view) {
             let Some(sums) = sync.inventory.sums(VaultTag::from(&vault)) else { break };
             let all = sums.iter().fold(0, |all, sum| all ^ sum);
-            for node in view.head_list(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {
+            for node in view.head_replicas(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {
                 let Some((since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
-                let state = (all, epoch, *since, record.life);
+                let state = (all, epoch, *since, record.start_count);
                 if compared.get(&(node, vault)) != Some(&state) {
                     due.push(((node, vault), state));
                 }
@@ -134,7 +134,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         if is_done {
             tokio::select! {
                 biased;
-                () = sync.inventory.sharing_due.notified() => {}
+                () = sync.inventory.replication_due.notified() => {}
                 _ = views.changed() => {}
             }
         }
@@ -150,13 +150,14 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
     let send = async |stripes| {
         let sums = sync.inventory.sums(tag)?;
         let call = wire::Enroll { vault: Bytes::copy_from_slice(vault.as_bytes()), stripes, sums, lacking: false };
-        match sync.ctx.endpoint.call(&peer, request::Kind::Enroll(call), Vec::new(), CALL_DEADLINE).await {
+        match sync.ctx.endpoint.call(&peer, request::Kind::Enroll(call), Vec::new(), CALL_TIMEOUT).await {
             Ok((reply::Kind::Enroll(reply), _)) => Some(reply),
             _ => None,
         }
     };
     let mut reply = send(Vec::new()).await?;
-    let lines = if reply.differing.is_empty() { 0 } else { sync.blocking(|sync| sync.inventory.lines()).await.ok()? };
+    let lines =
+        if reply.differing.is_empty() { 0 } else { sync.blocking(|sync| sync.inventory.file_len()).await.ok()? };
     for page in pages(0..lines) {
         let mut differs = [false; 256];
         for first_byte in reply.differing.iter().filter_map(|first| u8::try_from(*first).ok()) {

@@ -10,9 +10,11 @@ use potluck_proto::wire::{self, Code, HoldingsReply};
 
 use super::InventorySync;
 use crate::context::Subsystem;
-use crate::inventory::holdings::{self, Holding, RANGES_A_CALL, STRIPES_A_REPLY, Shards, VAULTS_A_CALL, summand};
+use crate::inventory::holdings::{
+    self, HeldShards, Holding, MAX_RANGES_PER_CALL, MAX_STRIPES_PER_REPLY, MAX_VAULTS_PER_CALL, shard_checksum,
+};
 use crate::inventory::stripes::{Prefix, lowest, prefix};
-use crate::store::{Held, VaultTag};
+use crate::store::{ShardInfo, VaultTag};
 
 /// Shards that are read from the store's table at once.
 const PAGE_SIZE: usize = 1024;
@@ -20,8 +22,8 @@ const PAGE_SIZE: usize = 1024;
 /// Answers a `Holdings` call.
 pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) -> Result<HoldingsReply, wire::Error> {
     let vaults: Vec<VaultTag> = call.vaults.iter().map(|vault| VaultTag(vault.to_le_bytes())).collect();
-    let has_many_ranges = call.compare.as_ref().is_some_and(|it| !(1..=RANGES_A_CALL).contains(&it.sums.len()));
-    if vaults.len() > VAULTS_A_CALL || !vaults.is_sorted() || has_many_ranges {
+    let has_many_ranges = call.compare.as_ref().is_some_and(|it| !(1..=MAX_RANGES_PER_CALL).contains(&it.sums.len()));
+    if vaults.len() > MAX_VAULTS_PER_CALL || !vaults.is_sorted() || has_many_ranges {
         return Err(wire::Error::new(Code::BadRequest, "the vaults or the ranges are out of order, or too many"));
     }
     if sync.inventory.own.untagged.get().is_none() {
@@ -50,15 +52,18 @@ fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> 
     let own = &sync.inventory.own;
     let (changes, end) = sync.store.with_table(|table| {
         let since = table.changes().since(call.since).filter(|_| call.run == own.run);
-        (since.map(|since| Vec::from_iter(since.take(STRIPES_A_REPLY).copied())), table.changes().next())
+        (since.map(|since| Vec::from_iter(since.take(MAX_STRIPES_PER_REPLY).copied())), table.changes().next())
     });
     let Some(changes) = changes else {
         return (Vec::new(), HoldingsReply { next: end, has_forgotten: true, ..HoldingsReply::default() });
     };
     let stripes: BTreeMap<_, _> = changes.iter().map(|it| (it.stripe, own.vault_of(&it.stripe, it.vault))).collect();
     let wanted = stripes.into_iter().filter(|(_, vault)| vaults.binary_search(vault).is_ok());
-    let holding =
-        |(stripe, vault)| Holding { vault, prefix: prefix(&stripe), shards: Shards::among(&sync.store.held(&stripe)) };
+    let holding = |(stripe, vault)| Holding {
+        vault,
+        prefix: prefix(&stripe),
+        shards: HeldShards::among(&sync.store.shards_of(&stripe)),
+    };
     let next = call.since + changes.len() as u64;
     (wanted.map(holding).collect(), HoldingsReply { next, has_more: next < end, ..HoldingsReply::default() })
 }
@@ -72,17 +77,17 @@ fn compare(sync: &InventorySync, vaults: &[VaultTag], ranges: &wire::Ranges) -> 
         let before = all.len();
         let mut sum = 0_u64;
         while let Some(holding) = own.next_if(|holding| holding.prefix <= last) {
-            if all.len() == STRIPES_A_REPLY {
+            if all.len() == MAX_STRIPES_PER_REPLY {
                 // A range that fills a reply by itself is sent in parts.
                 match before {
-                    0 => (reply.differing, reply.last) = (vec![position], all[STRIPES_A_REPLY - 1].prefix),
+                    0 => (reply.differing, reply.last) = (vec![position], all[MAX_STRIPES_PER_REPLY - 1].prefix),
                     _ => all.truncate(before),
                 }
                 return (all, reply);
             }
-            if let Some(Shards { scheme, indices, .. }) = &holding.shards {
+            if let Some(HeldShards { scheme, indices, .. }) = &holding.shards {
                 for index in indices {
-                    sum = sum.wrapping_add(summand(holding.vault, holding.prefix, *scheme, *index));
+                    sum = sum.wrapping_add(shard_checksum(holding.vault, holding.prefix, *scheme, *index));
                 }
             }
             all.push(holding);
@@ -103,10 +108,10 @@ fn live_from(sync: &InventorySync, vaults: &[VaultTag], first: Prefix) -> impl I
     let pages = std::iter::from_fn(move || {
         let page = sync.store.page(after, PAGE_SIZE);
         after = Some(page.last()?.0);
-        let holding = |(stripe, held): &(_, smallvec::SmallVec<[Held; 1]>)| {
+        let holding = |(stripe, held): &(_, smallvec::SmallVec<[ShardInfo; 1]>)| {
             let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
             vaults.binary_search(&vault).ok()?;
-            Some(Holding { vault, prefix: prefix(stripe), shards: Some(Shards::among(held)?) })
+            Some(Holding { vault, prefix: prefix(stripe), shards: Some(HeldShards::among(held)?) })
         };
         Some(Vec::from_iter(page.iter().filter_map(holding)))
     });

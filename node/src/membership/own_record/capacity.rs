@@ -26,14 +26,14 @@ const FILE: &str = "capacity";
 
 /// The announced capacity, and when it was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Announced {
+pub(super) struct AnnouncedCapacity {
     /// Bytes offered.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Milliseconds of the node's running time at which it was chosen.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
 }
 
-impl Announced {
+impl AnnouncedCapacity {
     /// Returns the capacity to announce if the disk offers `measured` bytes. Keeps `old` while it is recent or close
     /// enough.
     #[must_use]
@@ -123,17 +123,17 @@ mod tests {
 
     #[test]
     fn it_changes_at_most_daily_and_not_by_little() {
-        let first = Announced::next(None, 1_000, 5 * HOUR);
-        assert_eq!(first, Announced { bytes: 1_000, since_ms: 5 * HOUR });
+        let first = AnnouncedCapacity::next(None, 1_000, 5 * HOUR);
+        assert_eq!(first, AnnouncedCapacity { bytes: 1_000, since_ms: 5 * HOUR });
         // Neither restarts nor small or early changes of the free space move it.
         for (measured, running_ms) in
             [(500, 5 * HOUR), (2_000, 6 * HOUR), (0, 28 * HOUR), (1_100, 99 * HOUR), (900, 99 * HOUR)]
         {
-            assert_eq!(Announced::next(Some(first), measured, running_ms), first, "{measured}");
+            assert_eq!(AnnouncedCapacity::next(Some(first), measured, running_ms), first, "{measured}");
         }
-        let second = Announced::next(Some(first), 1_101, 29 * HOUR);
-        assert_eq!(second, Announced { bytes: 1_101, since_ms: 29 * HOUR });
-        assert_eq!(Announced::next(Some(second), 500, 30 * HOUR), second);
+        let second = AnnouncedCapacity::next(Some(first), 1_101, 29 * HOUR);
+        assert_eq!(second, AnnouncedCapacity { bytes: 1_101, since_ms: 29 * HOUR });
+        assert_eq!(AnnouncedCapacity::next(Some(second), 500, 30 * HOUR), second);
     }
 
     #[test]
@@ -153,11 +153,11 @@ mod tests {
     #[test]
     fn it_is_remembered() {
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(Announced::read(folder.path()).unwrap(), None);
-        let announced = Announced { bytes: u64::MAX - 7, since_ms: 3 };
+        assert_eq!(AnnouncedCapacity::read(folder.path()).unwrap(), None);
+        let announced = AnnouncedCapacity { bytes: u64::MAX - 7, since_ms: 3 };
         announced.write(folder.path()).unwrap();
-        assert_eq!(Announced::read(folder.path()).unwrap(), Some(announced));
+        assert_eq!(AnnouncedCapacity::read(folder.path()).unwrap(), Some(announced));
         std::fs::write(folder.path().join(FILE), b"short").unwrap();
-        assert_eq!(Announced::read(folder.path()).unwrap(), None);
+        assert_eq!(AnnouncedCapacity::read(folder.path()).unwrap(), None);
     }
 }

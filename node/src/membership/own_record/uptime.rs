@@ -65,12 +65,12 @@ impl UptimeSamples {
     }
 }
 
-pub(crate) struct Attendance {
+pub(crate) struct UptimeMeter {
     file: PathBuf,
     measured: Mutex<UptimeSamples>,
 }
 
-impl Attendance {
+impl UptimeMeter {
     /// Measuring begins anew if the file is missing or damaged.
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_desktop_that_runs_six_hours_a_day_says_so_after_a_week() {
         let folder = tempfile::tempdir().unwrap();
-        let open = || Attendance::open(folder.path()).unwrap();
+        let open = || UptimeMeter::open(folder.path()).unwrap();
         for day in 1..=70 {
             open().sample(day * DAY_MS, day * DAY_MS / 4).unwrap();
             assert_eq!(open().percent(), (day > 7).then_some(25), "day {day}");

@@ -4,25 +4,25 @@
 
 use std::collections::BTreeMap;
 
-use potluck_proto::human::many;
+use potluck_proto::human::pluralize;
 use potluck_proto::id::NodeId;
 
-use super::history::{Event, Level};
+use super::history::{ActivityEvent, Level};
 
 /// The maximum number of nodes that one event names.
 const MAX_NAMED_NODES: usize = 5;
 
 /// The facts whose changes are events. The default is a node without trouble.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct State {
-    pub is_full: bool,
+pub(super) struct NodeSnapshot {
+    pub(crate) is_full: bool,
     /// The node reaches at most half of the ring.
-    pub is_cut_off: bool,
+    pub(crate) is_cut_off: bool,
     /// The number of unreadable stripes among those that it is responsible for.
-    pub unreadable: u64,
+    pub(crate) unreadable: u64,
     /// Shards found damaged since its start.
-    pub damaged: u64,
-    pub others: BTreeMap<NodeId, Presence>,
+    pub(crate) damaged: u64,
+    pub(crate) others: BTreeMap<NodeId, Presence>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -36,7 +36,7 @@ pub(super) enum Presence {
     Gone,
 }
 
-impl State {
+impl NodeSnapshot {
     /// The state at a node's start: it has no trouble yet, and awaits the members that it does not see.
     pub(super) fn at_start(mut self) -> Self {
         for presence in self.others.values_mut() {
@@ -65,9 +65,9 @@ impl State {
     }
 
     /// Returns the events since `before`, causes first.
-    pub(super) fn events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
+    pub(super) fn events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<ActivityEvent> {
         let mut events = self.membership_events(before, labels);
-        let mut add = |level, text: &str| events.push(Event::new(level, text));
+        let mut add = |level, text: &str| events.push(ActivityEvent::new(level, text));
         match (before.is_full, self.is_full) {
             (false, true) => add(Level::Warn, "This node is full and takes no new data. Offer more space."),
             (true, false) => add(Level::Info, "This node is no longer full."),
@@ -85,11 +85,11 @@ impl State {
         // A growing count is reported again each time it gains a digit.
         let has_grown = |of: fn(&Self) -> u64| of(self).checked_ilog10() > of(before).checked_ilog10();
         if has_grown(|state| state.damaged) {
-            let pieces = many(self.damaged, "damaged piece", "damaged pieces");
+            let pieces = pluralize(self.damaged, "damaged piece", "damaged pieces");
             add(Level::Warn, &format!("This node has found {pieces} of data since it started. Check its disk."));
         }
         if has_grown(|state| state.unreadable) {
-            let blocks = many(self.unreadable, "block", "blocks");
+            let blocks = pluralize(self.unreadable, "block", "blocks");
             let why = self.why_unreadable(labels);
             add(Level::Error, &format!("This node looks after {blocks} of data that cannot be read: {why}."));
         } else if before.unreadable > 0 && self.unreadable == 0 {
@@ -107,7 +107,7 @@ impl State {
     }
 
     /// Returns one event for each group of peers that have changed in the same way.
-    fn membership_events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
+    fn membership_events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<ActivityEvent> {
         let mut groups = BTreeMap::<_, Vec<NodeId>>::new();
         for (node, now) in &self.others {
             let be = ["is", "are"];
@@ -125,7 +125,7 @@ impl State {
         }
         let events = groups.into_iter().map(|((verb, what, routine, is_bad), nodes)| {
             let level = if is_bad { Level::Warn } else { Level::Info };
-            Event { level, text: sentence(&nodes, labels, verb, what) + ".", routine }
+            ActivityEvent { level, text: sentence(&nodes, labels, verb, what) + ".", routine }
         });
         events.collect()
     }
@@ -153,13 +153,16 @@ mod tests {
     use super::Presence::{Away, Gone, Lost, Up};
     use super::*;
 
-    fn seeing(others: &[Presence]) -> State {
-        State { others: (0..).map(|at| NodeId([at; 32])).zip(others.iter().copied()).collect(), ..State::default() }
+    fn seeing(others: &[Presence]) -> NodeSnapshot {
+        NodeSnapshot {
+            others: (0..).map(|at| NodeId([at; 32])).zip(others.iter().copied()).collect(),
+            ..NodeSnapshot::default()
+        }
     }
 
     /// Takes one step, and checks that each event has its part of `expected`.
     #[track_caller]
-    fn step(state: &mut State, seen: &State, is_starting: bool, expected: &[&str]) {
+    fn step(state: &mut NodeSnapshot, seen: &NodeSnapshot, is_starting: bool, expected: &[&str]) {
         let labels = seen.others.keys().map(|node| (*node, format!("n{}", node.0[0]))).collect();
         let next = state.next(seen.clone(), is_starting);
         let events = next.events(state, &labels);
@@ -170,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_start_raises_no_alarm_until_the_others_had_time_to_answer() {
-        let alone = State { is_cut_off: true, unreadable: 3, ..seeing(&[Away, Away, Gone]) };
+        let alone = NodeSnapshot { is_cut_off: true, unreadable: 3, ..seeing(&[Away, Away, Gone]) };
         let state = &mut alone.clone().at_start();
         step(state, &alone, true, &[]);
         step(&mut state.clone(), &seeing(&[Up, Up, Gone]), true, &[]);
@@ -184,9 +187,9 @@ mod tests {
         let state = &mut seeing(&[]);
         step(state, &seeing(&[Away; 9]), false, &[]);
         step(state, &seeing(&[Up; 9]), false, &["The machines n0, n1, n2, n3, n4 and 4 more have joined."]);
-        let bad = |count| State { is_full: true, damaged: count, unreadable: count, ..seeing(&[Up; 9]) };
+        let bad = |count| NodeSnapshot { is_full: true, damaged: count, unreadable: count, ..seeing(&[Up; 9]) };
         step(state, &bad(1), false, &["is full", "1 damaged piece of", "damaged or gone"]);
         step(state, &bad(9), false, &[]);
-        step(state, &State { is_full: false, ..bad(10) }, false, &["no longer full", "10 damaged", "10 blocks"]);
+        step(state, &NodeSnapshot { is_full: false, ..bad(10) }, false, &["no longer full", "10 damaged", "10 blocks"]);
     }
 }

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::human::{many, rough};
-use potluck_proto::member::Standing;
+use potluck_proto::human::{format_size, pluralize};
+use potluck_proto::member::MemberStatus;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::changes::{Presence, State};
-use super::history::{Event, Hour, Level};
+use super::changes::{NodeSnapshot, Presence};
+use super::history::{ActivityEvent, HourlyFigures, Level};
 use crate::context::{Subsystem, sleep_unless_stopped};
 use crate::metrics::label::AuditResult;
 use crate::monitoring::Monitor;
@@ -28,12 +28,12 @@ const REPAIR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Keeps the history until `stop` is set.
 pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) {
     let mut state = sample(&monitor).at_start();
-    let mut counted = Hour::default();
+    let mut counted = HourlyFigures::default();
     let mut repair = RepairTotals::default();
     let mut saved = Instant::now();
     let mut repair_logged_at = Instant::now();
     let mut could_save = true;
-    note(&monitor, Event::routine("This node has started."));
+    note(&monitor, ActivityEvent::routine("This node has started."));
     count(&monitor, &mut counted);
     while sleep_unless_stopped(&mut stop, SAMPLE_INTERVAL).await {
         let next = state.next(sample(&monitor), monitor.ctx.uptime() < STARTUP_PERIOD);
@@ -59,34 +59,34 @@ pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) 
     count(&monitor, &mut counted);
     repair.log(&monitor);
     repair.note(&monitor);
-    note(&monitor, Event::routine("This node has stopped."));
+    note(&monitor, ActivityEvent::routine("This node has stopped."));
     save(&monitor, could_save).await;
 }
 
-fn sample(monitor: &Monitor) -> State {
+fn sample(monitor: &Monitor) -> NodeSnapshot {
     let view = monitor.membership.view();
     let others = view.table.records().map(|record| record.node()).filter(|node| *node != view.me);
-    let presence = |node| match view.table.standing(&node) {
-        Some(Standing::Member) if view.is_up(&node) => Presence::Up,
-        Some(Standing::Member) => Presence::Away,
-        Some(Standing::Lost) => Presence::Lost,
+    let presence = |node| match view.table.status(&node) {
+        Some(MemberStatus::Member) if view.is_up(&node) => Presence::Up,
+        Some(MemberStatus::Member) => Presence::Away,
+        Some(MemberStatus::Lost) => Presence::Lost,
         _ => Presence::Gone,
     };
     let unreadable = monitor.repair.last_survey.lock().as_ref().map_or(0, |survey| survey.counts.unreadable);
-    State {
-        is_full: monitor.store.full(),
-        is_cut_off: !view.majority() && !monitor.record.has_left(),
+    NodeSnapshot {
+        is_full: monitor.store.is_full(),
+        is_cut_off: !view.has_majority() && !monitor.record.has_left(),
         unreadable,
-        damaged: monitor.store.lost(),
+        damaged: monitor.store.lost_count(),
         others: others.map(|node| (node, presence(node))).collect(),
     }
 }
 
 /// Adds the work since the counters were last read to the present hour.
-fn count(monitor: &Monitor, counted: &mut Hour) {
+fn count(monitor: &Monitor, counted: &mut HourlyFigures) {
     let traffic = monitor.ctx.endpoint.stats();
     let results = [AuditResult::Passed, AuditResult::Failed, AuditResult::Unanswered];
-    let now = Hour {
+    let now = HourlyFigures {
         start_ms: monitor.ctx.now_ms(),
         in_bytes: traffic.bytes_in,
         out_bytes: traffic.bytes_out,
@@ -97,7 +97,7 @@ fn count(monitor: &Monitor, counted: &mut Hour) {
     monitor.activity.history().count(std::mem::replace(counted, now), now);
 }
 
-fn note(monitor: &Monitor, event: Event) {
+fn note(monitor: &Monitor, event: ActivityEvent) {
     match event.level {
         _ if event.routine => {}
         Level::Info => tracing::info!("{}", event.text),
@@ -138,12 +138,15 @@ impl RepairTotals {
     /// Adds one summary of a whole period of repair to the history.
     fn note(&mut self, monitor: &Monitor) {
         let [rebuilt, bytes, moved] = Self::increase(monitor, &mut self.noted);
-        let pieces = |count| many(count, "piece of data", "pieces of data");
+        let pieces = |count| pluralize(count, "piece of data", "pieces of data");
         if rebuilt > 0 {
-            note(monitor, Event::routine(format!("This node has rebuilt {} ({}).", pieces(rebuilt), rough(bytes))));
+            note(
+                monitor,
+                ActivityEvent::routine(format!("This node has rebuilt {} ({}).", pieces(rebuilt), format_size(bytes))),
+            );
         }
         if moved > 0 {
-            note(monitor, Event::routine(format!("This node has moved {} to other machines.", pieces(moved))));
+            note(monitor, ActivityEvent::routine(format!("This node has moved {} to other machines.", pieces(moved))));
         }
     }
 

@@ -18,31 +18,31 @@ const FILE_LIMIT: u64 = 1 << 20;
 
 /// The hours and the events with their times, oldest first.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct History {
-    hours: Vec<Hour>,
-    events: Vec<(u64, Event)>,
+pub(crate) struct ActivityHistory {
+    hours: Vec<HourlyFigures>,
+    events: Vec<(u64, ActivityEvent)>,
 }
 
 /// The work of one hour, or of a part of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Hour {
-    pub start_ms: u64,
-    pub in_bytes: u64,
-    pub out_bytes: u64,
-    pub scrubbed_bytes: u64,
-    pub audits: u64,
+pub(crate) struct HourlyFigures {
+    pub(crate) start_ms: u64,
+    pub(crate) in_bytes: u64,
+    pub(crate) out_bytes: u64,
+    pub(crate) scrubbed_bytes: u64,
+    pub(crate) audits: u64,
     /// Bytes stored at its end.
-    pub used_bytes: u64,
+    pub(crate) used_bytes: u64,
 }
 
 /// Something that happened.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Event {
-    pub level: Level,
-    pub text: String,
+pub(crate) struct ActivityEvent {
+    pub(crate) level: Level,
+    pub(crate) text: String,
     /// An everyday event. It is not logged, because the log has its own line for it.
-    pub routine: bool,
+    pub(crate) routine: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub(crate) enum Level {
     Error,
 }
 
-impl Event {
+impl ActivityEvent {
     pub(crate) fn new(level: Level, text: impl Into<String>) -> Self {
         Self { level, text: text.into(), routine: false }
     }
@@ -63,24 +63,25 @@ impl Event {
     }
 }
 
-impl History {
+impl ActivityHistory {
     pub(crate) fn read(file: impl Read) -> io::Result<Self> {
         let saved: Self = serde_json::from_reader(BufReader::new(file.take(FILE_LIMIT)))?;
         let mut history = Self::default();
-        saved.hours.into_iter().for_each(|hour| history.count(Hour::default(), hour));
+        saved.hours.into_iter().for_each(|hour| history.count(HourlyFigures::default(), hour));
         saved.events.into_iter().for_each(|(time_ms, event)| history.note(time_ms, event));
         Ok(history)
     }
 
     /// Adds the work between two readings of the counters to the hour of the second.
-    pub(crate) fn count(&mut self, before: Hour, now: Hour) {
+    pub(crate) fn count(&mut self, before: HourlyFigures, now: HourlyFigures) {
         let start_ms = now.start_ms - now.start_ms % HOUR_MS;
         let place = self.hours.binary_search_by_key(&start_ms, |hour| hour.start_ms).unwrap_or_else(|place| {
-            self.hours.insert(place, Hour { start_ms, ..Hour::default() });
+            self.hours.insert(place, HourlyFigures { start_ms, ..HourlyFigures::default() });
             place
         });
-        let sum = |of: fn(Hour) -> u64| of(self.hours[place]).saturating_add(of(now).saturating_sub(of(before)));
-        self.hours[place] = Hour {
+        let sum =
+            |of: fn(HourlyFigures) -> u64| of(self.hours[place]).saturating_add(of(now).saturating_sub(of(before)));
+        self.hours[place] = HourlyFigures {
             start_ms,
             in_bytes: sum(|hour| hour.in_bytes),
             out_bytes: sum(|hour| hour.out_bytes),
@@ -95,7 +96,7 @@ impl History {
     }
 
     /// Adds an event. Routine events never push the others out of their half of the list.
-    pub(crate) fn note(&mut self, time_ms: u64, event: Event) {
+    pub(crate) fn note(&mut self, time_ms: u64, event: ActivityEvent) {
         self.events.push((time_ms, event));
         if self.events.len() > EVENTS {
             let routine: Vec<usize> = (0..=EVENTS).filter(|at| self.events[*at].1.routine).collect();
@@ -104,13 +105,14 @@ impl History {
     }
 
     /// The hours of the last two days in which the node ran, oldest first.
-    pub(crate) fn hours(&self, now_ms: u64) -> Vec<Hour> {
-        let is_recent = |hour: &Hour| now_ms.checked_sub(hour.start_ms).is_some_and(|age| age < HOURS as u64 * HOUR_MS);
+    pub(crate) fn hours(&self, now_ms: u64) -> Vec<HourlyFigures> {
+        let is_recent =
+            |hour: &HourlyFigures| now_ms.checked_sub(hour.start_ms).is_some_and(|age| age < HOURS as u64 * HOUR_MS);
         self.hours.iter().copied().filter(is_recent).collect()
     }
 
     /// The events with their times, newest first.
-    pub(crate) fn events(&self) -> impl Iterator<Item = &(u64, Event)> {
+    pub(crate) fn events(&self) -> impl Iterator<Item = &(u64, ActivityEvent)> {
         self.events.iter().rev()
     }
 }
@@ -121,12 +123,13 @@ mod tests {
 
     #[test]
     fn two_days_are_kept_whatever_the_clock_does() {
-        let mut history = History::default();
-        let reading = |start_ms, in_bytes| Hour { start_ms, in_bytes, used_bytes: 7, ..Hour::default() };
+        let mut history = ActivityHistory::default();
+        let reading =
+            |start_ms, in_bytes| HourlyFigures { start_ms, in_bytes, used_bytes: 7, ..HourlyFigures::default() };
         for half in [9000].into_iter().chain(100..300) {
             history.count(reading(0, 10), reading(half * HOUR_MS / 2, 13));
         }
-        let expected: Vec<Hour> = (102..150).map(|hour| reading(hour * HOUR_MS, 6)).collect();
+        let expected: Vec<HourlyFigures> = (102..150).map(|hour| reading(hour * HOUR_MS, 6)).collect();
         assert_eq!((&history.hours, &history.hours(150 * HOUR_MS - 1)), (&expected, &expected));
         // A machine without a battery starts in 1970.
         history.count(reading(0, 0), reading(5, 1));
@@ -135,9 +138,9 @@ mod tests {
 
     #[test]
     fn routine_does_not_bury_what_matters() {
-        let mut history = History::default();
-        history.note(0, Event::new(Level::Warn, "full"));
-        (1..=500).for_each(|time| history.note(time, Event::routine("away")));
+        let mut history = ActivityHistory::default();
+        history.note(0, ActivityEvent::new(Level::Warn, "full"));
+        (1..=500).for_each(|time| history.note(time, ActivityEvent::routine("away")));
         assert!(history.events().map(|(time, _)| *time).eq((402..=500).rev().chain([0])));
     }
 
@@ -145,8 +148,8 @@ mod tests {
     fn the_file_is_as_documented() {
         let file =
             include_str!("../../../FORMAT.md").split("```").find_map(|block| block.strip_prefix("json")).unwrap();
-        let written = serde_json::to_value(History::read(file.as_bytes()).unwrap()).unwrap();
+        let written = serde_json::to_value(ActivityHistory::read(file.as_bytes()).unwrap()).unwrap();
         assert_eq!(written, file.parse::<serde_json::Value>().unwrap());
-        assert!(History::read(&file.as_bytes()[..50]).is_err());
+        assert!(ActivityHistory::read(&file.as_bytes()[..50]).is_err());
     }
 }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::metrics::label::AuditResult;
 use crate::monitoring::Monitor;
 use crate::network::reach;
-use crate::store::segments::scrub::Cursor;
-use crate::store::segments::table::SegmentFacts;
+use crate::store::segments::scrub::ScrubCursor;
+use crate::store::segments::table::SegmentStats;
 
 impl Monitor {
     /// Returns this node's disk usage, hourly figures and events. Damage and audits are counted since its start.
@@ -33,7 +33,7 @@ impl Monitor {
                 "failed": audits(AuditResult::Failed),
                 "unanswered": audits(AuditResult::Unanswered),
             },
-            "reached": reach::told(&status.reach.unwrap_or_default()),
+            "reached": reach::describe(&status.reach.unwrap_or_default()),
             "hours": history.hours(self.ctx.now_ms()),
             "events": events.collect::<Value>(),
         })
@@ -41,7 +41,7 @@ impl Monitor {
 }
 
 /// Returns the fraction of the log that lies before scrub's cursor.
-fn progress(segments: &BTreeMap<u64, SegmentFacts>, at: Cursor) -> Option<f64> {
+fn progress(segments: &BTreeMap<u64, SegmentStats>, at: ScrubCursor) -> Option<f64> {
     let all: u64 = segments.values().map(|facts| facts.bytes).sum();
     let before: u64 = segments.range(..at.segment).map(|(_, facts)| facts.bytes).sum();
     let within = segments.get(&at.segment).map_or(0, |facts| facts.bytes.min(at.offset));
@@ -54,8 +54,8 @@ mod tests {
 
     #[test]
     fn progress_counts_only_the_segments_that_exist() {
-        let segments = [1, 3].map(|number| (number, SegmentFacts { bytes: 100, ..SegmentFacts::default() })).into();
-        let found = [0, 2, 3, 4].map(|segment| progress(&segments, Cursor { segment, offset: 50 }));
+        let segments = [1, 3].map(|number| (number, SegmentStats { bytes: 100, ..SegmentStats::default() })).into();
+        let found = [0, 2, 3, 4].map(|segment| progress(&segments, ScrubCursor { segment, offset: 50 }));
         assert_eq!(found, [0.0, 0.5, 0.75, 1.0].map(Some));
     }
 }

@@ -1,17 +1,19 @@
 //! The page over real loopback sockets.
 
-use std::{collections::VecDeque, fs, net::SocketAddr};
+use std::collections::VecDeque;
+use std::fs;
+use std::net::SocketAddr;
 
 use axum::serve::Listener;
-use potluck_web::Caller;
-use rustls::{ServerConfig, crypto::aws_lc_rs, server::ResolvesServerCertUsingSni};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    sync::oneshot,
-    task::JoinHandle,
-    time::timeout,
-};
+use potluck_web::HttpClient;
+use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs;
+use rustls::server::ResolvesServerCertUsingSni;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::*;
 
@@ -47,13 +49,14 @@ struct Served {
 }
 
 /// Limits under which no client times out.
-const PATIENT: Limits = Limits { connections: CONNECTION_LIMIT, request_time: PATIENCE, connection_time: PATIENCE };
+const PATIENT: ListenerLimits =
+    ListenerLimits { connections: CONNECTION_LIMIT, request_timeout: PATIENCE, connection_timeout: PATIENCE };
 
-async fn served(health: Result<(), String>, limits: Limits) -> Served {
-    served_with(health, Access::default(), limits).await
+async fn served(health: Result<(), String>, limits: ListenerLimits) -> Served {
+    served_with(health, HttpAccess::default(), limits).await
 }
 
-async fn served_with(health: Result<(), String>, access: Access, limits: Limits) -> Served {
+async fn served_with(health: Result<(), String>, access: HttpAccess, limits: ListenerLimits) -> Served {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel();
@@ -139,7 +142,7 @@ async fn two_hundred_callers_who_dawdle_keep_nobody_waiting() {
 
 #[tokio::test]
 async fn a_request_must_come_soon() {
-    let served = served(Ok(()), Limits { request_time: Duration::from_secs(1), ..PATIENT }).await;
+    let served = served(Ok(()), ListenerLimits { request_timeout: Duration::from_secs(1), ..PATIENT }).await;
     is_cut_off(dawdle(served.address).await).await;
     assert!(get_path(served.address, "/healthz").await.ends_with("ok\n"));
 }
@@ -148,8 +151,8 @@ async fn a_request_must_come_soon() {
 async fn an_answer_may_take_longer_than_the_request() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let limits = Limits { request_time: Duration::ZERO, ..PATIENT };
-    let mut bounded = Bounded::new(listener, None, limits);
+    let limits = ListenerLimits { request_timeout: Duration::ZERO, ..PATIENT };
+    let mut bounded = BoundedListener::new(listener, None, limits);
     let (caller, (mut connection, _)) = tokio::join!(TcpStream::connect(address), Listener::accept(&mut bounded));
     assert_eq!(connection.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     connection.write_all(b"answer").await.unwrap();
@@ -159,7 +162,7 @@ async fn an_answer_may_take_longer_than_the_request() {
 
 #[tokio::test]
 async fn stopping_does_not_wait_for_callers_who_dawdle() {
-    let served = served(Ok(()), Limits { request_time: Duration::from_secs(1), ..PATIENT }).await;
+    let served = served(Ok(()), ListenerLimits { request_timeout: Duration::from_secs(1), ..PATIENT }).await;
     let _dawdler = dawdle(served.address).await;
     assert!(get_path(served.address, "/healthz").await.ends_with("ok\n"));
     served.stop.send(()).unwrap();
@@ -168,7 +171,7 @@ async fn stopping_does_not_wait_for_callers_who_dawdle() {
 
 #[tokio::test]
 async fn waiting_for_other_nodes_may_take_longer_than_the_request() {
-    let served = served(Ok(()), Limits { request_time: Duration::from_secs(1), ..PATIENT }).await;
+    let served = served(Ok(()), ListenerLimits { request_timeout: Duration::from_secs(1), ..PATIENT }).await;
     let report = exchange(served.address, "GET /sd HTTP/1.1\r\nhost: localhost\r\n\r\n");
     let (status, report) = tokio::join!(get_path(served.address, "/api/v1/status"), report);
     assert!(status.starts_with("HTTP/1.1 200") && report.starts_with("HTTP/1.1 503"), "{status}{report}");
@@ -189,17 +192,17 @@ async fn the_open_status_names_no_machine_to_a_stranger() {
 const TOKEN: &str = "0123456789abcdefXYZ";
 
 /// The access that follows from a data folder with these files.
-fn access_of(files: &[(&str, &str)]) -> Result<Access, FileError> {
+fn access_of(files: &[(&str, &str)]) -> Result<HttpAccess, CredentialFileError> {
     let folder = tempfile::tempdir().unwrap();
     files.iter().for_each(|(name, text)| fs::write(folder.path().join(name), text).unwrap());
-    Access::open(folder.path(), [127, 0, 0, 1].into())
+    HttpAccess::open(folder.path(), [127, 0, 0, 1].into())
 }
 
 /// Decides a request without TLS. `headers` are separated by `|`.
-fn admit(access: &Access, from: &str, headers: &str) -> Result<(), Refusal> {
+fn admit(access: &HttpAccess, from: &str, headers: &str) -> Result<(), AccessRefusal> {
     let pairs = headers.split('|').filter_map(|line| line.split_once(": "));
     let headers = pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-    access.admit(&Caller { address: from.parse().unwrap(), encrypted: false }, &headers)
+    access.admit(&HttpClient { address: from.parse().unwrap(), encrypted: false }, &headers)
 }
 
 #[test]
@@ -221,13 +224,16 @@ fn only_this_machine_needs_no_token() {
         ("127.0.0.1", "host: localhost|x-forwarded-for: 192.0.2.1"),
     ] {
         let with = |token: &str| admit(&access, from, &format!("{headers}|authorization: bearer {token}"));
-        assert_eq!(admit(&access, from, headers), Err(Refusal::Token), "{headers}");
-        assert_eq!([with(TOKEN), with(&TOKEN[..18]), with("")], [Ok(()), Err(Refusal::Token), Err(Refusal::Token)]);
-        assert_eq!(admit(&Access::default(), from, headers), Err(Refusal::NoToken));
+        assert_eq!(admit(&access, from, headers), Err(AccessRefusal::Token), "{headers}");
+        assert_eq!(
+            [with(TOKEN), with(&TOKEN[..18]), with("")],
+            [Ok(()), Err(AccessRefusal::Token), Err(AccessRefusal::Token)]
+        );
+        assert_eq!(admit(&HttpAccess::default(), from, headers), Err(AccessRefusal::NoToken));
     }
     for origin in ["null", "http://localhost:8000", "https://other.example"] {
         let headers = format!("host: localhost:4702|origin: {origin}|authorization: Bearer {TOKEN}");
-        assert_eq!(admit(&access, "127.0.0.1", &headers), Err(Refusal::Origin));
+        assert_eq!(admit(&access, "127.0.0.1", &headers), Err(AccessRefusal::Origin));
     }
 }
 
@@ -236,7 +242,7 @@ fn only_this_machine_needs_no_token() {
 fn a_node_that_listens_beyond_loopback_makes_one_token() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("http.token");
-    let open = |ip: [u8; 4]| Access::open(folder.path(), ip.into()).unwrap();
+    let open = |ip: [u8; 4]| HttpAccess::open(folder.path(), ip.into()).unwrap();
     open([127, 0, 0, 1]);
     assert!(!path.exists());
     let first = open([0; 4]);
@@ -268,9 +274,12 @@ async fn a_handshake_is_bounded_like_a_request() {
     let config = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into());
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = Arc::new(config.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())));
-    let never = Limits { request_time: 2 * PATIENCE, ..PATIENT };
-    for limits in [Limits { request_time: Duration::from_secs(1), ..never }, Limits { connections: 1, ..never }] {
-        let mut access = Access::default();
+    let never = ListenerLimits { request_timeout: 2 * PATIENCE, ..PATIENT };
+    for limits in [
+        ListenerLimits { request_timeout: Duration::from_secs(1), ..never },
+        ListenerLimits { connections: 1, ..never },
+    ] {
+        let mut access = HttpAccess::default();
         access.tls = Some(config.clone().into());
         let served = served_with(Ok(()), access, limits).await;
         let mut stalled = TcpStream::connect(served.address).await.unwrap();

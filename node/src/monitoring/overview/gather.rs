@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::planner::Room;
+use potluck_proto::planner::FreeCapacity;
 use potluck_proto::shares::Shares;
-use potluck_proto::verdict::{Answer, ClusterJudgement, Verdict};
+use potluck_proto::verdict::{ClusterAssessment, SafetyAnswer, Verdict};
 use potluck_proto::wire::{self, StatusReply, reply, request};
 use prost::Message;
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::membership::View;
 use crate::monitoring::Monitor;
-use crate::monitoring::overview::{Gathered, MemberWork};
+use crate::monitoring::overview::{ClusterSnapshot, MemberWork};
 
 /// The shortest time from one round's start to the next.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ impl Monitor {
         let Some(last) = self.overview.gathered.borrow().clone() else { return false };
         let lasts = match (last.overview.verdict.answer, last.overview.verdict.may_fail) {
             // The overview says that nothing is stored, which is no longer true.
-            (Answer::Yes, None) if self.store.usage().shards > 0 => Duration::ZERO,
+            (SafetyAnswer::Yes, None) if self.store.usage().shards > 0 => Duration::ZERO,
             (_, Some(_)) if last.view.up == self.membership.view().up => max_age,
             _ => MIN_ROUND_INTERVAL,
         };
@@ -94,7 +94,7 @@ impl Monitor {
     }
 
     /// Returns the latest overview, without its verdict if that has expired. Starts a round if one is due.
-    pub(super) fn look(&self) -> Arc<Gathered> {
+    pub(super) fn latest_overview(&self) -> Arc<ClusterSnapshot> {
         if !self.is_overview_fresh(REFRESH_AGE) {
             self.overview.gather_wanted.notify_one();
         }
@@ -113,13 +113,13 @@ impl Monitor {
         for verdict in old.by_vault.values_mut() {
             verdict.clone_from(&old.overview.verdict);
         }
-        old.overview.majority = self.membership.view().majority();
+        old.overview.majority = self.membership.view().has_majority();
         Arc::new(old)
     }
 }
 
 /// Gathers on demand until `stop` is set.
-pub async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) {
     let mut earlier = EarlierReports::default();
     let rounds = async {
         loop {
@@ -184,24 +184,25 @@ impl EarlierReports {
     }
 
     /// Builds the overview from the replies of one round.
-    fn build_overview(&mut self, view: Arc<View>, replies: &[(NodeId, StatusReply)], at: Instant) -> Gathered {
+    fn build_overview(&mut self, view: Arc<View>, replies: &[(NodeId, StatusReply)], at: Instant) -> ClusterSnapshot {
         for (node, status) in replies {
             self.narrowest.remove(node);
             self.narrowest.extend(status.margin.as_ref().and_then(|margin| Some((*node, margin.narrowest?))));
             self.pages.remove(node);
             self.pages.extend(status.http.parse().map(|page: SocketAddr| (*node, page)));
         }
-        let narrowest = view.table.electors().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
+        let narrowest =
+            view.table.members_ignoring_votes().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
         let reports = replies.iter().map(|(node, status)| (*node, status));
-        let (ClusterJudgement { overview, by_vault, vaults_without_quorum }, wording) =
-            ClusterJudgement::with_wording(&view.table, &view.ring, reports, narrowest);
+        let (ClusterAssessment { overview, by_vault, vaults_without_quorum }, wording) =
+            ClusterAssessment::new(&view.table, &view.ring, reports, narrowest);
         let answered: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
-        let scheme = view.club().scheme();
-        let planned = (scheme, Room::of(&view.table, scheme, |node| answered.get(node).copied()));
-        let books = replies.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
-        let shares = Shares::of(&view.table, &view.club().disks(), books).without_departed(&view.table, None);
+        let scheme = view.layout().scheme();
+        let planned = (scheme, FreeCapacity::of(&view.table, scheme, |node| answered.get(node).copied()));
+        let books = replies.iter().filter_map(|(node, status)| Some((*node, status.usage_report.as_ref()?)));
+        let shares = Shares::of(&view.table, &view.layout().disks(), books).without_departed(&view.table, None);
         let work = |status: &StatusReply| MemberWork { repaired_bytes: status.repaired_bytes, rest: status.work };
-        Gathered {
+        ClusterSnapshot {
             work: replies.iter().map(|(node, status)| (*node, work(status))).collect(),
             away_since_ms: self.away_since_ms.clone(),
             overview,

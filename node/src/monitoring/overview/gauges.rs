@@ -10,13 +10,13 @@ use std::time::Duration;
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::shares::{Account, Shares};
+use potluck_proto::shares::{MemberAccount, Shares};
 use potluck_proto::short::Reason;
 use potluck_proto::text::gauges::{Gauges, label};
-use potluck_proto::verdict::{Answer, Member, Overview, Verdict};
+use potluck_proto::verdict::{ClusterOverview, MemberSummary, SafetyAnswer, Verdict};
 
 use crate::monitoring::Monitor;
-use crate::monitoring::overview::Gathered;
+use crate::monitoring::overview::ClusterSnapshot;
 
 /// The maximum number of vaults that have series about their backups.
 const MAX_VAULTS_WITH_SERIES: usize = 256;
@@ -25,7 +25,7 @@ impl Monitor {
     /// Returns the body of `/metrics/cluster`. Call `await_overview` first.
     #[must_use]
     pub fn cluster_metrics(&self) -> String {
-        let last = self.look();
+        let last = self.latest_overview();
         let table = &last.view.table;
         text(table.cluster(), &last.overview, last.vaults_without_quorum, last.at.elapsed())
             + &headline(&last)
@@ -37,7 +37,7 @@ impl Monitor {
 }
 
 /// Returns the metric that carries the verdict's text.
-fn headline(last: &Gathered) -> String {
+fn headline(last: &ClusterSnapshot) -> String {
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &last.view.table.cluster().short()));
     let verdict = last.wording.clone().map_or_else(|| last.overview.verdict.clone(), Verdict::from);
     let words = label("text", &single_line(&verdict.text))
@@ -51,7 +51,7 @@ fn single_line(text: &str) -> String {
 }
 
 /// Returns the metrics of each vault's backups. It omits vaults that were ended, or whose members have left.
-fn backups(last: &Gathered) -> String {
+fn backups(last: &ClusterSnapshot) -> String {
     let table = &last.view.table;
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
     let has_machine = |zone: &str| last.overview.members.iter().any(|machine| machine.zone == zone);
@@ -100,7 +100,7 @@ fn shares(table: &MemberTable, shares: &Shares) -> String {
         .map(VaultCert::vault)
         .map(|vault| (named(&vault, table.admin_records().owner_name(&vault).unwrap_or_default()), 1));
     gauges.add("vault_info", "A vault and its member.", owned);
-    let each = |figure: fn(&Account) -> Option<u64>| {
+    let each = |figure: fn(&MemberAccount) -> Option<u64>| {
         shares.accounts().iter().filter_map(move |it| Some((named(it.vaults.first()?, &it.name), figure(it)?)))
     };
     gauges.add("share_given_bytes", "Space that a member's machines offer.", each(|it| Some(it.given_bytes)));
@@ -110,14 +110,14 @@ fn shares(table: &MemberTable, shares: &Shares) -> String {
 }
 
 /// Returns the value of the label `machine`, for use in selectors. The label `name` is for sentences, and has quotes.
-pub(super) fn plain_name(member: &Member) -> String {
+pub(super) fn plain_name(member: &MemberSummary) -> String {
     member.name.clone().unwrap_or_else(|| member.id.short())
 }
 
-fn text(cluster: ClusterId, overview: &Overview, vaults_without_quorum: usize, age: Duration) -> String {
-    let Overview { verdict, stripes, vaults, members, .. } = overview;
+fn text(cluster: ClusterId, overview: &ClusterOverview, vaults_without_quorum: usize, age: Duration) -> String {
+    let ClusterOverview { verdict, stripes, vaults, members, .. } = overview;
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
-    let answers = Answer::ALL.map(|answer| (label("answer", answer.name()), u64::from(answer == verdict.answer)));
+    let answers = SafetyAnswer::ALL.map(|answer| (label("answer", answer.name()), u64::from(answer == verdict.answer)));
     gauges.add("verdict", "Whether the data is safe: 1 for the answer that holds.", answers);
     gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.may_fail);
     gauges.one("majority", "1 if more than half of the ring answers.", u64::from(overview.majority));
@@ -138,7 +138,7 @@ fn text(cluster: ClusterId, overview: &Overview, vaults_without_quorum: usize, a
     gauges.one("repair_left_seconds", "Due repairs of the busiest node.", stripes.repairing_ms.div_ceil(1000));
 
     let short = Reason::ALL.map(|reason| {
-        let short = stripes.short.iter().find(|short| short.reason() == reason);
+        let short = stripes.shortfalls.iter().find(|short| short.reason() == reason);
         (label("reason", reason.name()), short.copied().unwrap_or_default())
     });
     gauges.add("short_stripes", "Stripes that lack shards.", short.clone().map(|(why, short)| (why, short.stripes)));
@@ -154,7 +154,7 @@ fn text(cluster: ClusterId, overview: &Overview, vaults_without_quorum: usize, a
     let infos = members().map(|(id, member)| {
         let named = id.and("name", &single_line(&member.label)).and("machine", &single_line(&plain_name(member)));
         let placed = named.and("zone", &single_line(&member.zone)).and("state", member.state.name());
-        (placed.and("reached", &single_line(member.reached.as_deref().unwrap_or_default())), 1)
+        (placed.and("reached", &single_line(member.reachability.as_deref().unwrap_or_default())), 1)
     });
     gauges.add("member_info", "A member and its state.", infos);
     let used = members().map(|(id, member)| (id, member.used_bytes));
@@ -168,25 +168,29 @@ fn text(cluster: ClusterId, overview: &Overview, vaults_without_quorum: usize, a
 mod tests {
     use potluck_proto::id::{Digest, NodeId, VaultId};
     use potluck_proto::member::MemberTable;
-    use potluck_proto::verdict::{State, VaultUse};
+    use potluck_proto::verdict::{MemberState, VaultUsageSummary};
 
     use super::*;
 
     #[test]
     fn three_hundred_members_and_vaults_fit_300_kb_and_their_text_stays_text() {
         let cluster = ClusterId([1; 32]);
-        let mut overview = Overview::of(&MemberTable::new(cluster), [], None);
+        let mut overview = ClusterOverview::of(&MemberTable::new(cluster), [], None);
         for Digest(id) in (0..300u32).map(|number| Digest::of(&number.to_le_bytes())) {
-            overview.vaults.push(VaultUse { vault: VaultId(id), used_bytes: u64::MAX, quota_bytes: Some(u64::MAX) });
-            overview.members.push(Member {
+            overview.vaults.push(VaultUsageSummary {
+                vault: VaultId(id),
+                used_bytes: u64::MAX,
+                quota_bytes: Some(u64::MAX),
+            });
+            overview.members.push(MemberSummary {
                 id: NodeId(id),
                 name: None,
                 label: format!("\"{}\" (12345678)", "🏠".repeat(32)),
                 zone: format!("\\\"}} 1\nup{}", "z".repeat(56)),
-                state: State::Excluded,
+                state: MemberState::Excluded,
                 used_bytes: u64::MAX,
                 capacity_bytes: u64::MAX,
-                reached: Some("relayed".into()),
+                reachability: Some("relayed".into()),
                 software: String::new(),
             });
         }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use potluck_proto::advertisement::is_global;
-use potluck_proto::verdict::State;
+use potluck_proto::verdict::MemberState;
 use serde_json::{Value, json};
 
 use super::gauges::plain_name;
@@ -13,21 +13,21 @@ impl Monitor {
     /// The object `verdict` of `/api/v1/status`. See [`Monitor::await_overview`].
     #[must_use]
     pub fn verdict_json(&self) -> Value {
-        json!(self.look().overview.verdict)
+        json!(self.latest_overview().overview.verdict)
     }
 
     /// The body of `/api/v1/cluster`. See [`Monitor::await_overview`].
     #[must_use]
     pub fn cluster_json(&self) -> Value {
-        let last = self.look();
+        let last = self.latest_overview();
         let overview = &last.overview;
         let (scheme, room) = &last.planned;
-        let reasons = overview.stripes.short.iter().map(|short| {
+        let reasons = overview.stripes.shortfalls.iter().map(|short| {
             json!({
                 "reason": short.reason().name(),
                 "stripes": short.stripes,
                 "bytes": short.bytes,
-                "text": short.told(),
+                "text": short.message(),
                 "predicate": short.predicate(),
             })
         });
@@ -51,7 +51,7 @@ impl Monitor {
                 "state": member.state.name(),
                 "used_bytes": member.used_bytes,
                 "capacity_bytes": member.capacity_bytes,
-                "reached": member.reached,
+                "reached": member.reachability,
                 "software": member.software,
             })
         });
@@ -77,13 +77,13 @@ impl Monitor {
 
     /// The body of `/sd`. A member that is away stays listed. See [`Monitor::await_overview`].
     #[must_use]
-    pub fn discovery_json(&self) -> Value {
-        let last = self.look();
+    pub(crate) fn discovery_json(&self) -> Value {
+        let last = self.latest_overview();
         let table = &last.view.table;
         let ips = |node| Vec::from_iter(table.record(node).iter().flat_map(|it| &it.addresses).map(SocketAddr::ip));
         let own = ips(&last.view.me);
         let is_local = self.http.is_some_and(|page| page.ip().is_loopback());
-        let members = last.overview.members.iter().filter(|member| member.state != State::Lost);
+        let members = last.overview.members.iter().filter(|member| member.state != MemberState::Lost);
         let groups = members.filter_map(|member| {
             let target = target(*last.pages.get(&member.id)?, &ips(&member.id), &own, is_local)?;
             let cluster = table.cluster().short();

@@ -169,7 +169,7 @@ async fn exchange(MappingRequest { route, .. }: MappingRequest, request: &[u8]) 
 #[must_use]
 pub fn parse_pcp(own: IpAddr, response: &[u8]) -> bool {
     let mapping = MappingRequest {
-        route: crate::os::route::Route { own, router: own, interface: 0 },
+        route: crate::os::route::DefaultRoute { own, router: own, interface: 0 },
         port: 4701,
         nonce: [7; 12],
     };
@@ -181,11 +181,11 @@ pub fn parse_pcp(own: IpAddr, response: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::route::Route;
+    use crate::os::route::DefaultRoute;
 
     #[test]
     fn only_a_whole_answer_to_this_request_is_a_grant() {
-        let route = Route { own: [10, 0, 0, 2].into(), router: [10, 0, 0, 1].into(), interface: 0 };
+        let route = DefaultRoute { own: [10, 0, 0, 2].into(), router: [10, 0, 0, 1].into(), interface: 0 };
         let request = map_request(MappingRequest { route, port: 4701, nonce: [7; 12] }, 4800, 90);
         let response = [&[2, 0x81], &request[2..56], &[203, 0, 113, 7]].concat();
         assert_eq!(

@@ -13,7 +13,7 @@ use super::pcp::PcpErrorCache;
 use super::request::MappingRequest;
 use super::{Failure, State};
 use crate::network::Network;
-use crate::os::route::{Family, Route};
+use crate::os::route::{DefaultRoute, IpFamily};
 
 /// Time between two checks for a change of network.
 const ROUTE_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps the port open until `stop` is set, then releases it.
 pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) {
-    let mappings = [Family::V4, Family::V6].map(|family| maintain_mapping(&network, family, stop.clone()));
+    let mappings = [IpFamily::V4, IpFamily::V6].map(|family| maintain_mapping(&network, family, stop.clone()));
     let overdue = async {
         let _ = stop.wait_for(|stop| *stop).await;
         sleep(RELEASE_TIMEOUT).await;
@@ -40,7 +40,7 @@ pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) 
 }
 
 /// Maintains the mapping for one IP version, unless port mapping is disabled for it.
-async fn maintain_mapping(network: &Arc<Network>, family: Family, mut stop: watch::Receiver<bool>) {
+async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: watch::Receiver<bool>) {
     if network.mapping.state_for(family) != State::Asking {
         return;
     }
@@ -50,7 +50,7 @@ async fn maintain_mapping(network: &Arc<Network>, family: Family, mut stop: watc
     let mut rng = network.ctx.rng();
     let mut error_cache = PcpErrorCache::default();
     loop {
-        let route = Route::find(family);
+        let route = DefaultRoute::find(family);
         // Shutdown does not cancel this request, so that a port that it opens is released afterwards.
         let result = match route {
             Some(route) => {
@@ -118,14 +118,14 @@ async fn renew_or_acquire(
 }
 
 /// Waits until the machine's address or router changes.
-async fn route_changed(family: Family, from: Option<Route>) {
-    while Route::find(family) == from {
+async fn route_changed(family: IpFamily, from: Option<DefaultRoute>) {
+    while DefaultRoute::find(family) == from {
         sleep(ROUTE_INTERVAL).await;
     }
 }
 
 /// Records the mapping's state. If it has changed, advertises the node's new addresses.
-async fn publish(network: &Arc<Network>, family: Family, state: State) {
+async fn publish(network: &Arc<Network>, family: IpFamily, state: State) {
     if !network.mapping.set(family, state) {
         return;
     }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use potluck_proto::key::SecretKey;
 
 use super::Failure;
-use crate::os::route::Route;
+use crate::os::route::DefaultRoute;
 
 /// Requested lifetime of a mapping, in seconds. After a crash the port stays open this long.
 pub(super) const LEASE_S: u32 = 3600;
@@ -14,7 +14,7 @@ pub(super) const LEASE_S: u32 = 3600;
 /// A request to one router for one port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct MappingRequest {
-    pub(super) route: Route,
+    pub(super) route: DefaultRoute,
     /// The port that the node listens on.
     pub(super) port: u16,
     /// PCP requires the same nonce to renew or delete a mapping. It is derived from the node key, so it survives a
@@ -23,7 +23,7 @@ pub(super) struct MappingRequest {
 }
 
 impl MappingRequest {
-    pub(super) fn new(route: Route, port: u16, key: &SecretKey) -> Self {
+    pub(super) fn new(route: DefaultRoute, port: u16, key: &SecretKey) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("potluck 2026 port mapping nonce");
         let mut nonce = [0; 12];
         hasher.update(&*key.seed()).update(route.own.to_string().as_bytes()).finalize_xof().fill(&mut nonce);

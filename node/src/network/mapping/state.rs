@@ -7,7 +7,7 @@ use potluck_proto::member::ADDRESS_LIMIT;
 
 /// Whether the router has opened a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub(crate) enum State {
     /// The router would be asked if `port_mapping` were on.
     Off,
     /// The node listens on loopback or on one given address, so the setting changes nothing.
@@ -30,7 +30,7 @@ pub enum State {
 
 /// A way to ask a router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     /// RFC 6887.
     Pcp,
     /// RFC 6886.
@@ -41,7 +41,7 @@ pub enum Protocol {
 
 /// Why no port is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// There is no default route through a router.
     #[error("this machine has no route through a router")]
     NoRouter,

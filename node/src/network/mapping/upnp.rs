@@ -20,7 +20,7 @@ use self::forward::CreatedMapping;
 use self::http::Url;
 use super::request::{Grant, LEASE_S};
 use super::{Failure, Protocol};
-use crate::os::route::Route;
+use crate::os::route::DefaultRoute;
 
 /// UDP's IP protocol number.
 const UDP: u8 = 17;
@@ -55,7 +55,7 @@ const GARBLED: Failure = Failure::Garbled(Protocol::Upnp);
 /// A service on the router that opens ports, with the mapping that this node has made through it.
 #[derive(Clone)]
 pub(super) struct UpnpService {
-    route: Route,
+    route: DefaultRoute,
     kind: &'static str,
     control: Url,
     /// The router's id for this node's IPv6 pinhole.
@@ -117,11 +117,11 @@ impl UpnpService {
 }
 
 /// Discovers the router's services for this route's IP version.
-pub(super) async fn services(route: Route) -> Vec<UpnpService> {
+pub(super) async fn services(route: DefaultRoute) -> Vec<UpnpService> {
     search(route).await.inspect_err(|error| tracing::debug!(%error, "the UPnP search failed")).unwrap_or_default()
 }
 
-async fn search(route: Route) -> std::io::Result<Vec<UpnpService>> {
+async fn search(route: DefaultRoute) -> std::io::Result<Vec<UpnpService>> {
     let socket = UdpSocket::bind((route.own, 0)).await?;
     let group: IpAddr = if route.own.is_ipv4() { GROUP_V4.into() } else { GROUP_V6.into() };
     let mut tried_urls = Vec::new();
@@ -168,7 +168,7 @@ fn location(answer: &str) -> Option<Url> {
 }
 
 /// Extracts the usable services from a device description that was fetched from `location`.
-fn parse_services(route: Route, location: &Url, description: &str) -> Vec<UpnpService> {
+fn parse_services(route: DefaultRoute, location: &Url, description: &str) -> Vec<UpnpService> {
     let kinds: &[&str] = if route.own.is_ipv4() { &IPV4_SERVICES } else { &IPV6_SERVICES };
     let base = text(description, "URLBase").and_then(Url::parse).unwrap_or_else(|| location.clone());
     let services = description.split("service>").filter_map(|part| {
@@ -201,7 +201,7 @@ fn value<T: std::str::FromStr>(xml: &str, name: &str) -> Option<T> {
 #[cfg(feature = "testing")]
 #[must_use]
 pub fn parse_upnp(own: IpAddr, answer: &[u8]) -> (Vec<String>, bool) {
-    let route = Route { own, router: own, interface: 0 };
+    let route = DefaultRoute { own, router: own, interface: 0 };
     let body = http::parse_response(answer, true).map(|answer| answer.body).unwrap_or_default();
     let services = Url::parse("http://router/").map(|base| parse_services(route, &base, &body)).unwrap_or_default();
     let urls = services.into_iter().map(|service| service.control).chain(location(&String::from_utf8_lossy(answer)));
@@ -229,7 +229,7 @@ mod tests {
             service(IPV6_SERVICES[0], "/six"),
             service(IPV4_SERVICES[2], "ppp?a&amp;b"),
         ];
-        let route = Route { own: [10, 0, 0, 2].into(), router: [10, 0, 0, 1].into(), interface: 0 };
+        let route = DefaultRoute { own: [10, 0, 0, 2].into(), router: [10, 0, 0, 1].into(), interface: 0 };
         let url = location(&format!("HTTP/1.1 200 OK\r\nST: {GATEWAY}1\r\nLocation:http://10.0.0.1/a\r\n")).unwrap();
         let found: Vec<Url> =
             parse_services(route, &url, &description.concat()).into_iter().map(|s| s.control).collect();

@@ -1,14 +1,14 @@
 //! Concludes how this node is reached, and explains the result to its operator. This file does no I/O.
 //!
 //! The input comes from *witnesses*: members that have tried to dial this node, and report the address at which they
-//! see it. The result is a `Way`: direct, through a mapped port, by hole punching, or relayed.
+//! see it. The result is a `Reachability`: direct, through a mapped port, by hole punching, or relayed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use potluck_net::Witness;
-use potluck_proto::advertisement::{Way, is_global};
-use potluck_proto::human::many;
+use potluck_net::ReachabilityTest;
+use potluck_proto::advertisement::{Reachability, is_global};
+use potluck_proto::human::pluralize;
 use potluck_proto::wire;
 
 use crate::membership::outside::routers_address;
@@ -19,7 +19,7 @@ const CHANGING: &str = "its router has another port for each destination";
 
 /// Everything that is known about how this node can be reached.
 #[derive(Debug)]
-pub(super) struct Facts {
+pub(super) struct ReachFacts {
     pub(super) listening: SocketAddr,
     /// The addresses in its record, and whether the operator configured them.
     pub(super) addresses: Vec<SocketAddr>,
@@ -27,9 +27,9 @@ pub(super) struct Facts {
     pub(super) has_names: bool,
     /// The port mappings for IPv4 and IPv6.
     pub(super) mapping: [State; 2],
-    pub(super) witnesses: Vec<Witness>,
+    pub(super) witnesses: Vec<ReachabilityTest>,
     /// The way that it last published.
-    pub(super) before: Way,
+    pub(super) before: Reachability,
     /// The connected rendezvous nodes, and how many of them relay.
     pub(super) rendezvous_nodes: u64,
     pub(super) relays: u64,
@@ -37,15 +37,15 @@ pub(super) struct Facts {
     pub(super) open: usize,
 }
 
-impl Facts {
+impl ReachFacts {
     /// Returns the witnesses that count: those outside the LAN if the node was ever seen from there, preferring IPv4.
-    fn farthest(&self) -> Vec<&Witness> {
-        let nearness = |witness: &Witness| {
-            let is_same_lan = match (witness.at.ip(), witness.sees.ip()) {
+    fn farthest(&self) -> Vec<&ReachabilityTest> {
+        let nearness = |witness: &ReachabilityTest| {
+            let is_same_lan = match (witness.tester_address.ip(), witness.external_address.ip()) {
                 (IpAddr::V6(there), IpAddr::V6(here)) => there.segments()[..4] == here.segments()[..4],
                 (there, here) => there == here,
             };
-            (is_same_lan || !is_global(witness.sees.ip()), witness.sees.is_ipv6())
+            (is_same_lan || !is_global(witness.external_address.ip()), witness.external_address.is_ipv6())
         };
         let least = self
             .witnesses
@@ -57,12 +57,12 @@ impl Facts {
     }
 
     /// Returns whether the address that a witness has dialled is one that this node publishes.
-    fn is_known(&self, witness: &Witness) -> bool {
-        self.has_names || self.addresses.iter().any(|address| address.ip() == witness.sees.ip())
+    fn is_known(&self, witness: &ReachabilityTest) -> bool {
+        self.has_names || self.addresses.iter().any(|address| address.ip() == witness.external_address.ip())
     }
 
-    fn is_mapped(&self, witness: &Witness) -> bool {
-        matches!(self.mapping[usize::from(witness.sees.is_ipv6())], State::Opened { .. })
+    fn is_mapped(&self, witness: &ReachabilityTest) -> bool {
+        matches!(self.mapping[usize::from(witness.external_address.is_ipv6())], State::Opened { .. })
     }
 
     /// Returns whether packets leave by another address than the advertised one, which witnesses then cannot test.
@@ -72,24 +72,26 @@ impl Facts {
     }
 
     fn seen_at(&self) -> BTreeSet<SocketAddr> {
-        self.farthest().iter().map(|witness| witness.sees).collect()
+        self.farthest().iter().map(|witness| witness.external_address).collect()
     }
 
     /// The way to publish.
-    pub(super) fn way(&self) -> Way {
+    pub(super) fn way(&self) -> Reachability {
         let farthest = self.farthest();
-        let came_in = farthest.iter().filter(|witness| witness.came_in && self.is_known(witness)).count();
+        let came_in = farthest.iter().filter(|witness| witness.knock_arrived && self.is_known(witness)).count();
         // A tie counts as open, so that one witness of two cannot cost a small cluster its only rendezvous node.
         let is_open = 2 * came_in >= farthest.len();
         match () {
-            () if self.listening.ip().is_loopback() => Way::Unknown,
+            () if self.listening.ip().is_loopback() => Reachability::Unknown,
             () if farthest.is_empty() => self.before,
-            () if is_open && farthest.iter().any(|witness| self.is_mapped(witness)) => Way::Mapped,
-            () if is_open || self.is_untried() => Way::Direct,
-            () if self.seen_at().len() > 1 => Way::Relayed,
+            () if is_open && farthest.iter().any(|witness| self.is_mapped(witness)) => Reachability::Mapped,
+            () if is_open || self.is_untried() => Reachability::Direct,
+            () if self.seen_at().len() > 1 => Reachability::Relayed,
             // A lone witness cannot compare ports. A router that changes this one probably changes them all.
-            () if farthest.len() == 1 && farthest[0].sees.port() != self.listening.port() => Way::Relayed,
-            () => Way::Punched,
+            () if farthest.len() == 1 && farthest[0].external_address.port() != self.listening.port() => {
+                Reachability::Relayed
+            }
+            () => Reachability::Punched,
         }
     }
 
@@ -98,23 +100,27 @@ impl Facts {
         let open = self.how_to_open();
         let (way, why) = match self.way() {
             _ if self.listening.ip().is_loopback() => {
-                (Way::Direct, "it listens on loopback, so from this machine only".into())
+                (Reachability::Direct, "it listens on loopback, so from this machine only".into())
             }
-            Way::Unknown => (Way::Unknown, "that takes another node that is up, and newer than 0.1.0".into()),
-            way if way.is_open() && seen_at.is_empty() => (way, "so it was when it was last tried".into()),
-            way if way.is_open() && self.is_untried() => {
+            Reachability::Unknown => {
+                (Reachability::Unknown, "that takes another node that is up, and newer than 0.1.0".into())
+            }
+            way if way.is_public() && seen_at.is_empty() => (way, "so it was when it was last tried".into()),
+            way if way.is_public() && self.is_untried() => {
                 (way, format!("as advertised, which cannot be tried: it is seen at {}", seen_at.join(", ")))
             }
-            way if way.is_open() => (way, "other members have dialled it unasked".into()),
+            way if way.is_public() => (way, "other members have dialled it unasked".into()),
             _ if self.rendezvous_nodes == 0 => {
-                (Way::Nobody, format!("{KEPT_OUT}, and no member is up that could introduce them. {open}"))
+                (Reachability::Nobody, format!("{KEPT_OUT}, and no member is up that could introduce them. {open}"))
             }
-            Way::Punched if self.open < 2 => {
-                (Way::Punched, format!("{KEPT_OUT} until a member introduces them, and only one can. {open}"))
+            Reachability::Punched if self.open < 2 => {
+                (Reachability::Punched, format!("{KEPT_OUT} until a member introduces them, and only one can. {open}"))
             }
-            Way::Punched => (Way::Punched, format!("{KEPT_OUT} until a member introduces them. Nothing needs doing")),
+            Reachability::Punched => {
+                (Reachability::Punched, format!("{KEPT_OUT} until a member introduces them. Nothing needs doing"))
+            }
             _ if self.relays == 0 => {
-                (Way::Nobody, format!("{CHANGING}, and no member relays for those behind routers. {open}"))
+                (Reachability::Nobody, format!("{CHANGING}, and no member relays for those behind routers. {open}"))
             }
             way => (way, format!("{CHANGING}, so machines behind routers take a slow detour. {open}")),
         };
@@ -153,7 +159,7 @@ impl Facts {
             None => "this machine has no global address".into(),
         };
         let farthest = self.farthest();
-        let came_in = farthest.iter().filter(|witness| witness.came_in).count();
+        let came_in = farthest.iter().filter(|witness| witness.knock_arrived).count();
         let seen = match seen_at {
             [] => "nobody has said where it is seen".into(),
             [one] => format!("it is seen at {one}"),
@@ -170,18 +176,18 @@ impl Facts {
 }
 
 fn members(count: u64) -> String {
-    many(count, "member", "members")
+    pluralize(count, "member", "members")
 }
 
 /// The way and its reason, for people.
-pub fn told(reach: &wire::Reach) -> String {
+pub fn describe(reach: &wire::Reach) -> String {
     let way = match reach.way() {
-        Way::Unknown => "not known yet".into(),
-        Way::Direct => "directly".into(),
-        Way::Mapped => "through a port that the router opened".into(),
-        Way::Punched => "punched".into(),
-        Way::Relayed => format!("relayed by {}", members(reach.relays)),
-        Way::Nobody => "by nobody".into(),
+        Reachability::Unknown => "not known yet".into(),
+        Reachability::Direct => "directly".into(),
+        Reachability::Mapped => "through a port that the router opened".into(),
+        Reachability::Punched => "punched".into(),
+        Reachability::Relayed => format!("relayed by {}", members(reach.relays)),
+        Reachability::Nobody => "by nobody".into(),
     };
     format!("{way}: {}", reach.why)
 }
@@ -205,9 +211,9 @@ mod tests {
     use super::*;
 
     /// A node behind a home router, with the address that each witness sees and whether it got in.
-    fn home(witnesses: &[(&str, bool)]) -> Facts {
+    fn home(witnesses: &[(&str, bool)]) -> ReachFacts {
         let at = |text: &str| text.parse().unwrap();
-        Facts {
+        ReachFacts {
             listening: at("[::]:4701"),
             addresses: vec![at("192.168.1.2:4701"), at("192.0.2.7:4701")],
             is_advertised: false,
@@ -215,9 +221,13 @@ mod tests {
             mapping: [State::Off; 2],
             witnesses: witnesses
                 .iter()
-                .map(|&(sees, came_in)| Witness { at: at("198.51.100.1:4701"), sees: at(sees), came_in })
+                .map(|&(sees, knock_arrived)| ReachabilityTest {
+                    tester_address: at("198.51.100.1:4701"),
+                    external_address: at(sees),
+                    knock_arrived,
+                })
                 .collect(),
-            before: Way::Unknown,
+            before: Reachability::Unknown,
             rendezvous_nodes: 2,
             relays: 2,
             open: 2,
@@ -227,11 +237,18 @@ mod tests {
     #[test]
     fn the_own_house_counts_only_where_there_is_no_other() {
         let inside = ("192.168.1.2:4701", true);
-        assert_eq!(Facts { addresses: vec![inside.0.parse().unwrap()], ..home(&[inside]) }.way(), Way::Direct);
-        assert_eq!(Facts { before: Way::Punched, ..home(&[inside]) }.way(), Way::Punched, "the others are off");
-        assert_eq!(home(&[inside, inside, ("192.0.2.7:4701", false)]).way(), Way::Punched);
-        assert_eq!(home(&[inside, ("192.0.2.7:9", true)]).way(), Way::Direct);
-        assert_eq!(home(&[("192.0.2.8:4701", true)]).way(), Way::Punched, "nobody knows that address yet");
+        assert_eq!(
+            ReachFacts { addresses: vec![inside.0.parse().unwrap()], ..home(&[inside]) }.way(),
+            Reachability::Direct
+        );
+        assert_eq!(
+            ReachFacts { before: Reachability::Punched, ..home(&[inside]) }.way(),
+            Reachability::Punched,
+            "the others are off"
+        );
+        assert_eq!(home(&[inside, inside, ("192.0.2.7:4701", false)]).way(), Reachability::Punched);
+        assert_eq!(home(&[inside, ("192.0.2.7:9", true)]).way(), Reachability::Direct);
+        assert_eq!(home(&[("192.0.2.8:4701", true)]).way(), Reachability::Punched, "nobody knows that address yet");
     }
 
     #[test]
@@ -247,7 +264,8 @@ mod tests {
             (State::Off, false, "port_mapping"),
             (shared, false, "Switch IPv6 on"),
         ] {
-            let told = told(&Facts { mapping: [state, State::Off], ..home(&[("192.0.2.7:1", came_in)]) }.status());
+            let told =
+                describe(&ReachFacts { mapping: [state, State::Off], ..home(&[("192.0.2.7:1", came_in)]) }.status());
             assert!(told.contains(words), "{told}");
         }
     }
@@ -255,12 +273,12 @@ mod tests {
     #[test]
     fn a_node_that_nobody_reaches_says_why_and_what_helps() {
         let changing = || home(&[("192.0.2.7:1", false), ("192.0.2.7:2", false)]);
-        assert!(told(&changing().status()).starts_with("relayed by 2 members: its router has another port"));
+        assert!(describe(&changing().status()).starts_with("relayed by 2 members: its router has another port"));
         for (facts, why) in [
-            (Facts { relays: 0, ..changing() }, "no member relays"),
-            (Facts { rendezvous_nodes: 0, ..changing() }, "no member is up"),
+            (ReachFacts { relays: 0, ..changing() }, "no member relays"),
+            (ReachFacts { rendezvous_nodes: 0, ..changing() }, "no member is up"),
         ] {
-            let told = told(&facts.status());
+            let told = describe(&facts.status());
             assert!(told.starts_with("by nobody") && told.contains(why) && told.contains("UDP port 4701"), "{told}");
         }
     }

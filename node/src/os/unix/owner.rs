@@ -25,7 +25,7 @@ pub fn hand_over(path: &Path) {
 }
 
 /// Like `hand_over`, for a folder that root has just created outside the `data` folder.
-pub fn give_to_owner_of(data: &Path, path: &Path) {
+pub(crate) fn give_to_owner_of(data: &Path, path: &Path) {
     chown_to(path, |_| rustix::fs::stat(data));
 }
 

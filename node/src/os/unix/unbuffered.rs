@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bytes::Bytes;
-use potluck_sys::buffers::{PAGE, Pool};
+use potluck_sys::buffers::{BufferPool, PAGE};
 use potluck_sys::os::DIRECT;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
@@ -27,13 +27,13 @@ const POOL_LIMIT: usize = 24 << 20;
 /// The I/O mode and the buffer pool for the files below one folder.
 pub(crate) struct Disk {
     direct: bool,
-    pool: Pool,
+    pool: BufferPool,
 }
 
 impl Disk {
     /// Probes for direct I/O with a temporary file in `folder`.
     pub(crate) fn new(folder: &Path) -> io::Result<Self> {
-        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(POOL_LIMIT) };
+        let disk = Self { direct: !DIRECT.is_empty(), pool: BufferPool::for_disk(POOL_LIMIT) };
         let probe = folder.join("probe");
         let remove = || match std::fs::remove_file(&probe) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -59,7 +59,7 @@ impl Disk {
 
     /// Probes for direct I/O without writing, by reading the file `sample` if there is one.
     pub(crate) fn to_read(sample: Option<&Path>) -> Self {
-        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(POOL_LIMIT) };
+        let disk = Self { direct: !DIRECT.is_empty(), pool: BufferPool::for_disk(POOL_LIMIT) };
         let reads = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
         Self { direct: disk.direct && reads, ..disk }
     }
@@ -98,7 +98,7 @@ impl Disk {
         self.direct
     }
 
-    pub(crate) fn pool(&self) -> &Pool {
+    pub(crate) fn pool(&self) -> &BufferPool {
         &self.pool
     }
 
@@ -196,7 +196,7 @@ mod tests {
         std::fs::write(folder.path().join("probe"), "of a start that was cut off").unwrap();
         let direct = Disk::new(folder.path()).unwrap();
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the probe is removed");
-        let buffered = Disk { direct: false, pool: Pool::new(POOL_LIMIT) };
+        let buffered = Disk { direct: false, pool: BufferPool::new(POOL_LIMIT) };
         let memory: Vec<u8> = (0..(3 * BOUNCE_BUFFER_LEN + BLOCK) as u32)
             .map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8)
             .collect();

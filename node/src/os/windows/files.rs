@@ -26,7 +26,7 @@ impl Disk {
         Ok(Self { syncs: true, pool: Pool::for_disk(POOL_LIMIT) })
     }
 
-    pub fn to_read(_: Option<&Path>) -> Self {
+    pub(crate) fn to_read(_: Option<&Path>) -> Self {
         Self { syncs: false, pool: Pool::for_disk(POOL_LIMIT) }
     }
 
@@ -49,11 +49,11 @@ impl Disk {
         Ok(buffer.freeze().slice(..filled))
     }
 
-    pub fn is_direct(&self) -> bool {
+    pub(crate) fn is_direct(&self) -> bool {
         false
     }
 
-    pub fn pool(&self) -> &Pool {
+    pub(crate) fn pool(&self) -> &Pool {
         &self.pool
     }
 
@@ -64,7 +64,7 @@ impl Disk {
         file.set_len(capacity).map(|()| file).inspect_err(|_| _ = std::fs::remove_file(path))
     }
 
-    pub fn write_at(&self, file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn write_at(&self, file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> {
         for mut rest in parts.iter().copied() {
             while !rest.is_empty() {
                 match file.seek_write(rest, at)? {
@@ -77,6 +77,6 @@ impl Disk {
     }
 }
 
-pub fn truncation_frees_nothing(_: &File) -> bool {
+pub(crate) fn truncation_frees_nothing(_: &File) -> bool {
     false
 }

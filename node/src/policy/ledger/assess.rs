@@ -6,21 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::ring::Present;
+use potluck_proto::ring::PresentNodes;
 use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
 use tokio::time::Instant;
 
-use super::Ledger;
-use crate::policy::agenda::Cause;
-use crate::policy::census::{Answers, Census, Claim, has, repair_cost, shards};
-use crate::policy::grace::{self, Seen, Urgency};
-use crate::policy::locations::Judgement;
-use crate::policy::moves::Assessed;
-use crate::policy::plan::{Condition, Hindrance, Plan, StripeFacts, holders, plan};
-use crate::policy::reason::{Known, Lack, reason};
+use super::RepairLedger;
+use crate::policy::agenda::AssessmentCause;
+use crate::policy::census::{Census, CensusBatch, HeadReference, has, repair_cost, shards};
+use crate::policy::grace::{self, GraceInputs, Urgency};
+use crate::policy::locations::StripeSummary;
+use crate::policy::moves::AssessedBatch;
+use crate::policy::plan::{RepairObstacle, RepairPlan, StripeCondition, StripeFacts, holders, plan};
+use crate::policy::reason::{Deficit, ShortageFacts, reason};
 use crate::policy::scores::Trust;
-use crate::policy::situation::Situation;
+use crate::policy::situation::RepairContext;
 use crate::policy::{refusals, sharing};
 
 /// What is remembered of a stripe that lacks shards.
@@ -30,7 +30,7 @@ pub(super) struct Shortage {
     since: Instant,
     /// When the grace period ended. The turns of later leaders count from there.
     ready: Option<Instant>,
-    pub(super) judgement: Judgement,
+    pub(super) summary: StripeSummary,
     /// Whether this node had a shard outside its trash.
     pub(super) was_live_here: bool,
     /// When the stripe was last assessed.
@@ -40,7 +40,7 @@ pub(super) struct Shortage {
     /// Bytes that its repair will move, if this node is the first leader.
     pub(super) bytes: u64,
     /// Why it still lacks shards, if this node is the first leader.
-    pub(super) lack: Option<Lack>,
+    pub(super) deficit: Option<Deficit>,
     /// The number of consecutive repairs that failed.
     failures: u32,
     /// The end of the pause after the last failure.
@@ -54,20 +54,20 @@ impl Shortage {
     }
 
     /// Returns whether the repair has been due for longer than the time between two passes.
-    pub(super) fn stays_due(&self, context: &Situation<'_>) -> bool {
+    pub(super) fn stays_due(&self, context: &RepairContext<'_>) -> bool {
         self.is_due() && self.ready.is_some_and(|ready| context.now - ready > context.config.survey_interval)
     }
 
     /// Returns whether the stripe is at risk, or its repair is stuck for lack of nodes.
     pub(super) fn needs_arrivals(&self) -> bool {
-        matches!(self.judgement.condition, Condition::AtRisk | Condition::Unreadable)
-            || self.lack.is_some_and(|lack| matches!(lack.reason, Reason::CutOff | Reason::TooFewNodes))
+        matches!(self.summary.condition, StripeCondition::AtRisk | StripeCondition::Unreadable)
+            || self.deficit.is_some_and(|lack| matches!(lack.reason, Reason::CutOff | Reason::TooFewNodes))
     }
 }
 
 /// How a repair ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum RepairOutcome {
     /// Every step was done.
     Whole,
     /// Some steps failed. The stripe is tried again after a pause.
@@ -78,14 +78,14 @@ pub enum Outcome {
 
 /// The facts that all stripes of one assessment share.
 struct Assessment<'a> {
-    context: &'a Situation<'a>,
-    cause: Cause,
-    answers: &'a Answers,
+    context: &'a RepairContext<'a>,
+    cause: AssessmentCause,
+    answers: &'a CensusBatch,
     answered: BTreeSet<NodeId>,
     unanswered: BTreeSet<NodeId>,
     /// The nodes that are up, are not excluded, and have not failed to answer.
     up: BTreeSet<NodeId>,
-    present: Present,
+    present: PresentNodes,
     /// The peers that are not fully trusted.
     doubted: BTreeMap<NodeId, Trust>,
     /// See `grace::is_any_unresponsive`.
@@ -95,7 +95,7 @@ struct Assessment<'a> {
 }
 
 impl<'a> Assessment<'a> {
-    fn new(context: &'a Situation<'a>, cause: Cause, answers: &'a Answers) -> Self {
+    fn new(context: &'a RepairContext<'a>, cause: AssessmentCause, answers: &'a CensusBatch) -> Self {
         let view = &context.view;
         let lineages = &answers.lineages;
         let (answered, unanswered) = lineages.keys().partition(|node| lineages[node].is_some());
@@ -104,10 +104,10 @@ impl<'a> Assessment<'a> {
         let members = || view.table.members().map(|record| record.node());
         Self {
             present: view.ring.present(|node| up.contains(node)),
-            doubted: context.scores.doubted(),
-            is_any_silent: grace::silent(members(), view.up.keys().copied(), &heard, context.uptime),
+            doubted: context.scores.distrusted(),
+            is_any_silent: grace::is_any_unresponsive(members(), view.up.keys().copied(), &heard, context.uptime),
             is_any_away: members().any(|node| !view.is_up(&node)),
-            has_majority: view.majority(),
+            has_majority: view.has_majority(),
             context,
             cause,
             answers,
@@ -122,8 +122,8 @@ impl<'a> Assessment<'a> {
 struct ShortStripe<'a> {
     stripe: StripeId,
     census: &'a Census,
-    plan: Plan,
-    judgement: Judgement,
+    plan: RepairPlan,
+    judgement: StripeSummary,
     /// This node's position among the leaders.
     turn: Option<usize>,
     /// Whether the stripe was never seen whole, so that its upload may still be running.
@@ -137,35 +137,40 @@ impl ShortStripe<'_> {
     }
 }
 
-impl Ledger {
+impl RepairLedger {
     /// Evaluates answers that `fill_in_remembered` has completed, and queues the stripes that this node is to repair.
-    pub fn assess(&mut self, context: &Situation<'_>, cause: Cause, mut answers: Answers) -> Assessed {
+    pub(crate) fn assess(
+        &mut self,
+        context: &RepairContext<'_>,
+        cause: AssessmentCause,
+        mut answers: CensusBatch,
+    ) -> AssessedBatch {
         let excluded = context.scores.excluded();
         for (stripe, census) in &mut answers.stripes {
             for node in &excluded {
-                census.discount(*node);
+                census.ignore_node(*node);
             }
             let live: BTreeSet<usize> = shards(&census.live).map(|(_, index)| index).collect();
-            let asleep = self.locations.asleep(stripe, self.patience(context, stripe), context.now);
+            let asleep = self.locations.within_grace(stripe, self.absence_grace(context, stripe), context.now);
             for (index, node) in asleep.filter(|(index, _)| !live.contains(index)) {
-                census.asleep.entry(node).or_default().insert(index);
+                census.absent.entry(node).or_default().insert(index);
             }
         }
 
         let assessment = Assessment::new(context, cause, &answers);
         let mut plans = Vec::new();
         for (stripe, census) in &answers.stripes {
-            if let Some(short) = self.judge(&assessment, *stripe, census)
+            if let Some(short) = self.plan_stripe(&assessment, *stripe, census)
                 && self.record_shortage(&assessment, &short)
             {
                 plans.push((*stripe, short.plan));
             }
         }
-        Assessed { view: context.view.clone(), up: assessment.up, stripes: answers.stripes, plans }
+        AssessedBatch { view: context.view.clone(), up: assessment.up, stripes: answers.stripes, plans }
     }
 
     /// Plans a stripe and remembers its holders. Returns the stripe if it lacks shards.
-    fn judge<'a>(
+    fn plan_stripe<'a>(
         &mut self,
         assessment: &Assessment<'_>,
         stripe: StripeId,
@@ -173,27 +178,27 @@ impl Ledger {
     ) -> Option<ShortStripe<'a>> {
         let context = assessment.context;
         let scheme = census.scheme;
-        let walk = context.walk(&stripe, scheme);
+        let walk = context.preference_list(&stripe, scheme);
         let refusing = context.refusals.of(census.vault, census.len, context.now);
-        let present = context.view.ring.walk_stripe(&stripe, scheme).among(&assessment.present);
-        let mut stand_ins: Vec<NodeId> = present.iter().filter(|node| context.takes(node, &refusing)).collect();
+        let present = context.view.ring.stripe_preference_list(&stripe, scheme).among(&assessment.present);
+        let mut stand_ins: Vec<NodeId> = present.iter().filter(|node| context.accepts(node, &refusing)).collect();
         stand_ins.sort_by_key(|node| assessment.doubted.contains_key(node));
         let complete = census.complete || self.locations.was_whole(&stripe);
-        let facts = StripeFacts { stand_ins: &stand_ins, complete, ..census.facts(&walk, &assessment.up) };
+        let facts = StripeFacts { fallbacks: &stand_ins, complete, ..census.facts(&walk, &assessment.up) };
         let mut plan = plan(&facts);
 
         // Other nodes have run longer since the vault ended, and have deleted their shards.
-        if plan.condition == Condition::Unreadable && census.is_ending {
-            self.close(&stripe);
+        if plan.condition == StripeCondition::Unreadable && census.is_ending {
+            self.end_shortage(&stripe);
             return None;
         }
 
         // The likely holders do not have all shards. Search more nodes before concluding that any is missing.
         let homes = walk.iter().take(scheme.n());
-        let unheard = homes.filter(|home| !context.view.is_up(home) && !self.locations.has_heard(home)).count();
+        let unheard = homes.filter(|home| !context.view.is_up(home) && !self.locations.has_reported(home)).count();
         let is_first_assessment = !assessment.cause.searches() && self.locations.scheme(&stripe).is_none();
         if is_first_assessment && complete && plan.reachable + unheard < scheme.n() {
-            self.agenda.add(stripe, context.now, Cause::Search);
+            self.agenda.add(stripe, context.now, AssessmentCause::Search);
             return None;
         }
 
@@ -201,23 +206,23 @@ impl Ledger {
         let is_abandoned_upload = !complete && self.is_abandoned_upload(context, &stripe, census, plan.reachable);
         if is_abandoned_upload {
             // Repair may still complete it, but nothing is at risk.
-            plan.condition = Condition::Unconfirmed;
+            plan.condition = StripeCondition::Unconfirmed;
         }
-        let has_no_taker = matches!(plan.hindrance, Some(Hindrance::Nodes | Hindrance::Room));
-        if has_no_taker && context.view.does_without_third_copy(scheme, scheme.n() - plan.missing) {
-            plan.condition = Condition::Whole;
+        let has_no_taker = matches!(plan.obstacle, Some(RepairObstacle::TooFewNodes | RepairObstacle::NoSpace));
+        if has_no_taker && context.view.lacks_only_optional_copy(scheme, scheme.n() - plan.missing) {
+            plan.condition = StripeCondition::Whole;
         }
 
         let turn = plan.leaders.iter().position(|node| *node == context.view.me);
         let first = plan.leaders.first().copied().unwrap_or(context.view.me);
         let judgement =
-            Judgement { condition: plan.condition, first, spare: plan.reachable.saturating_sub(scheme.k()) };
+            StripeSummary { condition: plan.condition, first, spare: plan.reachable.saturating_sub(scheme.k()) };
         if self.pass.pending.remove(&stripe) && turn == Some(0) {
             self.count(context, &stripe, judgement);
         }
-        if plan.condition.is_kept() {
+        if plan.condition.needs_no_repair() {
             self.locations.set_whole(&stripe);
-            self.close(&stripe);
+            self.end_shortage(&stripe);
             return None;
         }
         Some(ShortStripe {
@@ -234,31 +239,32 @@ impl Ledger {
     /// Returns whether a stripe that is not complete is the remainder of a refused or interrupted put.
     fn is_abandoned_upload(
         &self,
-        context: &Situation<'_>,
+        context: &RepairContext<'_>,
         stripe: &StripeId,
         census: &Census,
         reachable: usize,
     ) -> bool {
         let acknowledged = census.scheme.degraded_minimum();
-        match census.claim {
-            Claim::Pending => reachable < acknowledged,
-            Claim::Unheard => reachable + self.possibly_placed(context, stripe, census.scheme) < acknowledged,
-            Claim::Unknown => false,
+        match census.head_reference {
+            HeadReference::Pending => reachable < acknowledged,
+            HeadReference::NotSeen => reachable + self.possibly_placed(context, stripe, census.scheme) < acknowledged,
+            HeadReference::Unknown => false,
         }
     }
 
     /// Returns how many shards a put may have placed besides the reachable ones: on unresponsive or absent nodes, or
     /// lost since.
-    fn possibly_placed(&self, context: &Situation<'_>, stripe: &StripeId, scheme: Scheme) -> usize {
+    fn possibly_placed(&self, context: &RepairContext<'_>, stripe: &StripeId, scheme: Scheme) -> usize {
         let view = &context.view;
-        let unresponsive = self.locations.doubted(stripe).into_iter().flatten().filter(|node| view.is_up(node)).count();
+        let unresponsive =
+            self.locations.nodes_to_recheck(stripe).into_iter().flatten().filter(|node| view.is_up(node)).count();
 
         // A put may have used the homes and the first few fallback nodes.
-        let walk = view.ring.walk_stripe(stripe, scheme);
+        let walk = view.ring.stripe_preference_list(stripe, scheme);
         let candidates = walk.iter().filter(|node| view.table.takes_shards(node) || !view.is_up(node));
         let absent = candidates.take(scheme.n() + scheme.m() / 2).filter(|node| !view.is_up(node)).count();
 
-        unresponsive + absent.max(self.locations.away(stripe).count()) + self.locations.gone(stripe)
+        unresponsive + absent.max(self.locations.away(stripe).count()) + self.locations.lost_count(stripe)
     }
 
     /// Stores a stripe's holders in `locations`.
@@ -266,45 +272,51 @@ impl Ledger {
         let context = assessment.context;
         let locations = &mut self.locations;
         let n = facts.scheme.n();
-        let position = |node: &NodeId| crate::policy::plan::turn(facts.walk, node);
+        let position = |node: &NodeId| crate::policy::plan::leader_rank(facts.preference_list, node);
         locations.learn(stripe, (facts.scheme, len), &holders(facts), &assessment.answered, position);
 
         // An unresponsive holder is asked again. Otherwise the next pass would count its shard from memory. While some
         // shard's holder is unknown, it may be any unresponsive node.
         let silent = assessment.unanswered.iter().filter(|node| assessment.answers.was_asked(node, &stripe));
-        let may_hold = |node| position(node) < n || locations.holds(node, &stripe) || locations.is_unsure(&stripe);
+        let may_hold =
+            |node| position(node) < n || locations.holds(node, &stripe) || locations.has_unknown_holder(&stripe);
         let to_recheck: Vec<NodeId> = silent.filter(|node| may_hold(node)).copied().collect();
-        locations.doubt(stripe, to_recheck);
-        if assessment.cause == Cause::Loss {
-            locations.lacks(&stripe);
+        locations.mark_for_recheck(stripe, to_recheck);
+        if assessment.cause == AssessmentCause::Loss {
+            locations.record_loss(&stripe);
         }
 
         // Assume that shards which nobody claims are on the homes that have been absent since this node started.
-        let mut unsure: BTreeSet<usize> = locations.unsure(&stripe).collect();
-        for (position_in_list, home) in facts.walk.iter().take(n).enumerate() {
+        let mut unsure: BTreeSet<usize> = locations.unknown_indices(&stripe).collect();
+        for (position_in_list, home) in facts.preference_list.iter().take(n).enumerate() {
             if !context.view.is_up(home)
-                && !locations.has_heard(home)
+                && !locations.has_reported(home)
                 && let Some(index) = unsure.take(&position_in_list).or_else(|| unsure.pop_first())
             {
                 let generation = context.view.table.record(home).map(|record| record.generation);
-                locations.suppose(&stripe, index, *home, context.scores.away_since(home, generation, context.now));
+                locations.assume_holder(
+                    &stripe,
+                    index,
+                    *home,
+                    context.scores.away_since(home, generation, context.now),
+                );
             }
         }
     }
 
     /// Forgets a stripe's shortage, and removes it from the queue.
-    pub(super) fn close(&mut self, stripe: &StripeId) {
+    pub(super) fn end_shortage(&mut self, stripe: &StripeId) {
         self.shortages.remove(stripe);
         self.queue.remove(stripe);
     }
 
     /// Records that a stripe lacks shards, and why. Returns whether its plan is to be carried out now.
     fn record_shortage(&mut self, assessment: &Assessment<'_>, short: &ShortStripe<'_>) -> bool {
-        let &Situation { now, config, .. } = assessment.context;
+        let &RepairContext { now, config, .. } = assessment.context;
         let &ShortStripe { stripe, census, ref plan, judgement, .. } = short;
         let before = self.shortages.get(&stripe).copied();
         let is_first = short.turn == Some(0);
-        if before.is_none() && plan.condition == Condition::Unreadable && is_first {
+        if before.is_none() && plan.condition == StripeCondition::Unreadable && is_first {
             let reachable = plan.reachable;
             let needed = census.scheme.k();
             tracing::debug!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
@@ -315,19 +327,19 @@ impl Ledger {
         let mut shortage = Shortage {
             since,
             ready: before.and_then(|before| before.ready).filter(|_| !plan.steps.is_empty()),
-            judgement,
+            summary: judgement,
             was_live_here: shards(&census.live).any(|(node, _)| node == assessment.context.view.me),
             asked: now,
-            recheck: planned.unwrap_or(now + grace::recheck(now - since, config.survey_interval)),
+            recheck: planned.unwrap_or(now + grace::recheck_interval(now - since, config.survey_interval)),
             bytes: if is_first && !plan.steps.is_empty() { short.cost() } else { 0 },
-            lack: None,
+            deficit: None,
             failures: before.map_or(0, |before| before.failures),
             retry: before.and_then(|before| before.retry).filter(|until| now < *until),
         };
         // The pause grows with a shortage's age, but a holder that is up and has missed one request is asked again
         // soon.
         if assessment.unanswered.iter().any(|node| assessment.answers.was_asked(node, &stripe)) {
-            shortage.recheck = shortage.recheck.min(now + grace::SILENCE_PATIENCE);
+            shortage.recheck = shortage.recheck.min(now + grace::UNRESPONSIVE_GRACE);
         }
         shortage.recheck =
             shortage.recheck.min(self.absence_deadline(assessment.context, &stripe).unwrap_or(shortage.recheck));
@@ -339,17 +351,17 @@ impl Ledger {
                 shortage.recheck = shortage.recheck.min(retry);
                 Some(retry)
             }
-            (Some(turn), None) if assessment.cause != Cause::Repair => {
+            (Some(turn), None) if assessment.cause != AssessmentCause::Repair => {
                 self.schedule(assessment, short, turn, &mut shortage)
             }
             _ => None,
         };
 
         // An abandoned upload, or the data of an ended vault, is not reported as missing.
-        if is_first && plan.condition != Condition::Unconfirmed && !(short.is_over_quota && census.is_ending) {
-            let waits = until.is_some_and(|until| until > now + grace::SILENCE_PATIENCE);
-            let reason = reason(Known {
-                hindrance: plan.hindrance,
+        if is_first && plan.condition != StripeCondition::Unconfirmed && !(short.is_over_quota && census.is_ending) {
+            let waits = until.is_some_and(|until| until > now + grace::UNRESPONSIVE_GRACE);
+            let reason = reason(ShortageFacts {
+                obstacle: plan.obstacle,
                 malformed,
                 waits,
                 over_quota: short.is_over_quota,
@@ -357,13 +369,14 @@ impl Ledger {
             });
             let until =
                 until.or_else(|| self.absence_deadline(assessment.context, &stripe)).filter(|_| reason == Reason::Away);
-            shortage.lack = Some(Lack { reason, bytes: plan.missing as u64 * u64::from(census.len), until });
+            shortage.deficit = Some(Deficit { reason, bytes: plan.missing as u64 * u64::from(census.len), until });
         }
         self.shortages.insert(stripe, shortage);
-        assessment.cause == Cause::Repair && turn.is_some() && shortage.retry.is_none()
+        assessment.cause == AssessmentCause::Repair && turn.is_some() && shortage.retry.is_none()
     }
 
-    /// Queues a stripe if its grace period is over and this node's `turn` has come. Otherwise returns the due time.
+    /// Queues a stripe if its grace period is over and this node's `leader_rank` has come. Otherwise returns the due
+    /// time.
     fn schedule(
         &mut self,
         assessment: &Assessment<'_>,
@@ -371,27 +384,32 @@ impl Ledger {
         turn: usize,
         shortage: &mut Shortage,
     ) -> Option<Instant> {
-        let context @ &Situation { now, config, .. } = assessment.context;
+        let context @ &RepairContext { now, config, .. } = assessment.context;
         let &ShortStripe { stripe, census, ref plan, .. } = short;
-        let patience = self.patience(context, &stripe);
-        let absent_holders = || self.locations.asleep(&stripe, patience, now);
-        let asleep = shards(&census.asleep).count();
-        let alerted = assessment.cause == Cause::Loss;
+        let patience = self.absence_grace(context, &stripe);
+        let absent_holders = || self.locations.within_grace(&stripe, patience, now);
+        let asleep = shards(&census.absent).count();
+        let is_loss_known = assessment.cause == AssessmentCause::Loss;
         // The plan was made before `learn` assumed further absent holders. The next assessment includes them.
-        if !alerted && absent_holders().count() > asleep {
+        if !is_loss_known && absent_holders().count() > asleep {
             return self.absence_deadline(context, &stripe);
         }
 
         let away = assessment.is_any_away
-            && self.locations.is_unsure(&stripe)
+            && self.locations.has_unknown_holder(&stripe)
             && !self.window.has_waited(config.repair_lazy_after, now);
         let possibly_absent = if away { census.scheme.n() } else { asleep };
-        let findings = Seen::new(census.scheme, plan.condition, plan.reachable, possibly_absent);
-        let findings =
-            Seen { away, silent: assessment.is_any_silent, uploading: short.may_be_uploading, alerted, ..findings };
+        let findings = GraceInputs::new(census.scheme, plan.condition, plan.reachable, possibly_absent);
+        let findings = GraceInputs {
+            away,
+            is_any_unresponsive: assessment.is_any_silent,
+            uploading: short.may_be_uploading,
+            is_loss_known,
+            ..findings
+        };
         let mut wait = grace::wait(findings, config.repair_lazy_after);
         if let Some(until) = census.arrives_until
-            && !alerted
+            && !is_loss_known
             && !self.locations.was_whole(&stripe)
         {
             wait = wait.max(until.saturating_duration_since(shortage.since));
@@ -400,62 +418,70 @@ impl Ledger {
         shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
         let due = match shortage.ready {
             Some(ready) if sharing::is_large(census.len) => {
-                let due = ready + sharing::takeover(turn);
+                let due = ready + sharing::takeover_delay(turn);
                 if due > now {
                     // Otherwise the links would be idle until the next pass.
-                    self.agenda.add(stripe, due, Cause::Search);
+                    self.agenda.add(stripe, due, AssessmentCause::Search);
                 }
                 Some(due)
             }
-            Some(ready) => ready.checked_add(grace::takeover(turn, config.survey_interval)),
+            Some(ready) => ready.checked_add(grace::takeover_delay(turn, config.survey_interval)),
             None => shortage.since.checked_add(wait),
         }?;
         if due <= now {
-            let absent_holders = absent_holders().filter(|(index, node)| has(&census.asleep, node, *index));
-            let presences = absent_holders.map(|(_, node)| context.scores.presence(&node));
+            let absent_holders = absent_holders().filter(|(index, node)| has(&census.absent, node, *index));
+            let presences = absent_holders.map(|(_, node)| context.scores.uptime(&node));
             self.queue.insert(stripe, Urgency::new(short.judgement.spare, turn, presences), short.cost());
             return None;
         }
 
         shortage.recheck = shortage.recheck.min(due.max(now + config.survey_interval / 2));
-        let uploaded = shortage.since + grace::UPLOAD_PATIENCE;
+        let uploaded = shortage.since + grace::UPLOAD_GRACE;
         if short.may_be_uploading && now < uploaded {
-            let awaited =
-                context.likely(&stripe, census.scheme).into_iter().filter(|node| !census.live.contains_key(node));
-            self.locations.doubt(stripe, awaited);
-            self.agenda.add(stripe, uploaded, Cause::Search);
+            let awaited = context
+                .likely_holders(&stripe, census.scheme)
+                .into_iter()
+                .filter(|node| !census.live.contains_key(node));
+            self.locations.mark_for_recheck(stripe, awaited);
+            self.agenda.add(stripe, uploaded, AssessmentCause::Search);
         }
         Some(due)
     }
 
     /// Returns how long repair waits for a stripe's absent holders.
-    pub(super) fn patience(&self, context: &Situation<'_>, stripe: &StripeId) -> Duration {
-        self.locations.patience(stripe, context.config.repair_lazy_after, context.now)
+    pub(super) fn absence_grace(&self, context: &RepairContext<'_>, stripe: &StripeId) -> Duration {
+        self.locations.absence_grace(stripe, context.config.repair_lazy_after, context.now)
     }
 
     /// Returns when repair stops waiting for the first of a stripe's absent holders.
-    fn absence_deadline(&self, context: &Situation<'_>, stripe: &StripeId) -> Option<Instant> {
+    fn absence_deadline(&self, context: &RepairContext<'_>, stripe: &StripeId) -> Option<Instant> {
         self.locations.waits_until(stripe, context.config.repair_lazy_after, context.now)
     }
 
     /// Returns how long a stripe has lacked shards.
     #[must_use]
-    pub fn short_for(&self, stripe: &StripeId, now: Instant) -> Option<Duration> {
+    pub(crate) fn short_for(&self, stripe: &StripeId, now: Instant) -> Option<Duration> {
         self.shortages.get(stripe).map(|shortage| now - shortage.since)
     }
 
     /// Records how a repair ended, and whether it `placed` any shard. After a failure the next pass finds the reason.
-    pub fn repaired(&mut self, context: &Situation<'_>, stripe: StripeId, outcome: Outcome, placed: bool) {
+    pub(crate) fn record_outcome(
+        &mut self,
+        context: &RepairContext<'_>,
+        stripe: StripeId,
+        outcome: RepairOutcome,
+        placed: bool,
+    ) {
         let Some(shortage) = self.shortages.get_mut(&stripe) else { return };
         shortage.recheck = context.now;
         match outcome {
-            Outcome::Whole => self.close(&stripe),
-            Outcome::Partly => {
+            RepairOutcome::Whole => self.end_shortage(&stripe),
+            RepairOutcome::Partly => {
                 shortage.failures = if placed { 1 } else { shortage.failures + 1 };
                 shortage.retry =
-                    Some(context.now + refusals::pause(context.config.survey_interval / 2, shortage.failures));
+                    Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failures));
             }
-            Outcome::Malformed => _ = self.malformed.insert(stripe),
+            RepairOutcome::Malformed => _ = self.malformed.insert(stripe),
         }
     }
 }

@@ -12,18 +12,17 @@ use potluck_proto::short::Reason;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::Ledger;
+use super::RepairLedger;
 use crate::membership::View;
-use crate::policy::agenda::Cause;
+use crate::policy::agenda::AssessmentCause;
 use crate::policy::budget::shard_cost;
 use crate::policy::census::Census;
-use crate::policy::grace;
-use crate::policy::locations::Recalled;
-use crate::policy::moves;
-use crate::policy::plan::{Condition, turn, walk_position};
-use crate::policy::reason::Lack;
-use crate::policy::situation::Situation;
-use crate::store::Held;
+use crate::policy::locations::InventoryHolders;
+use crate::policy::plan::{StripeCondition, leader_rank, preference_position};
+use crate::policy::reason::Deficit;
+use crate::policy::situation::RepairContext;
+use crate::policy::{grace, moves};
+use crate::store::ShardInfo;
 
 /// The most stripes in the ledger for each kind of work.
 pub(crate) const LANE_SIZE: usize = 8192;
@@ -35,16 +34,16 @@ const REDRAW_INTERVAL: Duration = Duration::from_secs(3600);
 const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A local stripe, as the inventory describes it.
-pub(crate) struct Inventoried {
-    pub stripe: StripeId,
+pub(crate) struct InventoriedStripe {
+    pub(crate) stripe: StripeId,
     /// One of its local shards. It is `complete` if the stripe is listed.
-    pub held: Held,
+    pub(crate) held: ShardInfo,
     /// Whether a shard is known to be lost.
-    pub has_lost: bool,
+    pub(crate) has_lost: bool,
     /// Each live shard's holder and index.
-    pub shards: SmallVec<[(NodeId, usize); 12]>,
+    pub(crate) shards: SmallVec<[(NodeId, usize); 12]>,
     /// The nodes that claim further shards, and have failed to prove them.
-    pub unproved: Vec<NodeId>,
+    pub(crate) unproved: Vec<NodeId>,
 }
 
 /// What a stripe needs.
@@ -75,7 +74,7 @@ struct Candidate {
 /// What a stripe outside the window contributes to the pass's counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Tally {
-    condition: Condition,
+    condition: StripeCondition,
     spare: usize,
     /// Bytes of the shards that it lacks.
     missing: u64,
@@ -110,7 +109,7 @@ pub(super) struct Window {
     lanes: [Lane; 3],
     /// The nodes that are up, but have not reported their shards to the inventory. `true` means that it no longer waits
     /// for them.
-    unheard: BTreeMap<NodeId, bool>,
+    unreported: BTreeMap<NodeId, bool>,
     /// The nodes that are up and have free space.
     pub(super) takers: Vec<NodeId>,
     /// Whether an assessment in this pass has found a shard to move, or this node is leaving.
@@ -131,7 +130,7 @@ pub(super) struct Window {
 /// A stripe's condition according to the inventory.
 struct Triage {
     walk: SmallVec<[NodeId; 16]>,
-    recalled: Recalled,
+    recalled: InventoryHolders,
     /// Its first holder, if one is up.
     first: Option<NodeId>,
     tally: Tally,
@@ -142,7 +141,7 @@ struct Triage {
 
 impl Window {
     /// Begins a pass. After a change of membership, other stripes may be the weakest.
-    pub(super) fn begin(&mut self, context: &Situation<'_>, has_membership_changed: bool) {
+    pub(super) fn begin(&mut self, context: &RepairContext<'_>, has_membership_changed: bool) {
         let is_old = context.now - *self.redrawn.get_or_insert(context.now) >= REDRAW_INTERVAL;
         if is_old {
             self.redrawn = None;
@@ -196,15 +195,15 @@ impl Lane {
     }
 }
 
-impl Ledger {
+impl RepairLedger {
     /// Sets the nodes that are up, but have not reported to the inventory. `true` means that it no longer waits for
     /// them.
-    pub(crate) fn set_unheard(&mut self, nodes: BTreeMap<NodeId, bool>) {
-        self.window.unheard = nodes;
+    pub(crate) fn set_unreported(&mut self, nodes: BTreeMap<NodeId, bool>) {
+        self.window.unreported = nodes;
     }
 
     /// Counts a stripe by the inventory. One that needs work becomes a candidate for the window.
-    pub(crate) fn triage(&mut self, context: &Situation<'_>, inventoried: Inventoried, is_full: bool) {
+    pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
         let stripe = inventoried.stripe;
         let found = self.classify(context, inventoried, is_full);
         let is_first = found.first.is_none_or(|first| first == context.view.me);
@@ -234,7 +233,7 @@ impl Ledger {
             ^ self.window.salt)
             .wrapping_mul(HASH_MULTIPLIER);
         let tally = is_first.then_some(found.tally);
-        let can_be_helped = work != Work::Wait || found.tally.condition >= Condition::Unreadable;
+        let can_be_helped = work != Work::Wait || found.tally.condition >= StripeCondition::Unreadable;
         if let Some(out) =
             lane.offer(Candidate { rank: (found.tally.spare, !is_first), tiebreak, stripe, can_be_helped, tally })
         {
@@ -245,7 +244,7 @@ impl Ledger {
             }
         }
         if is_remembered {
-            self.close(&stripe);
+            self.end_shortage(&stripe);
             self.locations.forget(&stripe);
         }
     }
@@ -270,17 +269,22 @@ impl Ledger {
     }
 
     /// Remembers a stripe as the inventory describes it, and puts it on the agenda.
-    pub(crate) fn admit(&mut self, context: &Situation<'_>, inventoried: Inventoried, is_full: bool) {
+    pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
         let stripe = inventoried.stripe;
         let is_plain = self.remember(context, inventoried, is_full);
-        self.agenda.add(stripe, context.now, if is_plain { Cause::Change } else { Cause::Verify });
+        self.agenda.add(stripe, context.now, if is_plain { AssessmentCause::Change } else { AssessmentCause::Verify });
         self.pass.pending.insert(stripe);
         self.pass.held += 1;
     }
 
     /// Remembers a stripe as the inventory describes it. Returns false if its holders must confirm that first.
-    pub(crate) fn remember(&mut self, context: &Situation<'_>, inventoried: Inventoried, is_full: bool) -> bool {
-        let Inventoried { stripe, held: Held { scheme, len, .. }, has_lost, .. } = inventoried;
+    pub(crate) fn remember(
+        &mut self,
+        context: &RepairContext<'_>,
+        inventoried: InventoriedStripe,
+        is_full: bool,
+    ) -> bool {
+        let InventoriedStripe { stripe, held: ShardInfo { scheme, len, .. }, has_lost, .. } = inventoried;
         let holders: SmallVec<[NodeId; 16]> = inventoried.shards.iter().map(|(node, _)| *node).collect();
         let Triage { walk, recalled, work, is_regular, .. } = self.classify(context, inventoried, is_full);
         // An absent home may have received its shard since its last report, unless a fallback node has that shard.
@@ -290,9 +294,9 @@ impl Ledger {
         let possibly_absent = unasked.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
         self.locations.remember(stripe, scheme, len, recalled, possibly_absent, &walk);
         // The assessment must ask the nodes that have not reported, and wait if they are unresponsive.
-        self.locations.doubt(
+        self.locations.mark_for_recheck(
             stripe,
-            self.window.unheard.keys().copied().filter(|other| walk.contains(other) || holders.contains(other)),
+            self.window.unreported.keys().copied().filter(|other| walk.contains(other) || holders.contains(other)),
         );
         is_regular && work != Some(Work::Move)
     }
@@ -301,44 +305,51 @@ impl Ledger {
     fn tally(&mut self, Tally { condition, spare, missing, cost, stuck, until }: Tally) {
         self.pass.counts.count(condition, spare);
         let reason = match condition {
-            Condition::Whole | Condition::Unconfirmed => return,
-            Condition::Unreadable if until.is_none() => Reason::TooFewShards,
+            StripeCondition::Whole | StripeCondition::Unconfirmed => return,
+            StripeCondition::Unreadable if until.is_none() => Reason::TooFewShards,
             _ if cost == 0 => Reason::Away,
             _ => stuck.or(self.window.reason).unwrap_or(Reason::Repairing),
         };
-        self.window.short += usize::from(!condition.is_kept());
+        self.window.short += usize::from(!condition.needs_no_repair());
         self.window.cost += if reason == Reason::Repairing { cost } else { 0 };
-        self.pass.counts.lacks(&Lack { reason, bytes: missing, until: until.filter(|_| reason == Reason::Away) });
+        self.pass.counts.add_deficit(&Deficit {
+            reason,
+            bytes: missing,
+            until: until.filter(|_| reason == Reason::Away),
+        });
     }
 
     /// Computes a stripe's condition, and the work that it needs, from the inventory alone.
-    fn classify(&self, context: &Situation<'_>, mut inventoried: Inventoried, is_full: bool) -> Triage {
-        let Held { scheme, len, complete, .. } = inventoried.held;
+    fn classify(&self, context: &RepairContext<'_>, mut inventoried: InventoriedStripe, is_full: bool) -> Triage {
+        let ShardInfo { scheme, len, complete, .. } = inventoried.held;
         let lazy_after = context.config.repair_lazy_after;
         let walk: SmallVec<[NodeId; 16]> =
-            context.view.ring.walk_stripe(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
-        inventoried.shards.retain(|(node, _)| *node == context.view.me || self.window.unheard.get(node) != Some(&true));
+            context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
+        inventoried
+            .shards
+            .retain(|(node, _)| *node == context.view.me || self.window.unreported.get(node) != Some(&true));
         let is_regular = inventoried.sort_along(&walk);
 
-        let recalled = self.locations.recall(&inventoried.shards);
-        let there = recalled.there;
-        let asleep = |grace_period| recalled.asleep(grace_period, context.now).count();
-        let patience = grace::patience(scheme, lazy_after, |grace_period| there + asleep(grace_period));
-        let condition = Condition::of(scheme, there, there, asleep(lazy_after), complete);
+        let recalled = self.locations.pick_holders(&inventoried.shards);
+        let there = recalled.reachable;
+        let asleep = |grace_period| recalled.within_grace(grace_period, context.now).count();
+        let patience = grace::absence_grace(scheme, lazy_after, |grace_period| there + asleep(grace_period));
+        let condition = StripeCondition::of(scheme, there, there, asleep(lazy_after), complete);
         let lacking = if there < scheme.k() { 0 } else { scheme.n() - there - asleep(patience) };
 
         let is_here = inventoried.shards.iter().any(|(node, _)| *node == context.view.me);
         let is_free = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
         let stuck = (lacking > 0 && !self.window.takers.iter().any(is_free))
             .then(|| if self.up.iter().any(is_free) { Reason::Full } else { Reason::TooFewNodes });
-        let is_enough = stuck.is_some() && context.view.does_without_third_copy(scheme, there);
-        let condition = if is_enough { Condition::Whole } else { condition };
+        let is_enough = stuck.is_some() && context.view.lacks_only_optional_copy(scheme, there);
+        let condition = if is_enough { StripeCondition::Whole } else { condition };
 
         // A holder that has failed an audit is unaware of that, and still counts the stripe. So this node leaves the
         // counting to that holder, but only while the stripe is whole without it.
-        let unproved = inventoried.unproved.iter().filter(|_| condition == Condition::Whole);
+        let unproved = inventoried.unproved.iter().filter(|_| condition == StripeCondition::Whole);
         let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
-        let first = holders.filter(|node| self.locations.is_there(node)).min_by_key(|node| turn(&walk, node));
+        let first =
+            holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(&walk, node));
 
         let work = if context.leaving && is_here {
             Some(Work::Move)
@@ -346,7 +357,7 @@ impl Ledger {
             Some(Work::Repair)
         } else if is_here && self.may_move(context, &inventoried, &walk, is_regular, is_full) {
             Some(Work::Move)
-        } else if condition.is_kept() {
+        } else if condition.needs_no_repair() {
             None
         } else {
             Some(Work::Wait)
@@ -357,7 +368,7 @@ impl Ledger {
             missing: (scheme.n() - there) as u64 * u64::from(len),
             cost: if lacking > 0 { (shard_cost(len as usize) * (scheme.k() + lacking)) as u64 } else { 0 },
             stuck,
-            until: recalled.asleep(patience, context.now).min().and_then(|since| since.checked_add(patience)),
+            until: recalled.within_grace(patience, context.now).min().and_then(|since| since.checked_add(patience)),
         };
         Triage { walk, recalled, first, tally, work, is_regular }
     }
@@ -365,8 +376,8 @@ impl Ledger {
     /// Returns whether an assessment would send a local shard home, or drop it.
     fn may_move(
         &self,
-        context: &Situation<'_>,
-        inventoried: &Inventoried,
+        context: &RepairContext<'_>,
+        inventoried: &InventoriedStripe,
         walk: &[NodeId],
         is_regular: bool,
         is_full: bool,
@@ -381,15 +392,15 @@ impl Ledger {
         census.live.clear();
         census.trash.clear();
         census.homes = homes.iter().copied().collect();
-        for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.gone(node)) {
-            let place = if self.up.contains(node) { &mut census.live } else { &mut census.asleep };
+        for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.is_gone(node)) {
+            let place = if self.up.contains(node) { &mut census.live } else { &mut census.absent };
             place.entry(*node).or_default().insert(*index);
         }
         moves::would_move(context, &self.up, &inventoried.stripe, &census, is_full)
     }
 }
 
-impl Inventoried {
+impl InventoriedStripe {
     /// Returns the bytes of the local shards that a node earlier in the stripe's preference list holds too.
     pub(crate) fn copied_bytes(&self, view: &View) -> u64 {
         let is_copy = |index: usize| {
@@ -398,7 +409,7 @@ impl Inventoried {
             let holds_only_one =
                 |node| node == view.me || self.shards.iter().filter(|other| other.0 == node).count() == 1;
             let holds = |node: &NodeId| self.shards.contains(&(*node, index)) && holds_only_one(*node);
-            let first = || view.ring.walk_stripe(&self.stripe, self.held.scheme).iter().find(holds);
+            let first = || view.ring.stripe_preference_list(&self.stripe, self.held.scheme).iter().find(holds);
             is_shared && first().is_some_and(|node| node != view.me)
         };
         let copies = self.shards.iter().filter(|(node, index)| *node == view.me && is_copy(*index));
@@ -412,7 +423,7 @@ impl Inventoried {
         let mut is_regular = true;
         let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
         for same in self.shards.chunk_by(|one, other| one.0 == other.0) {
-            let place = walk_position(walk, &same[0].0);
+            let place = preference_position(walk, &same[0].0);
             for shard in same {
                 is_regular &= same.len() == 1 && indices >> shard.1 & 1 == 0;
                 indices |= 1 << shard.1;

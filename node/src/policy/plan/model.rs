@@ -1,8 +1,8 @@
 //! Model-checks the nodes' rules for sending shards home, trashing displaced copies and emptying the trash. It tries
 //! every order, within small bounds, while the ring changes, power fails and a disk silently loses a shard.
 //!
-//! The invariant: a shard is gone only if a disk lost its last copy. The decisions of [`super::surplus`] and [`relief`]
-//! are carried out as in `repair::rebuild` and `trash`: on stale answers, and only after a proof.
+//! The invariant: a shard is gone only if a disk lost its last copy. The decisions of [`super::surplus`] and
+//! [`shed_action`] are carried out as in `repair::rebuild` and `trash`: on stale answers, and only after a proof.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,7 +12,7 @@ use potluck_proto::stripe::Scheme;
 use stateright::{Checker, Model, Property};
 
 use super::{StripeFacts, Surplus, surplus};
-use crate::policy::excess::{Relief, relief};
+use crate::policy::excess::{ShedAction, shed_action};
 
 const NODES: usize = 3;
 
@@ -137,7 +137,7 @@ impl State {
     fn moves_while(
         &self,
         me: usize,
-        asleep: &BTreeMap<NodeId, BTreeSet<usize>>,
+        absent: &BTreeMap<NodeId, BTreeSet<usize>>,
         is_small: bool,
     ) -> Vec<(usize, Surplus)> {
         let Some((says, homes)) = &self.heard[me] else { return Vec::new() };
@@ -147,28 +147,28 @@ impl State {
             let held = |index: &usize| if node == me { self.says(me, *index) } else { says[*index] };
             live.insert(id(node), (0..SHARDS).filter(held).collect());
         }
-        live.retain(|node, held| !held.is_empty() && !asleep.contains_key(node));
-        let up = walk.iter().copied().filter(|node| !asleep.contains_key(node)).collect();
+        live.retain(|node, held| !held.is_empty() && !absent.contains_key(node));
+        let up = walk.iter().copied().filter(|node| !absent.contains_key(node)).collect();
         let none = BTreeMap::new();
         let scheme = Scheme::new(1, SHARDS - 1).unwrap();
         let facts = StripeFacts {
             scheme,
-            walk: &walk,
-            stand_ins: &walk,
+            preference_list: &walk,
+            fallbacks: &walk,
             up: &up,
             live: &live,
-            asleep,
+            absent,
             trash: &none,
             evicted: &none,
             complete: true,
         };
         let says_home = |home: &NodeId| homes[usize::from(home.0[0])];
         let moves = surplus(&facts, id(me)).into_iter();
-        let moves = moves.filter(|(_, what)| !matches!(what, Surplus::Hand { home } if !says_home(home)));
+        let moves = moves.filter(|(_, what)| !matches!(what, Surplus::Release { home } if !says_home(home)));
         let reliefs = (0..SHARDS).filter(|index| is_small && self.says(me, *index)).filter_map(|index| {
-            let what = match relief(&facts, id(me), index, |_| "")? {
-                Relief::Drop { keeper } => Surplus::Hand { home: keeper },
-                Relief::Pass { targets } | Relief::Move { targets } => Surplus::Send { home: targets[0] },
+            let what = match shed_action(&facts, id(me), index, |_| "")? {
+                ShedAction::Drop { keeper } => Surplus::Release { home: keeper },
+                ShedAction::Pass { targets } | ShedAction::Move { targets } => Surplus::Send { home: targets[0] },
             };
             Some((index, what))
         });
@@ -252,7 +252,7 @@ impl Model for Shards {
                     next.copies[usize::from(home.0[0])][index] = Copy::Live;
                 }
             }
-            Action::Move(node, index, Surplus::Hand { home }) => {
+            Action::Move(node, index, Surplus::Release { home }) => {
                 if self.trusts(&mut next, usize::from(home.0[0]), index) {
                     next.proved[node] = Some(index);
                     if self.others == Others::Sleepers {

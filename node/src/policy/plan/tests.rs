@@ -1,7 +1,8 @@
 //! Plans for stripes in every state, and a property: carrying plans out always ends in a whole stripe.
 
-use super::*;
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
+
+use super::*;
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 32])
@@ -43,11 +44,11 @@ impl World {
     fn facts(&self) -> StripeFacts<'_> {
         StripeFacts {
             scheme: self.scheme,
-            walk: &self.walk,
-            stand_ins: &self.walk,
+            preference_list: &self.walk,
+            fallbacks: &self.walk,
             up: &self.up,
             live: &self.live,
-            asleep: &self.asleep,
+            absent: &self.asleep,
             trash: &self.trash,
             evicted: &self.evicted,
             complete: self.complete,
@@ -61,7 +62,7 @@ impl World {
         self
     }
 
-    fn plan(&self) -> Plan {
+    fn plan(&self) -> RepairPlan {
         plan(&self.facts())
     }
 }
@@ -69,27 +70,27 @@ impl World {
 #[test]
 fn fallback_nodes_are_tried_in_their_order() {
     let world = World::new(9, 2, 3).down(&[2]);
-    let plan = |stand_ins: &[NodeId]| plan(&StripeFacts { stand_ins, ..world.facts() }).steps;
+    let plan = |fallbacks: &[NodeId]| plan(&StripeFacts { fallbacks, ..world.facts() }).steps;
     let targets = nodes([8, 6, 7]);
-    let stand_ins = nodes([1, 8, 3, 2, 4, 5, 6, 7]);
-    assert_eq!(plan(&stand_ins), [Step::Rebuild { index: 1, targets }]);
+    let fallbacks = nodes([1, 8, 3, 2, 4, 5, 6, 7]);
+    assert_eq!(plan(&fallbacks), [RepairStep::Rebuild { index: 1, targets }]);
     assert_eq!(plan(&[]), []);
 }
 
 #[test]
 fn a_plan_without_steps_names_its_obstacle() {
-    let hindrance = |world: &World| (world.plan().steps.len(), world.plan().missing, world.plan().hindrance);
+    let hindrance = |world: &World| (world.plan().steps.len(), world.plan().missing, world.plan().obstacle);
     assert_eq!(hindrance(&World::new(6, 2, 2)), (0, 0, None));
     assert_eq!(hindrance(&World::new(6, 2, 2).down(&[1])), (1, 1, None));
-    assert_eq!(hindrance(&World::new(4, 2, 2).down(&[1])), (0, 1, Some(Hindrance::Nodes)));
-    assert_eq!(hindrance(&World::new(6, 2, 2).down(&[1, 2, 3])), (0, 3, Some(Hindrance::Shards)));
+    assert_eq!(hindrance(&World::new(4, 2, 2).down(&[1])), (0, 1, Some(RepairObstacle::TooFewNodes)));
+    assert_eq!(hindrance(&World::new(6, 2, 2).down(&[1, 2, 3])), (0, 3, Some(RepairObstacle::TooFewShards)));
     let world = World::new(6, 2, 2).down(&[1]);
-    let plan = plan(&StripeFacts { stand_ins: &[], ..world.facts() });
-    assert_eq!((plan.steps.len(), plan.hindrance), (0, Some(Hindrance::Room)));
+    let plan = plan(&StripeFacts { fallbacks: &[], ..world.facts() });
+    assert_eq!((plan.steps.len(), plan.obstacle), (0, Some(RepairObstacle::NoSpace)));
     let mut world = World::new(9, 2, 4).down(&[1]);
     world.asleep.insert(node(1), BTreeSet::from([0]));
     world.live.remove(&node(1));
-    assert_eq!(hindrance(&world), (0, 1, Some(Hindrance::Sleepers)));
+    assert_eq!(hindrance(&world), (0, 1, Some(RepairObstacle::AbsentHolders)));
 }
 
 #[test]
@@ -98,32 +99,32 @@ fn no_copy_is_dropped_that_would_be_rebuilt() {
     // The third home also has the fourth's shard.
     world.live.insert(node(3), BTreeSet::from([2, 3]));
     world.live.remove(&node(4));
-    assert!(matches!(&world.plan().steps[..], [Step::Rebuild { targets, .. }] if *targets == [node(5)]));
+    assert!(matches!(&world.plan().steps[..], [RepairStep::Rebuild { targets, .. }] if *targets == [node(5)]));
     world.live.insert(node(5), BTreeSet::from([2]));
-    assert_eq!((world.plan().condition, surplus(&world.facts(), node(5))), (Condition::Whole, Vec::new()));
+    assert_eq!((world.plan().condition, surplus(&world.facts(), node(5))), (StripeCondition::Whole, Vec::new()));
     world.up.insert(node(4));
     world.live.insert(node(4), BTreeSet::from([3]));
-    assert_eq!(surplus(&world.facts(), node(5)), [(2, Surplus::Hand { home: node(3) })]);
+    assert_eq!(surplus(&world.facts(), node(5)), [(2, Surplus::Release { home: node(3) })]);
 }
 
 #[test]
 fn a_whole_stripe_needs_nothing() {
     let plan = World::new(12, 5, 3).plan();
-    assert_eq!((plan.condition, plan.reachable, plan.steps.len()), (Condition::Whole, 8, 0));
+    assert_eq!((plan.condition, plan.reachable, plan.steps.len()), (StripeCondition::Whole, 8, 0));
     assert_eq!(plan.leaders, nodes(1..=8));
 }
 
 #[test]
 fn losses_degrade_or_endanger_a_stripe_and_are_rebuilt_on_the_next_nodes() {
     let one = World::new(12, 5, 3).down(&[3]).plan();
-    assert_eq!(one.condition, Condition::Degraded);
-    assert_eq!(one.steps, [Step::Rebuild { index: 2, targets: nodes(9..=12) }]);
+    assert_eq!(one.condition, StripeCondition::Degraded);
+    assert_eq!(one.steps, [RepairStep::Rebuild { index: 2, targets: nodes(9..=12) }]);
     let three = World::new(12, 5, 3).down(&[1, 3, 4]).plan();
-    assert_eq!(three.condition, Condition::AtRisk);
+    assert_eq!(three.condition, StripeCondition::AtRisk);
     assert_eq!(three.leaders[0], node(2));
-    let targets = |step: &Step| match step {
-        Step::Rebuild { index, targets } => (*index, targets[0]),
-        Step::Revive { .. } => panic!("nothing is in the trash"),
+    let targets = |step: &RepairStep| match step {
+        RepairStep::Rebuild { index, targets } => (*index, targets[0]),
+        RepairStep::Revive { .. } => panic!("nothing is in the trash"),
     };
     assert_eq!(three.steps.iter().map(targets).collect::<Vec<_>>(), [(0, node(9)), (2, node(10)), (3, node(11))]);
 }
@@ -133,25 +134,25 @@ fn an_absent_holder_is_not_replaced_however_few_are_up() {
     let mut world = World::new(20, 4, 8).down(&[1, 2, 3]);
     let sleeps = |number: u8| (node(number), BTreeSet::from([usize::from(number) - 1]));
     world.asleep = (1..=3).map(sleeps).collect();
-    assert_eq!((world.plan().condition, world.plan().steps.len()), (Condition::Waiting, 0));
+    assert_eq!((world.plan().condition, world.plan().steps.len()), (StripeCondition::Waiting, 0));
     // One more is gone for good: that one is rebuilt, and no other.
     let mut world = world.down(&[4]);
-    assert_eq!(world.plan().condition, Condition::Degraded);
-    assert!(matches!(world.plan().steps[..], [Step::Rebuild { index: 3, .. }]));
+    assert_eq!(world.plan().condition, StripeCondition::Degraded);
+    assert!(matches!(world.plan().steps[..], [RepairStep::Rebuild { index: 3, .. }]));
     // Only k are left, and still only the lost shard is rebuilt.
     world = world.down(&[5, 6, 7, 8]);
     world.asleep.extend((5..=8).map(sleeps));
     let plan = world.plan();
-    assert_eq!((plan.condition, plan.reachable, plan.steps.len()), (Condition::AtRisk, 4, 1));
-    assert!(matches!(plan.steps[0], Step::Rebuild { index: 3, .. }));
+    assert_eq!((plan.condition, plan.reachable, plan.steps.len()), (StripeCondition::AtRisk, 4, 1));
+    assert!(matches!(plan.steps[0], RepairStep::Rebuild { index: 3, .. }));
 }
 
 #[test]
 fn below_k_nothing_is_rebuilt_and_the_condition_depends_on_completeness() {
     let mut world = World::new(12, 5, 3).down(&[1, 2, 3, 4]);
-    assert_eq!((world.plan().condition, world.plan().steps.len()), (Condition::Unreadable, 0));
+    assert_eq!((world.plan().condition, world.plan().steps.len()), (StripeCondition::Unreadable, 0));
     world.complete = false;
-    assert_eq!(world.plan().condition, Condition::Unconfirmed);
+    assert_eq!(world.plan().condition, StripeCondition::Unconfirmed);
 }
 
 #[test]
@@ -161,16 +162,16 @@ fn shards_on_evicted_nodes_are_sources_but_do_not_count() {
     assert_eq!(world.plan().steps, [], "index 7 is on a live node too");
     world.evicted.insert(node(21), BTreeSet::from([2]));
     let plan = world.plan();
-    assert_eq!((plan.condition, plan.reachable), (Condition::Unreadable, 4));
+    assert_eq!((plan.condition, plan.reachable), (StripeCondition::Unreadable, 4));
     let rebuilt: Vec<usize> = plan
         .steps
         .iter()
         .map(|step| match step {
-            Step::Rebuild { index, targets } => {
+            RepairStep::Rebuild { index, targets } => {
                 assert!(!targets.contains(&node(20)) && !targets.contains(&node(21)));
                 *index
             }
-            Step::Revive { .. } => panic!("nothing is in the trash"),
+            RepairStep::Revive { .. } => panic!("nothing is in the trash"),
         })
         .collect();
     assert_eq!(rebuilt, [0, 1, 2, 3]);
@@ -181,11 +182,11 @@ fn shards_on_evicted_nodes_are_sources_but_do_not_count() {
 fn the_trash_is_revived_before_anything_is_rebuilt() {
     let mut world = World::new(12, 5, 3).down(&[3]);
     world.trash.insert(node(11), BTreeSet::from([2]));
-    assert_eq!(world.plan().steps, [Step::Revive { node: node(11), index: 2 }]);
+    assert_eq!(world.plan().steps, [RepairStep::Revive { node: node(11), index: 2 }]);
     // Also when only the trash brings it back to k.
     let mut world = World::new(12, 5, 3).down(&[1, 2, 3, 4]);
     world.trash.insert(node(11), BTreeSet::from([2]));
-    assert_eq!(world.plan().steps[0], Step::Revive { node: node(11), index: 2 });
+    assert_eq!(world.plan().steps[0], RepairStep::Revive { node: node(11), index: 2 });
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn a_stripe_that_is_only_in_the_trash_is_revived_by_its_holders() {
     let revived: BTreeSet<usize> = plan
         .steps
         .iter()
-        .filter_map(|step| if let Step::Revive { index, .. } = step { Some(*index) } else { None })
+        .filter_map(|step| if let RepairStep::Revive { index, .. } = step { Some(*index) } else { None })
         .collect();
     assert_eq!(revived, BTreeSet::from([0, 1, 2, 3]));
 }
@@ -210,10 +211,10 @@ fn a_stripe_that_is_only_in_the_trash_is_revived_by_its_holders() {
 fn with_fewer_nodes_than_shards_each_live_node_holds_one() {
     let world = World::new(8, 5, 3).down(&[6, 7, 8]);
     assert_eq!(world.plan().steps, []);
-    assert_eq!(world.plan().condition, Condition::AtRisk);
+    assert_eq!(world.plan().condition, StripeCondition::AtRisk);
     let mut world = World::new(8, 5, 3).down(&[8]);
     world.live.remove(&node(7));
-    assert_eq!(world.plan().steps, [Step::Rebuild { index: 6, targets: nodes([7]) }]);
+    assert_eq!(world.plan().steps, [RepairStep::Rebuild { index: 6, targets: nodes([7]) }]);
 }
 
 #[test]
@@ -222,18 +223,18 @@ fn two_indices_on_one_node_are_spread_over_two() {
     world.live.remove(&node(2));
     world.live.insert(node(1), BTreeSet::from([0, 1]));
     let plan = world.plan();
-    assert_eq!((plan.condition, plan.reachable), (Condition::Degraded, 8));
+    assert_eq!((plan.condition, plan.reachable), (StripeCondition::Degraded, 8));
     assert!(
-        matches!(&plan.steps[..], [Step::Rebuild { index: 1, targets }] if targets[0] == node(2)),
+        matches!(&plan.steps[..], [RepairStep::Rebuild { index: 1, targets }] if targets[0] == node(2)),
         "{:?}",
         plan.steps
     );
     // A further copy does not hide it: eight indices on seven nodes.
     world.live.insert(node(3), BTreeSet::from([2, 0]));
-    assert_eq!(world.plan().condition, Condition::Degraded);
+    assert_eq!(world.plan().condition, StripeCondition::Degraded);
     // On an eighth node it does: 0 counts there, 1 on node 1.
     world.live.insert(node(9), BTreeSet::from([0]));
-    assert_eq!(world.plan().condition, Condition::Whole);
+    assert_eq!(world.plan().condition, StripeCondition::Whole);
 }
 
 #[test]
@@ -241,7 +242,7 @@ fn as_many_holders_are_remembered_as_count() {
     let mut world = World::new(4, 2, 1);
     world.live.insert(node(1), BTreeSet::from([0, 2]));
     world.live.insert(node(3), BTreeSet::from([0]));
-    assert_eq!(world.plan().condition, Condition::Whole);
+    assert_eq!(world.plan().condition, StripeCondition::Whole);
     let holders: BTreeMap<NodeId, usize> = holders(&world.facts()).into_iter().collect();
     assert_eq!(holders, BTreeMap::from([(node(1), 2), (node(2), 1), (node(3), 0)]));
 }
@@ -254,7 +255,7 @@ fn surplus_goes_home_and_is_handed_over() {
     world.live.insert(node(9), BTreeSet::from([2]));
     assert_eq!(surplus(&world.facts(), node(9)), [(2, Surplus::Send { home: node(3) })]);
     world.live.insert(node(3), BTreeSet::from([2]));
-    assert_eq!(surplus(&world.facts(), node(9)), [(2, Surplus::Hand { home: node(3) })]);
+    assert_eq!(surplus(&world.facts(), node(9)), [(2, Surplus::Release { home: node(3) })]);
     assert_eq!(surplus(&world.facts(), node(3)), []);
     world.up.remove(&node(3));
     assert_eq!(surplus(&world.facts(), node(9)), []);
@@ -299,7 +300,7 @@ proptest! {
         let world = world.down(&down.into_iter().collect::<Vec<_>>());
         let first = world.plan();
         let mut after = World { live: world.live.clone(), walk: world.walk.clone(), up: world.up.clone(), trash: world.trash.clone(), ..world };
-        if first.reachable < 5 && !first.steps.iter().any(|step| matches!(step, Step::Revive { .. })) {
+        if first.reachable < 5 && !first.steps.iter().any(|step| matches!(step, RepairStep::Revive { .. })) {
             prop_assert!(first.steps.is_empty());
             return Ok(());
         }
@@ -307,11 +308,11 @@ proptest! {
         for _ in 0..3 {
             for step in plan(&after.facts()).steps {
                 match step {
-                    Step::Revive { node, index } => {
+                    RepairStep::Revive { node, index } => {
                         prop_assert!(after.trash.get_mut(&node).unwrap().remove(&index));
                         after.live.entry(node).or_default().insert(index);
                     }
-                    Step::Rebuild { index, targets } => {
+                    RepairStep::Rebuild { index, targets } => {
                         prop_assert!(after.up.contains(&targets[0]));
                         prop_assert!(after.live.entry(targets[0]).or_default().insert(index), "it was there");
                     }
@@ -322,7 +323,7 @@ proptest! {
         prop_assert!(second.reachable >= first.reachable);
         if first.reachable >= 5 {
             // At least eight of the fourteen nodes are up.
-            prop_assert_eq!(second.condition, Condition::Whole);
+            prop_assert_eq!(second.condition, StripeCondition::Whole);
             prop_assert_eq!(second.steps, []);
         }
     }
@@ -337,7 +338,7 @@ fn a_leaving_node_relies_on_single_shard_holders_and_finds_free_nodes() {
     world.live.insert(node(4), BTreeSet::from([0, 3]));
     assert!(keepers(&world.facts(), me, 1).eq([node(2)]));
     assert_eq!(keepers(&world.facts(), me, 3).next(), None, "its holder counts for another");
-    assert!(refuges(&world.facts(), me).eq([node(5), node(7)]));
+    assert!(free_nodes(&world.facts(), me).eq([node(5), node(7)]));
 }
 
 proptest! {

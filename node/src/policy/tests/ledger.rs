@@ -1,18 +1,18 @@
 //! Whom the ledger asks, and when it repairs.
 
-use potluck_proto::member::{Statement, Verdict};
+use potluck_proto::member::{RemovalReason, RemovalStatement};
 use potluck_proto::short::Reason;
 
 use super::*;
-use crate::policy::agenda::{Agenda, BATCH};
-use crate::policy::grace::UPLOAD_PATIENCE;
-use crate::policy::ledger::{ASKED_A_PASS, Outcome};
-use crate::policy::plan::Step;
-use crate::policy::refusals::Refused;
+use crate::policy::agenda::{ASSESSMENT_BATCH, Agenda};
+use crate::policy::grace::UPLOAD_GRACE;
+use crate::policy::ledger::{MAX_ASSESSED_PER_PASS, RepairOutcome};
+use crate::policy::plan::RepairStep;
+use crate::policy::refusals::RefusalReason;
 
 const THREE_DAYS: u64 = 3 * 24 * 60;
 
-fn reasons(counts: &Counts) -> Vec<Reason> {
+fn reasons(counts: &StripeCounts) -> Vec<Reason> {
     Reason::ALL.into_iter().zip(counts.short).filter(|(_, short)| short.stripes > 0).map(|(reason, _)| reason).collect()
 }
 
@@ -26,10 +26,10 @@ fn numbered(number: usize) -> StripeId {
 fn a_whole_stripe_is_asked_about_once_and_counted_by_its_first_holder() {
     let (mut world, mut ledger) = World::new(20, 0);
     assert_eq!(world.pass(&mut ledger).whole, 1);
-    assert_eq!(world.looks, [(Cause::Change, vec![1, 2, 3, 4, 5])]);
+    assert_eq!(world.looks, [(AssessmentCause::Change, vec![1, 2, 3, 4, 5])]);
     assert_eq!((world.pass(&mut ledger).whole, world.looks.len()), (1, 0));
     let (mut world, mut ledger) = World::new(20, 1);
-    assert_eq!([world.pass(&mut ledger), world.pass(&mut ledger)], [Counts::default(); 2]);
+    assert_eq!([world.pass(&mut ledger), world.pass(&mut ledger)], [StripeCounts::default(); 2]);
 }
 
 #[test]
@@ -37,11 +37,14 @@ fn a_lost_shard_is_repaired_at_once_and_costs_no_more_questions_in_a_larger_clus
     for nodes in [12, 200] {
         let (mut world, mut ledger) = World::settled(nodes, 0);
         world.held.remove(&4);
-        assert!(world.look(&mut ledger, Cause::Loss).plans.is_empty());
+        assert!(world.look(&mut ledger, AssessmentCause::Loss).plans.is_empty());
         assert_eq!(ledger.queue.take(u64::MAX), [STRIPE]);
-        let steps = world.look(&mut ledger, Cause::Repair).plans.remove(0).1.steps;
-        assert!(matches!(&steps[..], [Step::Rebuild { index: 4, targets }] if targets[0] == world.walk[4]));
-        assert_eq!(world.looks[1..], [Cause::Loss, Cause::Repair].map(|cause| (cause, (1..12).collect())));
+        let steps = world.look(&mut ledger, AssessmentCause::Repair).plans.remove(0).1.steps;
+        assert!(matches!(&steps[..], [RepairStep::Rebuild { index: 4, targets }] if targets[0] == world.walk[4]));
+        assert_eq!(
+            world.looks[1..],
+            [AssessmentCause::Loss, AssessmentCause::Repair].map(|cause| (cause, (1..12).collect()))
+        );
     }
 }
 
@@ -49,8 +52,8 @@ fn a_lost_shard_is_repaired_at_once_and_costs_no_more_questions_in_a_larger_clus
 fn everybody_is_asked_only_if_fewer_than_k_believed_shards_answer() {
     let (mut world, ledger) = World::settled(20, 0);
     world.held.retain(|place, _| *place < 3);
-    let answers = world.answers(&ledger, Cause::Search);
-    let enough = |stripe: &StripeId, scheme| ledger.enough(stripe, scheme);
+    let answers = world.answers(&ledger, AssessmentCause::Search);
+    let enough = |stripe: &StripeId, scheme| ledger.enough_shards(stripe, scheme);
     assert_eq!(answers.short_of(enough, |_, _, _| true), []);
     assert_eq!(answers.short_of(enough, |_, node, _| node != world.walk[2]), [STRIPE]);
 }
@@ -61,14 +64,14 @@ fn a_shard_on_a_fallback_node_is_found_and_not_rebuilt() {
     world.held.remove(&4);
     world.held.insert(9, 4);
     assert_eq!(world.pass(&mut ledger).whole, 1);
-    assert!(matches!(world.looks[..], [(Cause::Change, _), (Cause::Search, _)]));
+    assert!(matches!(world.looks[..], [(AssessmentCause::Change, _), (AssessmentCause::Search, _)]));
     // It moves far away, and the mover says so.
     world.held.remove(&9);
     world.held.insert(19, 4);
-    ledger.follow(&world.at(), [(STRIPE, [world.walk[9], world.walk[19]].into())].into());
+    ledger.apply_view(&world.at(), [(STRIPE, [world.walk[9], world.walk[19]].into())].into());
     assert_eq!(world.pass(&mut ledger).whole, 1);
-    assert_eq!(world.looks, [(Cause::Change, vec![9, 19])]);
-    assert!(world.look(&mut ledger, Cause::Repair).plans.is_empty());
+    assert_eq!(world.looks, [(AssessmentCause::Change, vec![9, 19])]);
+    assert!(world.look(&mut ledger, AssessmentCause::Repair).plans.is_empty());
     assert_eq!(world.places(&ledger.to_alert(&world.at(), &STRIPE, None)), [1, 2, 3, 4, 5, 19]);
     assert_eq!(ledger.to_alert(&world.at(), &numbered(1), None).len(), 19, "nothing is known of that one");
 }
@@ -90,7 +93,7 @@ fn an_absent_holder_is_waited_for_after_a_restart_and_between_two_passes() {
     assert!(world.minutes_until_queued(&mut ledger) >= THREE_DAYS);
     let (mut world, mut ledger) = World::settled(12, 0);
     world.set_up(&[5], false);
-    assert!(world.look(&mut ledger, Cause::Repair).plans.is_empty());
+    assert!(world.look(&mut ledger, AssessmentCause::Repair).plans.is_empty());
 }
 
 #[test]
@@ -99,7 +102,7 @@ fn a_holder_that_returns_in_time_cancels_the_repair() {
     world.set_up(&[3, 4, 5], false);
     world.minutes_until_queued(&mut ledger);
     world.set_up(&[3, 4], true);
-    assert!(world.look(&mut ledger, Cause::Repair).plans.is_empty());
+    assert!(world.look(&mut ledger, AssessmentCause::Repair).plans.is_empty());
     assert_eq!(ledger.backlog(), 0);
 }
 
@@ -133,9 +136,9 @@ fn later_holders_join_the_repair_of_large_shards_in_the_next_pass() {
 fn a_silent_holder_is_asked_again_before_its_shard_is_rebuilt() {
     let (mut world, mut ledger) = World::settled(12, 0);
     world.silent.insert(5);
-    world.look(&mut ledger, Cause::Verify);
+    world.look(&mut ledger, AssessmentCause::Verify);
     assert_eq!(world.minutes_until_queued(&mut ledger), 1);
-    assert_eq!(world.looks, [(Cause::Change, vec![5])]);
+    assert_eq!(world.looks, [(AssessmentCause::Change, vec![5])]);
 }
 
 #[test]
@@ -145,7 +148,7 @@ fn an_upload_is_given_time_and_then_assessed_again() {
     world.held.remove(&5);
     world.pass(&mut ledger);
     assert!(ledger.queue.is_empty());
-    world.now += UPLOAD_PATIENCE;
+    world.now += UPLOAD_GRACE;
     assert_eq!(ledger.agenda.next(), Some(world.now));
     assert_eq!(world.minutes_until_queued(&mut ledger), 0);
 }
@@ -158,7 +161,7 @@ fn a_stripe_once_seen_whole_is_never_taken_for_a_dead_upload() {
     world.set_up(&[2, 3, 4, 5], false);
     let counts = world.pass(&mut ledger);
     assert_eq!((counts.unreadable, reasons(&counts)), (1, vec![Reason::TooFewShards]));
-    assert_eq!(world.pass(&mut Ledger::new(world.view.clone())).unconfirmed, 1);
+    assert_eq!(world.pass(&mut RepairLedger::new(world.view.clone())).unconfirmed, 1);
 }
 
 #[test]
@@ -167,13 +170,13 @@ fn failed_repairs_pause_ever_longer_until_a_node_arrives() {
     world.set_up(&[3, 4, 5, 11], false);
     let pauses = [(); 6].map(|()| {
         let minutes = world.minutes_until_queued(&mut ledger);
-        ledger.repaired(&world.at(), STRIPE, Outcome::Partly, false);
+        ledger.record_outcome(&world.at(), STRIPE, RepairOutcome::Partly, false);
         minutes
     });
     assert_eq!(pauses, [THREE_DAYS / 3, 1, 1, 2, 4, 8]);
     world.set_up(&[11], true);
     assert_eq!(world.minutes_until_queued(&mut ledger), 0);
-    ledger.repaired(&world.at(), STRIPE, Outcome::Malformed, false);
+    ledger.record_outcome(&world.at(), STRIPE, RepairOutcome::Malformed, false);
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::Malformed]);
     assert!(ledger.queue.is_empty());
 }
@@ -184,7 +187,7 @@ fn nothing_is_rebuilt_that_no_node_would_take() {
     world.set_up(&[3, 4, 5], false);
     world.pass(&mut ledger);
     world.now += world.config.repair_lazy_after;
-    world.refusals.add(world.walk[6], Refused::Room { len: 1 }, &world.view.table, world.now);
+    world.refusals.add(world.walk[6], RefusalReason::NoSpace { len: 1 }, &world.view.table, world.now);
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::Full]);
     // So old a shortage is asked about once an hour.
     assert_eq!(world.minutes_until_queued(&mut ledger), 60);
@@ -193,7 +196,7 @@ fn nothing_is_rebuilt_that_no_node_would_take() {
 #[test]
 fn an_excluded_holder_does_not_count() {
     let (mut world, mut ledger) = World::settled(12, 0);
-    (0..3).for_each(|_| world.scores.audited(world.walk[5], false));
+    (0..3).for_each(|_| world.scores.record_audit(world.walk[5], false));
     assert_eq!(world.minutes_until_queued(&mut ledger), 0);
 }
 
@@ -203,7 +206,7 @@ fn departures_start_a_pass_and_arrivals_only_for_a_stripe_in_danger() {
     let mut is_pressing = |places: &[usize], is_up| {
         let before = world.view.clone();
         world.set_up(places, is_up);
-        (ledger.is_pressing(&world.at(), &before), world.pass(&mut ledger)).0
+        (ledger.needs_immediate_pass(&world.at(), &before), world.pass(&mut ledger)).0
     };
     assert_eq!([is_pressing(&[5], false), is_pressing(&[5], true)], [true, false]);
     assert_eq!([is_pressing(&[2, 3, 4, 5], false), is_pressing(&[5], true)], [true, true]);
@@ -220,7 +223,7 @@ fn an_arrival_starts_a_pass_for_a_repair_that_lacks_nodes() {
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::TooFewNodes]);
     let before = world.view.clone();
     world.set_up(&[6], true);
-    assert!(ledger.is_pressing(&world.at(), &before));
+    assert!(ledger.needs_immediate_pass(&world.at(), &before));
 }
 
 #[test]
@@ -233,8 +236,8 @@ fn a_node_is_no_longer_cut_off_once_the_absent_are_declared_lost() {
     }
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::CutOff]);
     let mut table = (*world.view.table).clone();
-    let lost = Verdict::Lost { generation: 1 };
-    assert!(table.add_statement(Statement::issue(&SecretKey::from_seed(&[0; 32]), world.walk[7], lost, 0)));
+    let lost = RemovalReason::Lost { generation: 1 };
+    assert!(table.add_statement(RemovalStatement::issue(&SecretKey::from_seed(&[0; 32]), world.walk[7], lost, 0)));
     world.view = Arc::new(View::new(world.view.me, &table, Arc::new(table.ring()), world.view.up.clone()));
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::TooFewNodes]);
 }
@@ -243,13 +246,13 @@ fn a_node_is_no_longer_cut_off_once_the_absent_are_declared_lost() {
 fn a_pass_asks_about_a_bounded_number_of_stripes() {
     let (world, mut ledger) = World::new(6, 0);
     ledger.begin_pass(&world.at());
-    (0..ASKED_A_PASS + 7).for_each(|number| ledger.visit(&world.at(), numbered(number)));
+    (0..MAX_ASSESSED_PER_PASS + 7).for_each(|number| ledger.visit(&world.at(), numbered(number)));
     let batches: Vec<_> = std::iter::from_fn(|| Some(ledger.agenda.take(world.now)?.1.len())).collect();
-    assert_eq!(batches, [BATCH; ASKED_A_PASS / BATCH]);
-    assert_eq!((ledger.end_pass(|_| true).unknown, ledger.resume()), (7, Some(numbered(ASKED_A_PASS - 1))));
+    assert_eq!(batches, [ASSESSMENT_BATCH; MAX_ASSESSED_PER_PASS / ASSESSMENT_BATCH]);
+    assert_eq!((ledger.end_pass(|_| true).unknown, ledger.resume()), (7, Some(numbered(MAX_ASSESSED_PER_PASS - 1))));
     assert!(!ledger.is_settled(&world.view));
     ledger.begin_pass(&world.at());
-    (0..ASKED_A_PASS + 7).rev().for_each(|number| ledger.visit(&world.at(), numbered(number)));
+    (0..MAX_ASSESSED_PER_PASS + 7).rev().for_each(|number| ledger.visit(&world.at(), numbered(number)));
     ledger.end_pass(|_| true);
     assert!(ledger.is_settled(&world.view), "passes that stay full must not hold up shedding for ever");
 }
@@ -259,13 +262,16 @@ fn the_agenda_gives_what_is_due_by_cause_and_keeps_the_rest() {
     let mut agenda = Agenda::default();
     let start = Instant::now();
     let time = |seconds| start + Duration::from_secs(seconds);
-    for (number, seconds, cause) in
-        [(1, 0, Cause::Verify), (2, 1, Cause::Loss), (2, 2, Cause::Loss), (3, 9, Cause::Loss)]
-    {
+    for (number, seconds, cause) in [
+        (1, 0, AssessmentCause::Verify),
+        (2, 1, AssessmentCause::Loss),
+        (2, 2, AssessmentCause::Loss),
+        (3, 9, AssessmentCause::Loss),
+    ] {
         agenda.add(numbered(number), time(seconds), cause);
     }
     let taken: Vec<_> = std::iter::from_fn(|| agenda.take(time(2))).collect();
-    assert_eq!(taken, [(Cause::Loss, vec![numbered(2)]), (Cause::Verify, vec![numbered(1)])]);
+    assert_eq!(taken, [(AssessmentCause::Loss, vec![numbered(2)]), (AssessmentCause::Verify, vec![numbered(1)])]);
     assert_eq!(agenda.next(), Some(time(9)));
 }
 
@@ -273,8 +279,8 @@ fn the_agenda_gives_what_is_due_by_cause_and_keeps_the_rest() {
 fn a_malformed_stripe_is_forgotten_with_its_shard() {
     let (mut world, mut ledger) = World::settled(8, 0);
     world.held.remove(&4);
-    world.look(&mut ledger, Cause::Loss);
-    ledger.repaired(&world.at(), STRIPE, Outcome::Malformed, false);
+    world.look(&mut ledger, AssessmentCause::Loss);
+    ledger.record_outcome(&world.at(), STRIPE, RepairOutcome::Malformed, false);
     assert_eq!(world.pass(&mut ledger).malformed, 1);
     ledger.begin_pass(&world.at());
     assert_eq!(ledger.end_pass(|_| false).malformed, 0);
@@ -284,12 +290,12 @@ fn a_malformed_stripe_is_forgotten_with_its_shard() {
 fn an_unreported_new_shard_is_found_by_the_next_assessment() {
     let (mut world, mut ledger) = World::settled(12, 3);
     world.held.remove(&4);
-    world.look(&mut ledger, Cause::Loss);
+    world.look(&mut ledger, AssessmentCause::Loss);
     assert!(ledger.has_short());
     world.held.insert(4, 4);
     world.now += world.config.survey_interval;
     world.pass(&mut ledger);
-    assert_eq!((ledger.has_short(), world.looks), (false, vec![(Cause::Change, vec![4])]));
+    assert_eq!((ledger.has_short(), world.looks), (false, vec![(AssessmentCause::Change, vec![4])]));
 }
 
 #[test]
@@ -310,7 +316,7 @@ fn a_fallback_node_that_misses_the_first_search_is_asked_again() {
 fn a_later_holder_discovers_an_unreported_repair() {
     let (mut world, mut ledger) = World::settled(12, 3);
     world.held.remove(&4);
-    world.look(&mut ledger, Cause::Loss);
+    world.look(&mut ledger, AssessmentCause::Loss);
     world.held.insert(9, 4);
     for is_short in [true, false] {
         world.now += world.config.survey_interval;
@@ -323,21 +329,21 @@ fn a_later_holder_discovers_an_unreported_repair() {
 fn a_new_lineage_of_a_holder_ends_the_pause_of_a_short_stripe() {
     let (mut world, mut ledger) = World::settled(6, 0);
     world.held.retain(|place, _| *place < 5);
-    world.look(&mut ledger, Cause::Loss);
+    world.look(&mut ledger, AssessmentCause::Loss);
     world.pass(&mut ledger);
     assert_eq!(world.looks, []);
     world.wiped.insert(2);
-    ledger.heard(&world.at(), world.walk[2], &world.lineage(2).unwrap());
+    ledger.record_lineage(&world.at(), world.walk[2], &world.lineage(2).unwrap());
     world.pass(&mut ledger);
-    assert_eq!(ledger.locations.there(&STRIPE).count(), 5);
+    assert_eq!(ledger.locations.reachable(&STRIPE).count(), 5);
 }
 
 #[test]
 fn a_shard_that_has_left_the_trash_unannounced_is_counted() {
     let (mut world, mut ledger) = World::settled(6, 5);
-    let mut answers = world.answers(&ledger, Cause::Search);
+    let mut answers = world.answers(&ledger, AssessmentCause::Search);
     answers.stripes.get_mut(&STRIPE).unwrap().live.remove(&world.view.me);
-    ledger.assess(&world.at(), Cause::Search, answers);
+    ledger.assess(&world.at(), AssessmentCause::Search, answers);
     assert!(ledger.is_short(&STRIPE));
     ledger.note_live(&world.at(), STRIPE, &[world.mine()]);
     world.pass(&mut ledger);

@@ -4,7 +4,7 @@ use potluck_proto::id::Digest;
 use potluck_proto::short::Reason;
 
 use super::*;
-use crate::policy::ledger::Inventoried;
+use crate::policy::ledger::InventoriedStripe;
 
 /// More than fit into the window.
 const STRIPES: u32 = 20_000;
@@ -16,19 +16,19 @@ fn id(number: u32) -> StripeId {
 
 impl World {
     /// A stripe with a shard on each home but those in `lacking`; `None` if this node has none.
-    fn known(&self, stripe: StripeId, lacking: &[usize]) -> Option<Inventoried> {
-        let homes = self.view.ring.walk_stripe(&stripe, scheme()).take(6).into_iter().zip(0..);
+    fn known(&self, stripe: StripeId, lacking: &[usize]) -> Option<InventoriedStripe> {
+        let homes = self.view.ring.stripe_preference_list(&stripe, scheme()).take(6).into_iter().zip(0..);
         let shards: Vec<_> = homes.filter(|(home, _)| !lacking.contains(&self.place(home))).collect();
         let (_, index) = *shards.iter().find(|(home, _)| *home == self.view.me)?;
-        let held = Held { index, ..self.mine() };
-        Some(Inventoried { stripe, held, has_lost: true, shards: shards.into(), unproved: vec![] })
+        let held = ShardInfo { index, ..self.mine() };
+        Some(InventoriedStripe { stripe, held, has_lost: true, shards: shards.into(), unproved: vec![] })
     }
 
     /// Runs a pass up to its assessments. Returns the stripes that were admitted to the window.
-    fn triage(&self, ledger: &mut Ledger, lacking: impl Fn(&StripeId) -> Vec<usize>) -> Vec<StripeId> {
-        self.walk.iter().for_each(|node| ledger.locations.meet(*node, || self.now));
-        for node in ledger.follow(&self.at(), BTreeMap::new()) {
-            ledger.heard(&self.at(), node, &self.lineage(self.place(&node)).unwrap());
+    fn triage(&self, ledger: &mut RepairLedger, lacking: impl Fn(&StripeId) -> Vec<usize>) -> Vec<StripeId> {
+        self.walk.iter().for_each(|node| ledger.locations.register(*node, || self.now));
+        for node in ledger.apply_view(&self.at(), BTreeMap::new()) {
+            ledger.record_lineage(&self.at(), node, &self.lineage(self.place(&node)).unwrap());
         }
         ledger.begin_pass(&self.at());
         let known = |stripe: StripeId| self.known(stripe, &lacking(&stripe));
@@ -70,7 +70,9 @@ fn after_a_loss_the_weakest_fill_the_window_and_all_are_counted() {
         [counts.degraded, counts.short[repairing.unwrap()].stripes, ledger.backlog() as u64],
         [outside as u64; 3]
     );
-    assert!(outside > 0 && ledger.repair_bytes() >= outside as u64 * 4 * u64::from(SHARD_LEN) && ledger.wants_more());
+    assert!(
+        outside > 0 && ledger.repair_bytes() >= outside as u64 * 4 * u64::from(SHARD_LEN) && ledger.can_refill_window()
+    );
 }
 
 #[test]
@@ -81,7 +83,7 @@ fn a_fallback_shard_is_assessed_only_while_its_home_can_take_it() {
         world.set_up(&[5], is_up);
         world.triage(&mut ledger, |_| (0..8).collect());
         let shards = world.held.iter().map(|(place, index)| (world.walk[*place], *index as usize)).collect();
-        let known = Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
+        let known = InventoriedStripe { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
         ledger.triage(&world.at(), known, false);
         assert_eq!(ledger.draw().len(), usize::from(is_up));
     }
@@ -94,8 +96,8 @@ fn a_lost_shard_is_not_assumed_to_be_on_an_absent_home() {
         world.set_up(&[5], false);
         world.held.remove(&5);
         world.triage(&mut ledger, |_| (0..8).collect());
-        ledger.admit(&world.at(), Inventoried { has_lost, ..world.known(STRIPE, &[5]).unwrap() }, false);
-        world.look(&mut ledger, Cause::Change);
+        ledger.admit(&world.at(), InventoriedStripe { has_lost, ..world.known(STRIPE, &[5]).unwrap() }, false);
+        world.look(&mut ledger, AssessmentCause::Change);
         assert_eq!(ledger.queue.is_empty(), !has_lost);
     }
 }
@@ -109,7 +111,7 @@ fn stripes_that_no_node_can_take_do_not_fill_the_window_for_repair() {
     assert_eq!(drawn.iter().filter(|it| is_helped(it)).count(), (0..STRIPES).map(id).filter(is_helped).count());
     assert_eq!(drawn.iter().filter(|it| !is_helped(it)).count(), WINDOW);
     ledger.end_pass(|_| true);
-    assert!(ledger.repair_bytes() == 0 && !ledger.wants_more());
+    assert!(ledger.repair_bytes() == 0 && !ledger.can_refill_window());
 }
 
 /// An assessment takes the first holder in preference order, so the inventory must too. Otherwise two nodes may count a
@@ -120,7 +122,7 @@ fn the_first_holder_counts_a_stripe_although_it_has_two_shards() {
         let (world, mut ledger) = World::new(6, me);
         world.triage(&mut ledger, |_| (0..6).collect());
         let shards = [(world.walk[0], 5)].into_iter().chain(world.walk.iter().copied().zip(0..)).collect();
-        let known = Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
+        let known = InventoriedStripe { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
         ledger.triage(&world.at(), known, false);
         ledger.end_pass(|_| true).whole
     });
@@ -135,7 +137,7 @@ fn only_a_whole_stripe_is_left_to_a_holder_that_has_failed_an_audit() {
         world.triage(&mut ledger, |_| (0..7).collect());
         let shards = (1..7).map(|place| (world.walk[place], place % 6)).collect();
         let unproved = vec![world.walk[0]];
-        let known = Inventoried { stripe: STRIPE, held: world.mine(), has_lost: true, shards, unproved };
+        let known = InventoriedStripe { stripe: STRIPE, held: world.mine(), has_lost: true, shards, unproved };
         ledger.triage(&world.at(), known, false);
         let counts = ledger.end_pass(|_| true);
         assert_eq!((counts.whole, counts.waiting), (0, asleep.len() as u64));

@@ -44,7 +44,7 @@ impl RowRebuild {
     pub(super) fn wanted_from(&self, index: usize) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for (row, _) in self.missing.iter().filter(|(_, siblings)| !siblings.contains_key(&index)) {
-            let block = blocks::widen(row * ROW_LEN, 1, self.header.shard_len.into());
+            let block = blocks::widen_to_blocks(row * ROW_LEN, 1, self.header.shard_len.into());
             match ranges.last_mut() {
                 Some(last) if last.end == block.start && block.end - last.start <= REQUEST_BYTES => {
                     last.end = block.end

@@ -14,9 +14,9 @@ use super::rows::Blocks;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::policy::budget::shard_cost;
-use crate::repair::rebuild::deadline;
+use crate::repair::rebuild::transfer_timeout;
 use crate::repair::{Repair, poll};
-use crate::store::{Check, ShardKey, ShardState};
+use crate::store::{ShardKey, ShardState, VerifyBy};
 
 /// How far a source can be relied on, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ pub(super) async fn find(repair: &Repair, view: &View, keys: &[ShardKey]) -> Vec
 
 fn local(repair: &Repair, node: NodeId, key: ShardKey) -> BTreeSet<Source> {
     let mut sources = BTreeSet::new();
-    for held in repair.store.held(&key.stripe) {
+    for held in repair.store.shards_of(&key.stripe) {
         let state = if held.state == ShardState::Live { SourceState::Live } else { SourceState::Uncounted };
         sources.insert(Source { state, node, index: held.index });
     }
@@ -109,7 +109,7 @@ pub(super) async fn fetch(
     if source.node == view.me {
         let key = ShardKey { stripe, index };
         let read = repair.blocking(move |repair| {
-            repair.store.peek(key, range.clone(), Check::Reader).or_else(|_| repair.store.read_damaged(key, range))
+            repair.store.peek(key, range.clone(), VerifyBy::Reader).or_else(|_| repair.store.read_damaged(key, range))
         });
         let read = read.await.ok()?.ok()?;
         return Some(Blocks { index, offset, tree: Bytes::copy_from_slice(read.tree.as_bytes()), data: read.data });
@@ -135,7 +135,7 @@ async fn call_peer(
     node: NodeId,
     call: wire::GetShard,
 ) -> Option<(wire::GetShardReply, Bytes)> {
-    let deadline = deadline(call.length as usize);
+    let deadline = transfer_timeout(call.length as usize);
     match repair.ctx.endpoint.call(&view.peer(&node)?, request::Kind::GetShard(call), Vec::new(), deadline).await {
         Ok((reply::Kind::GetShard(reply), data)) => Some((reply, data)),
         Ok(_) => None,

@@ -14,13 +14,13 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, request};
 use tokio::time::{Instant, timeout};
 
-use super::{Round, Sibling, Slow, deadline};
+use super::{Sibling, SlowNodes, StripeRepair, transfer_timeout};
 use crate::membership::View;
-use crate::policy::budget::{shard_cost, stretch};
+use crate::policy::budget::{shard_cost, transfer_len};
 use crate::policy::lines::ShardFetch;
 use crate::repair::Repair;
 use crate::repair::challenge::ask_to_check;
-use crate::store::{Check, ShardKey};
+use crate::store::{ShardKey, VerifyBy};
 
 /// How often a fetch checks for a slow source.
 const HEDGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const MIN_BYTES_TO_JUDGE: u64 = 16 << 10;
 
 /// A request in flight. Dropping it, even by cancellation, records its result in the estimate of the source's link.
 struct PendingFetch<'a> {
-    round: &'a Round<'a>,
+    round: &'a StripeRepair<'a>,
     fetch: ShardFetch,
     /// The bytes that had been received from its node before.
     before: u64,
@@ -51,11 +51,11 @@ impl PendingFetch<'_> {
 impl Drop for PendingFetch<'_> {
     fn drop(&mut self) {
         let arrived = if self.is_delivered { u64::MAX } else { self.arrived() };
-        self.round.lines.lock().end(self.fetch, arrived, Instant::now());
+        self.round.links.lock().end_fetch(self.fetch, arrived, Instant::now());
     }
 }
 
-impl Round<'_> {
+impl StripeRepair<'_> {
     /// Fetches k distinct shards, skipping the `wrong` ones and trying further holders if one fails or is slow.
     /// Verifies nothing.
     pub(super) async fn fetch(
@@ -68,11 +68,12 @@ impl Round<'_> {
         let k = header.scheme.k();
         let shard_len = u64::from(header.shard_len);
         let now = Instant::now();
-        let delivers_in = |node: &NodeId| self.lines.lock().delivers_in(node, shard_len, now);
+        let delivers_in = |node: &NodeId| self.links.lock().delivers_in(node, shard_len, now);
         // A relayed shard also takes the bandwidth of a second member.
-        let cost =
-            |node: &NodeId| (self.slow.is(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node));
-        let mut sources = self.found.placement(&repair.situation(), &header.id()).sources(cost);
+        let cost = |node: &NodeId| {
+            (self.slow.contains(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node))
+        };
+        let mut sources = self.batch.placement(&repair.situation(), &header.id()).sources(cost);
         sources.retain(|source| !wrong.contains(source));
         let mut sources = sources.into_iter();
         let mut waiting = Vec::new();
@@ -92,7 +93,7 @@ impl Round<'_> {
                     waiting.push((node, index));
                     continue;
                 }
-                let fetch = self.lines.lock().ask(node, shard_len, Instant::now());
+                let fetch = self.links.lock().begin_fetch(node, shard_len, Instant::now());
                 let before = repair.ctx.endpoint.received_from(node.into());
                 pending.insert(
                     (node, index),
@@ -108,7 +109,7 @@ impl Round<'_> {
                     let is_slow = |it: &&mut PendingFetch<'_>| {
                         let arrived = it.arrived();
                         arrived >= MIN_BYTES_TO_JUDGE
-                            && self.lines.lock().hedges(it.fetch, arrived, further, Instant::now())
+                            && self.links.lock().should_hedge(it.fetch, arrived, further, Instant::now())
                     };
                     if let Some(slow) = running.find(is_slow) {
                         slow.is_hedged = true;
@@ -150,7 +151,7 @@ impl Round<'_> {
             let read = repair
                 .ctx
                 .executor
-                .run(move || shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here))
+                .run(move || shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, VerifyBy::Store))
                 .await;
             return read.ok()?.ok().map(|read| read.data);
         }
@@ -162,7 +163,7 @@ impl Round<'_> {
 pub(super) async fn download(
     repair: &Arc<Repair>,
     view: &View,
-    slow: &Slow,
+    slow: &SlowNodes,
     header: &SignedHeader,
     (node, index): (NodeId, usize),
     urgent: bool,
@@ -172,9 +173,9 @@ pub(super) async fn download(
     let peer = view.peer(&node)?;
     let mut parts = Vec::new();
     let mut received = 0;
-    let mut time_left = deadline(shard_len);
+    let mut time_left = transfer_timeout(shard_len);
     while received < shard_len {
-        let length = stretch(shard_len - received, repair.throttle.since_client());
+        let length = transfer_len(shard_len - received, repair.throttle.since_client());
         repair.throttle.pace_transfer(shard_cost(length), urgent).await;
         let call = request::Kind::GetShard(wire::GetShard {
             header_only: false,

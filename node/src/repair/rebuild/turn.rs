@@ -13,10 +13,10 @@ use potluck_proto::wire::{self, reply, request};
 use tokio::sync::{AcquireError, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
-use super::{Round, is_whole_with};
+use super::{StripeRepair, delivers_intact};
 use crate::metrics::label::AuditResult;
 use crate::policy::sharing;
-use crate::repair::challenge::{CALL_DEADLINE, challenge_by};
+use crate::repair::challenge::{CALL_TIMEOUT, challenge_with_header};
 
 /// How often a node asks whether another one is done with a shard.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ pub(super) struct Slots<'a> {
     pub(super) first: (usize, NodeId),
 }
 
-impl Round<'_> {
+impl StripeRepair<'_> {
     /// Waits until it is this node's turn to rebuild the first of the `lacking` shards.
     ///
     /// Shards without a target, and those that other holders place, are removed from `lacking`. Returns the number of
@@ -54,8 +54,8 @@ impl Round<'_> {
             let memory = self.memory.acquire_many(self.slots(header)).await;
             let fetch = self.fetches.acquire_many(self.slots(header)).await;
             // Other repairs may have met refusals meanwhile.
-            let is_slow = |node: &NodeId| self.slow.is(node);
-            self.found.placement(&self.repair.situation(), &header.id()).choose_targets(lacking, is_slow);
+            let is_slow = |node: &NodeId| self.slow.contains(node);
+            self.batch.placement(&self.repair.situation(), &header.id()).choose_targets(lacking, is_slow);
             let Some((index, targets)) = lacking.first() else { return (done, None) };
             let first @ (_, target) = (*index, targets[0]);
             let pause = match self.turn(header, first, waits_since).await {
@@ -73,7 +73,7 @@ impl Round<'_> {
                     }
                     // That holder is probably placing the other shards now.
                     waits_since = None;
-                    self.lines.lock().repair_time(header.shard_len)
+                    self.links.lock().repair_time(header.shard_len)
                 }
             };
             drop((memory, fetch));
@@ -105,12 +105,12 @@ impl Round<'_> {
         (index, target): (usize, NodeId),
         waits_since: Option<Instant>,
     ) -> Turn {
-        let duration = self.lines.lock().repair_time(header.shard_len);
+        let duration = self.links.lock().repair_time(header.shard_len);
         let Some(reply) = self.ask(header, index, target, duration).await else { return Turn::Ours };
         if reply.is_held && self.is_proved(header, index, target, waits_since.is_some()).await {
             return Turn::Done;
         }
-        let is_overdue = waits_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overdue(duration));
+        let is_overdue = waits_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overtake_threshold(duration));
         if is_overdue {
             // An honest target would have let this node overtake long ago.
             self.slow.add(target);
@@ -127,7 +127,7 @@ impl Round<'_> {
     ) -> Option<wire::RebuildingReply> {
         let repair = self.repair;
         let stripe = header.id();
-        if !self.is_shared(header) || self.slow.is(&target) {
+        if !self.is_shared(header) || self.slow.contains(&target) {
             return None;
         }
         if target == self.view.me {
@@ -138,7 +138,7 @@ impl Round<'_> {
             index: index as u32,
             takes_ms: u32::try_from(duration.as_millis()).unwrap_or(u32::MAX),
         });
-        let answer = repair.ctx.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_DEADLINE).await;
+        let answer = repair.ctx.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_TIMEOUT).await;
         let (reply::Kind::Rebuilding(reply), _) = answer.inspect_err(|error| self.slow.note(target, error)).ok()?
         else {
             return None;
@@ -159,7 +159,7 @@ impl Round<'_> {
             return has_clean_record;
         }
         (has_clean_record || was_being_rebuilt)
-            && challenge_by(repair, view, header, target, index).await == AuditResult::Passed
-            && (has_clean_record || is_whole_with(repair, view, stripe, target, index).await)
+            && challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed
+            && (has_clean_record || delivers_intact(repair, view, stripe, target, index).await)
     }
 }

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep_until};
 
 use super::Survey;
-use crate::policy::agenda::Cause;
+use crate::policy::agenda::AssessmentCause;
 
 /// The shortest time between two updates of the figures.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,13 +19,13 @@ const UPDATE_INTERVAL_PER_STRIPE: Duration = Duration::from_micros(100);
 
 impl Survey<'_> {
     /// Waits for `work`, and assesses the losses that are reported meanwhile.
-    pub(super) async fn heeding<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn while_watching_alerts<T>(&mut self, work: impl Future<Output = T>) -> T {
         let repair = self.repair;
         let mut work = pin!(work);
         loop {
             let next_update = self.next_update;
             let loss = async {
-                repair.alerts.wait().await;
+                repair.alerts.wait_for_loss().await;
                 sleep_until(next_update).await;
             };
             tokio::select! {
@@ -48,12 +48,14 @@ impl Survey<'_> {
     /// Assesses the stripes that have lost a shard, or that others have repaired. It repairs and moves nothing.
     pub(super) fn catch_up(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let view = self.follow().await.view;
+            let view = self.update_ledger().await.view;
             self.take_alerts().await;
-            let lost = self.ledger.agenda.take_for(Cause::Loss, Instant::now());
-            for (stripes, cause) in [(lost, Cause::Loss), (self.ledger.unsettled(&view), Cause::Change)] {
-                let batch = self.look(&stripes, cause).await;
-                self.ledger.moves(&self.repair.situation(), &batch, Cause::Repair, false);
+            let lost = self.ledger.agenda.take_for(AssessmentCause::Loss, Instant::now());
+            for (stripes, cause) in
+                [(lost, AssessmentCause::Loss), (self.ledger.unsettled(&view), AssessmentCause::Change)]
+            {
+                let batch = self.assess(&stripes, cause).await;
+                self.ledger.moves(&self.repair.situation(), &batch, AssessmentCause::Repair, false);
             }
             self.publish(false);
         })
@@ -70,7 +72,7 @@ impl Survey<'_> {
     pub(super) fn publish(&mut self, are_interim: bool) {
         let progress = self.ledger.progress(&self.repair.situation(), self.repair.store.usage().shards, are_interim);
         self.repair.progress.send_replace(Some(Arc::new(progress)));
-        let short = u32::try_from(self.ledger.short()).unwrap_or(u32::MAX);
+        let short = u32::try_from(self.ledger.short_count()).unwrap_or(u32::MAX);
         self.next_update = Instant::now() + MIN_UPDATE_INTERVAL.max(UPDATE_INTERVAL_PER_STRIPE * short);
     }
 }

@@ -10,16 +10,16 @@ use potluck_proto::id::StripeId;
 use tokio::time::Instant;
 
 use super::Survey;
-use crate::inventory::stripes::Need;
+use crate::inventory::stripes::ListState;
 use crate::inventory::sync;
 use crate::membership::View;
-use crate::policy::agenda::BATCH;
+use crate::policy::agenda::ASSESSMENT_BATCH;
 use crate::policy::census::live_indices;
-use crate::policy::counts::Counts;
-use crate::policy::ledger::Inventoried;
+use crate::policy::counts::StripeCounts;
+use crate::policy::ledger::InventoriedStripe;
 use crate::repair::{Repair, departure};
-use crate::store::Held;
-use crate::vaults::shares::Uncharged;
+use crate::store::ShardInfo;
+use crate::vaults::shares::UnchargedBytes;
 
 /// The pause between two passes for each local shard, while things change.
 const PAUSE_PER_SHARD: Duration = Duration::from_micros(200);
@@ -38,8 +38,8 @@ const INVENTORY_WAIT: Duration = Duration::from_secs(3);
 const INVENTORY_WAIT_PER_SHARD: Duration = Duration::from_micros(50);
 
 /// The last pass, with everything that its counts depend on besides the time.
-pub(super) struct Passed {
-    counts: Counts,
+pub(super) struct CompletedPass {
+    counts: StripeCounts,
     view: Arc<View>,
     /// The inventory's version, and the number of the store's next change.
     versions: (u64, u64),
@@ -58,19 +58,24 @@ fn times_shard_count(repair: &Repair, time: Duration) -> Duration {
 
 /// Returns a local stripe as the inventory knows it, or `None` if it is not counted here or its put may still be
 /// running.
-pub(super) fn inventoried(repair: &Repair, view: &View, stripe: StripeId, held: &[Held]) -> Option<Inventoried> {
+pub(super) fn inventoried(
+    repair: &Repair,
+    view: &View,
+    stripe: StripeId,
+    held: &[ShardInfo],
+) -> Option<InventoriedStripe> {
     let first = *held.first()?;
-    let mut known = repair.inventory.known(repair.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
-    if (known.need == Need::Unlisted && !known.is_placed) || known.scheme != Some(first.scheme) {
+    let mut known = repair.inventory.entry(repair.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
+    if (known.need == ListState::Unlisted && !known.is_placed) || known.scheme != Some(first.scheme) {
         return None;
     }
     let failed = repair.failed_audits.of(&stripe);
-    let has_lost = known.has_lost || !failed.is_empty() || known.shards.iter().any(|(node, _)| view.gone(node));
+    let has_lost = known.has_lost || !failed.is_empty() || known.shards.iter().any(|(node, _)| view.is_gone(node));
     let unproved = failed.iter().filter(|shard| known.shards.contains(shard)).map(|(node, _)| *node).collect();
     known.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
     known.shards.extend(live_indices(held).map(|index| (view.me, index)));
-    let complete = first.complete || known.need == Need::Listed;
-    Some(Inventoried { stripe, held: Held { complete, ..first }, has_lost, shards: known.shards, unproved })
+    let complete = first.complete || known.need == ListState::Listed;
+    Some(InventoriedStripe { stripe, held: ShardInfo { complete, ..first }, has_lost, shards: known.shards, unproved })
 }
 
 impl Survey<'_> {
@@ -80,14 +85,16 @@ impl Survey<'_> {
     }
 
     /// Returns the counts of the last pass, if another would find the same.
-    fn unchanged(&self) -> Option<Counts> {
+    fn unchanged(&self) -> Option<StripeCounts> {
         let repair = self.repair;
         let view = self.repair.membership.view();
-        let last =
-            self.passed.as_ref().filter(|last| last.at.elapsed() < times_shard_count(repair, IDLE_PAUSE_PER_SHARD))?;
+        let last = self
+            .last_pass
+            .as_ref()
+            .filter(|last| last.at.elapsed() < times_shard_count(repair, IDLE_PAUSE_PER_SHARD))?;
         let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(repair);
-        let is_idle = self.ledger.is_idle(Instant::now()) && !repair.alerts.has_moved() && !repair.record.is_leaving();
-        (is_same && is_idle && !last.had_unreported && repair.inventory.unheard(&view).is_empty())
+        let is_idle = self.ledger.is_idle(Instant::now()) && !repair.alerts.has_moves() && !repair.record.is_leaving();
+        (is_same && is_idle && !last.had_unreported && repair.inventory.unreported(&view).is_empty())
             .then_some(last.counts)
     }
 
@@ -98,50 +105,50 @@ impl Survey<'_> {
             Some(counts) => (counts, repair.membership.view().up.keys().copied().collect()),
             None => {
                 let passed = self.visit_all().await;
-                let passed = self.passed.insert(passed);
+                let passed = self.last_pass.insert(passed);
                 (passed.counts, passed.view.up.keys().copied().collect())
             }
         };
         repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
-        repair.publish_survey(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
+        repair.publish_survey(StripeCounts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
         self.publish(false);
         self.shed(Duration::MAX).await;
         departure::finish(repair).await;
     }
 
-    async fn visit_all(&mut self) -> Passed {
+    async fn visit_all(&mut self) -> CompletedPass {
         sync::settle(
             &self.repair.inventory_sync,
             INVENTORY_WAIT + times_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD),
         )
         .await;
         let versions = versions(self.repair);
-        let at = self.follow().await;
+        let at = self.update_ledger().await;
         let repair = self.repair;
         let ledger = &mut self.ledger;
-        let had_unreported = !repair.inventory.unheard(&at.view).is_empty();
+        let had_unreported = !repair.inventory.unreported(&at.view).is_empty();
         let resume = ledger.resume();
-        let is_full = repair.store.full();
+        let is_full = repair.store.is_full();
         if ledger.begin_pass(&at) {
             self.shedding.retry_now();
         }
-        let mut uncharged = Uncharged::new(&at.view);
+        let mut uncharged = UnchargedBytes::new(&at.view);
         // Start where the last pass filled the ledger's window, and wrap around.
         for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
             loop {
-                let mut page = repair.store.page(after, BATCH);
+                let mut page = repair.store.page(after, ASSESSMENT_BATCH);
                 page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
                 let Some((last, _)) = page.last() else { break };
                 after = Some(*last);
                 for (stripe, held) in
-                    page.iter().filter(|(stripe, held)| !repair.vaults.live_sets.is_given_up(stripe, held))
+                    page.iter().filter(|(stripe, held)| !repair.vaults.live_sets.is_abandoned(stripe, held))
                 {
                     ledger.note_live(&at, *stripe, held);
-                    let is_pruned_without_parity =
-                        held.iter().any(|it| it.scheme.m() == 0) && repair.vaults.live_sets.is_waiting(stripe, held);
+                    let is_pruned_without_parity = held.iter().any(|it| it.scheme.m() == 0)
+                        && repair.vaults.live_sets.is_in_grace_period(stripe, held);
                     if is_pruned_without_parity {
                         for shard in held {
-                            uncharged.add_first_form(shard);
+                            uncharged.add_parityless(shard);
                         }
                     }
                     match inventoried(repair, &at.view, *stripe, held) {
@@ -159,15 +166,15 @@ impl Survey<'_> {
         }
         *repair.vaults.shares.uncharged.lock() = uncharged;
         for stripe in ledger.draw() {
-            if let Some(known) = inventoried(repair, &at.view, stripe, &repair.store.held(&stripe)) {
+            if let Some(known) = inventoried(repair, &at.view, stripe, &repair.store.shards_of(&stripe)) {
                 ledger.admit(&at, known, is_full);
             }
         }
         self.work_agenda().await;
         let counts = self.ledger.end_pass(|stripe| {
-            let held = repair.store.held(stripe);
-            !held.is_empty() && !repair.vaults.live_sets.is_given_up(stripe, &held)
+            let held = repair.store.shards_of(stripe);
+            !held.is_empty() && !repair.vaults.live_sets.is_abandoned(stripe, &held)
         });
-        Passed { counts, view: at.view, versions, had_unreported, at: at.now }
+        CompletedPass { counts, view: at.view, versions, had_unreported, at: at.now }
     }
 }

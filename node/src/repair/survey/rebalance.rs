@@ -7,24 +7,24 @@ use std::collections::BTreeSet;
 use potluck_proto::id::StripeId;
 
 use super::Survey;
-use crate::policy::agenda::Cause;
+use crate::policy::agenda::AssessmentCause;
 use crate::policy::census::{NodesByStripe, has};
-use crate::policy::moves::Assessed;
+use crate::policy::moves::AssessedBatch;
 use crate::policy::plan::Surplus;
-use crate::repair::rebuild::{self, Sent};
+use crate::repair::rebuild::{self, SendResult};
 use crate::repair::{challenge, departure, notify};
 
 impl Survey<'_> {
     /// Moves the misplaced shards of an assessed batch, or all its shards if this node is leaving.
-    pub(super) async fn rebalance(&mut self, batch: &Assessed, cause: Cause) {
+    pub(super) async fn rebalance(&mut self, batch: &AssessedBatch, cause: AssessmentCause) {
         let repair = self.repair;
-        if !batch.view.majority() {
+        if !batch.view.has_majority() {
             return;
         }
         let moved = if repair.record.is_leaving() {
-            self.heeding(departure::hand_on(repair, batch)).await
+            self.while_watching_alerts(departure::hand_over_all(repair, batch)).await
         } else {
-            let moves = self.ledger.moves(&repair.situation(), batch, cause, repair.store.full());
+            let moves = self.ledger.moves(&repair.situation(), batch, cause, repair.store.is_full());
             self.move_all(batch, moves).await
         };
         self.has_moved |= moved.values().any(|changed| !changed.is_empty());
@@ -32,10 +32,10 @@ impl Survey<'_> {
     }
 
     /// Executes `moves`, and returns the nodes whose shards have changed.
-    async fn move_all(&mut self, batch: &Assessed, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
+    async fn move_all(&mut self, batch: &AssessedBatch, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
         let repair = self.repair;
         let view = &batch.view;
-        let was_full = self.repair.store.full();
+        let was_full = self.repair.store.is_full();
         repair.ctx.metrics.moving_shards.set(moves.iter().filter(|(.., action)| action.is_send()).count() as i64);
         // A home that does not answer, or fails its proof, is skipped for the rest of the batch.
         let mut moved = NodesByStripe::new();
@@ -43,24 +43,24 @@ impl Survey<'_> {
         for (stripe, index, action) in moves {
             // The moves were chosen for a full disk, which drops copies sooner.
             let home = action.home();
-            let is_outdated = was_full && !repair.store.full();
+            let is_outdated = was_full && !repair.store.is_full();
             if self.yield_to_repair().await || is_outdated || skipped.contains(&home) {
                 // The recheck brings the stripe back in the next pass.
-                self.ledger.locations.doubt(stripe, [home]);
+                self.ledger.locations.mark_for_recheck(stripe, [home]);
             } else if action.is_send() {
                 // A home that once failed an audit may have the shard by now.
                 let claims_it = has(&batch.stripes[&stripe].evicted, &home, index);
-                let has_it = claims_it && challenge::is_safe_with(repair, view, stripe, home, index).await;
+                let has_it = claims_it && challenge::proves_reliably(repair, view, stripe, home, index).await;
                 let send = rebuild::send(repair, view, stripe, index, home);
-                match if has_it { Sent::Taken } else { self.heeding(send).await } {
-                    Sent::Taken => _ = moved.entry(stripe).or_default().insert(home),
-                    Sent::Unheard => {
-                        self.ledger.locations.doubt(stripe, [home]);
+                match if has_it { SendResult::Taken } else { self.while_watching_alerts(send).await } {
+                    SendResult::Taken => _ = moved.entry(stripe).or_default().insert(home),
+                    SendResult::NoAnswer => {
+                        self.ledger.locations.mark_for_recheck(stripe, [home]);
                         skipped.insert(home);
                     }
-                    Sent::Refused => {}
+                    SendResult::Refused => {}
                 }
-            } else if self.heeding(rebuild::hand_over(repair, view, stripe, index, home)).await {
+            } else if self.while_watching_alerts(rebuild::hand_over(repair, view, stripe, index, home)).await {
                 moved.entry(stripe).or_default().extend([view.me, home]);
             } else {
                 skipped.insert(home);

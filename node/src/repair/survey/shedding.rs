@@ -10,9 +10,9 @@ use potluck_proto::id::{NodeId, StripeId};
 use tokio::time::Instant;
 
 use super::Survey;
-use crate::policy::agenda::{BATCH, Cause};
+use crate::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
 use crate::policy::census::{NodesByStripe, live_indices};
-use crate::policy::excess::Relief;
+use crate::policy::excess::ShedAction;
 use crate::policy::refusals;
 use crate::repair::{departure, notify, rebuild};
 
@@ -34,7 +34,7 @@ pub(super) struct Shedding {
     /// The end of the pause after such a lap.
     retry: Option<Instant>,
     /// It has run out of time, and may go on.
-    pub is_cut_short: bool,
+    pub(crate) is_cut_short: bool,
 }
 
 impl Shedding {
@@ -51,7 +51,7 @@ impl Shedding {
     /// Ends a lap.
     fn end_lap(&mut self, now: Instant, interval: Duration) {
         self.failures = if self.has_moved { 0 } else { self.failures + 1 };
-        self.retry = (self.failures > 0).then(|| now + refusals::pause(interval, self.failures));
+        self.retry = (self.failures > 0).then(|| now + refusals::backoff(interval, self.failures));
         self.after = None;
         self.has_moved = false;
     }
@@ -74,19 +74,20 @@ impl Survey<'_> {
         }
         let view = repair.membership.view();
         // Rebalance and repair come first.
-        let waits = repair.record.is_leaving() || !view.majority() || !self.ledger.is_settled(&view);
+        let waits = repair.record.is_leaving() || !view.has_majority() || !self.ledger.is_settled(&view);
         if waits || self.shedding.retry.is_some_and(|retry| began < retry) {
             return;
         }
         while repair.record.excess_bytes() > 0 && Instant::now() < until {
             let usage = repair.store.usage();
             let enough = repair.record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
-            let stripes = repair.store.stripes(self.shedding.after, (2 * enough as usize).clamp(MIN_BATCH, BATCH));
+            let stripes =
+                repair.store.stripes(self.shedding.after, (2 * enough as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));
             let Some(last) = stripes.last().copied() else {
                 self.shedding.end_lap(Instant::now(), repair.ctx.config.survey_interval);
                 return;
             };
-            let is_live = |stripe: &StripeId| live_indices(&repair.store.held(stripe)).next().is_some();
+            let is_live = |stripe: &StripeId| live_indices(&repair.store.shards_of(stripe)).next().is_some();
             let here: Vec<StripeId> = stripes.into_iter().filter(is_live).collect();
             if !self.hand_on(&here, until).await {
                 return;
@@ -97,12 +98,12 @@ impl Survey<'_> {
 
     /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
     async fn hand_on(&mut self, stripes: &[StripeId], until: Instant) -> bool {
-        let batch = self.look(stripes, Cause::Verify).await;
+        let batch = self.assess(stripes, AssessmentCause::Verify).await;
         let repair = self.repair;
         let view = &batch.view;
         let situation = self.repair.situation();
         let mut reliefs: Vec<_> =
-            batch.stripes.keys().flat_map(|stripe| batch.placement(&situation, stripe).reliefs()).collect();
+            batch.stripes.keys().flat_map(|stripe| batch.placement(&situation, stripe).shed_actions()).collect();
         reliefs.sort_unstable();
         let mut moved = NodesByStripe::new();
         let mut is_finished = true;
@@ -115,9 +116,9 @@ impl Survey<'_> {
                 break;
             }
             let keeper = match relief {
-                Relief::Drop { keeper } => Some(keeper),
-                Relief::Pass { targets } | Relief::Move { targets } => {
-                    self.heeding(departure::offer(repair, view, stripe, index, targets)).await
+                ShedAction::Drop { keeper } => Some(keeper),
+                ShedAction::Pass { targets } | ShedAction::Move { targets } => {
+                    self.while_watching_alerts(departure::offer(repair, view, stripe, index, targets)).await
                 }
             };
             // A node that has just begun to leave would hand the shard back.

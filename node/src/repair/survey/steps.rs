@@ -13,11 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::Survey;
-use crate::policy::agenda::Cause;
+use crate::policy::agenda::AssessmentCause;
 use crate::policy::census::repair_cost;
-use crate::policy::ledger::Outcome;
-use crate::policy::plan::Step;
-use crate::policy::queue::TOGETHER;
+use crate::policy::ledger::RepairOutcome;
+use crate::policy::plan::RepairStep;
+use crate::policy::queue::MAX_BATCH;
 use crate::repair::rebuild::{RepairBatch, RepairOrder, RepairResult, STRIPES_AT_ONCE};
 use crate::repair::{Repair, notify};
 
@@ -38,7 +38,7 @@ pub(super) struct RunningRepairs {
 impl RunningRepairs {
     /// Returns an empty set, and the receiver of its orders. The channel holds all repairs that can be running.
     pub(super) fn new() -> (Self, mpsc::Receiver<RepairOrder>) {
-        let (orders, ordered) = mpsc::channel(TOGETHER + STRIPES_AT_ONCE);
+        let (orders, ordered) = mpsc::channel(MAX_BATCH + STRIPES_AT_ONCE);
         let results = FuturesUnordered::new();
         (Self { orders, stripes: BTreeSet::new(), results, since: Instant::now(), pauses: 0 }, ordered)
     }
@@ -70,7 +70,7 @@ impl Survey<'_> {
                 if self.ledger.queue.is_empty() { 0 } else { STRIPES_AT_ONCE.min((2 * due.len()).saturating_sub(1)) };
             self.record_results(left).await;
         }
-        self.repaired = Instant::now();
+        self.last_repair_step = Instant::now();
     }
 
     /// Assesses these stripes a last time, and orders the repairs that they still need.
@@ -79,10 +79,10 @@ impl Survey<'_> {
         if self.running.results.is_empty() {
             self.running.measure_from_now(repair);
         }
-        let batch = Arc::new(RepairBatch::new(self.look(stripes, Cause::Repair).await));
-        self.ledger.moves(&repair.situation(), &batch.found, Cause::Repair, false);
+        let batch = Arc::new(RepairBatch::new(self.assess(stripes, AssessmentCause::Repair).await));
+        self.ledger.moves(&repair.situation(), &batch.assessed, AssessmentCause::Repair, false);
         // The queue's order differs between nodes, so they seldom want the same stripe at once.
-        let mut plans = batch.found.plans.clone();
+        let mut plans = batch.assessed.plans.clone();
         plans.sort_by_key(|(stripe, _)| stripes.iter().position(|queued| queued == stripe));
         for (stripe, plan) in plans {
             if let Some(waited) = self.ledger.short_for(&stripe, Instant::now()) {
@@ -102,13 +102,13 @@ impl Survey<'_> {
         let repair = self.repair;
         let mut results = std::mem::take(&mut self.running.results);
         let count = results.len().saturating_sub(left);
-        let ended: Vec<_> = self.heeding(results.by_ref().take(count).collect()).await;
+        let ended: Vec<_> = self.while_watching_alerts(results.by_ref().take(count).collect()).await;
         self.running.results = results;
         let ended = Vec::from_iter(ended.into_iter().flatten());
         let bytes = ended.iter().map(|result| self.record_result(result)).sum();
         repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
-        let changes = Vec::from_iter(ended.iter().map(|it| (&it.batch.found, it.stripe, it.changed.clone())));
-        notify::moved_after_looks(repair, &mut self.ledger, changes).await;
+        let changes = Vec::from_iter(ended.iter().map(|it| (&it.batch.assessed, it.stripe, it.changed.clone())));
+        notify::moved_in_batches(repair, &mut self.ledger, changes).await;
         self.publish_if_due();
         // A failure or a pause by the user says nothing about the speed of the links.
         if bytes > 0 && repair.throttle.pause_count() == self.running.pauses {
@@ -122,23 +122,24 @@ impl Survey<'_> {
     /// Records one result in the ledger. Returns the bytes that the repair has moved, as the budget counts them.
     fn record_result(&mut self, result: &RepairResult) -> u64 {
         let &RepairResult { ref batch, stripe, outcome, ref changed } = result;
-        if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
+        if let (RepairOutcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
             self.repair.ctx.metrics.repair_seconds.observe(took.as_secs_f64());
         }
-        self.ledger.repaired(&self.repair.situation(), stripe, outcome, !changed.is_empty());
+        self.ledger.record_outcome(&self.repair.situation(), stripe, outcome, !changed.is_empty());
         self.running.stripes.remove(&stripe);
         self.has_moved |= !changed.is_empty();
-        let plan = batch.found.plans.iter().find(|(planned, _)| *planned == stripe && outcome == Outcome::Whole);
-        let rebuilds = plan.filter(|(_, it)| it.steps.iter().any(|step| matches!(step, Step::Rebuild { .. })));
-        rebuilds.map_or(0, |(_, plan)| repair_cost(&batch.found.stripes[&stripe], plan.steps.len()))
+        let plan =
+            batch.assessed.plans.iter().find(|(planned, _)| *planned == stripe && outcome == RepairOutcome::Whole);
+        let rebuilds = plan.filter(|(_, it)| it.steps.iter().any(|step| matches!(step, RepairStep::Rebuild { .. })));
+        rebuilds.map_or(0, |(_, plan)| repair_cost(&batch.assessed.stripes[&stripe], plan.steps.len()))
     }
 
     /// Runs a repair step now and then, because moves can take hours. Returns whether a loss must be assessed first.
     pub(super) async fn yield_to_repair(&mut self) -> bool {
-        if self.repaired.elapsed() >= REPAIR_STEP {
+        if self.last_repair_step.elapsed() >= REPAIR_STEP {
             self.repair_step().await;
         }
         self.publish_if_due();
-        self.repair.alerts.is_any() || self.ledger.misses_anybody(&self.repair.membership.view())
+        self.repair.alerts.has_losses() || self.ledger.has_node_gone_down(&self.repair.membership.view())
     }
 }

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use potluck_proto::human::rough;
+use potluck_proto::human::format_size;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::planner::{fits, free_on};
+use potluck_proto::planner::{free_shard_space, shards_fit};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code};
 
 use crate::context::Subsystem;
 use crate::policy::moves::{holders_to_forgo, is_left_behind};
 use crate::rpc::{Rpc, report};
-use crate::store::{Held, ShardState, VaultTag};
+use crate::store::{ShardInfo, ShardState, VaultTag};
 
 /// The maximum number of stripes whose width is checked, so that the operator gets an answer in seconds.
 const MAX_SCANNED_STRIPES: usize = 100_000;
@@ -41,7 +41,7 @@ pub(super) async fn leave(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Erro
         let message = format!("this node cannot write to its disk that it is leaving, so it stays ({error})");
         wire::Error::new(Code::Internal, message)
     })?;
-    Ok(weigh(rpc, false).await)
+    Ok(check_departure(rpc, false).await)
 }
 
 /// Cancels a departure. It does no harm to a node that is not leaving.
@@ -62,7 +62,7 @@ pub(super) async fn stay(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error
 /// Returns a reply whose text names anything that would keep this node from becoming empty.
 ///
 /// With `now`, nodes that are down or full count as missing. Free space is always counted on the nodes that answer.
-pub(super) async fn weigh(rpc: &Arc<Rpc>, now: bool) -> wire::AdminReply {
+pub(super) async fn check_departure(rpc: &Arc<Rpc>, now: bool) -> wire::AdminReply {
     let unknown = |why: String| format!("cannot check whether all shards have somewhere to go: {why}");
     let text = match rpc.blocking(group_stripes).await {
         Ok(groups) => match width_warning(rpc, &groups, now) {
@@ -94,8 +94,8 @@ fn group_stripes(rpc: &Rpc) -> Vec<StripeGroup> {
         let page = rpc.store.stripes(after, PAGE_SIZE);
         let Some(last) = page.last() else { break };
         after = Some(*last);
-        let live = |stripe| rpc.store.held(stripe).into_iter().find(|held| held.state == ShardState::Live);
-        for Held { vault, scheme, len, .. } in page.iter().filter_map(live) {
+        let live = |stripe| rpc.store.shards_of(stripe).into_iter().find(|held| held.state == ShardState::Live);
+        for ShardInfo { vault, scheme, len, .. } in page.iter().filter_map(live) {
             let new = StripeGroup { vault, scheme, stripes: 0, bytes: 0 };
             let group = groups.entry((vault, scheme.k(), scheme.m())).or_insert(new);
             group.stripes += 1;
@@ -157,16 +157,16 @@ async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
     let held = rpc.store.usage().live;
     let stored = reports.iter().map(|(_, report)| report.used).fold(held, u64::saturating_add);
     let hold = |(node, report): &(NodeId, wire::StatusReply)| {
-        Some(report.used.saturating_add(free_on(view.table.record(node)?, Some(report))))
+        Some(report.used.saturating_add(free_shard_space(view.table.record(node)?, Some(report))))
     };
-    let on_all = fits(reports.iter().filter_map(hold), width as usize, stored);
+    let on_all = shards_fit(reports.iter().filter_map(hold), width as usize, stored);
     // A stripe does without the shards that only full nodes could take.
     let taking = reports.iter().filter(|(node, _)| view.table.takes_shards(node));
-    (!on_all && !fits(taking.filter_map(hold), width as usize, stored)).then(|| {
+    (!on_all && !shards_fit(taking.filter_map(hold), width as usize, stored)).then(|| {
         format!(
             "The other nodes that are up lack room for the {} here, as none takes a second shard of a stripe. This \
              node cannot become empty before they offer more, data is pruned, or another node joins",
-            rough(held)
+            format_size(held)
         )
     })
 }

@@ -18,7 +18,7 @@ const LAN_UPLOAD_WINDOW: Duration = Duration::from_secs(45);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-pub(crate) struct Helping {
+pub(crate) struct HelperBudget {
     /// Bytes per day. A day begins with the first stripe after a start, or after the last day.
     budget: u64,
     work: watch::Sender<HelperLoad>,
@@ -41,15 +41,15 @@ impl HelperLoad {
 }
 
 /// A stripe that is being spread, until this is dropped.
-pub(crate) struct Job(watch::Sender<HelperLoad>, StripeId);
+pub(crate) struct SpreadPermit(watch::Sender<HelperLoad>, StripeId);
 
-impl Drop for Job {
+impl Drop for SpreadPermit {
     fn drop(&mut self) {
         self.0.send_modify(|work| _ = work.stripes.remove(&self.1));
     }
 }
 
-impl Helping {
+impl HelperBudget {
     pub(crate) fn new(budget: u64) -> Self {
         Self { budget, work: watch::Sender::default() }
     }
@@ -66,18 +66,18 @@ impl Helping {
     }
 
     /// Records that a device on this LAN is uploading. Helping would take as much of its uplink as it saves others.
-    pub(crate) fn house_uploads(&self) {
+    pub(crate) fn note_lan_upload(&self) {
         self.work.send_modify(|work| work.last_lan_upload = Some(Instant::now()));
     }
 
     /// Charges a stripe to the budget. Returns `None` if it does not fit, or is being spread already.
-    pub(crate) fn begin(&self, stripe: StripeId, bytes: u64) -> Option<Job> {
+    pub(crate) fn begin(&self, stripe: StripeId, bytes: u64) -> Option<SpreadPermit> {
         let begun = self.work.send_if_modified(|work| {
             let day = work.with(bytes, self.budget).filter(|_| work.stripes.insert(stripe));
             work.day = day.or(work.day);
             day.is_some()
         });
-        begun.then(|| Job(self.work.clone(), stripe))
+        begun.then(|| SpreadPermit(self.work.clone(), stripe))
     }
 }
 
@@ -87,7 +87,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn help_ends_with_the_budget_and_returns_the_next_day() {
-        let helping = Helping::new(100);
+        let helping = HelperBudget::new(100);
         let begin = |number, bytes| helping.begin(StripeId([number; 32]), bytes);
         let jobs = [begin(1, 40), begin(1, 1), begin(2, 39), begin(5, 1), begin(3, 1)];
         assert_eq!(jobs.map(|job| job.is_some()), [true, false, true, true, false]);
@@ -98,9 +98,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_declines_while_a_device_on_its_lan_uploads() {
-        let helping = Helping::new(100);
+        let helping = HelperBudget::new(100);
         let stripe = StripeId([1; 32]);
-        helping.house_uploads();
+        helping.note_lan_upload();
         assert!(!helping.is_ready_after(stripe, 1).await);
         tokio::time::advance(LAN_UPLOAD_WINDOW).await;
         assert!(helping.is_ready_after(stripe, 1).await);

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use potluck_proto::planner::REPLACEMENT;
+use potluck_proto::planner::NODE_REPLACEMENT_TIME;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::Trace;
-use crate::simulate::CLUB;
+use crate::simulate::SMALL_CLUSTER;
 
 /// The shape, and the scale in seconds, of a session and of an absence. Their means are 60 and 14 hours.
 const UP: (f64, f64) = (0.55, 35.30 * 3600.0);
@@ -37,7 +37,7 @@ impl Trace {
                 now = end + draw(AWAY);
             }
             trace.sessions.push(sessions);
-            let birth = death.saturating_add(if nodes <= CLUB { REPLACEMENT.as_secs() } else { 0 });
+            let birth = death.saturating_add(if nodes <= SMALL_CLUSTER { NODE_REPLACEMENT_TIME.as_secs() } else { 0 });
             if birth < trace.end {
                 births.push(birth);
             }

@@ -3,43 +3,43 @@
 use std::time::Duration;
 
 use super::{Churn, Event, World};
-use crate::policy::audit_schedule::{AUDITED_IN_CYCLE, CYCLE, DOUBTED, INTERVAL};
-use crate::policy::scores::{Scores, Trust};
+use crate::policy::audit_schedule::{AUDITS_PER_CYCLE, CYCLE, INTERVAL, SUSPECT_AUDITS_PER_ROUND};
+use crate::policy::scores::{PeerScores, Trust};
 
 /// How many audits a node has passed before its loss. This is more than its peers remember.
 const PRIOR_AUDITS: usize = 60;
 
 impl World<'_> {
     /// Schedules a node's silent loss, if the model has such losses.
-    pub(super) fn spoil_some_day(&mut self, number: usize) {
-        if let Some(average) = self.model.spoils_after {
-            let time = self.now + self.about(average.as_secs_f64());
-            self.at(time, Event::Spoil(number));
+    pub(super) fn schedule_silent_loss(&mut self, number: usize) {
+        if let Some(average) = self.model.silent_loss_after {
+            let time = self.now + self.draw_time(average.as_secs_f64());
+            self.schedule(time, Event::SilentLoss(number));
         }
     }
 
     /// The node loses its shards but keeps claiming them.
-    pub(super) fn spoil(&mut self, number: usize) {
-        if self.nodes[number].gone.is_some() {
+    pub(super) fn lose_silently(&mut self, number: usize) {
+        if self.nodes[number].died_at.is_some() {
             return;
         }
-        self.nodes[number].spoiled = Some(self.now);
+        self.nodes[number].silently_lost_at = Some(self.now);
         let exposed = self.now + self.until_excluded(number).as_secs();
-        self.at(exposed, Event::Expose(number));
+        self.schedule(exposed, Event::LossDetected(number));
         for stripe in self.nodes[number].held.clone() {
-            self.judge(stripe);
+            self.update_stripe(stripe);
         }
     }
 
     /// Draws the time until a node's peers exclude it. One peer represents all, since each audits on its own at the
     /// same rate.
     fn until_excluded(&mut self, number: usize) -> Duration {
-        let scores = Scores::default();
+        let scores = PeerScores::default();
         let node = self.nodes[number].id;
         for _ in 0..PRIOR_AUDITS {
-            scores.audited(node, true);
+            scores.record_audit(node, true);
         }
-        let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITED_IN_CYCLE);
+        let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITS_PER_CYCLE);
         let peers = self.members().saturating_sub(1).max(1);
         let up = match self.model.churn {
             Churn::Random { away, .. } => 1.0 - away,
@@ -49,18 +49,20 @@ impl World<'_> {
         loop {
             let pause = match scores.trust(&node) {
                 Trust::Full => CYCLE.as_secs_f64() * peers as f64 / shards as f64,
-                Trust::Suspect => INTERVAL.as_secs_f64() / DOUBTED as f64,
+                Trust::Suspect => INTERVAL.as_secs_f64() / SUSPECT_AUDITS_PER_ROUND as f64,
                 Trust::Excluded => return Duration::from_secs(time),
             };
-            time += self.about(pause / up);
-            scores.audited(node, false);
+            time += self.draw_time(pause / up);
+            scores.record_audit(node, false);
         }
     }
 
     /// An exposed node counts as dead, and repair does not wait for it.
-    pub(super) fn expose(&mut self, number: usize) {
-        let Some(spoiled) = self.nodes[number].spoiled.filter(|_| self.nodes[number].gone.is_none()) else { return };
-        self.report.exposures.count(self.now - spoiled);
-        self.lose(number, true);
+    pub(super) fn detect_loss(&mut self, number: usize) {
+        let Some(spoiled) = self.nodes[number].silently_lost_at.filter(|_| self.nodes[number].died_at.is_none()) else {
+            return;
+        };
+        self.report.detection_times.count(self.now - spoiled);
+        self.kill(number, true);
     }
 }

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::store::segments::disk::shelves::SHELF;
+use crate::store::segments::disk::shelves::DATA_DIR_NAME;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 use crate::{identity, os};
 
@@ -51,15 +51,19 @@ impl OpenFolders {
     pub(crate) fn missing(&self) -> Option<PathBuf> {
         let Self { data, store, shelves } = self;
         // The store's own folder has no marker file. A working file system answers "not found", and a dead one fails.
-        let is_dead =
-            store.path.join(SHELF).try_exists().is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied);
+        let is_dead = store
+            .path
+            .join(DATA_DIR_NAME)
+            .try_exists()
+            .is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied);
         if is_dead || store.has_lost_device() {
             return Some(store.path.clone());
         }
         if matches!(data.join(identity::MEMBER_CERT).try_exists(), Ok(false)) {
             return Some(data.clone());
         }
-        let is_gone = |shelf: &&Folder| shelf.has_lost_device() || fs::metadata(shelf.path.join(SHELF)).is_err();
+        let is_gone =
+            |shelf: &&Folder| shelf.has_lost_device() || fs::metadata(shelf.path.join(DATA_DIR_NAME)).is_err();
         // A further disk that was emptied leaves the list before it loses its marker file.
         let is_listed = |shelf: &PathBuf| shelves::listed(&store.path).is_ok_and(|listed| listed.contains(shelf));
         shelves.iter().filter(is_gone).map(|shelf| shelf.path.clone()).find(is_listed)

@@ -9,16 +9,16 @@ use crate::config::{Config, SCRUB_TIME};
 use crate::policy::shift;
 
 /// The longest pause between two steps, so that a nearly empty node still notices new shards.
-pub(crate) const REST: Duration = Duration::from_secs(60);
+pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// The shortest pause between two steps, so that scrub never monopolises the disk.
-pub(crate) const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const MIN_PAUSE: Duration = Duration::from_millis(20);
 
 /// Bytes read per step. Other reads wait about a millisecond for it.
-pub(crate) const STEP: u64 = 1 << 20;
+pub(crate) const STEP_BYTES: u64 = 1 << 20;
 
 /// The most bytes per second that these steps and pauses allow.
-const MAX_RATE: u64 = STEP * 1000 / PAUSE.as_millis() as u64;
+const MAX_RATE: u64 = STEP_BYTES * 1000 / MIN_PAUSE.as_millis() as u64;
 
 /// The bytes per second that a desktop disk sustains for years. That is 47 TB a year, and such disks are rated for 55.
 const SUSTAINABLE_RATE: u64 = 1_500_000;
@@ -35,10 +35,10 @@ pub(crate) fn period(config: &Config, bytes: u64) -> Duration {
 }
 
 /// Returns whether the disk hours suffice to read `bytes` in one period, with half of the background budget.
-pub(crate) fn fits_in_shifts(config: &Config, bytes: u64) -> bool {
+pub(crate) fn fits_in_disk_hours(config: &Config, bytes: u64) -> bool {
     let time = period(config, bytes);
     let rate = config.background_budget.min(MAX_RATE) / 2;
-    time >= MIN_PERIOD_FOR_DISK_HOURS && bytes <= (time / shift::ONE_IN).as_secs().saturating_mul(rate)
+    time >= MIN_PERIOD_FOR_DISK_HOURS && bytes <= (time / shift::CYCLE_HOURS).as_secs().saturating_mul(rate)
 }
 
 #[cfg(test)]
@@ -59,6 +59,6 @@ mod tests {
         let days = |days, bytes| period(&config(days), bytes).as_secs() / 86_400;
         assert_eq!([0, TB, 2 * TB, 8 * TB].map(|bytes| days(None, bytes)), [14, 14, 15, 61]);
         assert_eq!([7, 30, 90].map(|asked| days(Some(asked), 8 * TB)), [7, 61, 90]);
-        assert!(fits_in_shifts(&config(None), 20 * TB) && !fits_in_shifts(&config(Some(7)), 8 * TB));
+        assert!(fits_in_disk_hours(&config(None), 20 * TB) && !fits_in_disk_hours(&config(Some(7)), 8 * TB));
     }
 }

@@ -15,35 +15,35 @@ const MAX_CHANGES: usize = 16_384;
 
 /// A stripe has gained or lost a live shard, or one of its shards was touched by a newer live set.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Change {
-    pub stripe: StripeId,
-    pub vault: VaultTag,
-    pub is_loss: bool,
+pub(crate) struct ShardChange {
+    pub(crate) stripe: StripeId,
+    pub(crate) vault: VaultTag,
+    pub(crate) is_loss: bool,
 }
 
 /// The recent changes. Nothing is recorded until there is a watcher. The feed is ignored when tables are compared.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Changes {
-    recent: VecDeque<Change>,
+pub(crate) struct ChangeFeed {
+    recent: VecDeque<ShardChange>,
     next: u64,
     watcher: Option<Arc<Notify>>,
 }
 
-impl PartialEq for Changes {
+impl PartialEq for ChangeFeed {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Changes {}
+impl Eq for ChangeFeed {}
 
-impl Changes {
+impl ChangeFeed {
     /// Creates an empty feed that notifies `watcher` of each change.
     pub(super) fn watched_by(watcher: Arc<Notify>) -> Self {
         Self { watcher: Some(watcher), ..Self::default() }
     }
 
-    pub(super) fn push(&mut self, change: Change) {
+    pub(super) fn push(&mut self, change: ShardChange) {
         let Some(watcher) = &self.watcher else { return };
         if self.recent.len() == MAX_CHANGES {
             self.recent.pop_front();
@@ -59,7 +59,7 @@ impl Changes {
     }
 
     /// Returns the changes from this number on, or `None` if some of them were already dropped.
-    pub(crate) fn since(&self, number: u64) -> Option<impl Iterator<Item = &Change>> {
+    pub(crate) fn since(&self, number: u64) -> Option<impl Iterator<Item = &ShardChange>> {
         let count = usize::try_from(self.next.checked_sub(number)?).ok()?;
         Some(self.recent.range(self.recent.len().checked_sub(count)?..))
     }

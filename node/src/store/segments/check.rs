@@ -12,34 +12,33 @@ use std::io;
 
 use potluck_proto::id::StripeId;
 
-use self::segment::{Reading, read_one};
-use super::disk::{Disk, Space};
-use super::format::{FormatError, Kind, StoreId};
+pub use self::mend::{RepairSummary, StoreRepairError, repair};
+use self::segment::{Checker, check_segment};
+use super::disk::{Disk, StoreSpace};
+use super::format::{FormatError, RecordKind, StoreId};
 use super::log::segment_number;
-use super::table::{Place, Table};
+use super::table::{LogTable, RecordLocation};
 use super::{recovery, segment_bytes, space};
 use crate::store::ShardKey;
 
-pub use self::mend::{MendError, Mended, mend};
-
 /// How thorough a check is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Depth {
+pub enum CheckDepth {
     /// Like recovery: only the footer of a sealed segment is read.
-    Listed,
+    FootersOnly,
     /// Every record is read.
-    Whole,
+    Full,
 }
 
 /// What a damaged part of a segment contained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum PartKind {
     /// The segment header. The file name and the records carry the same information.
-    First,
+    SegmentHeader,
     /// A record whose header is known.
     Record {
         /// Its kind.
-        kind: Kind,
+        kind: RecordKind,
         /// Its key.
         key: [u8; 32],
         /// Which of the stripe's shards.
@@ -57,13 +56,13 @@ pub enum What {
 
 /// The consequence of a damaged part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum DamageImpact {
     /// It is the current record, so this node has lost its contents.
-    Counts,
+    Current,
     /// The consequence is unknown.
     Unknown,
     /// Harmless: its contents are also stored elsewhere.
-    Repeated,
+    Redundant,
     /// Harmless: a newer record supersedes it. Compaction reclaims its space.
     Dead,
     /// The tail of an unsealed segment, as left by a crash during an unacknowledged write.
@@ -72,29 +71,29 @@ pub enum Standing {
 
 /// A damaged part of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct DamagedPart {
     /// Where it begins, in bytes.
     pub offset: u64,
     /// Its length, in bytes.
     pub len: u64,
     /// What it is.
-    pub what: What,
+    pub kind: PartKind,
     /// What is wrong with it.
     pub why: String,
     /// Whether the read failed, in which case it may succeed later.
     pub unreadable: bool,
     /// Whether the damage matters.
-    pub standing: Standing,
+    pub impact: DamageImpact,
     /// An older, intact record with the same key.
-    pub older: Option<Place>,
+    pub older: Option<RecordLocation>,
 }
 
-impl Part {
+impl DamagedPart {
     /// Returns the shard's key, if this is a shard record.
     #[must_use]
-    pub fn shard(&self) -> Option<ShardKey> {
-        match self.what {
-            What::Record { kind: Kind::Shard, key, index, .. } => {
+    pub(crate) fn shard(&self) -> Option<ShardKey> {
+        match self.kind {
+            PartKind::Record { kind: RecordKind::Shard, key, index, .. } => {
                 Some(ShardKey { stripe: StripeId(key), index: index.into() })
             }
             _ => None,
@@ -104,7 +103,7 @@ impl Part {
 
 /// The state of a segment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum State {
+pub enum SegmentState {
     /// Sealed, and its footer is sound.
     Sealed,
     /// Not sealed, or its footer is damaged: its records were read one by one.
@@ -131,14 +130,14 @@ pub struct SegmentReport {
     /// Records that the seal counts but that were not found.
     pub missing: u64,
     /// Its state.
-    pub state: State,
+    pub state: SegmentState,
     /// Its damaged parts, in order.
-    pub parts: Vec<Part>,
+    pub parts: Vec<DamagedPart>,
 }
 
 /// The state of the file `store`, which holds the store's id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StoreFile {
+pub enum StoreFileState {
     /// Intact.
     Sound,
     /// Not there.
@@ -168,31 +167,33 @@ pub enum CheckError {
 
 /// The findings for a whole store.
 #[derive(Debug)]
-pub struct Report {
+pub struct StoreCheckReport {
     store: StoreId,
     /// The state of the file that holds the store's id.
-    pub store_file: StoreFile,
+    pub store_file: StoreFileState,
     /// Its segments, by number.
     pub segments: Vec<SegmentReport>,
     /// The number of records of each kind.
-    pub kinds: BTreeMap<Kind, u64>,
+    pub kinds: BTreeMap<RecordKind, u64>,
     /// The table that recovery would build.
-    pub table: Table,
+    pub table: LogTable,
 }
 
-impl Report {
+impl StoreCheckReport {
     /// Returns all damaged parts, each with its segment's number.
-    pub fn parts(&self) -> impl Iterator<Item = (u64, &Part)> {
+    pub fn parts(&self) -> impl Iterator<Item = (u64, &DamagedPart)> {
         self.segments.iter().flat_map(|segment| segment.parts.iter().map(|part| (segment.segment, part)))
     }
 
     /// Returns whether all damage is confined to dead records and writes torn by a crash.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        let readable = |segment: &SegmentReport| matches!(segment.state, State::Sealed | State::Open | State::Empty);
-        self.store_file == StoreFile::Sound
+        let readable = |segment: &SegmentReport| {
+            matches!(segment.state, SegmentState::Sealed | SegmentState::Open | SegmentState::Empty)
+        };
+        self.store_file == StoreFileState::Sound
             && self.segments.iter().all(readable)
-            && self.parts().all(|(_, part)| matches!(part.standing, Standing::Dead | Standing::Torn))
+            && self.parts().all(|(_, part)| matches!(part.impact, DamageImpact::Dead | DamageImpact::Torn))
     }
 
     /// Returns the number of shards, including trashed and damaged ones.
@@ -209,68 +210,74 @@ impl Report {
 }
 
 /// Checks a store without writing. `progress` receives the number of segments read and their total.
-pub fn read(disk: &dyn Disk, depth: Depth, progress: &mut dyn FnMut(u64, u64)) -> Result<Report, CheckError> {
+pub fn check_store(
+    disk: &dyn Disk,
+    depth: CheckDepth,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<StoreCheckReport, CheckError> {
     let names = disk.list()?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     let (store, store_file) = find_store_id(disk, &numbers)?;
 
-    let mut checker = Reading::new(store, depth);
+    let mut checker = Checker::new(store, depth);
     for (done, segment) in (1..).zip(&numbers) {
-        read_one(&mut checker, disk, *segment);
+        check_segment(&mut checker, disk, *segment);
         progress(done, numbers.len() as u64);
     }
 
-    let Reading { mut segments, mut table, kinds, superseded, doubted, .. } = checker;
-    if let Some(segment) = doubted {
-        table.doubt_trash(segment);
+    let Checker { mut segments, mut table, kinds, superseded, last_incomplete_segment, .. } = checker;
+    if let Some(segment) = last_incomplete_segment {
+        table.revive_trash_up_to(segment);
     }
-    table.settle();
+    table.drop_unneeded_tombstones();
     assess_impact(&mut segments, &table, &superseded);
-    Ok(Report { store, store_file, segments, kinds, table })
+    Ok(StoreCheckReport { store, store_file, segments, kinds, table })
 }
 
 /// Returns the bytes that puts leave free if the store may use the whole disk.
 #[must_use]
-pub fn reserve(space: Space) -> u64 {
+pub fn reserve(space: StoreSpace) -> u64 {
     space::reserve(space.total, segment_bytes(space.total))
 }
 
 /// Returns the store id as recovery would find it, and the state of the file that should hold it.
-fn find_store_id(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFile), CheckError> {
-    let file = match recovery::name_file(disk) {
-        Ok(Ok(store)) => return Ok((store, StoreFile::Sound)),
+fn find_store_id(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFileState), CheckError> {
+    let file = match recovery::read_id_file(disk) {
+        Ok(Ok(store)) => return Ok((store, StoreFileState::Sound)),
         Ok(Err(error @ FormatError::Version(_))) => return Err(CheckError::Newer(error)),
-        Ok(Err(error)) => StoreFile::Damaged(error.to_string()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => StoreFile::Missing,
-        Err(error) => StoreFile::Unreadable(error.to_string()),
+        Ok(Err(error)) => StoreFileState::Damaged(error.to_string()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => StoreFileState::Missing,
+        Err(error) => StoreFileState::Unreadable(error.to_string()),
     };
-    if numbers.is_empty() && file == StoreFile::Missing {
+    if numbers.is_empty() && file == StoreFileState::Missing {
         return Err(CheckError::Empty);
     }
-    let named = recovery::named_by_segments(disk, numbers);
+    let named = recovery::id_from_segments(disk, numbers);
     named.map(|store| (store, file)).ok_or(CheckError::Nameless)
 }
 
 /// Decides the impact of each damaged part. `superseded` lists damaged records that a newer record replaces.
-fn assess_impact(segments: &mut [SegmentReport], table: &Table, superseded: &BTreeSet<Place>) {
-    let damaged: BTreeSet<Place> = segments
+fn assess_impact(segments: &mut [SegmentReport], table: &LogTable, superseded: &BTreeSet<RecordLocation>) {
+    let damaged: BTreeSet<RecordLocation> = segments
         .iter()
-        .flat_map(|segment| segment.parts.iter().map(|part| Place { segment: segment.segment, offset: part.offset }))
+        .flat_map(|segment| {
+            segment.parts.iter().map(|part| RecordLocation { segment: segment.segment, offset: part.offset })
+        })
         .collect();
     for segment in segments {
         for part in &mut segment.parts {
-            let place = Place { segment: segment.segment, offset: part.offset };
+            let place = RecordLocation { segment: segment.segment, offset: part.offset };
             part.older = part.older.filter(|older| !damaged.contains(older));
-            let What::Record { kind, key, .. } = part.what else { continue };
+            let PartKind::Record { kind, key, .. } = part.kind else { continue };
             // The table knows a damaged record only if a footer lists it.
-            let is_current = match (segment.state == State::Sealed, part.shard()) {
-                (true, Some(shard)) => table.entry(&shard).is_some_and(|entry| entry.place == place),
-                (true, None) => table.fact(kind, key).is_some_and(|fact| fact.place == place),
+            let is_current = match (segment.state == SegmentState::Sealed, part.shard()) {
+                (true, Some(shard)) => table.entry(&shard).is_some_and(|entry| entry.location == place),
+                (true, None) => table.fact(kind, key).is_some_and(|fact| fact.location == place),
                 (false, _) => !superseded.contains(&place),
             };
-            if part.standing == Standing::Unknown {
-                part.standing = if is_current { Standing::Counts } else { Standing::Dead };
+            if part.impact == DamageImpact::Unknown {
+                part.impact = if is_current { DamageImpact::Current } else { DamageImpact::Dead };
             }
         }
     }

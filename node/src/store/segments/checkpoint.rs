@@ -14,7 +14,7 @@ use potluck_proto::id::Digest;
 
 use super::disk::{self, Disk};
 use super::format::{BLOCK, StoreId};
-use super::rows::{Mark, Rows};
+use super::rows::{Rows, SegmentFingerprint};
 
 const MAGIC: &[u8; 8] = b"potcheck";
 const VERSION: u16 = 1;
@@ -30,13 +30,13 @@ pub(super) const ROWS_LIMIT: usize = 32 << 20;
 const FILE_LIMIT: u64 = ROWS_LIMIT as u64 + 64 * SEGMENTS_PER_FILE + BLOCK as u64;
 
 /// The contents of a file: the fingerprint and the encoded rows of each segment, by segment number.
-pub(super) type Lists = BTreeMap<u64, (Mark, Bytes)>;
+pub(super) type RecordLists = BTreeMap<u64, (SegmentFingerprint, Bytes)>;
 
 /// Identifies a checkpoint file by the first segment number that it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Part(u64);
+pub(super) struct CheckpointFile(u64);
 
-impl Part {
+impl CheckpointFile {
     pub(super) fn of(segment: u64) -> Self {
         Self(segment / SEGMENTS_PER_FILE * SEGMENTS_PER_FILE)
     }
@@ -55,17 +55,17 @@ impl Part {
     }
 
     /// Reads the file's lists. Returns none if the file is unusable.
-    pub(super) fn read(self, disk: &dyn Disk, store: StoreId) -> Lists {
+    pub(super) fn read(self, disk: &dyn Disk, store: StoreId) -> RecordLists {
         let bytes = disk.open(&self.name()).and_then(|file| file.read_at(0..file.len()?.min(FILE_LIMIT)));
         let lists = bytes.and_then(|bytes| decode(&bytes, store).map_err(io::Error::other));
         lists.unwrap_or_else(|error| {
             tracing::warn!(%error, name = self.name(), "a file of the checkpoint cannot be used: reading its segments");
-            Lists::new()
+            RecordLists::new()
         })
     }
 
     /// Replaces the file, or removes it if there are no lists. Durable on return.
-    pub(super) fn write(self, disk: &dyn Disk, store: StoreId, lists: &Lists) -> io::Result<()> {
+    pub(super) fn write(self, disk: &dyn Disk, store: StoreId, lists: &RecordLists) -> io::Result<()> {
         if !lists.is_empty() {
             let written = disk::replace(disk, &self.name(), &encode(lists, store));
             return written.inspect_err(|_| _ = disk.unlink(&format!("{}.new", self.name())));
@@ -77,7 +77,7 @@ impl Part {
     }
 }
 
-fn encode(lists: &Lists, store: StoreId) -> Vec<u8> {
+fn encode(lists: &RecordLists, store: StoreId) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder.raw(MAGIC).u16(VERSION).raw(&store.0).u32(lists.len() as u32);
     for (segment, (fingerprint, rows)) in lists {
@@ -91,16 +91,19 @@ fn encode(lists: &Lists, store: StoreId) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &Bytes, store: StoreId) -> Result<Lists, DecodeError> {
+fn decode(bytes: &Bytes, store: StoreId) -> Result<RecordLists, DecodeError> {
     let mut decoder = Decoder::new(bytes);
-    let mut lists = Lists::new();
+    let mut lists = RecordLists::new();
     if (decoder.array("magic")?, decoder.u16("version")?, decoder.array("store")?) != (*MAGIC, VERSION, store.0) {
         return Err(DecodeError::Invalid { field: "header", why: "of another store or version" });
     }
     for _ in 0..u64::from(decoder.u32("lists")?).min(SEGMENTS_PER_FILE) {
         let segment = decoder.u64("segment")?;
-        let fingerprint =
-            Mark { len: decoder.u64("length")?, count: decoder.u32("count")?, headers: decoder.id("headers")? };
+        let fingerprint = SegmentFingerprint {
+            len: decoder.u64("length")?,
+            count: decoder.u32("count")?,
+            headers: decoder.id("headers")?,
+        };
         let len = decoder.u32("bytes of rows")? as usize;
         lists.insert(segment, (fingerprint, bytes.slice_ref(decoder.raw("rows", len)?)));
     }
@@ -115,48 +118,49 @@ fn decode(bytes: &Bytes, store: StoreId) -> Result<Lists, DecodeError> {
 #[derive(Debug, Default)]
 pub(super) struct Checkpoint {
     /// The files on the disk, each with the number of its lists.
-    pub(super) parts: BTreeMap<Part, usize>,
+    pub(super) files: BTreeMap<CheckpointFile, usize>,
     /// The segments with a list that is not known to be wrong. Some may have been removed since.
     pub(super) listed: BTreeSet<u64>,
     /// The segments that recovery has not opened, each with its expected fingerprint.
-    pub(super) unverified: BTreeMap<u64, Mark>,
+    pub(super) unverified: BTreeMap<u64, SegmentFingerprint>,
     /// The segments that turned out to differ from their lists.
     pub(super) changed: BTreeSet<u64>,
     /// The files that still contain such an outdated list.
-    pub(super) wrong: BTreeSet<Part>,
+    pub(super) outdated_files: BTreeSet<CheckpointFile>,
     /// The segments that get no list in this run: they are unsealed or damaged, or their file is full.
-    pub(super) unfit: BTreeSet<u64>,
+    pub(super) unlistable: BTreeSet<u64>,
 }
 
 /// Supplies recovery with the lists in segment order, keeping one file in memory at a time.
-pub(super) struct Loader<'a> {
+pub(super) struct CheckpointLoader<'a> {
     disk: &'a dyn Disk,
     store: StoreId,
-    loaded: Option<Part>,
-    lists: Lists,
+    loaded: Option<CheckpointFile>,
+    lists: RecordLists,
     pub(super) checkpoint: Checkpoint,
 }
 
-impl<'a> Loader<'a> {
+impl<'a> CheckpointLoader<'a> {
     /// Finds the checkpoint files among `names`. Removes those that list a segment from `next_segment` on: if the
     /// newest segments were deleted, their numbers will be used again.
     pub(super) fn new(disk: &'a dyn Disk, store: StoreId, names: &[String], next_segment: u64) -> io::Result<Self> {
         let mut checkpoint = Checkpoint::default();
-        for file in names.iter().filter_map(|name| Part::from_name(name)) {
-            let ends_before_next = |lists: Lists| lists.last_key_value().is_some_and(|(last, _)| *last < next_segment);
+        for file in names.iter().filter_map(|name| CheckpointFile::from_name(name)) {
+            let ends_before_next =
+                |lists: RecordLists| lists.last_key_value().is_some_and(|(last, _)| *last < next_segment);
             if file.segments().end <= next_segment || ends_before_next(file.read(disk, store)) {
-                checkpoint.parts.insert(file, 0);
+                checkpoint.files.insert(file, 0);
             } else {
-                file.write(disk, store, &Lists::new())?;
+                file.write(disk, store, &RecordLists::new())?;
             }
         }
-        Ok(Self { disk, store, loaded: None, lists: Lists::new(), checkpoint })
+        Ok(Self { disk, store, loaded: None, lists: RecordLists::new(), checkpoint })
     }
 
     /// Returns the rows of a segment, if the checkpoint has them.
     pub(super) fn take(&mut self, segment: u64) -> Option<Rows> {
-        let file = Part::of(segment);
-        let count = self.checkpoint.parts.get_mut(&file)?;
+        let file = CheckpointFile::of(segment);
+        let count = self.checkpoint.files.get_mut(&file)?;
         if self.loaded.replace(file) != Some(file) {
             self.lists.clear();
             self.lists = file.read(self.disk, self.store);

@@ -7,11 +7,11 @@ use std::io;
 
 use potluck_proto::id::StripeId;
 
-use super::checkpoint::{Checkpoint, Lists, Part, ROWS_LIMIT};
-use super::format::Kind;
+use super::checkpoint::{Checkpoint, CheckpointFile, ROWS_LIMIT, RecordLists};
+use super::format::RecordKind;
 use super::log::{lock, segment_name};
-use super::reading::is_shortage;
-use super::rows::{Mark, encode_rows};
+use super::reading::is_transient;
+use super::rows::{SegmentFingerprint, encode_rows};
 use super::{SegmentStore, recovery};
 use crate::store::ShardKey;
 
@@ -30,24 +30,24 @@ fn next_file_to_write(
     all: &[u64],
     older: usize,
     batch_size: usize,
-) -> Option<(Part, Vec<u64>)> {
-    let within = |segments: &[u64], part: Part| {
+) -> Option<(CheckpointFile, Vec<u64>)> {
+    let within = |segments: &[u64], part: CheckpointFile| {
         let [from, to] =
             [part.segments().start, part.segments().end].map(|at| segments.partition_point(|segment| *segment < at));
         segments[from..to].to_vec()
     };
     let older = &all[..older];
-    let parts: BTreeSet<Part> =
-        older.iter().map(|segment| Part::of(*segment)).chain(checkpoint.parts.keys().copied()).collect();
+    let parts: BTreeSet<CheckpointFile> =
+        older.iter().map(|segment| CheckpointFile::of(*segment)).chain(checkpoint.files.keys().copied()).collect();
     parts.into_iter().find_map(|part| {
         let mut unlisted = within(older, part);
-        unlisted.retain(|segment| !checkpoint.listed.contains(segment) && !checkpoint.unfit.contains(segment));
+        unlisted.retain(|segment| !checkpoint.listed.contains(segment) && !checkpoint.unlistable.contains(segment));
         unlisted.truncate(batch_size);
-        let is_finished = older.last().is_some_and(|last| Part::of(*last) > part);
+        let is_finished = older.last().is_some_and(|last| CheckpointFile::of(*last) > part);
         let grows = unlisted.len() == batch_size || (is_finished && !unlisted.is_empty());
         let alive = within(all, part).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
-        let shrinks = checkpoint.parts.get(&part).is_some_and(|lists| 2 * alive <= *lists);
-        (grows || shrinks || checkpoint.wrong.contains(&part)).then_some((part, unlisted))
+        let shrinks = checkpoint.files.get(&part).is_some_and(|lists| 2 * alive <= *lists);
+        (grows || shrinks || checkpoint.outdated_files.contains(&part)).then_some((part, unlisted))
     })
 }
 
@@ -55,7 +55,7 @@ impl SegmentStore {
     /// Returns whether the store is large enough for a checkpoint, or has one.
     pub(crate) fn needs_checkpoint(&self) -> bool {
         let is_large = lock(&self.table).segments().len() > UNLISTED_SEGMENTS;
-        is_large || !lock(&self.checkpoint).parts.is_empty()
+        is_large || !lock(&self.checkpoint).files.is_empty()
     }
 
     /// Writes one file of the checkpoint, if one is due. Returns the number of files that it has read or written.
@@ -81,7 +81,7 @@ impl SegmentStore {
                 return Ok(0);
             };
             let kept = checkpoint.listed.range(part.segments()).filter(|segment| all.binary_search(segment).is_ok());
-            (part, unlisted, checkpoint.parts.contains_key(&part), BTreeSet::from_iter(kept.copied()))
+            (part, unlisted, checkpoint.files.contains_key(&part), BTreeSet::from_iter(kept.copied()))
         };
 
         // The last space is for deletions and compaction.
@@ -89,7 +89,7 @@ impl SegmentStore {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
-        let mut lists = if exists { part.read(&*self.disk, self.store) } else { Lists::new() };
+        let mut lists = if exists { part.read(&*self.disk, self.id) } else { RecordLists::new() };
         lists.retain(|segment, _| kept.contains(segment));
         let mut bytes_left = ROWS_LIMIT.saturating_sub(lists.values().map(|(_, rows)| rows.len()).sum());
         for segment in &unlisted {
@@ -98,18 +98,18 @@ impl SegmentStore {
                 lists.insert(*segment, (fingerprint, rows.into()));
             }
         }
-        part.write(&*self.disk, self.store, &lists)?;
+        part.write(&*self.disk, self.id, &lists)?;
 
         let (added, unfit): (Vec<u64>, Vec<u64>) = unlisted.iter().partition(|segment| lists.contains_key(segment));
         {
             let mut checkpoint = lock(&self.checkpoint);
-            checkpoint.listed.retain(|segment| Part::of(*segment) != part);
+            checkpoint.listed.retain(|segment| CheckpointFile::of(*segment) != part);
             checkpoint.listed.extend(lists.keys());
-            checkpoint.unfit.extend(unfit);
-            checkpoint.wrong.remove(&part);
-            checkpoint.parts.remove(&part);
+            checkpoint.unlistable.extend(unfit);
+            checkpoint.outdated_files.remove(&part);
+            checkpoint.files.remove(&part);
             if !lists.is_empty() {
-                checkpoint.parts.insert(part, lists.len());
+                checkpoint.files.insert(part, lists.len());
             }
         }
         if let Some(index) = &self.index {
@@ -118,18 +118,18 @@ impl SegmentStore {
                     index.remove(segment);
                 }
             }
-            index.rest();
+            index.close_until_needed();
         }
         Ok(unlisted.len() + 1)
     }
 
     /// Returns a segment's fingerprint and rows, if it is sealed and its footer is intact.
-    fn list_of(&self, segment: u64) -> io::Result<Option<(Mark, Vec<u8>)>> {
+    fn list_of(&self, segment: u64) -> io::Result<Option<(SegmentFingerprint, Vec<u8>)>> {
         let file = match self.disk.open(&segment_name(segment)) {
-            Err(error) if is_shortage(&error) => return Err(error),
+            Err(error) if is_transient(&error) => return Err(error),
             file => file.ok(),
         };
-        let footer = file.and_then(|file| recovery::footer(&*file, self.store, segment));
+        let footer = file.and_then(|file| recovery::footer(&*file, self.id, segment));
         Ok(footer.map(|(fingerprint, records)| (fingerprint, encode_rows(&records))))
     }
 
@@ -166,27 +166,31 @@ impl SegmentStore {
             checkpoint => checkpoint.unverified.get(&segment).copied(),
         };
         let Some(fingerprint) = fingerprint else { return Ok(true) };
-        match self.disk.open(&segment_name(segment)).and_then(|file| recovery::mark(&*file, self.store, segment)) {
+        match self
+            .disk
+            .open(&segment_name(segment))
+            .and_then(|file| recovery::read_fingerprint(&*file, self.id, segment))
+        {
             Ok(found) if found == fingerprint => return Ok(true),
             // The periodic check for vanished segments handles this.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-            Err(error) if is_shortage(&error) => return Err(error),
+            Err(error) if is_transient(&error) => return Err(error),
             _ => tracing::error!(segment, "a segment has changed while the node was stopped: checking its shards"),
         }
 
-        lock(&self.table).distrust(segment, true);
+        lock(&self.table).mark_damaged_segment(segment, true);
         let mut checkpoint = lock(&self.checkpoint);
         checkpoint.changed.insert(segment);
         checkpoint.listed.remove(&segment);
-        checkpoint.unfit.insert(segment);
-        checkpoint.wrong.insert(Part::of(segment));
+        checkpoint.unlistable.insert(segment);
+        checkpoint.outdated_files.insert(CheckpointFile::of(segment));
         Ok(false)
     }
 
     /// Verifies the shards of a segment. One that fails counts as missing and is reported, as after any other read.
     fn verify_shards_in(&self, segment: u64) {
-        let names = lock(&self.table).names_in(segment);
-        for (_, key, index) in names.into_iter().filter(|(kind, ..)| *kind == Kind::Shard) {
+        let names = lock(&self.table).keys_in(segment);
+        for (_, key, index) in names.into_iter().filter(|(kind, ..)| *kind == RecordKind::Shard) {
             _ = self.verify(ShardKey { stripe: StripeId(key), index });
         }
     }

@@ -10,11 +10,11 @@ use std::io;
 use bytes::Bytes;
 use potluck_proto::id::StripeId;
 
-use super::format::{Kind, Record, RecordHeader, damaged_digest};
-use super::locks::Name;
-use super::log::{AppendError, Job, lock, segment_name};
-use super::reading::{ReadError, is_shortage};
-use super::table::Entry;
+use super::format::{Record, RecordHeader, RecordKind, damaged_digest};
+use super::locks::LockKey;
+use super::log::{AppendError, PendingRecord, lock, segment_name};
+use super::reading::{ReadError, is_transient};
+use super::table::ShardEntry;
 use super::{SegmentStore, damaged, fact_header, recovery, state_header};
 use crate::store::{ShardKey, ShardState};
 
@@ -47,16 +47,16 @@ pub struct Compacted {
     /// The removed segment.
     pub segment: u64,
     /// Its bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Bytes copied out of it.
-    pub copied: u64,
+    pub(crate) copied: u64,
 }
 
 /// The progress of compacting one segment.
-pub(super) struct Emptying {
+pub(super) struct Compaction {
     pub(super) segment: u64,
     /// The records that remain to be processed.
-    record_keys: VecDeque<Name>,
+    record_keys: VecDeque<LockKey>,
     /// All shards that may have a record in it.
     known: Vec<ShardKey>,
     copied: u64,
@@ -66,7 +66,7 @@ pub(super) struct Emptying {
 
 /// The result of one compaction step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum CompactionStep {
     /// No segment is worth emptying.
     Idle,
     /// This many bytes were copied, and more work remains.
@@ -81,28 +81,30 @@ impl SegmentStore {
     pub fn compact(&self) -> Result<Option<Compacted>, CompactError> {
         loop {
             match self.compact_step()? {
-                Step::Idle => return Ok(None),
-                Step::Copied(_) => {}
-                Step::Emptied(done) => return Ok(Some(done)),
+                CompactionStep::Idle => return Ok(None),
+                CompactionStep::Copied(_) => {}
+                CompactionStep::Emptied(done) => return Ok(Some(done)),
             }
         }
     }
 
     /// Copies about a megabyte, or removes the emptied segment. After an error the segment is chosen afresh.
-    pub fn compact_step(&self) -> Result<Step, CompactError> {
-        self.log.try_again();
+    pub fn compact_step(&self) -> Result<CompactionStep, CompactError> {
+        self.log.probe_disk();
         let mut compacting = lock(&self.compacting);
         let mut emptying = match compacting.take() {
             Some(emptying) => emptying,
             None => {
-                let available = self.disk.space()?.free + self.log.left();
-                let chosen = self.worth_emptying(self.need(), available).or_else(|| self.hiding_space(available));
+                let available = self.disk.space()?.free + self.log.bytes_left();
+                let chosen = self
+                    .best_to_compact(self.space_pressure(), available)
+                    .or_else(|| self.overallocated_segment(available));
                 let chosen = if chosen.is_some() { chosen } else { self.next_to_move()? };
-                let Some(segment) = chosen else { return Ok(Step::Idle) };
+                let Some(segment) = chosen else { return Ok(CompactionStep::Idle) };
                 if !self.matches_list(segment)? {
-                    return Ok(Step::Idle);
+                    return Ok(CompactionStep::Idle);
                 }
-                self.begin_emptying(segment)
+                self.begin_compaction(segment)
             }
         };
 
@@ -110,32 +112,32 @@ impl SegmentStore {
         if emptying.record_keys.is_empty() && !emptying.table_searched {
             emptying.table_searched = true;
             if lock(&self.table).live(segment) > 0 {
-                emptying.record_keys = lock(&self.table).names_in(segment).into();
+                emptying.record_keys = lock(&self.table).keys_in(segment).into();
             }
         }
 
         if emptying.record_keys.is_empty() {
-            return self.finish_emptying(emptying).map(Step::Emptied);
+            return self.finish_compaction(emptying).map(CompactionStep::Emptied);
         }
-        let copied = self.move_out(segment, &mut emptying.record_keys)?;
+        let copied = self.copy_out(segment, &mut emptying.record_keys)?;
         emptying.copied += copied;
         *compacting = Some(emptying);
-        Ok(Step::Copied(copied))
+        Ok(CompactionStep::Copied(copied))
     }
 
     /// Lists what has to be copied out of a segment.
-    pub(super) fn begin_emptying(&self, segment: u64) -> Emptying {
+    pub(super) fn begin_compaction(&self, segment: u64) -> Compaction {
         let file = self.files.get(&*self.disk, segment);
-        let listed = file.ok().and_then(|file| recovery::read_segment(&*file, self.store, segment).ok());
+        let listed = file.ok().and_then(|file| recovery::read_segment(&*file, self.id, segment).ok());
         let mut record_keys = BTreeSet::new();
         for header in listed.iter().flat_map(|contents| &contents.records) {
             match header.kind {
-                Kind::Padding | Kind::Footer => {}
+                RecordKind::Padding | RecordKind::Footer => {}
                 kind if kind.is_fact() => _ = record_keys.insert((kind, header.key, 0)),
-                _ => _ = record_keys.insert((Kind::Shard, header.key, usize::from(header.index))),
+                _ => _ = record_keys.insert((RecordKind::Shard, header.key, usize::from(header.index))),
             }
         }
-        let shards = record_keys.iter().filter(|(kind, ..)| *kind == Kind::Shard);
+        let shards = record_keys.iter().filter(|(kind, ..)| *kind == RecordKind::Shard);
         let mut known: Vec<ShardKey> =
             shards.map(|(_, key, index)| ShardKey { stripe: StripeId(*key), index: *index }).collect();
 
@@ -143,17 +145,17 @@ impl SegmentStore {
             // Include records that a failed write may have left there.
             known.extend(lock(&self.table).dead_in(segment));
         }
-        Emptying { segment, record_keys: record_keys.into_iter().collect(), known, copied: 0, table_searched: false }
+        Compaction { segment, record_keys: record_keys.into_iter().collect(), known, copied: 0, table_searched: false }
     }
 
     /// Removes a segment that has no live records left.
-    fn finish_emptying(&self, emptying: Emptying) -> Result<Compacted, CompactError> {
+    fn finish_compaction(&self, emptying: Compaction) -> Result<Compacted, CompactError> {
         let segment = emptying.segment;
         let (live, bytes) = {
             let table = lock(&self.table);
             (table.live(segment), table.segments().get(&segment).map_or(0, |facts| facts.bytes))
         };
-        if live > 0 && !lock(&self.table).names_in(segment).is_empty() {
+        if live > 0 && !lock(&self.table).keys_in(segment).is_empty() {
             return Err(CompactError::Unreadable(segment, "it still has live records".into()));
         }
         // On some file systems of Windows, a name stays until its last handle is closed.
@@ -167,7 +169,7 @@ impl SegmentStore {
     }
 
     /// Forgets an emptied segment whose file is gone.
-    pub(super) fn forget_segment(&self, emptying: &Emptying) -> io::Result<()> {
+    pub(super) fn forget_segment(&self, emptying: &Compaction) -> io::Result<()> {
         let segment = emptying.segment;
         self.files.forget(segment);
         if let Some(index) = self.index.as_ref().filter(|index| index.covers(segment)) {
@@ -184,7 +186,7 @@ impl SegmentStore {
     }
 
     /// Copies the live records of the next few keys out of the segment. Returns the bytes written.
-    pub(super) fn move_out(&self, segment: u64, record_keys: &mut VecDeque<Name>) -> Result<u64, CompactError> {
+    pub(super) fn copy_out(&self, segment: u64, record_keys: &mut VecDeque<LockKey>) -> Result<u64, CompactError> {
         // Several locks are held at once. Blocking only on the first prevents deadlock.
         let mut claims = Vec::new();
         let mut copies = Vec::new();
@@ -193,7 +195,7 @@ impl SegmentStore {
             && let Some(&record_key) = record_keys.front()
         {
             let claim =
-                if claims.is_empty() { Some(self.locks.claim(record_key)) } else { self.locks.try_claim(record_key) };
+                if claims.is_empty() { Some(self.locks.lock(record_key)) } else { self.locks.try_lock(record_key) };
             let Some(claim) = claim else { break };
             claims.push(claim);
             record_keys.pop_front();
@@ -207,19 +209,19 @@ impl SegmentStore {
     }
 
     /// Copies the live records of one key out of the segment.
-    pub(super) fn write_anew(&self, segment: u64, record_key: Name) -> Result<(), CompactError> {
-        let _claim = self.locks.claim(record_key);
+    pub(super) fn rewrite_key(&self, segment: u64, record_key: LockKey) -> Result<(), CompactError> {
+        let _claim = self.locks.lock(record_key);
         let copies = self.records_to_copy(segment, record_key)?;
         self.write_copies(copies)
     }
 
     /// Returns the records to copy for one key. The caller holds its lock.
-    fn records_to_copy(&self, segment: u64, (kind, key, index): Name) -> Result<Vec<RecordCopy>, CompactError> {
+    fn records_to_copy(&self, segment: u64, (kind, key, index): LockKey) -> Result<Vec<RecordCopy>, CompactError> {
         let mut copies = Vec::new();
         if kind.is_fact() {
-            let fact = lock(&self.table).fact(kind, key).filter(|fact| fact.place.segment == segment);
+            let fact = lock(&self.table).fact(kind, key).filter(|fact| fact.location.segment == segment);
             if fact.is_some() {
-                let payload = self.kept(kind, key).map_err(|error| self.keep_segment(segment, &error))?;
+                let payload = self.read_fact(kind, key).map_err(|error| self.keep_segment(segment, &error))?;
                 let header = fact_header(kind, key, &payload);
                 copies.push(RecordCopy { header, stripe: Bytes::new(), tree: Bytes::new(), payload });
             }
@@ -229,55 +231,55 @@ impl SegmentStore {
         let key = ShardKey { stripe: StripeId(key), index };
         let (entry, tombstone, uncertain) = {
             let table = lock(&self.table);
-            (table.entry(&key), table.needed_tomb(&key, segment), table.is_uncertain(&key))
+            (table.entry(&key), table.needed_tombstone(&key, segment), table.is_uncertain(&key))
         };
         if let Some(entry) = entry {
-            let has_state_here = entry.said.is_some_and(|state| state.segment == segment);
+            let has_state_here = entry.state_record.is_some_and(|state| state.segment == segment);
             // After a failed write, only a full copy with a new generation overrides what that write may have left.
-            if entry.place.segment == segment || (has_state_here && uncertain) {
+            if entry.location.segment == segment || (has_state_here && uncertain) {
                 if entry.unreadable {
                     return Err(self.keep_segment(segment, &"a shard in it cannot be read"));
                 }
                 match self.read_whole(&key, &entry) {
                     Ok((front, payload)) => {
                         let generation = if uncertain { 0 } else { entry.generation };
-                        let header = RecordHeader { generation, ..state_header(front.header, &entry.held) };
+                        let header = RecordHeader { generation, ..state_header(front.header, &entry.info) };
                         let tree = Bytes::copy_from_slice(front.tree.as_bytes());
                         copies.push(RecordCopy { header, stripe: front.stripe.bytes().clone(), tree, payload });
                     }
                     Err(ReadError::Disk(error)) => {
-                        if !is_shortage(&error) && lock(&self.table).set_unreadable(key, entry.place, true) {
+                        if !is_transient(&error) && lock(&self.table).set_unreadable(key, entry.location, true) {
                             self.count_lost(key);
                         }
                         return Err(self.keep_segment(segment, &error));
                     }
-                    Err(ReadError::Damaged(_)) => self.give_up_claimed(key, &entry),
+                    Err(ReadError::Damaged(_)) => self.mark_damaged_locked(key, &entry),
                 }
             } else if has_state_here {
-                let kind = match entry.held.state {
-                    ShardState::Trash { .. } => Kind::Trash,
-                    ShardState::Live if entry.held.complete => Kind::Complete,
-                    ShardState::Live => Kind::Restore,
+                let kind = match entry.info.state {
+                    ShardState::Trash { .. } => RecordKind::Trash,
+                    ShardState::Live if entry.info.complete => RecordKind::Complete,
+                    ShardState::Live => RecordKind::Restore,
                 };
                 let header = RecordHeader {
                     generation: entry.generation,
-                    ..state_header(RecordHeader::bare(kind, key.stripe.0, index as u8), &entry.held)
+                    ..state_header(RecordHeader::bare(kind, key.stripe.0, index as u8), &entry.info)
                 };
                 copies.push(RecordCopy::bare(header));
             }
         }
 
         let damaged = lock(&self.table).damaged_entry(&key);
-        if let Some(entry) = damaged.filter(|entry| entry.place.segment == segment) {
+        if let Some(entry) = damaged.filter(|entry| entry.location.segment == segment) {
             copies.push(self.copy_damaged(key, &entry).map_err(|error| self.keep_segment(segment, &error))?);
         }
         // If the shard was just found damaged, its new tombstone is in another segment.
         if let Some(tombstone) = tombstone
-            && lock(&self.table).needed_tomb(&key, segment).is_some()
+            && lock(&self.table).needed_tombstone(&key, segment).is_some()
         {
             let header = match damaged {
-                Some(entry) => damaged::tombstone(key, &entry.held),
-                None => RecordHeader::bare(Kind::Delete, key.stripe.0, index as u8),
+                Some(entry) => damaged::tombstone(key, &entry.info),
+                None => RecordHeader::bare(RecordKind::Delete, key.stripe.0, index as u8),
             };
             copies.push(RecordCopy::bare(RecordHeader {
                 generation: tombstone.generation,
@@ -289,20 +291,20 @@ impl SegmentStore {
     }
 
     /// Copies a damaged shard byte for byte. A failed read fails the copy, because the bytes may be readable later.
-    fn copy_damaged(&self, key: ShardKey, entry: &Entry) -> io::Result<RecordCopy> {
-        let places = damaged::Places::of(entry);
-        let mut stripe = self.read_padded(entry.place.segment, places.stripe_and_tree)?;
-        let payload = self.read_padded(entry.place.segment, places.payload)?;
+    fn copy_damaged(&self, key: ShardKey, entry: &ShardEntry) -> io::Result<RecordCopy> {
+        let places = damaged::RecordRanges::of(entry);
+        let mut stripe = self.read_padded(entry.location.segment, places.stripe_and_tree)?;
+        let payload = self.read_padded(entry.location.segment, places.payload)?;
         let header = RecordHeader {
             damaged: true,
             generation: entry.generation,
-            scheme: (entry.held.scheme.k() as u8, entry.held.scheme.m() as u8),
-            vault: entry.held.vault,
+            scheme: (entry.info.scheme.k() as u8, entry.info.scheme.m() as u8),
+            vault: entry.info.vault,
             header_len: entry.header_len,
             tree_len: entry.tree_len,
-            payload_len: entry.held.len,
+            payload_len: entry.info.len,
             payload: damaged_digest(&stripe, &payload),
-            ..state_header(RecordHeader::bare(Kind::Shard, key.stripe.0, key.index as u8), &entry.held)
+            ..state_header(RecordHeader::bare(RecordKind::Shard, key.stripe.0, key.index as u8), &entry.info)
         };
         let tree = stripe.split_off(entry.header_len as usize);
         Ok(RecordCopy { header, stripe, tree, payload })
@@ -311,9 +313,10 @@ impl SegmentStore {
     /// Writes the copies and reads them back. Only a verified copy replaces its original in the table.
     fn write_copies(&self, mut copies: Vec<RecordCopy>) -> Result<(), CompactError> {
         for _ in 0..MAX_COPY_ATTEMPTS {
-            let jobs = copies
-                .iter()
-                .map(|copy| Job::new(&*self.disk, copy.header, &copy.stripe, &copy.tree, &copy.payload).untold());
+            let jobs = copies.iter().map(|copy| {
+                PendingRecord::new(&*self.disk, copy.header, &copy.stripe, &copy.tree, &copy.payload)
+                    .without_table_update()
+            });
             let outcomes = self.log.append_all(jobs.collect());
             let mut retries = Vec::new();
             let mut failed = None;
@@ -322,7 +325,7 @@ impl SegmentStore {
                     Ok(header) if self.reads_back(&header) => lock(&self.table).apply(&header),
                     Ok(header) => {
                         tracing::error!(segment = header.segment, offset = header.offset, "a copy failed verification");
-                        lock(&self.table).refuse(&header);
+                        lock(&self.table).record_bad_copy(&header);
                         retries.push(copy);
                     }
                     Err(error) => failed = Some(error),
@@ -344,15 +347,14 @@ impl SegmentStore {
         let range = header.offset..header.offset + header.extent();
         let read = self.read_file(header.segment, range);
         read.is_ok_and(|bytes| {
-            Record::decode(&bytes, self.store, header.segment, header.offset)
-                .is_ok_and(|record| record.header == *header)
+            Record::decode(&bytes, self.id, header.segment, header.offset).is_ok_and(|record| record.header == *header)
         })
     }
 
     /// Excludes a segment from compaction until the next startup, and returns the error to report.
     fn keep_segment(&self, segment: u64, why: &dyn std::fmt::Display) -> CompactError {
         tracing::error!(segment, %why, "cannot compact a segment: keeping it");
-        lock(&self.table).distrust(segment, true);
+        lock(&self.table).mark_damaged_segment(segment, true);
         CompactError::Unreadable(segment, why.to_string())
     }
 }

@@ -12,32 +12,33 @@ use potluck_proto::blocks::{self, BLOCK_LEN, BlockTree};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 
-use super::format::{Kind, RECORD_LEN, RecordHeader};
-use super::log::{Job, lock};
-use super::reading::LOOKUPS;
-use super::table::Entry;
-use super::{SegmentStore, name_of, state_header};
-use crate::store::{Held, ShardKey, ShardRead, ShardState, StoreError};
+use super::format::{RECORD_LEN, RecordHeader, RecordKind};
+use super::log::{PendingRecord, lock};
+use super::reading::MAX_LOOKUPS;
+use super::table::ShardEntry;
+use super::{SegmentStore, lock_key, state_header};
+use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError};
 
 /// Returns the tombstone that marks a shard as damaged and records its state.
-pub(super) fn tombstone(key: ShardKey, held: &Held) -> RecordHeader {
-    let header = RecordHeader { damaged: true, ..RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8) };
+pub(super) fn tombstone(key: ShardKey, held: &ShardInfo) -> RecordHeader {
+    let header =
+        RecordHeader { damaged: true, ..RecordHeader::bare(RecordKind::Delete, key.stripe.0, key.index as u8) };
     state_header(header, held)
 }
 
 /// The byte ranges of a shard record's parts in its segment, according to the table.
-pub(super) struct Places {
+pub(super) struct RecordRanges {
     pub(super) stripe_and_tree: Range<u64>,
     pub(super) payload: Range<u64>,
 }
 
-impl Places {
-    pub(super) fn of(entry: &Entry) -> Self {
-        let stripe = entry.place.offset + RECORD_LEN as u64;
-        let payload = entry.place.offset + entry.payload_at();
+impl RecordRanges {
+    pub(super) fn of(entry: &ShardEntry) -> Self {
+        let stripe = entry.location.offset + RECORD_LEN as u64;
+        let payload = entry.location.offset + entry.payload_at();
         Self {
             stripe_and_tree: stripe..stripe + u64::from(entry.header_len + entry.tree_len),
-            payload: payload..payload + u64::from(entry.held.len),
+            payload: payload..payload + u64::from(entry.info.len),
         }
     }
 }
@@ -52,13 +53,13 @@ struct IntactFront {
 impl SegmentStore {
     /// Returns the damaged and the unreadable shards of a stripe, which `shards_of` omits.
     #[must_use]
-    pub fn damaged(&self, stripe: &StripeId) -> Vec<Held> {
-        lock(&self.table).impaired(stripe).iter().map(|entry| entry.held).collect()
+    pub fn damaged(&self, stripe: &StripeId) -> Vec<ShardInfo> {
+        lock(&self.table).impaired(stripe).iter().map(|entry| entry.info).collect()
     }
 
     /// Returns up to `limit` damaged or unreadable shards, in order and starting after `after`.
     #[must_use]
-    pub fn damaged_keys(&self, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
+    pub(crate) fn damaged_keys(&self, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let mut keys = Vec::from_iter(lock(&self.table).impaired_keys().filter(|key| Some(*key) > after));
         keys.sort_unstable();
         keys.truncate(limit);
@@ -67,23 +68,27 @@ impl SegmentStore {
 
     /// Reads the stripe's header from a damaged or unreadable shard, if that part is intact.
     #[must_use]
-    pub fn header_of_damaged(&self, key: ShardKey) -> Option<SignedHeader> {
+    pub(crate) fn header_of_damaged(&self, key: ShardKey) -> Option<SignedHeader> {
         self.intact_front(key, &self.impaired_entry(key)?).header
     }
 
     /// Reads a range of a damaged or unreadable shard, widened to whole blocks; an empty range is the whole shard.
     /// Blocks that the disk cannot read come back as zeros, and a damaged stripe header as an empty one.
-    pub fn read_damaged(&self, key: ShardKey, range: Range<u64>) -> Result<ShardRead, StoreError> {
-        for _ in 0..LOOKUPS {
+    pub(crate) fn read_damaged(&self, key: ShardKey, range: Range<u64>) -> Result<ShardRead, StoreError> {
+        for _ in 0..MAX_LOOKUPS {
             let entry = self.impaired_entry(key).ok_or(StoreError::NotFound)?;
-            let len = u64::from(entry.held.len);
+            let len = u64::from(entry.info.len);
             if range.end > len || range.start > range.end {
                 return Err(StoreError::Range);
             }
-            let wide = if range.is_empty() { 0..len } else { blocks::widen(range.start, range.end - range.start, len) };
+            let wide = if range.is_empty() {
+                0..len
+            } else {
+                blocks::widen_to_blocks(range.start, range.end - range.start, len)
+            };
             let read = self.read_impaired(key, &entry, wide);
             // Compaction may have moved the shard and removed its segment meanwhile.
-            if self.impaired_entry(key).is_none_or(|now| now.place == entry.place) {
+            if self.impaired_entry(key).is_none_or(|now| now.location == entry.location) {
                 return read.map_err(|error| StoreError::Unreadable(error.to_string()));
             }
         }
@@ -91,32 +96,36 @@ impl SegmentStore {
     }
 
     /// Records whether a damaged shard's vault still needs it. Does nothing for any other shard.
-    pub fn set_damaged_state(&self, key: ShardKey, state: ShardState) -> Result<(), StoreError> {
-        self.append_for_damaged(key, |held| tombstone(key, &Held { state, ..held })).map(drop)
+    pub(crate) fn set_damaged_state(&self, key: ShardKey, state: ShardState) -> Result<(), StoreError> {
+        self.append_for_damaged(key, |held| tombstone(key, &ShardInfo { state, ..held })).map(drop)
     }
 
     /// Deletes a damaged shard, and returns whether there was one. The store does not check that it was replaced.
-    pub fn delete_damaged(&self, key: ShardKey) -> Result<bool, StoreError> {
-        self.append_for_damaged(key, |_| RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8))
+    pub(crate) fn delete_damaged(&self, key: ShardKey) -> Result<bool, StoreError> {
+        self.append_for_damaged(key, |_| RecordHeader::bare(RecordKind::Delete, key.stripe.0, key.index as u8))
     }
 
-    fn append_for_damaged(&self, key: ShardKey, record: impl FnOnce(Held) -> RecordHeader) -> Result<bool, StoreError> {
+    fn append_for_damaged(
+        &self,
+        key: ShardKey,
+        record: impl FnOnce(ShardInfo) -> RecordHeader,
+    ) -> Result<bool, StoreError> {
         // The lock excludes a concurrent put, whose new shard the tombstone would cover.
-        let _claim = self.locks.claim(name_of(key));
+        let _claim = self.locks.lock(lock_key(key));
         let Some(entry) = lock(&self.table).damaged_entry(&key) else { return Ok(false) };
-        self.check_space_for_words(Kind::Delete)?;
-        let job = Job::new(&*self.disk, record(entry.held), &[], &[], &[]);
+        self.check_space_for_small_record(RecordKind::Delete)?;
+        let job = PendingRecord::new(&*self.disk, record(entry.info), &[], &[], &[]);
         self.log.append(job).map_err(|error| self.append_failed(error))?;
         Ok(true)
     }
 
-    fn impaired_entry(&self, key: ShardKey) -> Option<Entry> {
-        lock(&self.table).impaired(&key.stripe).into_iter().find(|entry| entry.held.index == key.index)
+    fn impaired_entry(&self, key: ShardKey) -> Option<ShardEntry> {
+        lock(&self.table).impaired(&key.stripe).into_iter().find(|entry| entry.info.index == key.index)
     }
 
-    fn read_impaired(&self, key: ShardKey, entry: &Entry, range: Range<u64>) -> io::Result<ShardRead> {
-        let segment = entry.place.segment;
-        let payload = Places::of(entry).payload;
+    fn read_impaired(&self, key: ShardKey, entry: &ShardEntry, range: Range<u64>) -> io::Result<ShardRead> {
+        let segment = entry.location.segment;
+        let payload = RecordRanges::of(entry).payload;
         let IntactFront { header, tree } = self.intact_front(key, entry);
         let header = header.map(|header| header.bytes().clone()).unwrap_or_default();
         let offset = range.start;
@@ -130,15 +139,15 @@ impl SegmentStore {
         Ok(ShardRead { header, tree: blocks::chaining_values(&whole), offset, data })
     }
 
-    fn intact_front(&self, key: ShardKey, entry: &Entry) -> IntactFront {
-        let Ok(mut stripe) = self.read_padded(entry.place.segment, Places::of(entry).stripe_and_tree) else {
+    fn intact_front(&self, key: ShardKey, entry: &ShardEntry) -> IntactFront {
+        let Ok(mut stripe) = self.read_padded(entry.location.segment, RecordRanges::of(entry).stripe_and_tree) else {
             return IntactFront::default();
         };
         let tree = stripe.split_off(entry.header_len as usize);
         // A copy, so that a cached header does not pin the disk's buffer.
         let header = SignedHeader::decode_known(Bytes::copy_from_slice(&stripe), &key.stripe).ok();
         let root = header.as_ref().and_then(|header| header.shards.get(key.index));
-        let tree = BlockTree::from_bytes(&tree, entry.held.len.into()).ok().filter(|tree| Some(&tree.root()) == root);
+        let tree = BlockTree::from_bytes(&tree, entry.info.len.into()).ok().filter(|tree| Some(&tree.root()) == root);
         IntactFront { header, tree }
     }
 

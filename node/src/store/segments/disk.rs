@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 use potluck_sys::durable;
 use potluck_sys::os::retry_while_locked;
 
@@ -33,7 +33,7 @@ const LOCK: &str = "lock";
 
 /// Space on a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Space {
+pub struct StoreSpace {
     /// Bytes that can still be written.
     pub free: u64,
     /// The disk's size in bytes.
@@ -62,7 +62,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes earlier creates, renames and unlinks durable.
     fn sync_folder(&self) -> io::Result<()>;
     /// Returns the free and the total space.
-    fn space(&self) -> io::Result<Space>;
+    fn space(&self) -> io::Result<StoreSpace>;
     /// Returns whether a preallocated file keeps occupying its whole allocation after it is truncated.
     fn truncation_frees_nothing(&self) -> bool {
         false
@@ -72,7 +72,7 @@ pub trait Disk: Send + Sync + 'static {
         Ok(Vec::new())
     }
     /// Returns the pool of aligned buffers, which the disk writes without copying.
-    fn pool(&self) -> &Pool;
+    fn pool(&self) -> &BufferPool;
     /// Describes how files are written, for the operator.
     fn describe(&self) -> &'static str;
 }
@@ -139,7 +139,7 @@ impl FolderDisk {
         marked.push(folder.into());
         // The target disk may have been dropped since the move was requested.
         let has_target = !shelves::in_use(folder)?.is_empty();
-        marked.retain(|path| has_target && shelves::is_emptying(path));
+        marked.retain(|path| has_target && shelves::is_draining(path));
         let draining = marked.into_iter().map(|path| DrainingFolder { path, is_retired: false.into() }).collect();
         Ok(Self { folder: folder.into(), shelves, draining, disk, _lock: Some(lock) })
     }
@@ -174,7 +174,7 @@ impl FolderDisk {
 
     /// Finds a file. A name that does not exist yet resolves to the store's own folder.
     fn find(&self, name: &str) -> io::Result<(PathBuf, &Arc<unbuffered::Disk>)> {
-        for (dir, disk) in self.shelves().filter(|_| shelves::is_shelved(name)) {
+        for (dir, disk) in self.shelves().filter(|_| shelves::belongs_in_data_dir(name)) {
             if dir.join(name).try_exists()? {
                 return Ok((dir.join(name), disk));
             }
@@ -189,7 +189,7 @@ fn open_data_dirs(
     probe: fn(&Path, Option<&Path>) -> io::Result<unbuffered::Disk>,
 ) -> io::Result<Vec<(PathBuf, Arc<unbuffered::Disk>)>> {
     let open = |dir: PathBuf| {
-        let sample = shelves::names(&dir)?.first().map(|name| dir.join(name));
+        let sample = shelves::file_names(&dir)?.first().map(|name| dir.join(name));
         probe(&dir, sample.as_deref()).map(|disk| (dir, Arc::new(disk)))
     };
     shelves::listed(store)?.into_iter().map(open).collect()
@@ -218,7 +218,7 @@ fn acquire_lock(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError
 impl Disk for FolderDisk {
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let (mut path, mut disk) = self.find(name)?;
-        if shelves::is_shelved(name) && !path.exists() {
+        if shelves::belongs_in_data_dir(name) && !path.exists() {
             let free = |dir: &Path| potluck_sys::os::disk_space(dir).map_or(0, |disk| disk.free);
             if let Some((dir, its_disk)) = self.writable_data_dirs().max_by_key(|(dir, _)| free(dir)) {
                 path = dir.join(name);
@@ -238,10 +238,12 @@ impl Disk for FolderDisk {
         for entry in fs::read_dir(&self.folder)? {
             // A name that is not UTF-8 is not one of ours.
             let name = entry?.file_name().into_string().ok();
-            names.extend(name.filter(|name| ![LOCK, shelves::LIST, shelves::EMPTYING].contains(&name.as_str())));
+            names.extend(
+                name.filter(|name| ![LOCK, shelves::LIST_FILE, shelves::DRAINING_MARKER].contains(&name.as_str())),
+            );
         }
         for (dir, _) in self.shelves() {
-            names.extend(shelves::names(dir)?);
+            names.extend(shelves::file_names(dir)?);
         }
         names.sort();
         if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -275,7 +277,7 @@ impl Disk for FolderDisk {
         durable::sync_folder(&self.folder)
     }
 
-    fn space(&self) -> io::Result<Space> {
+    fn space(&self) -> io::Result<StoreSpace> {
         shelves::space(&self.folder, &Vec::from_iter(self.writable_data_dirs().map(|(dir, _)| dir.clone())))
     }
 
@@ -284,12 +286,12 @@ impl Disk for FolderDisk {
         for folder in self.draining.iter().filter(|folder| !folder.is_retired.load(Ordering::Relaxed)) {
             let segments = shelves::segments_in(&folder.path)?;
             // An unplugged disk looks empty too, but lacks the marker file.
-            if segments.is_empty() && shelves::is_emptying(&folder.path) {
+            if segments.is_empty() && shelves::is_draining(&folder.path) {
                 if folder.path != self.folder {
                     shelves::remove(&self.folder, &folder.path)?;
                 }
                 folder.is_retired.store(true, Ordering::Relaxed);
-                shelves::end_emptying(&folder.path);
+                shelves::end_draining(&folder.path);
                 tracing::info!(folder = %folder.path.display(), "all shards have moved out of this folder");
             }
             names.extend(segments.into_iter().map(|(name, _)| name));
@@ -301,7 +303,7 @@ impl Disk for FolderDisk {
         File::open(&self.folder).is_ok_and(|folder| unbuffered::truncation_frees_nothing(&folder))
     }
 
-    fn pool(&self) -> &Pool {
+    fn pool(&self) -> &BufferPool {
         self.disk.pool()
     }
 
@@ -333,7 +335,7 @@ impl DiskFile for FolderFile {
 }
 
 /// Replaces a small file atomically; durable on return.
-pub fn replace(disk: &dyn Disk, name: &str, contents: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(disk: &dyn Disk, name: &str, contents: &[u8]) -> io::Result<()> {
     let temporary = format!("{name}.new");
     match disk.unlink(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

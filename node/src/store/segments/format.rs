@@ -15,19 +15,19 @@ pub const BLOCK: usize = 4096;
 
 /// Payloads of at least this many bytes are block-aligned, so that they can be written without copying. For shorter
 /// ones, a copy costs less than the padding at both ends.
-pub const ALIGNED_FROM: usize = 128 << 10;
+pub(crate) const ALIGNED_FROM: usize = 128 << 10;
 
 /// Bytes of a record's header.
 pub const RECORD_LEN: usize = 196;
 
 /// Longest payload, in bytes: a shard of a stripe with k = 1.
-pub const PAYLOAD_LIMIT: usize = DATA_LIMIT;
+pub(crate) const PAYLOAD_LIMIT: usize = DATA_LIMIT;
 
 /// Longest stripe header in a record, in bytes.
 pub const STRIPE_HEADER_LIMIT: usize = 64 << 10;
 
 /// The most records in a segment. The footer repeats their headers and must fit the payload limit.
-pub const RECORDS_LIMIT: usize = 1 << 15;
+pub(crate) const RECORDS_LIMIT: usize = 1 << 15;
 
 /// Newest version of a segment's header and of its seal.
 const VERSION: u16 = 1;
@@ -85,7 +85,7 @@ impl From<DecodeError> for FormatError {
 /// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Kind {
+pub enum RecordKind {
     /// A shard, with its stripe's header and its chaining values.
     Shard = 1,
     /// A vault's heads.
@@ -108,9 +108,9 @@ pub enum Kind {
     Footer = 10,
 }
 
-impl Kind {
+impl RecordKind {
     pub(super) fn from_byte(byte: u8) -> Option<Self> {
-        use Kind::{Complete, Delete, Footer, Head, LiveSet, Member, Padding, Restore, Shard, Trash};
+        use RecordKind::{Complete, Delete, Footer, Head, LiveSet, Member, Padding, Restore, Shard, Trash};
         [Shard, Head, Member, LiveSet, Delete, Trash, Restore, Complete, Padding, Footer]
             .into_iter()
             .find(|kind| *kind as u8 == byte)
@@ -118,13 +118,13 @@ impl Kind {
 
     /// Returns whether this is a state record, which changes a shard's state.
     #[must_use]
-    pub fn is_state(self) -> bool {
+    pub(crate) fn is_state(self) -> bool {
         matches!(self, Self::Trash | Self::Restore | Self::Complete)
     }
 
     /// Returns whether this is a fact: a record identified by its key alone, where the newest wins.
     #[must_use]
-    pub fn is_fact(self) -> bool {
+    pub(crate) fn is_fact(self) -> bool {
         matches!(self, Self::Head | Self::Member | Self::LiveSet)
     }
 }
@@ -248,17 +248,17 @@ const SINCE_FLAG: u64 = 1 << 63;
 
 /// A shard's trash timestamp, in milliseconds of the node's running time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trashed {
+pub enum TrashTime {
     /// When it was trashed. The node's current settings decide how long it stays.
     Since(u64),
     /// When it expires. Only earlier releases write this.
     Until(u64),
 }
 
-impl Trashed {
+impl TrashTime {
     /// Encodes the field.
     #[must_use]
-    pub fn to_field(self) -> u64 {
+    pub(crate) fn to_field(self) -> u64 {
         match self {
             Self::Since(since_ms) => since_ms | SINCE_FLAG,
             Self::Until(until_ms) => until_ms & !SINCE_FLAG,
@@ -267,14 +267,14 @@ impl Trashed {
 
     /// Decodes the field.
     #[must_use]
-    pub fn from_field(field: u64) -> Self {
+    pub(crate) fn from_field(field: u64) -> Self {
         if field & SINCE_FLAG != 0 { Self::Since(field & !SINCE_FLAG) } else { Self::Until(field) }
     }
 
     /// Returns when the shard was trashed. An expiry is converted with the trash time `trash_ms`, so that it still
     /// holds.
     #[must_use]
-    pub fn since_ms(self, trash_ms: u64) -> u64 {
+    pub(crate) fn since_ms(self, trash_ms: u64) -> u64 {
         match self {
             Self::Since(since_ms) => since_ms,
             Self::Until(until_ms) => until_ms.saturating_sub(trash_ms),
@@ -286,7 +286,7 @@ impl Trashed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordHeader {
     /// The record's type.
-    pub kind: Kind,
+    pub kind: RecordKind,
     /// The stripe, vault or member that it is about; zeros for padding and footers.
     pub key: [u8; 32],
     /// Which of the stripe's shards; 0 where the record is not about one.
@@ -301,7 +301,7 @@ pub struct RecordHeader {
     /// record, whose `payload` is its `damaged_digest`.
     pub damaged: bool,
     /// The trash timestamp, if the shard is in the trash.
-    pub trashed: Option<Trashed>,
+    pub trashed: Option<TrashTime>,
     /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
     pub touched: u64,
     /// The sequence of the put that stored this shard; copies and state records keep it. A tombstone has its own
@@ -342,13 +342,13 @@ pub(super) const DAMAGED: u8 = 4;
 pub(crate) fn shard_extent(header_len: usize, shard_len: usize) -> u64 {
     let tree_len = block_count(shard_len as u64) * VALUE_LEN as u64;
     let [header_len, tree_len, payload_len] = [header_len as u32, tree_len as u32, shard_len as u32];
-    RecordHeader { header_len, tree_len, payload_len, ..RecordHeader::bare(Kind::Shard, [0; 32], 0) }.extent()
+    RecordHeader { header_len, tree_len, payload_len, ..RecordHeader::bare(RecordKind::Shard, [0; 32], 0) }.extent()
 }
 
 impl RecordHeader {
     /// Creates the header of a record without a body. The writer fills in its location.
     #[must_use]
-    pub fn bare(kind: Kind, key: [u8; 32], index: u8) -> Self {
+    pub fn bare(kind: RecordKind, key: [u8; 32], index: u8) -> Self {
         Self {
             kind,
             key,
@@ -417,7 +417,7 @@ impl RecordHeader {
         for length in [self.header_len, self.tree_len, self.payload_len] {
             put(&length.to_le_bytes());
         }
-        let trashed = self.trashed.map_or(0, Trashed::to_field);
+        let trashed = self.trashed.map_or(0, TrashTime::to_field);
         for number in [self.touched, trashed, self.generation, self.sequence] {
             put(&number.to_le_bytes());
         }
@@ -449,7 +449,7 @@ impl RecordHeader {
             return Err(FormatError::Version(version));
         }
 
-        let kind = Kind::from_byte(decoder.u8("kind")?).ok_or(FormatError::Field("an unknown kind of record"))?;
+        let kind = RecordKind::from_byte(decoder.u8("kind")?).ok_or(FormatError::Field("an unknown kind of record"))?;
         let index = decoder.u8("index")?;
         let flags = decoder.u8("flags")?;
         let scheme = (decoder.u8("k")?, decoder.u8("m")?);
@@ -473,7 +473,7 @@ impl RecordHeader {
             vault,
             complete: flags & COMPLETE != 0,
             damaged: flags & DAMAGED != 0,
-            trashed: (flags & TRASHED != 0).then(|| Trashed::from_field(trashed)),
+            trashed: (flags & TRASHED != 0).then(|| TrashTime::from_field(trashed)),
             touched,
             generation,
             sequence,
@@ -498,17 +498,17 @@ impl RecordHeader {
     /// Checks that the fields are consistent with each other.
     fn check(&self) -> Result<(), FormatError> {
         let fits = match self.kind {
-            Kind::Shard => {
+            RecordKind::Shard => {
                 let needed = block_count(self.payload_len.into()) * VALUE_LEN as u64;
                 let coded = Scheme::new(self.scheme.0.into(), self.scheme.1.into());
                 self.header_len as usize <= STRIPE_HEADER_LIMIT
                     && u64::from(self.tree_len) == needed
                     && coded.is_ok_and(|scheme| usize::from(self.index) < scheme.n())
             }
-            Kind::Delete | Kind::Trash | Kind::Restore | Kind::Complete => {
+            RecordKind::Delete | RecordKind::Trash | RecordKind::Restore | RecordKind::Complete => {
                 self.header_len == 0 && self.tree_len == 0 && self.payload_len == 0
             }
-            Kind::Head | Kind::Member | Kind::LiveSet | Kind::Padding | Kind::Footer => {
+            RecordKind::Head | RecordKind::Member | RecordKind::LiveSet | RecordKind::Padding | RecordKind::Footer => {
                 self.header_len == 0 && self.tree_len == 0
             }
         };
@@ -519,7 +519,7 @@ impl RecordHeader {
         if !is_well_placed || self.offset < BLOCK as u64 {
             return Err(FormatError::Field("a place where no record can be"));
         }
-        if self.kind != Kind::Shard && (self.scheme, self.vault) != ((0, 0), VaultTag::default()) {
+        if self.kind != RecordKind::Shard && (self.scheme, self.vault) != ((0, 0), VaultTag::default()) {
             return Err(FormatError::Field("a scheme or a vault of what is not a shard"));
         }
         if usize::from(self.index) >= SHARDS_LIMIT || self.generation > self.sequence {
@@ -559,7 +559,7 @@ pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(Signe
     if zeros.iter().any(|byte| *byte != 0) {
         return Err(FormatError::Field("no zeros before a payload"));
     }
-    if header.kind != Kind::Shard {
+    if header.kind != RecordKind::Shard {
         return Ok(None);
     }
     let stripe = SignedHeader::decode_known(bytes::Bytes::copy_from_slice(stripe), &StripeId(header.key))
@@ -595,7 +595,7 @@ impl<'a> Record<'a> {
         header.expect_at(store, segment, offset)?;
         let bytes = bytes.get(..header.extent() as usize).ok_or(FormatError::Truncated)?;
         let (payload, zeros) = bytes[header.payload_at() as usize..].split_at(header.payload_len as usize);
-        let digest = if header.kind == Kind::Shard && header.damaged {
+        let digest = if header.kind == RecordKind::Shard && header.damaged {
             damaged_digest(&bytes[RECORD_LEN..][..(header.header_len + header.tree_len) as usize], payload)
         } else {
             decode_front(&header, bytes)?;

@@ -19,7 +19,7 @@ use potluck_proto::id::Digest;
 use super::format::{RecordHeader, StoreId};
 use super::log::lock;
 use super::rows::encode_rows;
-pub use super::rows::{Mark, Rows};
+pub(crate) use super::rows::{Rows, SegmentFingerprint};
 use crate::os::memory;
 
 /// Size of sled's page cache in bytes. The index is read only once, at startup.
@@ -44,7 +44,7 @@ enum Db {
 }
 
 /// The index of one store.
-pub struct Index {
+pub(crate) struct SegmentIndex {
     folder: PathBuf,
     store: StoreId,
     db: Mutex<Db>,
@@ -54,10 +54,10 @@ pub struct Index {
     refused: AtomicU64,
 }
 
-impl Index {
+impl SegmentIndex {
     /// Opens the index in its own folder. Starts an empty one if sled cannot open it.
     #[must_use]
-    pub fn open(folder: &Path, store: StoreId) -> Self {
+    pub(crate) fn open(folder: &Path, store: StoreId) -> Self {
         let db = open_sled(folder).or_else(|error| {
             tracing::warn!(%error, folder = %folder.display(), "the index is damaged: rebuilding it from the segments");
             set_aside(folder).map_err(|error| error.to_string())?;
@@ -76,14 +76,14 @@ impl Index {
     }
 
     /// Closes sled until it is needed again.
-    pub fn rest(&self) {
+    pub(crate) fn close_until_needed(&self) {
         let mut db = lock(&self.db);
         if matches!(*db, Db::Open(_)) {
             let open = std::mem::replace(&mut *db, Db::Failed);
             // Dropping sled writes to disk and may panic.
             let closed = catch_unwind(AssertUnwindSafe(|| drop(open)));
             *db = if closed.is_ok() { Db::Closed } else { Db::Failed };
-            memory::give_back();
+            memory::trim_heap();
         }
     }
 
@@ -110,7 +110,7 @@ impl Index {
 
     /// Returns a segment's records, if the index has an intact entry with this fingerprint.
     #[must_use]
-    pub fn get(&self, segment: u64, fingerprint: Mark) -> Option<Rows> {
+    pub(crate) fn get(&self, segment: u64, fingerprint: SegmentFingerprint) -> Option<Rows> {
         let parts = self.with(|db| {
             db.range(key(segment, 0)..key(segment + 1, 0)).map(|pair| pair.map(|(_, value)| value)).collect()
         });
@@ -129,7 +129,7 @@ impl Index {
     }
 
     /// Stores a segment's record list.
-    pub fn put(&self, segment: u64, fingerprint: Mark, records: &[RecordHeader]) {
+    pub(crate) fn put(&self, segment: u64, fingerprint: SegmentFingerprint, records: &[RecordHeader]) {
         let rows = encode_rows(records);
         let head = encode_head(self.store, segment, fingerprint, Digest::of(&rows));
         let put = self.with(|db| {
@@ -150,7 +150,7 @@ impl Index {
     }
 
     /// Forgets a segment.
-    pub fn remove(&self, segment: u64) {
+    pub(crate) fn remove(&self, segment: u64) {
         lock(&self.covered).remove(&segment);
         let _ = self.with(|db| {
             let mut batch = sled::Batch::default();
@@ -162,7 +162,7 @@ impl Index {
     }
 
     /// Forgets all segments but these.
-    pub fn retain(&self, segments: &BTreeSet<u64>) {
+    pub(crate) fn retain(&self, segments: &BTreeSet<u64>) {
         let known = self.with(|db| {
             let mut known = BTreeSet::new();
             let mut at = 0;
@@ -187,7 +187,7 @@ impl Index {
 
     /// Returns whether the index has a valid entry for this segment.
     #[must_use]
-    pub fn covers(&self, segment: u64) -> bool {
+    pub(crate) fn covers(&self, segment: u64) -> bool {
         lock(&self.covered).contains(&segment)
     }
 }
@@ -261,7 +261,7 @@ fn key(segment: u64, part: u16) -> [u8; 10] {
     key
 }
 
-fn encode_head(store: StoreId, segment: u64, fingerprint: Mark, rows: Digest) -> Vec<u8> {
+fn encode_head(store: StoreId, segment: u64, fingerprint: SegmentFingerprint, rows: Digest) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder
         .u16(VERSION)
@@ -275,7 +275,7 @@ fn encode_head(store: StoreId, segment: u64, fingerprint: Mark, rows: Digest) ->
 }
 
 /// Returns the hash of the rows, if the entry matches this segment.
-fn decode_head(bytes: &[u8], store: StoreId, segment: u64, fingerprint: Mark) -> Option<Digest> {
+fn decode_head(bytes: &[u8], store: StoreId, segment: u64, fingerprint: SegmentFingerprint) -> Option<Digest> {
     let rows = Digest(bytes.get(bytes.len().checked_sub(32)?..)?.try_into().ok()?);
     (encode_head(store, segment, fingerprint, rows) == bytes).then_some(rows)
 }

@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use super::format::Kind;
+use super::format::RecordKind;
 use super::log::lock;
 
-/// A record's subject: kind, key and index. All records about a shard use `Kind::Shard`.
-pub(super) type Name = (Kind, [u8; 32], usize);
+/// A record's subject: kind, key and index. All records about a shard use `RecordKind::Shard`.
+pub(super) type LockKey = (RecordKind, [u8; 32], usize);
 
 /// The number of mutexes that the keys are spread over.
 const BUCKETS: usize = 16;
@@ -26,23 +26,23 @@ struct Bucket {
 
 #[derive(Default)]
 struct LockedKeys {
-    held: BTreeSet<Name>,
+    held: BTreeSet<LockKey>,
     waiting: usize,
 }
 
 /// Holds the lock on one key until it is dropped.
 pub(super) struct KeyGuard<'a> {
     bucket: &'a Bucket,
-    key: Name,
+    key: LockKey,
 }
 
 impl KeyLocks {
-    fn bucket(&self, key: &Name) -> &Bucket {
+    fn bucket(&self, key: &LockKey) -> &Bucket {
         &self.0[usize::from(key.1[0]) % BUCKETS]
     }
 
     /// Blocks until the key is free, and locks it.
-    pub(super) fn claim(&self, key: Name) -> KeyGuard<'_> {
+    pub(super) fn lock(&self, key: LockKey) -> KeyGuard<'_> {
         let bucket = self.bucket(&key);
         let mut keys = lock(&bucket.keys);
         while !keys.held.insert(key) {
@@ -55,7 +55,7 @@ impl KeyLocks {
     }
 
     /// Locks the key if it is free.
-    pub(super) fn try_claim(&self, key: Name) -> Option<KeyGuard<'_>> {
+    pub(super) fn try_lock(&self, key: LockKey) -> Option<KeyGuard<'_>> {
         let bucket = self.bucket(&key);
         // Build the guard only on success: dropping one would release another thread's lock.
         if lock(&bucket.keys).held.insert(key) { Some(KeyGuard { bucket, key }) } else { None }

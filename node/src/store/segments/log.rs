@@ -21,13 +21,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::id::Digest;
 
-pub use self::batch::Job;
-use self::batch::{Batch, BatchLimits, Written};
-use self::chores::Chores;
+pub(crate) use self::batch::PendingRecord;
+use self::batch::{Batch, BatchLimits, WrittenBatch};
+use self::chores::BackgroundWork;
 use self::queue::{Limits, Queue};
 use super::disk::{Disk, DiskFile};
-use super::format::{BLOCK, Kind, RECORD_LEN, RECORDS_LIMIT, RecordHeader, Seal, SegmentHeader, StoreId};
-use super::table::Table;
+use super::format::{BLOCK, RECORD_LEN, RECORDS_LIMIT, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId};
+use super::table::LogTable;
 
 /// Queue and batch sizes. A batch takes a few milliseconds on a fast disk.
 const LIMITS: Limits =
@@ -91,10 +91,10 @@ impl AppendError {
 }
 
 /// The header of a record as it was written, or why the append failed.
-type Outcome = Result<RecordHeader, AppendError>;
+type AppendResult = Result<RecordHeader, AppendError>;
 
 /// The segment being written.
-struct Active {
+struct ActiveSegment {
     file: Arc<dyn DiskFile>,
     segment: u64,
     /// Bytes preallocated.
@@ -104,35 +104,35 @@ struct Active {
     footer: Vec<u8>,
 }
 
-impl Active {
+impl ActiveSegment {
     fn count(&self) -> usize {
         self.footer.len() / RECORD_LEN
     }
 }
 
 struct Writer {
-    active: Option<Active>,
+    active: Option<ActiveSegment>,
     next_segment: u64,
 }
 
 /// The writer and its queue.
-pub struct Log {
+pub(crate) struct Log {
     disk: Arc<dyn Disk>,
     store: StoreId,
-    table: Arc<Mutex<Table>>,
+    table: Arc<Mutex<LogTable>>,
     segment_bytes: u64,
     clock: Clock,
     queue: Queue<Writer>,
-    chores: Chores,
+    background: BackgroundWork,
     failures: AtomicU64,
     /// The active segment, or 0.
     active: AtomicU64,
     /// Preallocated bytes in it that are still unwritten.
-    left: AtomicU64,
+    bytes_left: AtomicU64,
     /// Length in bytes of the shortest segment that could not be created; 0 once creation works again.
     refused: AtomicU64,
     /// Whether the last segment could not be created because too many files were open.
-    lacks_files: AtomicBool,
+    is_out_of_files: AtomicBool,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -142,10 +142,10 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Log {
     /// Creates a log that continues at `next_segment`, with segments of up to `segment_bytes` bytes.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         disk: Arc<dyn Disk>,
         store: StoreId,
-        table: Arc<Mutex<Table>>,
+        table: Arc<Mutex<LogTable>>,
         next_segment: u64,
         segment_bytes: u64,
         clock: Clock,
@@ -157,40 +157,40 @@ impl Log {
             segment_bytes,
             clock,
             queue: Queue::new(Writer { active: None, next_segment }),
-            chores: Chores::default(),
+            background: BackgroundWork::default(),
             failures: AtomicU64::new(0),
             active: AtomicU64::new(0),
-            left: AtomicU64::new(0),
+            bytes_left: AtomicU64::new(0),
             refused: AtomicU64::new(0),
-            lacks_files: AtomicBool::new(false),
+            is_out_of_files: AtomicBool::new(false),
         }
     }
 
     /// Returns the segment being written, if any. It must not be compacted.
     #[must_use]
-    pub fn active(&self) -> Option<u64> {
+    pub(crate) fn active(&self) -> Option<u64> {
         Some(self.active.load(Ordering::Acquire)).filter(|segment| *segment != 0)
     }
 
     /// Returns the preallocated bytes left in the active segment.
     #[must_use]
-    pub fn left(&self) -> u64 {
-        self.left.load(Ordering::Acquire)
+    pub(crate) fn bytes_left(&self) -> u64 {
+        self.bytes_left.load(Ordering::Acquire)
     }
 
     /// Returns whether creating the last needed segment failed, for any reason but too many open files.
     #[must_use]
-    pub fn is_refused(&self) -> bool {
+    pub(crate) fn cannot_create_segments(&self) -> bool {
         self.refused.load(Ordering::Acquire) > 0
     }
 
     /// Returns whether creating it failed because of too many open files, which says nothing about the disk.
-    pub(super) fn lacks_files(&self) -> bool {
-        self.lacks_files.load(Ordering::Acquire)
+    pub(super) fn is_out_of_files(&self) -> bool {
+        self.is_out_of_files.load(Ordering::Acquire)
     }
 
     /// Probes whether segments can be created again. Blocks on the disk.
-    pub fn try_again(&self) {
+    pub(crate) fn probe_disk(&self) {
         let refused = self.refused.load(Ordering::Acquire);
         if refused == 0 {
             return;
@@ -221,33 +221,33 @@ impl Log {
     }
 
     /// Publishes the active segment and its remaining space.
-    fn publish_active(&self, active: Option<&Active>) {
+    fn publish_active(&self, active: Option<&ActiveSegment>) {
         self.active.store(active.map_or(0, |active| active.segment), Ordering::Release);
-        self.left.store(active.map_or(0, |active| active.allocated - active.position), Ordering::Release);
+        self.bytes_left.store(active.map_or(0, |active| active.allocated - active.position), Ordering::Release);
     }
 
     /// Returns how many segments were abandoned after a failed write or sync.
     #[must_use]
-    pub fn failures(&self) -> u64 {
+    pub(crate) fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
     /// Writes until the log is closed and drained. Call it from one thread; callers then leave all writing to it.
-    pub fn run(&self) {
+    pub(crate) fn run(&self) {
         /// Stops the background thread even if the writer panics.
-        struct Closing<'a>(&'a Chores);
+        struct Closing<'a>(&'a BackgroundWork);
         impl Drop for Closing<'_> {
             fn drop(&mut self) {
                 self.0.close();
             }
         }
         std::thread::scope(|scope| {
-            let _closing = Closing(&self.chores);
+            let _closing = Closing(&self.background);
             let other = std::thread::Builder::new().name("store segments".into());
             // Without that thread the writer seals and creates segments itself.
-            if let Err(error) = other.spawn_scoped(scope, || self.do_chores()) {
+            if let Err(error) = other.spawn_scoped(scope, || self.run_background_work()) {
                 tracing::warn!(%error, "no background thread: puts wait while segments are sealed and created");
-                self.chores.close();
+                self.background.close();
             }
             self.queue.serve(|writer, batch| self.write(writer, batch));
         });
@@ -255,17 +255,17 @@ impl Log {
 
     /// Returns whether writing has stopped, because the log was closed or its writer panicked.
     #[must_use]
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }
 
     /// Refuses new records. Queued ones are still written.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.queue.close();
     }
 
     /// Seals the active segment. Call it after the log is closed and drained.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         let mut writer = self.queue.writer();
         if let Some(active) = writer.active.take() {
             self.publish_active(None);
@@ -282,14 +282,14 @@ impl Log {
     }
 
     /// Appends a record and returns its header. On return it is durable and in the table.
-    pub fn append(&self, job: Job<'_>) -> Outcome {
+    pub(crate) fn append(&self, job: PendingRecord<'_>) -> AppendResult {
         let write = |writer: &mut Writer, batch: &mut Batch| self.write(writer, batch);
         let ticket = self.queue.enqueue(job, self.disk.pool(), &write)?;
         self.queue.wait(&ticket, &write)
     }
 
     /// Appends several records, usually with one sync.
-    pub fn append_all(&self, jobs: Vec<Job<'_>>) -> Vec<Outcome> {
+    pub(crate) fn append_all(&self, jobs: Vec<PendingRecord<'_>>) -> Vec<AppendResult> {
         let write = |writer: &mut Writer, batch: &mut Batch| self.write(writer, batch);
         let tickets: Vec<_> = jobs.into_iter().map(|job| self.queue.enqueue(job, self.disk.pool(), &write)).collect();
         tickets.into_iter().map(|ticket| ticket.and_then(|ticket| self.queue.wait(&ticket, &write))).collect()
@@ -297,11 +297,12 @@ impl Log {
 
     /// Ensures that the active segment has space for a batch of `bytes` and `records`. Seals it if it is full.
     fn rotate_if_needed(&self, writer: &mut Writer, bytes: u64, records: usize) -> Result<(), AppendError> {
-        let fits =
-            |active: &Active| active.position + bytes <= active.allocated && active.count() + records < RECORDS_LIMIT;
+        let fits = |active: &ActiveSegment| {
+            active.position + bytes <= active.allocated && active.count() + records < RECORDS_LIMIT
+        };
         if let Some(full) = writer.active.take_if(|active| !fits(active)) {
             self.publish_active(None);
-            if let Some(full) = self.chores.seal(full) {
+            if let Some(full) = self.background.seal(full) {
                 self.seal(full);
             }
         }
@@ -309,11 +310,11 @@ impl Log {
             return Ok(());
         }
 
-        let begun = self.begin(writer, bytes);
-        self.lacks_files.store(begun.as_ref().is_err_and(crate::os::is_out_of_files), Ordering::Release);
+        let begun = self.begin_segment(writer, bytes);
+        self.is_out_of_files.store(begun.as_ref().is_err_and(crate::os::is_out_of_files), Ordering::Release);
         writer.active = Some(begun.map_err(|error| {
             tracing::error!(%error, "cannot create a new segment");
-            if !self.lacks_files() {
+            if !self.is_out_of_files() {
                 let needed = BLOCK as u64 + bytes;
                 let shortest = Some(self.refused.load(Ordering::Acquire)).filter(|refused| *refused > 0);
                 self.refused.store(shortest.map_or(needed, |refused| refused.min(needed)), Ordering::Release);
@@ -324,7 +325,7 @@ impl Log {
     }
 
     /// Writes and syncs a batch, then updates the table.
-    fn write(&self, writer: &mut Writer, batch: &mut Batch) -> Result<Written, AppendError> {
+    fn write(&self, writer: &mut Writer, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
         let padding = padding_for(batch.short_bytes());
         let bytes = batch.short_bytes() + padding + batch.long_bytes();
         self.rotate_if_needed(writer, bytes, batch.count())?;
@@ -353,7 +354,7 @@ impl Log {
         if let Err(error) = done {
             tracing::error!(%error, segment = active.segment, "a write failed: abandoning the segment and refusing the batch");
             self.failures.fetch_add(1, Ordering::Relaxed);
-            table.failed(&written.headers);
+            table.record_failed_write(&written.headers);
             drop(table);
             // Truncate, or recovery could trust bytes that are only in the page cache. This also frees the unused
             // preallocation.
@@ -363,7 +364,7 @@ impl Log {
             self.publish_active(None);
             return Err(AppendError::of(&error));
         }
-        for header in batch.told_here(&written) {
+        for header in batch.headers_to_apply(&written) {
             table.apply(header);
         }
         drop(table);
@@ -371,15 +372,15 @@ impl Log {
         active.position += bytes;
         self.publish_active(Some(&active));
         if active.position * 2 > active.allocated {
-            self.chores.want(&mut writer.next_segment, || self.has_space_for_spare());
+            self.background.request_spare(&mut writer.next_segment, || self.has_space_for_spare());
         }
         writer.active = Some(active);
         Ok(written)
     }
 
     /// Starts a segment with space for a batch of `bytes`. Its name and header are durable on return.
-    fn begin(&self, writer: &mut Writer, bytes: u64) -> io::Result<Active> {
-        let begun = match self.chores.ready() {
+    fn begin_segment(&self, writer: &mut Writer, bytes: u64) -> io::Result<ActiveSegment> {
+        let begun = match self.background.take_spare() {
             Some(ready) if ready.position + bytes <= ready.allocated => ready,
             short => {
                 if let Some(short) = short {
@@ -391,7 +392,7 @@ impl Log {
                 let min_len = BLOCK as u64 + bytes;
                 let mut allocated = self.segment_bytes.max(min_len);
                 loop {
-                    match self.make(segment, allocated) {
+                    match self.create_segment(segment, allocated) {
                         // Deletions must still work, so try shorter segments, down to one for this batch alone.
                         Err(error) if allocated > min_len && AppendError::of(&error) == AppendError::Full => {
                             allocated = (allocated / 2).next_multiple_of(BLOCK as u64).max(min_len);
@@ -413,7 +414,7 @@ impl Log {
     }
 
     /// Creates an empty segment of `allocated` bytes. Its name and header are durable on return.
-    fn make(&self, segment: u64, allocated: u64) -> io::Result<Active> {
+    fn create_segment(&self, segment: u64, allocated: u64) -> io::Result<ActiveSegment> {
         if segment >= SEGMENT_LIMIT {
             return Err(io::Error::other("no numbers are left for new segments"));
         }
@@ -429,11 +430,11 @@ impl Log {
             let _ = self.disk.unlink(&name);
             return Err(error);
         }
-        Ok(Active { file, segment, allocated, position: BLOCK as u64, footer: Vec::new() })
+        Ok(ActiveSegment { file, segment, allocated, position: BLOCK as u64, footer: Vec::new() })
     }
 
     /// Writes the footer and seal. The records are already synced, so a failure only makes recovery scan them.
-    fn seal(&self, active: Active) {
+    fn seal(&self, active: ActiveSegment) {
         let payload = &active.footer;
         let header = RecordHeader {
             sequence: (active.segment << 32) | active.count() as u64,
@@ -443,7 +444,7 @@ impl Log {
             time_ms: (self.clock)(),
             payload_len: payload.len() as u32,
             payload: Digest::of(payload),
-            ..RecordHeader::bare(Kind::Footer, [0; 32], 0)
+            ..RecordHeader::bare(RecordKind::Footer, [0; 32], 0)
         };
         let end = active.position + header.extent().next_multiple_of(BLOCK as u64);
         let seal = Seal {

@@ -13,7 +13,7 @@ const PAGE_ROWS: usize = 128;
 const SPARE_ROWS: usize = 4;
 
 /// An element of [`Pages`].
-pub trait Row: Copy {
+pub(crate) trait Row: Copy {
     /// The unique sort key.
     type Key: Ord + Copy;
     /// The row's key.
@@ -22,7 +22,7 @@ pub trait Row: Copy {
 
 /// Rows in order of their keys.
 #[derive(Clone)]
-pub struct Pages<R: Row> {
+pub(crate) struct Pages<R: Row> {
     /// A page's key is at most its lowest row's, and above every row of the previous page. No page is empty.
     pages: BTreeMap<R::Key, Vec<R>>,
 }
@@ -36,13 +36,13 @@ impl<R: Row> Default for Pages<R> {
 impl<R: Row> Pages<R> {
     /// Returns the row with this key.
     #[must_use]
-    pub fn get(&self, key: &R::Key) -> Option<&R> {
+    pub(crate) fn get(&self, key: &R::Key) -> Option<&R> {
         let (_, page) = self.pages.range(..=*key).next_back()?;
         page.binary_search_by_key(key, Row::key).ok().map(|at| &page[at])
     }
 
     /// Inserts a row. Returns the row that it replaces.
-    pub fn insert(&mut self, row: R) -> Option<R> {
+    pub(crate) fn insert(&mut self, row: R) -> Option<R> {
         let key = row.key();
         let Some((_, page)) = self.pages.range_mut(..=key).next_back() else {
             // The row precedes all others, so it becomes the key of the first page.
@@ -76,7 +76,7 @@ impl<R: Row> Pages<R> {
     }
 
     /// Removes a row.
-    pub fn remove(&mut self, key: &R::Key) -> Option<R> {
+    pub(crate) fn remove(&mut self, key: &R::Key) -> Option<R> {
         let (&first, page) = self.pages.range_mut(..=*key).next_back()?;
         let at = page.binary_search_by_key(key, Row::key).ok()?;
         let row = page.remove(at);
@@ -103,7 +103,7 @@ impl<R: Row> Pages<R> {
     }
 
     /// Iterates over the rows from a key on, in order.
-    pub fn from(&self, from: Bound<R::Key>) -> impl Iterator<Item = &R> {
+    pub(crate) fn from(&self, from: Bound<R::Key>) -> impl Iterator<Item = &R> {
         let first = match from {
             Bound::Unbounded => None,
             Bound::Included(key) | Bound::Excluded(key) => {
@@ -119,7 +119,7 @@ impl<R: Row> Pages<R> {
     }
 
     /// Iterates over all rows, in order.
-    pub fn iter(&self) -> impl Iterator<Item = &R> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &R> {
         self.pages.values().flatten()
     }
 }

@@ -13,11 +13,11 @@ use potluck_proto::stripe::SignedHeader;
 
 use super::SegmentStore;
 use super::disk::{Disk, DiskFile};
-use super::format::{FormatError, Kind, RecordHeader, decode_front};
+use super::format::{FormatError, RecordHeader, RecordKind, decode_front};
 use super::log::{lock, segment_name};
-use super::table::{Entry, Place};
+use super::table::{RecordLocation, ShardEntry};
 use crate::os;
-use crate::store::{Check, ShardKey, ShardRead, StoreError, VaultTag};
+use crate::store::{ShardKey, ShardRead, StoreError, VaultTag, VerifyBy};
 
 /// The most segment files that are kept open.
 const MAX_OPEN_FILES: u64 = 256;
@@ -29,15 +29,15 @@ const OPEN_FILES_DIVISOR: u64 = 4;
 const MAX_CACHED_FRONTS: usize = 512;
 
 /// The most attempts to read a record that compaction keeps moving.
-pub(super) const LOOKUPS: usize = 8;
+pub(super) const MAX_LOOKUPS: usize = 8;
 
 /// An LRU cache of open segment files, most recently used last.
-pub(super) struct Files {
+pub(super) struct FileCache {
     open: Mutex<Vec<(u64, Arc<dyn DiskFile>)>>,
     limit: usize,
 }
 
-impl Files {
+impl FileCache {
     pub(super) fn new() -> Self {
         let limit = os::open_files_limit()
             .map_or(MAX_OPEN_FILES, |limit| (limit / OPEN_FILES_DIVISOR).clamp(1, MAX_OPEN_FILES));
@@ -78,7 +78,7 @@ impl Files {
     }
 
     /// Closes some files, so that others can be opened.
-    pub(super) fn make_room(&self) {
+    pub(super) fn close_some(&self) {
         close_older_half(&mut lock(&self.open));
     }
 }
@@ -106,14 +106,14 @@ impl From<FormatError> for ReadError {
 
 /// A cache of recently read fronts, because reads of a shard tend to be sequential.
 #[derive(Default)]
-pub(super) struct Fronts(Mutex<BTreeMap<Place, Arc<Front>>>);
+pub(super) struct FrontCache(Mutex<BTreeMap<RecordLocation, Arc<Front>>>);
 
-impl Fronts {
-    pub(super) fn get(&self, place: Place) -> Option<Arc<Front>> {
+impl FrontCache {
+    pub(super) fn get(&self, place: RecordLocation) -> Option<Arc<Front>> {
         lock(&self.0).get(&place).cloned()
     }
 
-    pub(super) fn keep(&self, place: Place, front: &Arc<Front>) {
+    pub(super) fn keep(&self, place: RecordLocation, front: &Arc<Front>) {
         let mut fronts = lock(&self.0);
         if fronts.len() >= MAX_CACHED_FRONTS {
             // This is rare, and the cache refills quickly.
@@ -147,32 +147,32 @@ impl SegmentStore {
     pub(super) fn read_entry(
         &self,
         key: &ShardKey,
-        entry: &Entry,
+        entry: &ShardEntry,
         range: Range<u64>,
     ) -> Result<(Front, Bytes), ReadError> {
         let expected = RecordHeader {
             header_len: entry.header_len,
             tree_len: entry.tree_len,
-            payload_len: entry.held.len,
-            ..RecordHeader::bare(Kind::Shard, key.stripe.0, key.index as u8)
+            payload_len: entry.info.len,
+            ..RecordHeader::bare(RecordKind::Shard, key.stripe.0, key.index as u8)
         };
-        let from = entry.place.offset;
+        let from = entry.location.offset;
         let payload_at = expected.payload_at();
         let payload = from + payload_at + range.start..from + payload_at + range.end;
         // One read is enough if they are adjacent.
         let (front, data) = if range.start == 0 {
-            let bytes = self.read_file(entry.place.segment, from..payload.end)?;
+            let bytes = self.read_file(entry.location.segment, from..payload.end)?;
             (bytes.slice(..payload_at as usize), bytes.slice(payload_at as usize..))
         } else {
-            let front = self.read_file(entry.place.segment, from..from + payload_at)?;
-            (front, self.read_file(entry.place.segment, payload)?)
+            let front = self.read_file(entry.location.segment, from..from + payload_at)?;
+            (front, self.read_file(entry.location.segment, payload)?)
         };
 
         let header = RecordHeader::decode(&front)?;
-        header.expect_at(self.store, entry.place.segment, from)?;
-        let same = (header.kind, header.key, usize::from(header.index)) == (Kind::Shard, key.stripe.0, key.index);
+        header.expect_at(self.id, entry.location.segment, from)?;
+        let same = (header.kind, header.key, usize::from(header.index)) == (RecordKind::Shard, key.stripe.0, key.index);
         let lengths = (header.header_len, header.tree_len, header.payload_len)
-            == (entry.header_len, entry.tree_len, entry.held.len);
+            == (entry.header_len, entry.tree_len, entry.info.len);
         if !same || !lengths {
             return Err(ReadError::Damaged(FormatError::Elsewhere));
         }
@@ -187,53 +187,53 @@ impl SegmentStore {
     }
 
     /// Like [`SegmentStore::read_entry`], but uses the cache of fronts.
-    pub(super) fn read_known(
+    pub(super) fn read_cached(
         &self,
         key: &ShardKey,
-        entry: &Entry,
+        entry: &ShardEntry,
         range: Range<u64>,
     ) -> Result<(Arc<Front>, Bytes), ReadError> {
-        if let Some(front) = self.fronts.get(entry.place) {
+        if let Some(front) = self.fronts.get(entry.location) {
             if range.is_empty() {
                 return Ok((front, Bytes::new()));
             }
-            let payload = entry.place.offset + front.header.payload_at();
-            let data = self.read_file(entry.place.segment, payload + range.start..payload + range.end)?;
+            let payload = entry.location.offset + front.header.payload_at();
+            let data = self.read_file(entry.location.segment, payload + range.start..payload + range.end)?;
             return Ok((front, data));
         }
         let (front, data) = self.read_entry(key, entry, range)?;
         let front = Arc::new(front);
-        self.fronts.keep(entry.place, &front);
+        self.fronts.keep(entry.location, &front);
         Ok((front, data))
     }
 
     /// Looks up a shard and runs `work` on it. A damaged or unreadable shard counts as missing from then on.
-    pub(super) fn on_shard<T>(
+    pub(super) fn with_shard<T>(
         &self,
         key: ShardKey,
-        work: impl Fn(&Entry) -> Result<T, ReadError>,
+        work: impl Fn(&ShardEntry) -> Result<T, ReadError>,
     ) -> Result<T, StoreError> {
-        for _ in 0..LOOKUPS {
+        for _ in 0..MAX_LOOKUPS {
             let entry = self.entry(&key).ok_or(StoreError::NotFound)?;
             let error = match work(&entry) {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
             // Compaction may have moved the shard and removed its segment meanwhile.
-            let same = self.entry(&key).is_some_and(|now| now.place == entry.place);
+            let same = self.entry(&key).is_some_and(|now| now.location == entry.location);
             if !same {
                 continue;
             }
             return Err(match error {
                 ReadError::Damaged(why) => {
                     tracing::warn!(stripe = %key.stripe, index = key.index, %why, "a damaged shard counts as missing until repair replaces it");
-                    self.give_up(key, &entry);
+                    self.mark_damaged(key, &entry);
                     StoreError::Corrupt(describe(&why))
                 }
-                ReadError::Disk(error) if is_shortage(&error) => StoreError::Io(error),
+                ReadError::Disk(error) if is_transient(&error) => StoreError::Io(error),
                 ReadError::Disk(error) => {
                     tracing::error!(stripe = %key.stripe, index = key.index, %error, "a shard cannot be read: it counts as missing until it can");
-                    if lock(&self.table).set_unreadable(key, entry.place, true) {
+                    if lock(&self.table).set_unreadable(key, entry.location, true) {
                         self.count_lost(key);
                     }
                     StoreError::Unreadable(error.to_string())
@@ -244,21 +244,21 @@ impl SegmentStore {
     }
 
     /// Reads and verifies a whole shard. The caller holds its lock.
-    pub(super) fn on_shard_claimed(&self, key: ShardKey) -> Result<(Front, Bytes), StoreError> {
+    pub(super) fn read_whole_locked(&self, key: ShardKey) -> Result<(Front, Bytes), StoreError> {
         let entry = self.entry(&key).ok_or(StoreError::NotFound)?;
         match self.read_whole(&key, &entry) {
             Ok(read) => Ok(read),
             Err(ReadError::Disk(error)) => Err(StoreError::Unreadable(error.to_string())),
             Err(ReadError::Damaged(why)) => {
-                self.give_up_claimed(key, &entry);
+                self.mark_damaged_locked(key, &entry);
                 Err(StoreError::Corrupt(describe(&why)))
             }
         }
     }
 
     /// Reads and verifies a whole shard, but does not record a failure.
-    pub(super) fn read_whole(&self, key: &ShardKey, entry: &Entry) -> Result<(Front, Bytes), ReadError> {
-        let (front, data) = self.read_entry(key, entry, 0..entry.held.len.into())?;
+    pub(super) fn read_whole(&self, key: &ShardKey, entry: &ShardEntry) -> Result<(Front, Bytes), ReadError> {
+        let (front, data) = self.read_entry(key, entry, 0..entry.info.len.into())?;
         match front.tree.check_range(0, &data) {
             Ok(()) => Ok((front, data)),
             Err(_) => Err(ReadError::Damaged(FormatError::Checksum("payload"))),
@@ -270,23 +270,23 @@ impl SegmentStore {
         &self,
         key: ShardKey,
         range: Range<u64>,
-        check: Check,
+        check: VerifyBy,
         use_cache: bool,
     ) -> Result<ShardRead, StoreError> {
-        let len = u64::from(self.entry(&key).ok_or(StoreError::NotFound)?.held.len);
+        let len = u64::from(self.entry(&key).ok_or(StoreError::NotFound)?.info.len);
         if range.end > len || range.start > range.end {
             return Err(StoreError::Range);
         }
         let range = if range.is_empty() { 0..len } else { range };
-        let widened = blocks::widen(range.start, range.end - range.start, len);
-        self.on_shard(key, |entry| {
+        let widened = blocks::widen_to_blocks(range.start, range.end - range.start, len);
+        self.with_shard(key, |entry| {
             let (front, data) = if use_cache {
-                self.read_known(&key, entry, widened.clone())?
+                self.read_cached(&key, entry, widened.clone())?
             } else {
                 let (front, data) = self.read_entry(&key, entry, widened.clone())?;
                 (Arc::new(front), data)
             };
-            if check == Check::Here && front.tree.check_range(widened.start, &data).is_err() {
+            if check == VerifyBy::Store && front.tree.check_range(widened.start, &data).is_err() {
                 return Err(ReadError::Damaged(FormatError::Checksum("payload")));
             }
             let header = front.stripe.bytes().clone();
@@ -307,7 +307,7 @@ pub(super) fn describe(why: &FormatError) -> &'static str {
 
 /// Returns whether the error comes from a temporary lack of resources or a virus scanner, and so says nothing about the
 /// shard.
-pub(super) fn is_shortage(error: &io::Error) -> bool {
+pub(super) fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
         || os::is_out_of_files(error)
         || potluck_sys::os::is_in_use(error)

@@ -15,16 +15,16 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 
-use super::checkpoint::{Checkpoint, Loader};
-use super::disk::shelves::DROPPED;
+use super::checkpoint::{Checkpoint, CheckpointLoader};
+use super::disk::shelves::DROPPED_MARKER;
 use super::disk::{self, Disk, DiskFile};
 use super::format::{
-    BLOCK, FormatError, Kind, RECORD_LEN, Record, RecordHeader, Seal, SegmentHeader, StoreId, decode_footer,
+    BLOCK, FormatError, RECORD_LEN, Record, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId, decode_footer,
 };
-use super::index::Index;
+use super::index::SegmentIndex;
 use super::log::{segment_name, segment_number};
-use super::rows::{Mark, Rows};
-use super::table::Table;
+use super::rows::{Rows, SegmentFingerprint};
+use super::table::LogTable;
 
 /// The file that holds the store's id, in the form of a segment header with the number 0.
 pub const STORE_NAME: &str = "store";
@@ -37,28 +37,28 @@ const READ_AHEAD: u64 = 1 << 20;
 
 /// A region of a segment that should hold records but has no readable ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gap {
+pub struct LogGap {
     /// The segment.
-    pub segment: u64,
+    pub(crate) segment: u64,
     /// Where the gap begins, in bytes.
     pub offset: u64,
     /// Its length, in bytes.
     pub len: u64,
     /// What is wrong there.
-    pub why: String,
+    pub(crate) why: String,
 }
 
 /// The records and gaps of a segment.
 #[derive(Default)]
-pub struct Contents {
+pub struct SegmentContents {
     /// Headers of its records, in order; padding too.
     pub records: Vec<RecordHeader>,
     /// Headers of the shard records in its gaps, in order. They fail verification, but may have intact blocks.
-    pub damaged_shards: Vec<RecordHeader>,
+    pub(crate) damaged_shards: Vec<RecordHeader>,
     /// Whether the segment is sealed. Otherwise its records were found by scanning.
     pub sealed: bool,
     /// Regions where records are missing.
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<LogGap>,
     /// Whether a read failed or a record has an unknown version. Such a part may be readable later.
     pub unreadable: bool,
     /// The byte offset of the trailing zeros in an unsealed segment.
@@ -67,16 +67,16 @@ pub struct Contents {
     indexed: Option<Rows>,
 }
 
-impl Contents {
+impl SegmentContents {
     /// Returns whether the record list is complete, so that it may be indexed.
     #[must_use]
-    pub fn are_whole(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.gaps.is_empty() && !self.unreadable
     }
 
     /// Returns whether acknowledged records may be missing. A gap at the end counts as an unacknowledged, torn write.
     #[must_use]
-    pub fn may_lack_records(&self) -> bool {
+    pub(crate) fn may_lack_records(&self) -> bool {
         let last = self.records.last().map_or(0, |header| header.offset);
         self.unreadable || self.gaps.iter().any(|gap| gap.offset <= last)
     }
@@ -84,7 +84,7 @@ impl Contents {
 
 /// Why a whole segment is unusable.
 #[derive(Debug, thiserror::Error)]
-pub enum Unusable {
+pub enum UnusableSegment {
     /// No record was ever written to it.
     #[error("it holds nothing")]
     Empty,
@@ -101,59 +101,59 @@ pub enum Unusable {
 
 /// The progress of recovery, shared with other threads.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct ReplayProgress {
     segments: AtomicU64,
     read: AtomicU64,
 }
 
-impl Progress {
+impl ReplayProgress {
     /// Sets the total number of segments.
-    pub fn begin(&self, segments: u64) {
+    pub(crate) fn begin(&self, segments: u64) {
         self.segments.store(segments, Ordering::Relaxed);
     }
 
     /// Counts one segment as read. Returns the previous count.
-    pub fn step(&self) -> u64 {
+    pub(crate) fn step(&self) -> u64 {
         self.read.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Returns the segments read so far, and their total. The total is 0 until it is known.
     #[must_use]
-    pub fn now(&self) -> (u64, u64) {
+    pub(crate) fn now(&self) -> (u64, u64) {
         (self.read.load(Ordering::Relaxed), self.segments.load(Ordering::Relaxed))
     }
 }
 
 /// The findings of recovery.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct RecoveryReport {
     /// Segments that could be read.
-    pub segments: u64,
+    pub(crate) segments: u64,
     /// Sealed segments.
-    pub sealed: u64,
+    pub(crate) sealed: u64,
     /// Segments loaded from the checkpoint or the index.
-    pub indexed: u64,
+    pub(crate) indexed: u64,
     /// The number of records.
-    pub records: u64,
+    pub(crate) records: u64,
     /// Regions where records are missing. Some of those may never have been acknowledged.
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<LogGap>,
     /// Unusable files, each with the reason. They are left in place.
-    pub unusable: Vec<(String, String)>,
+    pub(crate) unusable: Vec<(String, String)>,
     /// Segments that may lack acknowledged records.
-    pub lacking: BTreeSet<u64>,
+    pub(crate) lacking: BTreeSet<u64>,
 }
 
-impl Found {
+impl RecoveryReport {
     /// Returns whether recovery found no sign of loss.
     #[must_use]
     #[cfg(test)]
-    pub fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         self.gaps.is_empty() && self.unusable.is_empty()
     }
 
     /// Returns a fingerprint of the possible losses. It is 0 if there are none, and changes with each new one.
     #[must_use]
-    pub fn lacks(&self) -> u64 {
+    pub(crate) fn loss_fingerprint(&self) -> u64 {
         if self.lacking.is_empty() {
             return 0;
         }
@@ -169,7 +169,7 @@ impl Found {
 }
 
 /// Reads a file through a read-ahead buffer.
-pub(super) struct Window<'a> {
+pub(super) struct ReadAheadBuffer<'a> {
     file: &'a dyn DiskFile,
     start: u64,
     bytes: Bytes,
@@ -177,7 +177,7 @@ pub(super) struct Window<'a> {
     no_read_ahead_below: u64,
 }
 
-impl<'a> Window<'a> {
+impl<'a> ReadAheadBuffer<'a> {
     pub(super) fn new(file: &'a dyn DiskFile) -> Self {
         Self { file, start: 0, bytes: Bytes::new(), no_read_ahead_below: 0 }
     }
@@ -203,32 +203,42 @@ impl<'a> Window<'a> {
 }
 
 /// Reads a segment, by its footer if it has one.
-pub fn read_segment(file: &dyn DiskFile, store: StoreId, segment: u64) -> Result<Contents, Unusable> {
+pub fn read_segment(file: &dyn DiskFile, store: StoreId, segment: u64) -> Result<SegmentContents, UnusableSegment> {
     read_with(file, store, segment, None)
 }
 
 /// Returns the fingerprint that a finished segment's index entry must match.
-pub fn mark(file: &dyn DiskFile, store: StoreId, segment: u64) -> io::Result<Mark> {
+pub(crate) fn read_fingerprint(file: &dyn DiskFile, store: StoreId, segment: u64) -> io::Result<SegmentFingerprint> {
     let len = file.len()?;
-    Ok(seal(file, store, segment, len).map_or(Mark::unsealed(len), |seal| Mark::sealed(&seal)))
+    Ok(seal(file, store, segment, len)
+        .map_or(SegmentFingerprint::unsealed(len), |seal| SegmentFingerprint::sealed(&seal)))
 }
 
 /// Returns the fingerprint and the records of a segment that is sealed and has an intact footer.
-pub(super) fn footer(file: &dyn DiskFile, store: StoreId, segment: u64) -> Option<(Mark, Vec<RecordHeader>)> {
+pub(super) fn footer(
+    file: &dyn DiskFile,
+    store: StoreId,
+    segment: u64,
+) -> Option<(SegmentFingerprint, Vec<RecordHeader>)> {
     let len = file.len().ok()?;
     let seal = seal(file, store, segment, len)?;
-    Some((Mark::sealed(&seal), sealed(file, &seal, len)?))
+    Some((SegmentFingerprint::sealed(&seal), sealed(file, &seal, len)?))
 }
 
 /// Reads a segment's record list from the index, from its footer, or by scanning, whichever works first.
-fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&Index>) -> Result<Contents, Unusable> {
+fn read_with(
+    file: &dyn DiskFile,
+    store: StoreId,
+    segment: u64,
+    index: Option<&SegmentIndex>,
+) -> Result<SegmentContents, UnusableSegment> {
     let len = file.len()?;
     let seal = seal(file, store, segment, len);
     match file.read_at(0..BLOCK as u64).map(|first| SegmentHeader::decode(&first)) {
-        Ok(Ok(header)) if header.store != store => return Err(Unusable::Foreign),
+        Ok(Ok(header)) if header.store != store => return Err(UnusableSegment::Foreign),
         // The file has the wrong name or the wrong contents.
-        Ok(Ok(header)) if header.segment != segment => return Err(Unusable::Foreign),
-        Ok(Err(error @ FormatError::Version(_))) => return Err(Unusable::Newer(error)),
+        Ok(Ok(header)) if header.segment != segment => return Err(UnusableSegment::Foreign),
+        Ok(Err(error @ FormatError::Version(_))) => return Err(UnusableSegment::Newer(error)),
         // If the next block is unreadable too, give up on the file.
         Err(error) if seal.is_none() && file.read_at(BLOCK as u64..2 * BLOCK as u64).is_err() => {
             return Err(error.into());
@@ -237,16 +247,21 @@ fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&I
         _ => {}
     }
 
-    let mark = seal.as_ref().map_or(Mark::unsealed(len), Mark::sealed);
+    let mark = seal.as_ref().map_or(SegmentFingerprint::unsealed(len), SegmentFingerprint::sealed);
     if let Some(rows) = index.and_then(|index| index.get(segment, mark)) {
-        return Ok(Contents { sealed: seal.is_some(), end: len, indexed: Some(rows), ..Contents::default() });
+        return Ok(SegmentContents {
+            sealed: seal.is_some(),
+            end: len,
+            indexed: Some(rows),
+            ..SegmentContents::default()
+        });
     }
     if let Some(records) = seal.and_then(|seal| sealed(file, &seal, len)) {
-        return Ok(Contents { records, sealed: true, ..Contents::default() });
+        return Ok(SegmentContents { records, sealed: true, ..SegmentContents::default() });
     }
     let contents = scan(file, store, segment, len);
     if contents.records.is_empty() && contents.gaps.is_empty() {
-        return Err(Unusable::Empty);
+        return Err(UnusableSegment::Empty);
     }
     Ok(contents)
 }
@@ -261,16 +276,16 @@ fn seal(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Option<S
 fn sealed(file: &dyn DiskFile, seal: &Seal, len: u64) -> Option<Vec<RecordHeader>> {
     let bytes = file.read_at(seal.footer..len).ok()?;
     let footer = Record::decode(&bytes, seal.store, seal.segment, seal.footer).ok()?;
-    if footer.header.kind != Kind::Footer {
+    if footer.header.kind != RecordKind::Footer {
         return None;
     }
     decode_footer(footer.payload, seal).ok()
 }
 
 /// Reads a segment record by record.
-fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents {
-    let mut contents = Contents::default();
-    let mut window = Window::new(file);
+fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> SegmentContents {
+    let mut contents = SegmentContents::default();
+    let mut window = ReadAheadBuffer::new(file);
     let block = BLOCK as u64;
     let mut at = block;
     // Where the current gap began, and its first error.
@@ -287,13 +302,13 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
                     skipped.get_or_insert_with(|| (from, "a write that did not reach the disk".into()));
                 }
                 if let Some((offset, why)) = skipped.take() {
-                    contents.gaps.push(Gap { segment, offset, len: at - offset, why });
+                    contents.gaps.push(LogGap { segment, offset, len: at - offset, why });
                 } else if lost {
-                    contents.gaps.push(Gap { segment, offset: at, len: 0, why: "records are missing".into() });
+                    contents.gaps.push(LogGap { segment, offset: at, len: 0, why: "records are missing".into() });
                 }
                 next = header.sequence + 1;
                 at += header.extent();
-                if header.kind == Kind::Footer {
+                if header.kind == RecordKind::Footer {
                     at = at.next_multiple_of(block);
                 } else {
                     contents.records.push(header);
@@ -335,7 +350,7 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
     }
     contents.end = zeros_from.unwrap_or(len);
     if let Some((offset, why)) = skipped {
-        contents.gaps.push(Gap { segment, offset, len: zeros_from.unwrap_or(at).max(offset) - offset, why });
+        contents.gaps.push(LogGap { segment, offset, len: zeros_from.unwrap_or(at).max(offset) - offset, why });
     }
     contents
 }
@@ -351,7 +366,13 @@ enum ScanItem {
     UnreadableShard(RecordHeader, io::Error),
 }
 
-fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, len: u64) -> io::Result<ScanItem> {
+fn read_record(
+    window: &mut ReadAheadBuffer<'_>,
+    store: StoreId,
+    segment: u64,
+    at: u64,
+    len: u64,
+) -> io::Result<ScanItem> {
     let block = BLOCK as u64;
     let to_block = (at + 1).next_multiple_of(block) - at;
     let front = window.get(at, to_block.max(RECORD_LEN as u64).min(len - at))?;
@@ -373,7 +394,7 @@ fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, l
     if at + extent > len {
         return Ok(ScanItem::Damaged(0, FormatError::Truncated));
     }
-    let is_shard = header.kind == Kind::Shard;
+    let is_shard = header.kind == RecordKind::Shard;
     match window.get(at, extent).map(|bytes| Record::decode(bytes, store, segment, at)) {
         Ok(Ok(record)) => Ok(ScanItem::Record(record.header)),
         Ok(Err(error)) if is_shard => Ok(ScanItem::DamagedShard(header, error)),
@@ -384,13 +405,13 @@ fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, l
 }
 
 /// Reads the store's id from its own file.
-pub(super) fn name_file(disk: &dyn Disk) -> io::Result<Result<StoreId, FormatError>> {
+pub(super) fn read_id_file(disk: &dyn Disk) -> io::Result<Result<StoreId, FormatError>> {
     let block = disk.open(STORE_NAME)?.read_at(0..BLOCK as u64)?;
     Ok(SegmentHeader::decode(&block).map(|header| header.store))
 }
 
 /// Takes the store id from the first segment that has one, in its header or in an early record.
-pub(super) fn named_by_segments(disk: &dyn Disk, numbers: &[u64]) -> Option<StoreId> {
+pub(super) fn id_from_segments(disk: &dyn Disk, numbers: &[u64]) -> Option<StoreId> {
     numbers.iter().find_map(|segment| {
         let front = disk.open(&segment_name(*segment)).and_then(|file| file.read_at(0..READ_AHEAD)).ok()?;
         let records = || front.chunks(BLOCK).find_map(|block| RecordHeader::decode(block).ok());
@@ -401,7 +422,7 @@ pub(super) fn named_by_segments(disk: &dyn Disk, numbers: &[u64]) -> Option<Stor
 /// Returns the store's id from its file or, if that is lost, from the segments. Uses `fresh` if there are none.
 fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<StoreId> {
     let mut damaged = false;
-    match name_file(disk) {
+    match read_id_file(disk) {
         Ok(Ok(store)) => return Ok(store),
         Ok(Err(error @ FormatError::Version(_))) => return Err(io::Error::other(error)),
         Ok(Err(_)) => damaged = true,
@@ -410,7 +431,7 @@ fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<Stor
         Err(_) => damaged = true,
     }
 
-    let named = named_by_segments(disk, numbers);
+    let named = id_from_segments(disk, numbers);
     if damaged || !numbers.is_empty() {
         tracing::warn!("the file that names the store is lost or damaged: taking the id from the segments");
     }
@@ -435,14 +456,15 @@ fn read_all(
     disk: &dyn Disk,
     store: StoreId,
     numbers: &[u64],
-    loader: &mut Loader<'_>,
+    loader: &mut CheckpointLoader<'_>,
     index: Option<&Path>,
-    mut take: impl FnMut(u64, Result<Contents, Unusable>),
-) -> io::Result<Option<Index>> {
-    let contents_of = |loader: &mut Loader<'_>, segment, index: Option<&Index>| match loader.take(segment) {
-        Some(rows) => Ok(Contents { sealed: true, indexed: Some(rows), ..Contents::default() }),
-        None => read_one(disk, store, segment, index),
-    };
+    mut take: impl FnMut(u64, Result<SegmentContents, UnusableSegment>),
+) -> io::Result<Option<SegmentIndex>> {
+    let contents_of =
+        |loader: &mut CheckpointLoader<'_>, segment, index: Option<&SegmentIndex>| match loader.take(segment) {
+            Some(rows) => Ok(SegmentContents { sealed: true, indexed: Some(rows), ..SegmentContents::default() }),
+            None => read_one(disk, store, segment, index),
+        };
     let Some(folder) = index else {
         for segment in numbers {
             take(*segment, contents_of(loader, *segment, None));
@@ -452,7 +474,7 @@ fn read_all(
     std::thread::scope(|scope| {
         let (sender, read) = mpsc::sync_channel(1);
         let reader = move || {
-            let index = Index::open(folder, store);
+            let index = SegmentIndex::open(folder, store);
             for segment in numbers {
                 if sender.send((*segment, contents_of(loader, *segment, Some(&index)))).is_err() {
                     break;
@@ -461,7 +483,7 @@ fn read_all(
             index.retain(
                 &numbers.iter().copied().filter(|segment| !loader.checkpoint.listed.contains(segment)).collect(),
             );
-            index.rest();
+            index.close_until_needed();
             index
         };
         let reader = std::thread::Builder::new().name("store reader".into()).spawn_scoped(scope, reader)?;
@@ -473,7 +495,12 @@ fn read_all(
 }
 
 /// Reads a segment. An unsealed one is truncated after its records and synced.
-fn read_one(disk: &dyn Disk, store: StoreId, segment: u64, index: Option<&Index>) -> Result<Contents, Unusable> {
+fn read_one(
+    disk: &dyn Disk,
+    store: StoreId,
+    segment: u64,
+    index: Option<&SegmentIndex>,
+) -> Result<SegmentContents, UnusableSegment> {
     let name = segment_name(segment);
     let file = disk.open(&name)?;
     let contents = read_with(&*file, store, segment, index)?;
@@ -489,26 +516,27 @@ fn read_one(disk: &dyn Disk, store: StoreId, segment: u64, index: Option<&Index>
 }
 
 /// The state of a store after recovery.
-pub struct Opened {
+pub struct RecoveredLog {
     /// Its id.
-    pub store: StoreId,
+    pub(crate) store: StoreId,
     /// The rebuilt table.
-    pub table: Table,
+    pub(crate) table: LogTable,
     /// The number of its next segment.
-    pub next_segment: u64,
+    pub(crate) next_segment: u64,
     /// The findings of recovery.
-    pub found: Found,
+    pub(crate) found: RecoveryReport,
     /// The index, if it is enabled.
-    pub index: Option<Index>,
+    pub(crate) index: Option<SegmentIndex>,
 }
 
 /// Returns the placeholder segment numbers that stand for dropped disks. Such a disk may have held a newer version of
 /// any record, so one that was just dropped gets the number after `last`.
 fn dropped_disk_segments(disk: &dyn Disk, names: &[String], last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
-    let mut all: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED)?)).collect();
-    if names.iter().any(|name| name == DROPPED) {
+    let mut all: BTreeSet<u64> =
+        names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED_MARKER)?)).collect();
+    if names.iter().any(|name| name == DROPPED_MARKER) {
         let next = last.max(all.last()).map_or(1, |last| last + 1);
-        disk.rename(DROPPED, &(segment_name(next) + DROPPED))?;
+        disk.rename(DROPPED_MARKER, &(segment_name(next) + DROPPED_MARKER))?;
         disk.sync_folder()?;
         all.insert(next);
     }
@@ -521,9 +549,9 @@ pub fn open(
     disk: &Arc<dyn Disk>,
     fresh: StoreId,
     index: Option<&Path>,
-    table: Table,
-    progress: &Progress,
-) -> io::Result<Opened> {
+    table: LogTable,
+    progress: &ReplayProgress,
+) -> io::Result<RecoveredLog> {
     open_with_checkpoint(disk, fresh, index, table, progress).map(|(opened, _)| opened)
 }
 
@@ -532,20 +560,23 @@ pub(super) fn open_with_checkpoint(
     disk: &Arc<dyn Disk>,
     fresh: StoreId,
     index: Option<&Path>,
-    mut table: Table,
-    progress: &Progress,
-) -> io::Result<(Opened, Checkpoint)> {
+    mut table: LogTable,
+    progress: &ReplayProgress,
+) -> io::Result<(RecoveredLog, Checkpoint)> {
     // Make the listing durable, or a crash could bring back an unlinked file.
     disk.sync_folder()?;
     let names = disk.list()?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     let store = store_id(&**disk, &numbers, fresh)?;
-    let mut found = Found { lacking: dropped_disk_segments(&**disk, &names, numbers.last())?, ..Found::default() };
+    let mut found = RecoveryReport {
+        lacking: dropped_disk_segments(&**disk, &names, numbers.last())?,
+        ..RecoveryReport::default()
+    };
     let next_segment = numbers.last().max(found.lacking.last()).map_or(1, |last| last + 1);
     let count = numbers.len();
 
-    let mut loader = Loader::new(&**disk, store, &names, next_segment)?;
+    let mut loader = CheckpointLoader::new(&**disk, store, &names, next_segment)?;
     progress.begin(count as u64);
     let mut empty = Vec::new();
     let mut shortage = None;
@@ -558,17 +589,17 @@ pub(super) fn open_with_checkpoint(
         let name = segment_name(segment);
         let contents = match read {
             Ok(contents) => contents,
-            Err(Unusable::Empty) => {
+            Err(UnusableSegment::Empty) => {
                 empty.push(name);
                 return;
             }
-            Err(Unusable::Disk(error)) if crate::os::is_out_of_files(&error) => {
+            Err(UnusableSegment::Disk(error)) if crate::os::is_out_of_files(&error) => {
                 shortage = Some(error);
                 return;
             }
             Err(why) => {
                 tracing::error!(name, %why, "a segment cannot be used: it stays as it is, its shards count as missing");
-                table.set_blind(segment);
+                table.mark_unread(segment);
                 found.lacking.insert(segment);
                 found.unusable.push((name, why.to_string()));
                 return;
@@ -587,14 +618,14 @@ pub(super) fn open_with_checkpoint(
         disk.sync_folder()?;
     }
     if let Some(segment) = found.lacking.last() {
-        table.doubt_trash(*segment);
+        table.revive_trash_up_to(*segment);
     }
-    table.settle();
-    Ok((Opened { store, table, next_segment, found, index }, loader.checkpoint))
+    table.drop_unneeded_tombstones();
+    Ok((RecoveredLog { store, table, next_segment, found, index }, loader.checkpoint))
 }
 
 /// Applies a segment's records to the table in order, and adds its findings to `found`.
-fn replay(segment: u64, contents: Contents, table: &mut Table, found: &mut Found) {
+fn replay(segment: u64, contents: SegmentContents, table: &mut LogTable, found: &mut RecoveryReport) {
     table.begin_segment(segment);
     let mut damaged = contents.damaged_shards.iter().peekable();
     let indexed = contents.indexed.iter().flat_map(Rows::headers);
@@ -610,7 +641,7 @@ fn replay(segment: u64, contents: Contents, table: &mut Table, found: &mut Found
     }
 
     if !contents.gaps.is_empty() {
-        table.distrust(segment, contents.unreadable);
+        table.mark_damaged_segment(segment, contents.unreadable);
     }
     if contents.may_lack_records() {
         found.lacking.insert(segment);

@@ -6,30 +6,30 @@ use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::Digest;
 
-use super::format::{BLOCK, COMPLETE, DAMAGED, Kind, RecordHeader, Seal, StoreId, TRASHED, Trashed};
+use super::format::{BLOCK, COMPLETE, DAMAGED, RecordHeader, RecordKind, Seal, StoreId, TRASHED, TrashTime};
 use crate::store::VaultTag;
 
 /// A segment's fingerprint, which its rows must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub(crate) struct SegmentFingerprint {
     /// Length of the segment's file, in bytes.
-    pub len: u64,
+    pub(crate) len: u64,
     /// The number of records, including padding; 0 if the segment is not sealed.
-    pub count: u32,
+    pub(crate) count: u32,
     /// BLAKE3 of their headers; zeros if the segment is not sealed.
-    pub headers: Digest,
+    pub(crate) headers: Digest,
 }
 
-impl Mark {
+impl SegmentFingerprint {
     /// Returns the fingerprint of a sealed segment.
     #[must_use]
-    pub fn sealed(seal: &Seal) -> Self {
+    pub(crate) fn sealed(seal: &Seal) -> Self {
         Self { len: seal.len, count: seal.count, headers: seal.headers }
     }
 
     /// Returns the fingerprint of an unsealed segment that will never be written again.
     #[must_use]
-    pub fn unsealed(len: u64) -> Self {
+    pub(crate) fn unsealed(len: u64) -> Self {
         Self { len, count: 0, headers: Digest([0; 32]) }
     }
 }
@@ -38,12 +38,12 @@ pub(super) fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
     let mut encoder = Encoder::new();
     for header in records {
         encoder.u8(header.kind as u8).u32(header.sequence as u32).u32(header.payload_len);
-        if header.kind == Kind::Padding {
+        if header.kind == RecordKind::Padding {
             continue;
         }
         encoder.raw(&header.key).u8(header.index).u8(header.flags()).u8(header.scheme.0).u8(header.scheme.1);
         encoder.u32(header.header_len).u32(header.tree_len).u64(header.generation).u64(header.touched);
-        if header.kind == Kind::Shard {
+        if header.kind == RecordKind::Shard {
             encoder.raw(&header.vault.0);
         }
         if let Some(trashed) = header.trashed {
@@ -54,7 +54,7 @@ pub(super) fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
 }
 
 /// A segment's rows, verified against their hash.
-pub struct Rows {
+pub(crate) struct Rows {
     bytes: Bytes,
     store: StoreId,
     segment: u64,
@@ -87,7 +87,7 @@ impl Rows {
     }
 
     /// Returns the headers in order, without their times and payload hashes.
-    pub fn headers(&self) -> impl Iterator<Item = RecordHeader> {
+    pub(crate) fn headers(&self) -> impl Iterator<Item = RecordHeader> {
         // `Rows::new` has already checked that every row decodes.
         self.records().map_while(Result::ok)
     }
@@ -99,7 +99,8 @@ fn decode_row(
     segment: u64,
     offset: u64,
 ) -> Result<RecordHeader, DecodeError> {
-    let kind = Kind::from_byte(decoder.u8("kind")?).ok_or(DecodeError::Invalid { field: "kind", why: "unknown" })?;
+    let kind =
+        RecordKind::from_byte(decoder.u8("kind")?).ok_or(DecodeError::Invalid { field: "kind", why: "unknown" })?;
     let sequence = segment << 32 | u64::from(decoder.u32("count")?);
     let payload_len = decoder.u32("payload length")?;
     let bare = RecordHeader {
@@ -111,7 +112,7 @@ fn decode_row(
         payload_len,
         ..RecordHeader::bare(kind, [0; 32], 0)
     };
-    if kind == Kind::Padding {
+    if kind == RecordKind::Padding {
         return Ok(bare);
     }
     let key = decoder.array("key")?;
@@ -127,8 +128,8 @@ fn decode_row(
         tree_len: decoder.u32("tree length")?,
         generation: decoder.u64("generation")?,
         touched: decoder.u64("touched")?,
-        vault: if kind == Kind::Shard { VaultTag(decoder.array("vault")?) } else { VaultTag::default() },
-        trashed: if flags & TRASHED != 0 { Some(Trashed::from_field(decoder.u64("trashed")?)) } else { None },
+        vault: if kind == RecordKind::Shard { VaultTag(decoder.array("vault")?) } else { VaultTag::default() },
+        trashed: if flags & TRASHED != 0 { Some(TrashTime::from_field(decoder.u64("trashed")?)) } else { None },
         ..bare
     })
 }

@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering;
 use potluck_proto::stripe::DATA_LIMIT;
 
 use super::SegmentStore;
-use super::disk::Space;
-use super::format::Kind;
+use super::disk::StoreSpace;
+use super::format::RecordKind;
 use super::log::{lock, segment_number};
-use super::table::SegmentFacts;
+use super::table::SegmentStats;
 use crate::store::StoreError;
 
 /// Puts leave free the smaller of this many bytes and a twentieth of the disk, but at least three segments. Deletions
@@ -38,7 +38,7 @@ const OVERHEAD_DIVISOR: u64 = 10;
 const SMALL_RECORD_BYTES: u64 = 64 << 10;
 
 /// A cached estimate of the headroom.
-pub(super) struct Room {
+pub(super) struct HeadroomEstimate {
     /// Bytes left.
     left: u64,
     /// Puts since it was looked up.
@@ -47,11 +47,11 @@ pub(super) struct Room {
 
 /// How urgently space is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Need {
+pub(crate) enum SpacePressure {
     /// There is enough.
     None,
     /// The headroom is below its target.
-    Some,
+    Moderate,
     /// Puts are about to be refused.
     Urgent,
 }
@@ -76,11 +76,11 @@ impl Bounds {
     }
 
     /// Returns the bytes available to puts.
-    fn room(self) -> u64 {
+    fn headroom(self) -> u64 {
         self.offered.saturating_sub(self.used).min(self.free.saturating_sub(self.reserve))
     }
 
-    /// Returns how many bytes must be freed before puts have `wanted` bytes.
+    /// Returns how many bytes must be freed before puts have `target_headroom` bytes.
     fn lacking(self, wanted: u64) -> u64 {
         let over_capacity = self.used.saturating_add(wanted).saturating_sub(self.offered);
         over_capacity.max(self.reserve.saturating_add(wanted).saturating_sub(self.free))
@@ -100,22 +100,22 @@ fn full_below(capacity: u64) -> u64 {
 }
 
 /// Returns the dead percentage from which a segment is worth compacting. It falls as space gets short.
-fn dead_percent(need: Need) -> u64 {
+fn dead_percent(need: SpacePressure) -> u64 {
     match need {
-        Need::None => 50,
-        Need::Some => 25,
-        Need::Urgent => 10,
+        SpacePressure::None => 50,
+        SpacePressure::Moderate => 25,
+        SpacePressure::Urgent => 10,
     }
 }
 
 /// Returns the segments worth compacting. Excludes the active one, those that must be kept, and those whose live
 /// records do not fit into `headroom` bytes.
 fn candidates(
-    segments: &BTreeMap<u64, SegmentFacts>,
+    segments: &BTreeMap<u64, SegmentStats>,
     active: Option<u64>,
-    need: Need,
+    need: SpacePressure,
     room: u64,
-) -> impl Iterator<Item = (&u64, &SegmentFacts)> {
+) -> impl Iterator<Item = (&u64, &SegmentStats)> {
     segments
         .iter()
         .filter(move |(segment, facts)| active != Some(**segment) && !facts.keep && facts.live <= room)
@@ -123,7 +123,7 @@ fn candidates(
 }
 
 /// Returns the best segment to compact, if any is worth it.
-fn choose(segments: &BTreeMap<u64, SegmentFacts>, active: Option<u64>, need: Need, room: u64) -> Option<u64> {
+fn choose(segments: &BTreeMap<u64, SegmentStats>, active: Option<u64>, need: SpacePressure, room: u64) -> Option<u64> {
     candidates(segments, active, need, room)
         // The dead share, in thousandths. The higher it is, the less is copied per byte freed.
         .max_by_key(|(_, facts)| facts.dead() * 1000 / facts.bytes.max(1))
@@ -132,19 +132,20 @@ fn choose(segments: &BTreeMap<u64, SegmentFacts>, active: Option<u64>, need: Nee
 
 impl SegmentStore {
     /// Returns the next segment to compact, given `headroom` bytes for copies.
-    pub(super) fn worth_emptying(&self, need: Need, room: u64) -> Option<u64> {
+    pub(super) fn best_to_compact(&self, need: SpacePressure, room: u64) -> Option<u64> {
         choose(lock(&self.table).segments(), self.log.active(), need, room)
     }
 
     /// Returns the shortest segment of an earlier run, if it may waste a quarter of a segment or more. Versions up to
     /// 0.2.0 preallocated even on file systems where truncation frees nothing, so only removing such a file frees its
     /// space.
-    pub(super) fn hiding_space(&self, room: u64) -> Option<u64> {
+    pub(super) fn overallocated_segment(&self, room: u64) -> Option<u64> {
         if !self.disk.truncation_frees_nothing() {
             return None;
         }
         let table = lock(&self.table);
-        let earlier = table.segments().range(..self.first).filter(|(_, facts)| !facts.keep && facts.live <= room);
+        let earlier =
+            table.segments().range(..self.first_new_segment).filter(|(_, facts)| !facts.keep && facts.live <= room);
         let (segment, facts) = earlier.min_by_key(|(_, facts)| facts.bytes)?;
         (facts.bytes < self.segment_bytes / 4 * 3).then_some(*segment)
     }
@@ -168,21 +169,21 @@ impl SegmentStore {
 
     /// Fails if there is no space for a put of `incoming` bytes.
     pub(super) fn check_space(&self, incoming: u64) -> Result<(), StoreError> {
-        if self.log.is_refused() {
+        if self.log.cannot_create_segments() {
             return Err(StoreError::Full);
         }
-        let mut cached = lock(&self.room);
+        let mut cached = lock(&self.headroom);
         // Other programs use the disk too, but querying it every time would double the cost of a small put.
         let known = cached
             .take()
             .filter(|estimate| estimate.puts < PUTS_PER_SPACE_QUERY && estimate.left > MIN_CACHED_HEADROOM);
         let known = match known {
             Some(known) => known,
-            None => Room { left: self.room()?, puts: 0 },
+            None => HeadroomEstimate { left: self.query_headroom()?, puts: 0 },
         };
         let granted = known.left.checked_sub(incoming);
-        *cached = Some(Room { left: granted.unwrap_or(known.left), puts: known.puts + 1 });
-        self.tight.store(granted.is_none(), Ordering::Relaxed);
+        *cached = Some(HeadroomEstimate { left: granted.unwrap_or(known.left), puts: known.puts + 1 });
+        self.was_out_of_space.store(granted.is_none(), Ordering::Relaxed);
         granted.map(|_| ()).ok_or(StoreError::Full)
     }
 
@@ -193,25 +194,25 @@ impl SegmentStore {
         if ideal.max(self.segment_bytes) > MAX_SEGMENT_MISMATCH * ideal.min(self.segment_bytes) {
             return Ok(false);
         }
-        let mut room = lock(&self.room);
+        let mut room = lock(&self.headroom);
         self.capacity.store(capacity, Ordering::Relaxed);
-        self.tight.store(false, Ordering::Relaxed);
+        self.was_out_of_space.store(false, Ordering::Relaxed);
         *room = None;
         Ok(true)
     }
 
     /// Returns the bytes available to puts within both the capacity and the disk, less the reserve.
-    pub(super) fn room(&self) -> Result<u64, StoreError> {
-        Ok(self.bounds(&self.disk.space()?).room())
+    pub(super) fn query_headroom(&self) -> Result<u64, StoreError> {
+        Ok(self.bounds(&self.disk.space()?).headroom())
     }
 
     /// Returns the most bytes that the store could occupy, given the other files on its disks.
-    pub(crate) fn disk_holds(&self) -> std::io::Result<u64> {
+    pub(crate) fn max_size_on_disk(&self) -> std::io::Result<u64> {
         let bounds = self.bounds(&self.disk.space()?);
         Ok(bounds.used.saturating_add(bounds.free.saturating_sub(bounds.reserve)))
     }
 
-    fn bounds(&self, space: &Space) -> Bounds {
+    fn bounds(&self, space: &StoreSpace) -> Bounds {
         Bounds {
             // Up to two segments are preallocated.
             offered: self.capacity().saturating_sub((2 * self.segment_bytes).min(self.capacity() / 10)),
@@ -221,11 +222,11 @@ impl SegmentStore {
         }
     }
 
-    fn bounds_after_compaction(&self, space: &Space) -> Bounds {
-        let room = space.free + self.log.left();
+    fn bounds_after_compaction(&self, space: &StoreSpace) -> Bounds {
+        let room = space.free + self.log.bytes_left();
         let freed = {
             let table = lock(&self.table);
-            let candidates = candidates(table.segments(), self.log.active(), Need::Some, room);
+            let candidates = candidates(table.segments(), self.log.active(), SpacePressure::Moderate, room);
             candidates.map(|(_, facts)| facts.dead().saturating_sub(facts.bytes / OVERHEAD_DIVISOR)).sum()
         };
         self.bounds(space).after_freeing(freed)
@@ -233,73 +234,79 @@ impl SegmentStore {
 
     /// Refuses small records while compaction needs the last free space. If compaction can free nothing, only deletions
     /// help, so they pass. Member records always pass: they are few, and a node needs its own to start.
-    pub(super) fn check_space_for_words(&self, kind: Kind) -> Result<(), StoreError> {
-        let left = self.log.left();
+    pub(super) fn check_space_for_small_record(&self, kind: RecordKind) -> Result<(), StoreError> {
+        let left = self.log.bytes_left();
         let free = self.disk.space()?.free;
-        if kind == Kind::Member || left > SMALL_RECORD_BYTES || free >= 2 * self.segment_bytes {
+        if kind == RecordKind::Member || left > SMALL_RECORD_BYTES || free >= 2 * self.segment_bytes {
             return Ok(());
         }
-        if self.worth_emptying(Need::Urgent, free + left).is_some() { Err(StoreError::Full) } else { Ok(()) }
+        if self.best_to_compact(SpacePressure::Urgent, free + left).is_some() { Err(StoreError::Full) } else { Ok(()) }
     }
 
     /// Returns the target headroom in bytes, on a disk of `total` bytes.
-    fn wanted(&self, total: u64) -> u64 {
+    fn target_headroom(&self, total: u64) -> u64 {
         (self.capacity().min(total) / HEADROOM_DIVISOR).max(2 * self.segment_bytes)
     }
 
     /// Returns how short space is. The higher the pressure, the more eagerly compaction works.
     #[must_use]
-    pub fn need(&self) -> Need {
-        let Ok(space) = self.disk.space() else { return Need::Urgent };
-        match self.bounds(&space).room() {
-            room if room < 2 * self.segment_bytes => Need::Urgent,
-            room if room < self.wanted(space.total) => Need::Some,
-            _ => Need::None,
+    pub(crate) fn space_pressure(&self) -> SpacePressure {
+        let Ok(space) = self.disk.space() else { return SpacePressure::Urgent };
+        match self.bounds(&space).headroom() {
+            room if room < 2 * self.segment_bytes => SpacePressure::Urgent,
+            room if room < self.target_headroom(space.total) => SpacePressure::Moderate,
+            _ => SpacePressure::None,
         }
     }
 
     /// Returns the bytes of trash to delete to reach the target headroom.
     #[must_use]
-    pub fn lacking(&self) -> u64 {
-        let lacking = |space: Space| self.bounds_after_compaction(&space).lacking(self.wanted(space.total));
+    pub(crate) fn trash_to_free(&self) -> u64 {
+        let lacking =
+            |space: StoreSpace| self.bounds_after_compaction(&space).lacking(self.target_headroom(space.total));
         self.disk.space().map_or(0, lacking)
     }
 
     /// Sets how many bytes of trash can be freed on demand. They count as headroom in `is_full`.
-    pub fn set_ready(&self, bytes: u64) {
-        self.ready.store(bytes, Ordering::Relaxed);
+    pub(crate) fn set_reclaimable_trash(&self, bytes: u64) {
+        self.reclaimable_trash.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the bytes of trash that can be freed on demand.
     #[must_use]
-    pub fn ready(&self) -> u64 {
-        self.ready.load(Ordering::Relaxed)
+    pub(crate) fn reclaimable_trash(&self) -> u64 {
+        self.reclaimable_trash.load(Ordering::Relaxed)
     }
 
     /// Returns whether a put of the largest shard would be refused: space is short, no segment can be created, or the
     /// store is closed. Space that can soon be freed counts as free.
     #[must_use]
-    pub fn full(&self) -> bool {
-        !self.disk.space().is_ok_and(|space| self.will_take(full_below(self.capacity().min(space.total))))
+    pub fn is_full(&self) -> bool {
+        !self.disk.space().is_ok_and(|space| self.can_accept(full_below(self.capacity().min(space.total))))
     }
 
     /// Returns whether a put of `bytes` should wait: the last put found no space, but enough can be freed.
     #[must_use]
-    pub fn must_wait(&self, bytes: u64) -> bool {
+    pub(crate) fn must_wait(&self, bytes: u64) -> bool {
         // Querying the disk every time would double the cost of a small put.
-        self.tight.load(Ordering::Relaxed) && self.room().is_ok_and(|room| room < bytes) && self.will_take(bytes)
+        self.was_out_of_space.load(Ordering::Relaxed)
+            && self.query_headroom().is_ok_and(|room| room < bytes)
+            && self.can_accept(bytes)
     }
 
     /// Returns whether a tenth of the capacity stays free after a put of `bytes`.
     pub(crate) fn can_spare(&self, bytes: u64) -> bool {
-        self.disk.space().is_ok_and(|space| self.will_take(bytes + self.capacity().min(space.total) / 10))
+        self.disk.space().is_ok_and(|space| self.can_accept(bytes + self.capacity().min(space.total) / 10))
     }
 
     /// Returns whether a put of `bytes` fits, now or after freeing reclaimable space.
     #[must_use]
-    pub fn will_take(&self, bytes: u64) -> bool {
-        let room = |space: Space| self.bounds_after_compaction(&space).after_freeing(self.ready()).room();
-        !self.is_closed() && !self.log.is_refused() && self.disk.space().is_ok_and(|space| room(space) >= bytes)
+    pub(crate) fn can_accept(&self, bytes: u64) -> bool {
+        let room =
+            |space: StoreSpace| self.bounds_after_compaction(&space).after_freeing(self.reclaimable_trash()).headroom();
+        !self.is_closed()
+            && !self.log.cannot_create_segments()
+            && self.disk.space().is_ok_and(|space| room(space) >= bytes)
     }
 }
 
@@ -309,15 +316,18 @@ mod tests {
 
     #[test]
     fn the_segment_with_most_dead_bytes_is_compacted_first_and_the_active_one_never() {
-        let facts = |bytes, live| SegmentFacts { bytes, live, ..SegmentFacts::default() };
+        let facts = |bytes, live| SegmentStats { bytes, live, ..SegmentStats::default() };
         let mut segments = BTreeMap::from([(1, facts(100, 60)), (2, facts(100, 30)), (3, facts(1000, 400))]);
-        assert_eq!(choose(&segments, None, Need::None, 400), Some(2));
-        assert_eq!(choose(&segments, Some(2), Need::None, 400), Some(3));
-        assert_eq!(choose(&segments, Some(2), Need::Urgent, 399), Some(1));
-        segments.insert(3, SegmentFacts { keep: true, ..facts(1000, 0) });
-        assert_eq!(choose(&segments, Some(2), Need::None, 400), None);
-        assert_eq!(choose(&segments, Some(2), Need::Some, 400), Some(1));
+        assert_eq!(choose(&segments, None, SpacePressure::None, 400), Some(2));
+        assert_eq!(choose(&segments, Some(2), SpacePressure::None, 400), Some(3));
+        assert_eq!(choose(&segments, Some(2), SpacePressure::Urgent, 399), Some(1));
+        segments.insert(3, SegmentStats { keep: true, ..facts(1000, 0) });
+        assert_eq!(choose(&segments, Some(2), SpacePressure::None, 400), None);
+        assert_eq!(choose(&segments, Some(2), SpacePressure::Moderate, 400), Some(1));
         segments.insert(1, facts(100, 80));
-        assert_eq!([Need::Some, Need::Urgent].map(|need| choose(&segments, Some(2), need, 400)), [None, Some(1)]);
+        assert_eq!(
+            [SpacePressure::Moderate, SpacePressure::Urgent].map(|need| choose(&segments, Some(2), need, 400)),
+            [None, Some(1)]
+        );
     }
 }

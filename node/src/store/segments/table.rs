@@ -20,18 +20,18 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use self::damaged::DamagedShards;
-use self::shards::{Shard, Shards};
-use super::changes::{Change, Changes};
-use super::format::{BLOCK, Kind, RECORD_LEN, RecordHeader};
+use self::shards::{PackedShard, ShardMap};
+use super::changes::{ChangeFeed, ShardChange};
+use super::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind};
 use super::pages::{Pages, Row};
-use crate::store::{Held, ShardKey, ShardState, Usage, VaultTag};
+use crate::store::{ShardInfo, ShardKey, ShardState, StoreUsage, VaultTag};
 
 /// Stripes in order, each with at least one shard.
-pub(crate) type Page = Vec<(StripeId, SmallVec<[Held; 1]>)>;
+pub(crate) type StripePage = Vec<(StripeId, SmallVec<[ShardInfo; 1]>)>;
 
 /// The location of a record in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct RecordLocation {
     /// The segment's number.
     pub segment: u64,
     /// The offset in that segment.
@@ -40,32 +40,32 @@ pub struct Place {
 
 /// The table's entry for a stored shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct ShardEntry {
     /// Where its newest record is.
-    pub place: Place,
+    pub location: RecordLocation,
     /// Where its newest state record is, if one came later.
-    pub said: Option<Place>,
+    pub(crate) state_record: Option<RecordLocation>,
     /// Bytes of stripe header.
-    pub header_len: u32,
+    pub(crate) header_len: u32,
     /// Bytes of chaining values.
-    pub tree_len: u32,
+    pub(crate) tree_len: u32,
     /// Sequence of the put that stored it.
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// Its public metadata.
-    pub held: Held,
+    pub info: ShardInfo,
     /// Whether the last read failed, so that the shard counts as missing.
     pub unreadable: bool,
 }
 
-impl Entry {
+impl ShardEntry {
     fn of(header: &RecordHeader, trash_ms: u64) -> Option<Self> {
         let mut entry = Self {
-            place: Place { segment: header.segment, offset: header.offset },
-            said: None,
+            location: RecordLocation { segment: header.segment, offset: header.offset },
+            state_record: None,
             header_len: header.header_len,
             tree_len: header.tree_len,
             generation: header.generation,
-            held: Held {
+            info: ShardInfo {
                 index: header.index.into(),
                 state: ShardState::Live,
                 complete: false,
@@ -76,16 +76,16 @@ impl Entry {
             },
             unreadable: false,
         };
-        entry.tell(header, trash_ms);
+        entry.set_state(header, trash_ms);
         Some(entry)
     }
 
     /// Copies the state from a record.
-    fn tell(&mut self, header: &RecordHeader, trash_ms: u64) {
+    fn set_state(&mut self, header: &RecordHeader, trash_ms: u64) {
         let trashed = header.trashed.map(|trashed| ShardState::Trash { since_ms: trashed.since_ms(trash_ms) });
-        self.held.state = trashed.unwrap_or(ShardState::Live);
-        self.held.complete = header.complete;
-        self.held.touched = header.touched;
+        self.info.state = trashed.unwrap_or(ShardState::Live);
+        self.info.complete = header.complete;
+        self.info.touched = header.touched;
     }
 
     /// Returns the length of the shard's record.
@@ -101,8 +101,8 @@ impl Entry {
     }
 
     fn lengths(&self) -> RecordHeader {
-        let bare = RecordHeader::bare(Kind::Shard, [0; 32], 0);
-        RecordHeader { header_len: self.header_len, tree_len: self.tree_len, payload_len: self.held.len, ..bare }
+        let bare = RecordHeader::bare(RecordKind::Shard, [0; 32], 0);
+        RecordHeader { header_len: self.header_len, tree_len: self.tree_len, payload_len: self.info.len, ..bare }
     }
 }
 
@@ -111,12 +111,12 @@ const COMPLETE: u8 = 1;
 const TRASHED: u8 = 2;
 const UNREADABLE: u8 = 4;
 
-impl Shard {
-    fn pack(key: ShardKey, entry: &Entry) -> Self {
+impl PackedShard {
+    fn pack(key: ShardKey, entry: &ShardEntry) -> Self {
         let mut flags = 0;
         for (set, flag) in [
-            (entry.held.complete, COMPLETE),
-            (matches!(entry.held.state, ShardState::Trash { .. }), TRASHED),
+            (entry.info.complete, COMPLETE),
+            (matches!(entry.info.state, ShardState::Trash { .. }), TRASHED),
             (entry.unreadable, UNREADABLE),
         ] {
             flags |= if set { flag } else { 0 };
@@ -124,16 +124,16 @@ impl Shard {
         // The format keeps segment numbers, offsets and record counts below 2^32.
         Self {
             stripe: key.stripe,
-            vault: entry.held.vault,
+            vault: entry.info.vault,
             generation: entry.generation,
-            touched: u32::try_from(entry.held.touched).unwrap_or(u32::MAX),
-            segment: entry.place.segment as u32,
-            offset: entry.place.offset as u32,
-            said: entry.said.map_or((0, 0), |said| (said.segment as u32, said.offset as u32)),
-            len: entry.held.len,
+            touched: u32::try_from(entry.info.touched).unwrap_or(u32::MAX),
+            segment: entry.location.segment as u32,
+            offset: entry.location.offset as u32,
+            state_record: entry.state_record.map_or((0, 0), |said| (said.segment as u32, said.offset as u32)),
+            len: entry.info.len,
             header_len: entry.header_len,
             index: key.index as u8,
-            scheme: (entry.held.scheme.k() as u8, entry.held.scheme.m() as u8),
+            scheme: (entry.info.scheme.k() as u8, entry.info.scheme.m() as u8),
             flags,
         }
     }
@@ -148,20 +148,23 @@ impl Shard {
     }
 
     /// `since_ms` looks up when the shard was trashed.
-    fn unpack(&self, since_ms: impl FnOnce(&ShardKey) -> u64) -> Option<Entry> {
+    fn unpack(&self, since_ms: impl FnOnce(&ShardKey) -> u64) -> Option<ShardEntry> {
         let state = if self.flags & TRASHED == 0 {
             ShardState::Live
         } else {
             ShardState::Trash { since_ms: since_ms(&self.key()) }
         };
-        Some(Entry {
-            place: Place { segment: self.segment.into(), offset: self.offset.into() },
-            said: Some(Place { segment: self.said.0.into(), offset: self.said.1.into() })
-                .filter(|said| said.segment != 0),
+        Some(ShardEntry {
+            location: RecordLocation { segment: self.segment.into(), offset: self.offset.into() },
+            state_record: Some(RecordLocation {
+                segment: self.state_record.0.into(),
+                offset: self.state_record.1.into(),
+            })
+            .filter(|said| said.segment != 0),
             header_len: self.header_len,
             tree_len: (block_count(self.len.into()) * VALUE_LEN as u64) as u32,
             generation: self.generation,
-            held: Held {
+            info: ShardInfo {
                 index: self.index.into(),
                 state,
                 complete: self.flags & COMPLETE != 0,
@@ -194,44 +197,44 @@ impl Row for DeadRecord {
 
 /// A shard's newest tombstone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tomb {
+pub(crate) struct Tombstone {
     /// Where its record is.
-    pub place: Place,
+    pub(crate) location: RecordLocation,
     /// The newest generation that it deletes.
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// Whether it marks the shard as damaged, rather than deleted.
-    pub damaged: bool,
+    pub(crate) damaged: bool,
 }
 
 /// A head, member record or live set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fact {
+pub(crate) struct FactEntry {
     /// Where its newest record is.
-    pub place: Place,
+    pub(crate) location: RecordLocation,
     /// Bytes of payload.
-    pub len: u32,
+    pub(crate) len: u32,
 }
 
-impl Fact {
+impl FactEntry {
     fn extent(&self) -> u64 {
-        RecordHeader { payload_len: self.len, ..RecordHeader::bare(Kind::Head, [0; 32], 0) }.extent()
+        RecordHeader { payload_len: self.len, ..RecordHeader::bare(RecordKind::Head, [0; 32], 0) }.extent()
     }
 }
 
 /// Statistics of a segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SegmentFacts {
+pub struct SegmentStats {
     /// Bytes written, without its footer.
     pub bytes: u64,
     /// Bytes of live records.
     pub live: u64,
     /// Records, padding included.
-    pub records: u64,
+    pub(crate) records: u64,
     /// Whether parts of the segment are unreadable, so that it must not be removed.
-    pub keep: bool,
+    pub(crate) keep: bool,
 }
 
-impl SegmentFacts {
+impl SegmentStats {
     /// Returns the bytes that compaction would free.
     #[must_use]
     pub fn dead(&self) -> u64 {
@@ -241,53 +244,53 @@ impl SegmentFacts {
 
 /// The current state of the whole log.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Table {
-    shards: Shards,
+pub struct LogTable {
+    shards: ShardMap,
     damaged: DamagedShards,
     /// When each trashed shard was trashed, in milliseconds of running time.
     trash: BTreeMap<ShardKey, u64>,
     /// The trash time in milliseconds, for records that store only an expiry.
     trash_ms: u64,
-    tombs: BTreeMap<ShardKey, Tomb>,
+    tombstones: BTreeMap<ShardKey, Tombstone>,
     /// The obsolete shard records that are still on disk. They decide which tombstones are needed.
     dead: Pages<DeadRecord>,
-    facts: BTreeMap<(Kind, [u8; 32]), Fact>,
-    segments: BTreeMap<u64, SegmentFacts>,
+    facts: BTreeMap<(RecordKind, [u8; 32]), FactEntry>,
+    segments: BTreeMap<u64, SegmentStats>,
     /// Shards for which a failed write may have left a record. Their next state change is written as a full copy with a
     /// new generation, which overrides that record.
     uncertain: BTreeSet<ShardKey>,
     /// Shards treated as live because their restore record may be lost. Their next state change is written even if it
     /// looks redundant.
-    doubted: BTreeSet<ShardKey>,
+    presumed_live: BTreeSet<ShardKey>,
     /// Segments that may hold unread records.
-    blind: BTreeSet<u64>,
-    usage: Usage,
+    unread_segments: BTreeSet<u64>,
+    usage: StoreUsage,
     /// Bytes of live shards by vault, without headers and overhead. Quotas use this.
-    owned: BTreeMap<VaultTag, u64>,
+    vault_bytes: BTreeMap<VaultTag, u64>,
     /// Bytes of all segments.
     bytes: u64,
     /// Records of all segments, padding included.
     records: u64,
-    changes: Changes,
+    changes: ChangeFeed,
 }
 
 fn key_of(header: &RecordHeader) -> ShardKey {
     ShardKey { stripe: StripeId(header.key), index: header.index.into() }
 }
 
-fn location_of(header: &RecordHeader) -> Place {
-    Place { segment: header.segment, offset: header.offset }
+fn location_of(header: &RecordHeader) -> RecordLocation {
+    RecordLocation { segment: header.segment, offset: header.offset }
 }
 
-impl Table {
+impl LogTable {
     /// Creates an empty table. `trash_ms` is the trash time assumed for records that store only an expiry.
     #[must_use]
-    pub fn new(trash_ms: u64) -> Self {
+    pub(crate) fn new(trash_ms: u64) -> Self {
         Self { trash_ms, ..Self::default() }
     }
 
     /// Registers a new or recovered segment.
-    pub fn begin_segment(&mut self, segment: u64) {
+    pub(crate) fn begin_segment(&mut self, segment: u64) {
         self.segments.entry(segment).or_default().bytes += BLOCK as u64;
         self.bytes += BLOCK as u64;
     }
@@ -301,35 +304,35 @@ impl Table {
     }
 
     /// Notes that a damaged segment may hold unknown records. `keep` also excludes it from compaction.
-    pub fn distrust(&mut self, segment: u64, keep: bool) {
+    pub(crate) fn mark_damaged_segment(&mut self, segment: u64, keep: bool) {
         self.segments.entry(segment).or_default().keep |= keep;
-        self.blind.insert(segment);
+        self.unread_segments.insert(segment);
     }
 
     /// Notes a segment that could not be read at all.
-    pub fn set_blind(&mut self, segment: u64) {
-        self.blind.insert(segment);
+    pub(crate) fn mark_unread(&mut self, segment: u64) {
+        self.unread_segments.insert(segment);
     }
 
     /// Applies a durable record. Records must come in sequence order.
-    pub fn apply(&mut self, header: &RecordHeader) {
+    pub(crate) fn apply(&mut self, header: &RecordHeader) {
         self.add_record(header);
         match header.kind {
-            Kind::Shard if header.damaged => self.apply_damaged_copy(header),
-            Kind::Shard => self.apply_shard(header),
-            Kind::Trash | Kind::Restore | Kind::Complete => self.apply_state(header),
-            Kind::Delete => self.apply_tombstone(header),
-            Kind::Head | Kind::Member | Kind::LiveSet => self.apply_fact(header),
-            Kind::Padding | Kind::Footer => {}
+            RecordKind::Shard if header.damaged => self.apply_damaged_copy(header),
+            RecordKind::Shard => self.apply_shard(header),
+            RecordKind::Trash | RecordKind::Restore | RecordKind::Complete => self.apply_state(header),
+            RecordKind::Delete => self.apply_tombstone(header),
+            RecordKind::Head | RecordKind::Member | RecordKind::LiveSet => self.apply_fact(header),
+            RecordKind::Padding | RecordKind::Footer => {}
         }
     }
 
     fn apply_shard(&mut self, header: &RecordHeader) {
         let key = key_of(header);
-        let is_deleted = self.tombs.get(&key).is_some_and(|tombstone| tombstone.generation >= header.generation);
-        match Entry::of(header, self.trash_ms) {
+        let is_deleted = self.tombstones.get(&key).is_some_and(|tombstone| tombstone.generation >= header.generation);
+        match ShardEntry::of(header, self.trash_ms) {
             Some(entry) if !is_deleted => self.insert(key, entry),
-            _ => self.bury(key, header.generation, header.segment),
+            _ => self.add_dead_record(key, header.generation, header.segment),
         }
     }
 
@@ -340,9 +343,9 @@ impl Table {
             return;
         }
         self.uncount(&key, &entry);
-        self.doubted.remove(&key);
-        entry.tell(header, self.trash_ms);
-        entry.said = Some(location_of(header));
+        self.presumed_live.remove(&key);
+        entry.set_state(header, self.trash_ms);
+        entry.state_record = Some(location_of(header));
         self.count(key, entry);
     }
 
@@ -351,42 +354,43 @@ impl Table {
         if let Some(entry) = self.entry(&key).filter(|entry| entry.generation <= header.generation) {
             self.uncount(&key, &entry);
             self.remove(&key);
-            self.bury(key, entry.generation, entry.place.segment);
+            self.add_dead_record(key, entry.generation, entry.location.segment);
             self.uncertain.remove(&key);
-            self.doubted.remove(&key);
+            self.presumed_live.remove(&key);
             // The next call drops this again, unless the tombstone marks the shard as damaged.
             self.keep_damaged(key, entry);
         }
         self.apply_tombstone_to_damaged(header);
 
-        let tombstone = Tomb { place: location_of(header), generation: header.generation, damaged: header.damaged };
-        if let Some(older) = self.tombs.insert(key, tombstone) {
-            self.less(older.place.segment, RECORD_LEN as u64);
+        let tombstone =
+            Tombstone { location: location_of(header), generation: header.generation, damaged: header.damaged };
+        if let Some(older) = self.tombstones.insert(key, tombstone) {
+            self.sub_live_bytes(older.location.segment, RECORD_LEN as u64);
         }
-        self.more(header.segment, RECORD_LEN as u64);
+        self.add_live_bytes(header.segment, RECORD_LEN as u64);
     }
 
     fn apply_fact(&mut self, header: &RecordHeader) {
-        let fact = Fact { place: location_of(header), len: header.payload_len };
+        let fact = FactEntry { location: location_of(header), len: header.payload_len };
         if let Some(older) = self.facts.insert((header.kind, header.key), fact) {
-            self.less(older.place.segment, older.extent());
+            self.sub_live_bytes(older.location.segment, older.extent());
         }
-        self.more(header.segment, fact.extent());
+        self.add_live_bytes(header.segment, fact.extent());
     }
 
     /// Notes records whose write or sync failed. They may be on disk, but are never relied on.
-    pub fn failed(&mut self, headers: &[RecordHeader]) {
+    pub(crate) fn record_failed_write(&mut self, headers: &[RecordHeader]) {
         for header in headers {
             let key = key_of(header);
             match header.kind {
-                Kind::Shard => {
-                    self.bury(key, header.generation, header.segment);
+                RecordKind::Shard => {
+                    self.add_dead_record(key, header.generation, header.segment);
                     // After a restart it would override the current record.
                     if self.shards.get(&key).is_some_and(|entry| entry.generation != header.generation) {
                         self.uncertain.insert(key);
                     }
                 }
-                Kind::Delete | Kind::Trash | Kind::Restore | Kind::Complete => {
+                RecordKind::Delete | RecordKind::Trash | RecordKind::Restore | RecordKind::Complete => {
                     self.uncertain.insert(key);
                 }
                 _ => {}
@@ -395,25 +399,25 @@ impl Table {
     }
 
     /// Counts a copy that failed verification as dead.
-    pub fn refuse(&mut self, header: &RecordHeader) {
+    pub(crate) fn record_bad_copy(&mut self, header: &RecordHeader) {
         self.add_record(header);
-        self.failed(std::slice::from_ref(header));
+        self.record_failed_write(std::slice::from_ref(header));
     }
 
-    fn insert(&mut self, key: ShardKey, entry: Entry) {
+    fn insert(&mut self, key: ShardKey, entry: ShardEntry) {
         self.remove_damaged(&key);
         if let Some(older) = self.entry(&key) {
             self.uncount(&key, &older);
-            self.bury(key, older.generation, older.place.segment);
+            self.add_dead_record(key, older.generation, older.location.segment);
             if older.generation != entry.generation {
                 self.uncertain.remove(&key);
             }
         }
-        self.doubted.remove(&key);
+        self.presumed_live.remove(&key);
         self.count(key, entry);
     }
 
-    fn bury(&mut self, key: ShardKey, generation: u64, segment: u64) {
+    fn add_dead_record(&mut self, key: ShardKey, generation: u64, segment: u64) {
         self.dead.insert(DeadRecord {
             stripe: key.stripe,
             generation,
@@ -422,67 +426,71 @@ impl Table {
         });
     }
 
-    fn more(&mut self, segment: u64, bytes: u64) {
+    fn add_live_bytes(&mut self, segment: u64, bytes: u64) {
         self.segments.entry(segment).or_default().live += bytes;
     }
 
-    fn less(&mut self, segment: u64, bytes: u64) {
+    fn sub_live_bytes(&mut self, segment: u64, bytes: u64) {
         let facts = self.segments.entry(segment).or_default();
         facts.live = facts.live.saturating_sub(bytes);
     }
 
     /// Stores an entry, and adds it to all counters. To update an entry, call `uncount` on the old one first.
-    fn count(&mut self, key: ShardKey, entry: Entry) {
-        self.more(entry.place.segment, entry.extent());
-        if let Some(said) = entry.said {
-            self.more(said.segment, RECORD_LEN as u64);
+    fn count(&mut self, key: ShardKey, entry: ShardEntry) {
+        self.add_live_bytes(entry.location.segment, entry.extent());
+        if let Some(said) = entry.state_record {
+            self.add_live_bytes(said.segment, RECORD_LEN as u64);
         }
-        match entry.held.state {
+        match entry.info.state {
             _ if entry.unreadable => self.usage.damaged += entry.extent(),
             ShardState::Live => {
                 self.usage.live += entry.extent();
                 self.usage.shards += 1;
-                *self.owned.entry(entry.held.vault).or_default() += u64::from(entry.held.len);
+                *self.vault_bytes.entry(entry.info.vault).or_default() += u64::from(entry.info.len);
             }
             ShardState::Trash { .. } => self.usage.trash += entry.extent(),
         }
-        if let ShardState::Trash { since_ms } = entry.held.state {
+        if let ShardState::Trash { since_ms } = entry.info.state {
             self.trash.insert(key, since_ms);
         }
-        let shard = Shard::pack(key, &entry);
+        let shard = PackedShard::pack(key, &entry);
         let before = self.shards.insert(shard).and_then(|before| before.live_since());
         if before != shard.live_since() {
-            self.changes.push(Change { stripe: key.stripe, vault: shard.vault, is_loss: shard.live_since().is_none() });
+            self.changes.push(ShardChange {
+                stripe: key.stripe,
+                vault: shard.vault,
+                is_loss: shard.live_since().is_none(),
+            });
         }
     }
 
     fn remove(&mut self, key: &ShardKey) {
         if let Some(shard) = self.shards.remove(key).filter(|shard| shard.live_since().is_some()) {
-            self.changes.push(Change { stripe: key.stripe, vault: shard.vault, is_loss: true });
+            self.changes.push(ShardChange { stripe: key.stripe, vault: shard.vault, is_loss: true });
         }
     }
 
     pub(super) fn watch(&mut self, watcher: Arc<Notify>) {
-        self.changes = Changes::watched_by(watcher);
+        self.changes = ChangeFeed::watched_by(watcher);
     }
 
-    pub(crate) fn changes(&self) -> &Changes {
+    pub(crate) fn changes(&self) -> &ChangeFeed {
         &self.changes
     }
 
     /// Subtracts an entry from all counters. The entry itself stays.
-    fn uncount(&mut self, key: &ShardKey, entry: &Entry) {
-        self.less(entry.place.segment, entry.extent());
-        if let Some(said) = entry.said {
-            self.less(said.segment, RECORD_LEN as u64);
+    fn uncount(&mut self, key: &ShardKey, entry: &ShardEntry) {
+        self.sub_live_bytes(entry.location.segment, entry.extent());
+        if let Some(said) = entry.state_record {
+            self.sub_live_bytes(said.segment, RECORD_LEN as u64);
         }
-        match entry.held.state {
+        match entry.info.state {
             _ if entry.unreadable => self.usage.damaged -= entry.extent(),
             ShardState::Live => {
                 self.usage.live -= entry.extent();
                 self.usage.shards -= 1;
-                if let btree_map::Entry::Occupied(mut owned) = self.owned.entry(entry.held.vault) {
-                    *owned.get_mut() -= u64::from(entry.held.len);
+                if let btree_map::Entry::Occupied(mut owned) = self.vault_bytes.entry(entry.info.vault) {
+                    *owned.get_mut() -= u64::from(entry.info.len);
                     if *owned.get() == 0 {
                         owned.remove();
                     }
@@ -495,50 +503,50 @@ impl Table {
 
     /// Looks up a shard, even an unreadable one.
     #[must_use]
-    pub fn entry(&self, key: &ShardKey) -> Option<Entry> {
+    pub fn entry(&self, key: &ShardKey) -> Option<ShardEntry> {
         self.unpack(self.shards.get(key)?)
     }
 
-    fn unpack(&self, shard: Shard) -> Option<Entry> {
+    fn unpack(&self, shard: PackedShard) -> Option<ShardEntry> {
         shard.unpack(|key| self.trash.get(key).copied().unwrap_or(0))
     }
 
     /// Returns whether a failed write may have left a conflicting record of the shard.
     #[must_use]
-    pub fn is_uncertain(&self, key: &ShardKey) -> bool {
+    pub(crate) fn is_uncertain(&self, key: &ShardKey) -> bool {
         self.uncertain.contains(key)
     }
 
     /// Returns whether the shard's next state change must be written even if it looks redundant.
     #[must_use]
-    pub fn is_doubted(&self, key: &ShardKey) -> bool {
-        self.is_uncertain(key) || self.doubted.contains(key)
+    pub fn needs_rewrite(&self, key: &ShardKey) -> bool {
+        self.is_uncertain(key) || self.presumed_live.contains(key)
     }
 
     /// Returns whether `needs_rewrite` is true for any shard.
     #[must_use]
-    pub fn doubts(&self) -> bool {
-        !self.uncertain.is_empty() || !self.doubted.is_empty()
+    pub(crate) fn needs_any_rewrite(&self) -> bool {
+        !self.uncertain.is_empty() || !self.presumed_live.is_empty()
     }
 
     /// Revives every shard trashed in or before `segment`, which may have lost restore records. Keeping too much is
     /// safer than keeping too little.
-    pub fn doubt_trash(&mut self, segment: u64) {
+    pub(crate) fn revive_trash_up_to(&mut self, segment: u64) {
         let trashed: Vec<ShardKey> = self.trash.keys().copied().collect();
         for key in trashed {
             let Some(mut entry) = self.entry(&key) else { continue };
-            if entry.said.unwrap_or(entry.place).segment <= segment {
+            if entry.state_record.unwrap_or(entry.location).segment <= segment {
                 self.uncount(&key, &entry);
-                entry.held.state = ShardState::Live;
+                entry.info.state = ShardState::Live;
                 self.count(key, entry);
-                self.doubted.insert(key);
+                self.presumed_live.insert(key);
             }
         }
     }
 
-    /// Marks the shard at `place` as unreadable or readable. Returns false if it has moved.
-    pub fn set_unreadable(&mut self, key: ShardKey, place: Place, unreadable: bool) -> bool {
-        let Some(mut entry) = self.entry(&key).filter(|entry| entry.place == place) else { return false };
+    /// Marks the shard at `location` as unreadable or readable. Returns false if it has moved.
+    pub(crate) fn set_unreadable(&mut self, key: ShardKey, place: RecordLocation, unreadable: bool) -> bool {
+        let Some(mut entry) = self.entry(&key).filter(|entry| entry.location == place) else { return false };
         self.uncount(&key, &entry);
         entry.unreadable = unreadable;
         self.count(key, entry);
@@ -546,17 +554,17 @@ impl Table {
     }
 
     /// Drops a shard without a tombstone. It reappears at the next startup.
-    pub fn forget(&mut self, key: ShardKey, place: Place) {
-        if let Some(entry) = self.entry(&key).filter(|entry| entry.place == place) {
+    pub(crate) fn forget(&mut self, key: ShardKey, place: RecordLocation) {
+        if let Some(entry) = self.entry(&key).filter(|entry| entry.location == place) {
             self.uncount(&key, &entry);
             self.remove(&key);
-            self.bury(key, entry.generation, entry.place.segment);
+            self.add_dead_record(key, entry.generation, entry.location.segment);
         }
     }
 
     /// Returns the shards that cannot be read, in order.
     #[must_use]
-    pub fn unreadable(&self) -> Vec<ShardKey> {
+    pub(crate) fn unreadable(&self) -> Vec<ShardKey> {
         // The full scan below is rare: a healthy store skips it.
         if self.usage.damaged == 0 {
             return Vec::new();
@@ -566,15 +574,15 @@ impl Table {
 
     /// Returns the readable shards of a stripe, ordered by index.
     #[must_use]
-    pub fn held(&self, stripe: &StripeId) -> Vec<Held> {
+    pub(crate) fn shards_of(&self, stripe: &StripeId) -> Vec<ShardInfo> {
         let shards = self.shards.from(Bound::Included(ShardKey { stripe: *stripe, index: 0 }));
         let shards = shards.take_while(|shard| shard.stripe == *stripe).filter(|shard| shard.is_readable());
-        shards.filter_map(|shard| Some(self.unpack(shard)?.held)).collect()
+        shards.filter_map(|shard| Some(self.unpack(shard)?.info)).collect()
     }
 
     /// Returns up to `limit` stripes with readable shards, in order and starting after `after`.
     #[must_use]
-    pub fn stripes(&self, after: Option<StripeId>, limit: usize) -> Vec<StripeId> {
+    pub(crate) fn stripes(&self, after: Option<StripeId>, limit: usize) -> Vec<StripeId> {
         let from = after.map_or(Bound::Unbounded, |stripe| Bound::Excluded(ShardKey { stripe, index: usize::MAX }));
         let mut stripes: Vec<StripeId> = Vec::new();
         for shard in self.shards.from(from) {
@@ -589,16 +597,16 @@ impl Table {
     }
 
     /// Like `stripes`, but also returns each stripe's readable shards.
-    pub(super) fn page(&self, after: Option<StripeId>, limit: usize) -> Page {
+    pub(super) fn page(&self, after: Option<StripeId>, limit: usize) -> StripePage {
         let from = after.map_or(Bound::Unbounded, |stripe| Bound::Excluded(ShardKey { stripe, index: usize::MAX }));
-        let mut page = Page::new();
+        let mut page = StripePage::new();
         for shard in self.shards.from(from).filter(|shard| shard.is_readable()) {
-            let Some(Entry { held, .. }) = self.unpack(shard) else { continue };
+            let Some(ShardEntry { info, .. }) = self.unpack(shard) else { continue };
             let is_full = page.len() == limit;
             match page.last_mut() {
-                Some((stripe, all)) if *stripe == shard.stripe => all.push(held),
+                Some((stripe, all)) if *stripe == shard.stripe => all.push(info),
                 _ if is_full => break,
-                _ => page.push((shard.stripe, [held].into())),
+                _ => page.push((shard.stripe, [info].into())),
             }
         }
         page
@@ -614,7 +622,7 @@ impl Table {
 
     /// Returns up to `limit` shards after `after` that were trashed at `since_ms` or before.
     #[must_use]
-    pub fn trashed_by(&self, since_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
+    pub(crate) fn trashed_by(&self, since_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let trash = self.trash.range((from, Bound::Unbounded)).filter(|(_, since)| **since <= since_ms);
         let readable = |key: &ShardKey| self.shards.get(key).is_some_and(|shard| shard.is_readable());
@@ -623,83 +631,84 @@ impl Table {
 
     /// Returns the newest timestamp in the trash, or 0 if the trash is empty.
     #[must_use]
-    pub fn last_trashed(&self) -> u64 {
+    pub(crate) fn last_trashed(&self) -> u64 {
         self.trash.values().copied().max().unwrap_or(0)
     }
 
     /// Returns when a shard was trashed and the length of its record, if it is in the trash.
     #[must_use]
-    pub fn in_trash(&self, key: &ShardKey) -> Option<(u64, u64)> {
+    pub(crate) fn in_trash(&self, key: &ShardKey) -> Option<(u64, u64)> {
         let since_ms = *self.trash.get(key)?;
         Some((since_ms, self.entry(key)?.extent()))
     }
 
     /// Returns whether a state record, tombstone or fact is current.
     #[must_use]
-    pub fn counts(&self, header: &RecordHeader) -> bool {
+    pub(crate) fn is_current(&self, header: &RecordHeader) -> bool {
         let place = location_of(header);
         let key = key_of(header);
         match header.kind {
-            Kind::Trash | Kind::Restore | Kind::Complete => {
-                self.entry(&key).is_some_and(|entry| entry.said == Some(place))
+            RecordKind::Trash | RecordKind::Restore | RecordKind::Complete => {
+                self.entry(&key).is_some_and(|entry| entry.state_record == Some(place))
             }
-            Kind::Delete => self.tombs.get(&key).is_some_and(|tombstone| tombstone.place == place),
-            Kind::Head | Kind::Member | Kind::LiveSet => {
-                self.fact(header.kind, header.key).is_some_and(|fact| fact.place == place)
+            RecordKind::Delete => self.tombstones.get(&key).is_some_and(|tombstone| tombstone.location == place),
+            RecordKind::Head | RecordKind::Member | RecordKind::LiveSet => {
+                self.fact(header.kind, header.key).is_some_and(|fact| fact.location == place)
             }
-            Kind::Shard | Kind::Padding | Kind::Footer => false,
+            RecordKind::Shard | RecordKind::Padding | RecordKind::Footer => false,
         }
     }
 
     /// Looks up a head, member record or live set.
     #[must_use]
-    pub fn fact(&self, kind: Kind, key: [u8; 32]) -> Option<Fact> {
+    pub(crate) fn fact(&self, kind: RecordKind, key: [u8; 32]) -> Option<FactEntry> {
         self.facts.get(&(kind, key)).copied()
     }
 
     /// Returns the keys of all facts of this kind, in order.
     #[must_use]
-    pub fn fact_keys(&self, kind: Kind) -> Vec<[u8; 32]> {
+    pub fn fact_keys(&self, kind: RecordKind) -> Vec<[u8; 32]> {
         self.facts.range((kind, [0; 32])..=(kind, [0xff; 32])).map(|((_, key), _)| *key).collect()
     }
 
     /// Returns the shard's tombstone, if it is in `segment` and must outlive that segment.
     #[must_use]
-    pub fn needed_tomb(&self, key: &ShardKey, segment: u64) -> Option<Tomb> {
-        let tombstone = self.tombs.get(key).filter(|tombstone| tombstone.place.segment == segment)?;
+    pub(crate) fn needed_tombstone(&self, key: &ShardKey, segment: u64) -> Option<Tombstone> {
+        let tombstone = self.tombstones.get(key).filter(|tombstone| tombstone.location.segment == segment)?;
         self.is_needed(key, tombstone, Some(segment)).then_some(*tombstone)
     }
 
     /// Returns the bytes of live records in a segment.
     #[must_use]
-    pub fn live(&self, segment: u64) -> u64 {
+    pub(crate) fn live(&self, segment: u64) -> u64 {
         self.segments.get(&segment).map_or(0, |facts| facts.live)
     }
 
     /// Returns the kind, key and index of every live record in a segment. Scans the whole table.
     #[must_use]
-    pub fn names_in(&self, segment: u64) -> Vec<(Kind, [u8; 32], usize)> {
-        let here = |place: &Place| place.segment == segment;
-        let has_record_here = |shard: &Shard| u64::from(shard.segment) == segment || u64::from(shard.said.0) == segment;
+    pub(crate) fn keys_in(&self, segment: u64) -> Vec<(RecordKind, [u8; 32], usize)> {
+        let here = |place: &RecordLocation| place.segment == segment;
+        let has_record_here =
+            |shard: &PackedShard| u64::from(shard.segment) == segment || u64::from(shard.state_record.0) == segment;
         let shards = self.shards.iter().filter(has_record_here).map(|shard| shard.key());
-        let tombs = self.tombs.keys().copied().filter(|key| self.needed_tomb(key, segment).is_some());
-        let facts = self.facts.iter().filter(|(_, fact)| here(&fact.place));
+        let tombs = self.tombstones.keys().copied().filter(|key| self.needed_tombstone(key, segment).is_some());
+        let facts = self.facts.iter().filter(|(_, fact)| here(&fact.location));
         let shards =
-            shards.chain(self.damaged_in(segment)).chain(tombs).map(|key| (Kind::Shard, key.stripe.0, key.index));
+            shards.chain(self.damaged_in(segment)).chain(tombs).map(|key| (RecordKind::Shard, key.stripe.0, key.index));
         shards.chain(facts.map(|((kind, key), _)| (*kind, *key, 0))).collect()
     }
 
     /// Returns whether a segment other than `besides` may hold a record that this tombstone covers.
-    fn is_needed(&self, key: &ShardKey, tombstone: &Tomb, besides: Option<u64>) -> bool {
+    fn is_needed(&self, key: &ShardKey, tombstone: &Tombstone, besides: Option<u64>) -> bool {
         let dead = self.dead.from(Bound::Included((*key, 0, 0)));
         let mut dead = dead.take_while(|dead| dead.stripe == key.stripe && usize::from(dead.index) == key.index);
-        self.blind.iter().any(|segment| besides != Some(*segment))
+        self.unread_segments.iter().any(|segment| besides != Some(*segment))
             || dead.any(|dead| dead.generation <= tombstone.generation && besides != Some(dead.segment.into()))
     }
 
     /// Forgets the dead records of `keys` in a durably removed segment, and any tombstones that only they needed. Call
-    /// it in batches before [`Table::remove_segment`].
-    pub fn forget_dead(&mut self, segment: u64, keys: &[ShardKey]) {
+    /// it in batches before [`LogTable::remove_segment`].
+    pub(crate) fn forget_dead(&mut self, segment: u64, keys: &[ShardKey]) {
         for key in keys {
             let dead = self.dead.from(Bound::Included((*key, 0, 0)));
             let dead = dead.take_while(|dead| dead.stripe == key.stripe && usize::from(dead.index) == key.index);
@@ -712,35 +721,38 @@ impl Table {
     }
 
     fn drop_tombstone_if_unneeded(&mut self, key: &ShardKey) {
-        if let Some(tombstone) = self.tombs.get(key).copied().filter(|tombstone| !self.is_needed(key, tombstone, None))
+        if let Some(tombstone) =
+            self.tombstones.get(key).copied().filter(|tombstone| !self.is_needed(key, tombstone, None))
         {
-            self.tombs.remove(key);
-            self.less(tombstone.place.segment, RECORD_LEN as u64);
+            self.tombstones.remove(key);
+            self.sub_live_bytes(tombstone.location.segment, RECORD_LEN as u64);
         }
     }
 
     /// Returns the shards with a dead record or a tombstone in a segment. Used when its records cannot be listed.
     #[must_use]
-    pub fn dead_in(&self, segment: u64) -> Vec<ShardKey> {
+    pub(crate) fn dead_in(&self, segment: u64) -> Vec<ShardKey> {
         let dead = self.dead.iter().filter(|dead| u64::from(dead.segment) == segment).map(|dead| dead.key().0);
-        dead.chain(self.tombs.iter().filter(|(_, tombstone)| tombstone.place.segment == segment).map(|(key, _)| *key))
-            .collect()
+        dead.chain(
+            self.tombstones.iter().filter(|(_, tombstone)| tombstone.location.segment == segment).map(|(key, _)| *key),
+        )
+        .collect()
     }
 
     /// Forgets a durably removed segment. Its live records must have been copied.
-    pub fn remove_segment(&mut self, segment: u64) {
+    pub(crate) fn remove_segment(&mut self, segment: u64) {
         if let Some(facts) = self.segments.remove(&segment) {
             self.bytes -= facts.bytes;
             self.records -= facts.records;
         }
-        if self.blind.remove(&segment) && self.blind.is_empty() {
-            self.settle();
+        if self.unread_segments.remove(&segment) && self.unread_segments.is_empty() {
+            self.drop_unneeded_tombstones();
         }
     }
 
     /// Forgets tombstones that no longer cover any record.
-    pub fn settle(&mut self) {
-        let keys: Vec<ShardKey> = self.tombs.keys().copied().collect();
+    pub(crate) fn drop_unneeded_tombstones(&mut self) {
+        let keys: Vec<ShardKey> = self.tombstones.keys().copied().collect();
         for key in &keys {
             self.drop_tombstone_if_unneeded(key);
         }
@@ -748,25 +760,25 @@ impl Table {
 
     /// Returns the statistics of each segment, by number.
     #[must_use]
-    pub fn segments(&self) -> &BTreeMap<u64, SegmentFacts> {
+    pub fn segments(&self) -> &BTreeMap<u64, SegmentStats> {
         &self.segments
     }
 
     /// Returns the bytes of all segments' records.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Returns the size that all segment files have once they are sealed.
     #[must_use]
-    pub fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         self.bytes + self.records * RECORD_LEN as u64 + self.segments.len() as u64 * 2 * BLOCK as u64
     }
 
     /// Returns the number of shards in the trash.
     #[must_use]
-    pub fn trashed(&self) -> usize {
+    pub(crate) fn trashed(&self) -> usize {
         self.trash.len()
     }
 
@@ -775,44 +787,44 @@ impl Table {
     pub(super) fn check(&self) {
         let mut counted: BTreeMap<u64, u64> = self.segments.keys().map(|segment| (*segment, 0)).collect();
         let mut add = |segment: u64, bytes: u64| *counted.entry(segment).or_default() += bytes;
-        let entries: Vec<Entry> = self.shards.iter().map(|shard| self.unpack(shard).unwrap()).collect();
+        let entries: Vec<ShardEntry> = self.shards.iter().map(|shard| self.unpack(shard).unwrap()).collect();
         for entry in &entries {
-            add(entry.place.segment, entry.extent());
-            if let Some(said) = entry.said {
+            add(entry.location.segment, entry.extent());
+            if let Some(said) = entry.state_record {
                 add(said.segment, RECORD_LEN as u64);
             }
         }
         for (key, entry) in &self.damaged.entries {
             assert!(self.entry(key).is_none(), "{key:?} is both held and damaged");
-            add(entry.place.segment, entry.extent());
+            add(entry.location.segment, entry.extent());
         }
-        self.tombs.values().for_each(|tombstone| add(tombstone.place.segment, RECORD_LEN as u64));
-        self.facts.values().for_each(|fact| add(fact.place.segment, fact.extent()));
+        self.tombstones.values().for_each(|tombstone| add(tombstone.location.segment, RECORD_LEN as u64));
+        self.facts.values().for_each(|fact| add(fact.location.segment, fact.extent()));
         let live: BTreeMap<u64, u64> = self.segments.iter().map(|(segment, facts)| (*segment, facts.live)).collect();
         assert_eq!(counted, live);
-        let trash = |held: &Held| matches!(held.state, ShardState::Trash { .. });
-        assert_eq!(self.trash.len(), entries.iter().filter(|entry| trash(&entry.held)).count());
+        let trash = |held: &ShardInfo| matches!(held.state, ShardState::Trash { .. });
+        assert_eq!(self.trash.len(), entries.iter().filter(|entry| trash(&entry.info)).count());
         assert_eq!(self.bytes, self.segments.values().map(|facts| facts.bytes).sum::<u64>());
         assert_eq!(self.records, self.segments.values().map(|facts| facts.records).sum::<u64>());
         let readable = entries.iter().filter(|entry| !entry.unreadable);
-        let (trashed, wanted): (Vec<&Entry>, Vec<&Entry>) = readable.partition(|entry| trash(&entry.held));
-        let sum = |entries: &[&Entry]| entries.iter().map(|entry| entry.extent()).sum::<u64>();
+        let (trashed, wanted): (Vec<&ShardEntry>, Vec<&ShardEntry>) = readable.partition(|entry| trash(&entry.info));
+        let sum = |entries: &[&ShardEntry]| entries.iter().map(|entry| entry.extent()).sum::<u64>();
         assert_eq!((self.usage.live, self.usage.trash), (sum(&wanted), sum(&trashed)));
         assert_eq!(self.usage.shards, wanted.len() as u64);
         let mut owned = BTreeMap::new();
-        wanted.iter().for_each(|entry| *owned.entry(entry.held.vault).or_default() += u64::from(entry.held.len));
-        assert_eq!(self.owned, owned);
+        wanted.iter().for_each(|entry| *owned.entry(entry.info.vault).or_default() += u64::from(entry.info.len));
+        assert_eq!(self.vault_bytes, owned);
     }
 
     /// Returns the bytes of a vault's live shards, without headers and overhead.
     #[must_use]
-    pub fn owned(&self, vault: VaultTag) -> u64 {
-        self.owned.get(&vault).copied().unwrap_or(0)
+    pub(crate) fn vault_bytes(&self, vault: VaultTag) -> u64 {
+        self.vault_bytes.get(&vault).copied().unwrap_or(0)
     }
 
     /// Returns the bytes in use.
     #[must_use]
-    pub fn usage(&self) -> Usage {
-        Usage { damaged: self.usage.damaged + self.damaged.bytes, ..self.usage }
+    pub fn usage(&self) -> StoreUsage {
+        StoreUsage { damaged: self.usage.damaged + self.damaged.bytes, ..self.usage }
     }
 }

@@ -9,7 +9,7 @@ use potluck_proto::blocks::chaining_values;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, StripeHeader, shard_len};
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
 use super::disk::FolderDisk;
 use super::disk::faults::{Faults, FaultyDisk};
@@ -26,7 +26,7 @@ pub(super) fn stripe(salt: u8, data_len: usize) -> Stripe {
     let scheme = Scheme::new(2, 1).unwrap();
     let len = shard_len(data_len, 2);
     let shard = |index: u8| (0..len).map(move |at| (at / 7) as u8 ^ salt ^ (index * 31));
-    let mut received = Pool::new(0).take(len);
+    let mut received = BufferPool::new(0).take(len);
     received.iter_mut().zip(shard(0)).for_each(|(byte, value)| *byte = value);
     let shards = vec![received.freeze(), shard(1).collect(), shard(2).collect()];
     let header = StripeHeader {
@@ -42,11 +42,11 @@ pub(super) fn stripe(salt: u8, data_len: usize) -> Stripe {
     (header.sign(&device_key), shards)
 }
 
-pub(super) fn options(segment_bytes: u64) -> Options {
-    Options {
+pub(super) fn options(segment_bytes: u64) -> StoreOptions {
+    StoreOptions {
         capacity: 1 << 40,
         segment_bytes,
-        fresh: StoreId([7; 16]),
+        new_id: StoreId([7; 16]),
         trash_ms: 0,
         clock: Arc::new(|| 1_700_000_000_000),
         threaded: false,
@@ -82,31 +82,31 @@ fn put_read_range_and_again_after_a_restart() {
         let path = folder.path().join(format!("threaded {threaded}"));
         let open = || {
             let disk = FolderDisk::open(&path).unwrap();
-            SegmentStore::open(Arc::new(disk), Options { threaded, ..options(1 << 20) }).unwrap()
+            SegmentStore::open(Arc::new(disk), StoreOptions { threaded, ..options(1 << 20) }).unwrap()
         };
         let store = open();
         for stripe in [&long, &short] {
             assert!(put(&store, stripe, 1).unwrap());
             assert!(!put(&store, stripe, 1).unwrap());
         }
-        let kept = store.with_table(Table::clone);
+        let kept = store.with_table(LogTable::clone);
         drop(store);
         let store = open();
-        assert!(store.found().is_whole());
-        assert_eq!((store.found().segments, store.found().sealed), (1, 1));
-        assert_eq!(store.with_table(Table::clone), kept);
+        assert!(store.recovery_report().is_whole());
+        assert_eq!((store.recovery_report().segments, store.recovery_report().sealed), (1, 1));
+        assert_eq!(store.with_table(LogTable::clone), kept);
         let key_of = |index| key(&long, index);
-        assert_eq!(store.read(key_of(1), 0..0, Check::Here).unwrap().data, long.1[1]);
-        let read = store.read(key_of(1), 70_000..70_001, Check::Here).unwrap();
+        assert_eq!(store.read(key_of(1), 0..0, VerifyBy::Store).unwrap().data, long.1[1]);
+        let read = store.read(key_of(1), 70_000..70_001, VerifyBy::Store).unwrap();
         assert_eq!(read.offset, 65_536);
         assert_eq!(read.data, long.1[1][65_536..131_072]);
         assert_eq!(read.header, *long.0.bytes());
         assert_eq!(store.header(&long.0.id()).unwrap(), long.0);
-        assert_eq!(store.read(key(&short, 1), 0..0, Check::Reader).unwrap().data, short.1[1]);
+        assert_eq!(store.read(key(&short, 1), 0..0, VerifyBy::Reader).unwrap().data, short.1[1]);
         assert_eq!(store.verify(key_of(1)).unwrap(), long.1[1].len() as u64);
-        assert!(matches!(store.read(key_of(1), 0..1 << 40, Check::Here), Err(StoreError::Range)));
-        assert!(matches!(store.read(key_of(0), 0..0, Check::Here), Err(StoreError::NotFound)));
-        let held = store.held(&long.0.id());
+        assert!(matches!(store.read(key_of(1), 0..1 << 40, VerifyBy::Store), Err(StoreError::Range)));
+        assert!(matches!(store.read(key_of(0), 0..0, VerifyBy::Store), Err(StoreError::NotFound)));
+        let held = store.shards_of(&long.0.id());
         assert_eq!((held.len(), held[0].touched, held[0].scheme), (1, 3, long.0.scheme));
         assert_eq!(store.usage().shards, 2);
         let mut stripes = vec![long.0.id(), short.0.id()];
@@ -132,7 +132,7 @@ fn trash_revival_and_emptying_survive_restarts() {
     let store = open(&disk);
     assert_eq!(store.usage().shards, 0);
     // Reading revives.
-    store.read(key(1), 0..0, Check::Here).unwrap();
+    store.read(key(1), 0..0, VerifyBy::Store).unwrap();
     // Putting again revives.
     assert!(!put(&store, &stripe, 2).unwrap());
     assert_eq!(store.trashed_by(99, None, 10), []);
@@ -142,14 +142,14 @@ fn trash_revival_and_emptying_survive_restarts() {
     assert!(store.delete(key(0), 1_000).unwrap() && !store.delete(key(0), 1_000).unwrap());
     drop(store);
     let store = open(&disk);
-    let held = store.held(&stripe.0.id());
+    let held = store.shards_of(&stripe.0.id());
     assert_eq!(held.iter().map(|held| (held.index, held.complete)).collect::<Vec<_>>(), [(1, false), (2, true)]);
     assert!(held.iter().all(|held| held.state == ShardState::Live));
     assert_eq!(store.usage().trash, 0);
     // A deleted shard can be put again. The old tombstone does not cover it.
     assert!(put(&store, &stripe, 0).unwrap());
     drop(store);
-    assert_eq!(open(&disk).held(&stripe.0.id()).len(), 3);
+    assert_eq!(open(&disk).shards_of(&stripe.0.id()).len(), 3);
 }
 
 #[test]
@@ -166,11 +166,11 @@ fn any_flipped_bit_is_noticed_and_the_shard_is_missing_for_good() {
             Ok(_) => {}
             Err(StoreError::Corrupt(_)) => {
                 lost += 1;
-                assert_eq!(store.lost(), 1);
+                assert_eq!(store.lost_count(), 1);
                 assert!(matches!(store.verify(key(&stripe, 0)), Err(StoreError::NotFound)));
                 drop(store);
                 let store = open(&disk);
-                assert_eq!(store.held(&stripe.0.id()), [], "the next start knows too");
+                assert_eq!(store.shards_of(&stripe.0.id()), [], "the next start knows too");
                 assert!(put(&store, &stripe, 0).unwrap());
             }
             Err(error) => panic!("{error:?}"),
@@ -178,7 +178,7 @@ fn any_flipped_bit_is_noticed_and_the_shard_is_missing_for_good() {
         drop(disk);
     }
     // Use a segment without unused space, so that flips hit records.
-    let small = Options { segment_bytes: BLOCK as u64, ..options(0) };
+    let small = StoreOptions { segment_bytes: BLOCK as u64, ..options(0) };
     for seed in 0..300 {
         let disk = double(seed);
         let store = SegmentStore::open(Arc::new(disk.clone()), small.clone()).unwrap();
@@ -251,7 +251,7 @@ fn a_state_change_after_a_failed_write_always_wins() {
         disk.crash();
         drop(store);
         let store = open(&disk);
-        assert_eq!(store.held(&stripe.0.id())[0].state, ShardState::Live, "seed {seed}");
+        assert_eq!(store.shards_of(&stripe.0.id())[0].state, ShardState::Live, "seed {seed}");
     }
 }
 
@@ -275,7 +275,7 @@ fn a_failed_copy_does_not_outlive_the_shards_deletion() {
         assert!(store.delete(key(&stripe, 0), 5).unwrap());
         disk.crash();
         drop(store);
-        assert_eq!(open(&disk).held(&stripe.0.id()), [], "seed {seed}");
+        assert_eq!(open(&disk).shards_of(&stripe.0.id()), [], "seed {seed}");
     }
 }
 
@@ -291,22 +291,22 @@ fn trashed_shards_count_as_live_after_a_gap() {
     }
     store.trash(key(&first, 0), 5).unwrap();
     store.revive(key(&first, 0)).unwrap();
-    let word = store.with_table(|table| table.entry(&key(&first, 0)).unwrap().said.unwrap());
+    let word = store.with_table(|table| table.entry(&key(&first, 0)).unwrap().state_record.unwrap());
     store.set_complete(key(&last, 0)).unwrap();
     disk.crash();
     drop(store);
     disk.open(&segment_name(word.segment)).unwrap().write_at(word.offset, &[&[0xa5; BLOCK]]).unwrap();
     let store = open(&disk);
-    assert_eq!(store.found().gaps.len(), 1);
-    assert_eq!(store.held(&first.0.id())[0].state, ShardState::Live);
+    assert_eq!(store.recovery_report().gaps.len(), 1);
+    assert_eq!(store.shards_of(&first.0.id())[0].state, ShardState::Live);
     assert!(!store.delete(key(&first, 0), 100).unwrap());
     // The next state change is written, so it holds even after the gap is gone.
     store.revive(key(&first, 0)).unwrap();
-    assert!(!store.with_table(|table| table.is_doubted(&key(&first, 0))));
+    assert!(!store.with_table(|table| table.needs_rewrite(&key(&first, 0))));
     drop(store);
     let store = open(&disk);
-    assert!(!store.with_table(|table| table.is_doubted(&key(&first, 0))));
-    assert_eq!(store.held(&first.0.id())[0].state, ShardState::Live);
+    assert!(!store.with_table(|table| table.needs_rewrite(&key(&first, 0))));
+    assert_eq!(store.shards_of(&first.0.id())[0].state, ShardState::Live);
 }
 
 /// A failed put may be on disk. A later tombstone must last as long as the segment that may hold it.
@@ -332,7 +332,7 @@ fn a_failed_write_does_not_resurrect_a_shard() {
         disk.crash();
         drop(store);
         let store = SegmentStore::open(Arc::new(disk.clone()), options(32 << 10)).unwrap();
-        assert_eq!(store.held(&goes.0.id()), [], "seed {seed}");
+        assert_eq!(store.shards_of(&goes.0.id()), [], "seed {seed}");
         store.verify(key(&stays, 0)).unwrap();
     }
 }
@@ -345,7 +345,7 @@ fn a_full_disk_takes_no_puts_but_deletions_and_gives_space_back() {
     let held: Vec<&Stripe> = stripes.iter().take_while(|stripe| put(&store, stripe, 0).is_ok()).collect();
     assert!(held.len() > 10 && held.len() < stripes.len(), "{}", held.len());
     assert!(matches!(put(&store, &stripes[held.len()], 0), Err(StoreError::Full)));
-    assert!(store.full());
+    assert!(store.is_full());
     for stripe in &held[1..] {
         store.trash(key(stripe, 0), 1).unwrap();
         assert!(store.delete(key(stripe, 0), 1).unwrap());
@@ -365,7 +365,7 @@ fn a_full_disk_takes_no_puts_but_deletions_and_gives_space_back() {
 #[test]
 fn capacity_is_kept_whatever_the_disk_has() {
     let disk = double(1);
-    let store = SegmentStore::open(Arc::new(disk), Options { capacity: 300_000, ..options(1 << 20) }).unwrap();
+    let store = SegmentStore::open(Arc::new(disk), StoreOptions { capacity: 300_000, ..options(1 << 20) }).unwrap();
     let stripe = stripe(8, 200_000);
     for index in 0..2 {
         put(&store, &stripe, index).unwrap();
@@ -379,26 +379,26 @@ fn heads_are_kept_through_compaction_and_restarts() {
     let disk = double(1);
     let store = SegmentStore::open(Arc::new(disk.clone()), options(64 << 10)).unwrap();
     for round in 0..40_u8 {
-        store.keep(Kind::Head, [round % 3; 32], &[round; 9_000]).unwrap();
+        store.put_fact(RecordKind::Head, [round % 3; 32], &[round; 9_000]).unwrap();
     }
-    assert!(store.keep(Kind::Shard, [1; 32], &[]).is_err());
+    assert!(store.put_fact(RecordKind::Shard, [1; 32], &[]).is_err());
     let mut emptied = 0;
     while store.compact().unwrap().is_some() {
         emptied += 1;
     }
     assert!(emptied > 3, "{emptied}");
     let check = |store: &SegmentStore| {
-        assert_eq!(store.kept_keys(Kind::Head), [[0; 32], [1; 32], [2; 32]]);
+        assert_eq!(store.fact_keys(RecordKind::Head), [[0; 32], [1; 32], [2; 32]]);
         for newest in 37..40_u8 {
-            assert_eq!(store.kept(Kind::Head, [newest % 3; 32]).unwrap(), vec![newest; 9_000]);
+            assert_eq!(store.read_fact(RecordKind::Head, [newest % 3; 32]).unwrap(), vec![newest; 9_000]);
         }
-        assert!(matches!(store.kept(Kind::LiveSet, [1; 32]), Err(StoreError::NotFound)));
+        assert!(matches!(store.read_fact(RecordKind::LiveSet, [1; 32]), Err(StoreError::NotFound)));
     };
     check(&store);
-    let kept = store.with_table(Table::clone);
+    let kept = store.with_table(LogTable::clone);
     drop(store);
     let store = SegmentStore::open(Arc::new(disk), options(64 << 10)).unwrap();
-    assert_eq!(store.with_table(Table::clone), kept);
+    assert_eq!(store.with_table(LogTable::clone), kept);
     check(&store);
 }
 
@@ -408,22 +408,23 @@ fn foreign_segments_and_a_lost_id_file_are_reported() {
     let other = double(2);
     let stripe = stripe(1, 1_000);
     put(&open(&disk), &stripe, 0).unwrap();
-    let elsewhere = Options { fresh: StoreId([8; 16]), ..options(1 << 20) };
+    let elsewhere = StoreOptions { new_id: StoreId([8; 16]), ..options(1 << 20) };
     put(&SegmentStore::open(Arc::new(other.clone()), elsewhere).unwrap(), &stripe, 1).unwrap();
     // A segment of the other store under a name of this one.
     let file = other.open(&segment_name(1)).unwrap();
     let bytes = file.read_at(0..file.len().unwrap()).unwrap();
     disk.create(&segment_name(2), bytes.len() as u64).unwrap().write_at(0, &[&bytes]).unwrap();
     let store = open(&disk);
-    assert_eq!(store.found().unusable.len(), 1);
-    assert_eq!(store.held(&stripe.0.id()).len(), 1);
+    assert_eq!(store.recovery_report().unusable.len(), 1);
+    assert_eq!(store.shards_of(&stripe.0.id()).len(), 1);
     drop(store);
     // If the file that names the store is lost, the segments supply the id.
     disk.unlink(&segment_name(2)).unwrap();
     disk.unlink(recovery::STORE_NAME).unwrap();
-    let store = SegmentStore::open(Arc::new(disk), Options { fresh: StoreId([1; 16]), ..options(1 << 20) }).unwrap();
+    let store =
+        SegmentStore::open(Arc::new(disk), StoreOptions { new_id: StoreId([1; 16]), ..options(1 << 20) }).unwrap();
     store.verify(key(&stripe, 0)).unwrap();
-    assert!(store.found().is_whole());
+    assert!(store.recovery_report().is_whole());
 }
 
 /// Runs with and without a writer thread.
@@ -433,7 +434,7 @@ fn writers_readers_and_compaction_side_by_side() {
     let real = || Arc::new(FolderDisk::open(&folder.path().join("segments")).unwrap()) as Arc<dyn Disk>;
     let double = || Arc::new(double(1)) as Arc<dyn Disk>;
     for (threaded, disk) in [(false, double()), (true, double()), (true, real())] {
-        let store = SegmentStore::open(disk.clone(), Options { threaded, ..options(512 << 10) }).unwrap();
+        let store = SegmentStore::open(disk.clone(), StoreOptions { threaded, ..options(512 << 10) }).unwrap();
         let stripes: Vec<Stripe> =
             (0..24).map(|salt| stripe(salt, if salt % 3 == 0 { 150_000 } else { 5_000 })).collect();
         let stop = AtomicBool::new(false);
@@ -447,7 +448,7 @@ fn writers_readers_and_compaction_side_by_side() {
                             for stripe in mine {
                                 for index in 0..3 {
                                     put(store, stripe, index).unwrap();
-                                    let read = store.read(key(stripe, index), 0..0, Check::Here).unwrap();
+                                    let read = store.read(key(stripe, index), 0..0, VerifyBy::Store).unwrap();
                                     assert_eq!(read.data, stripe.1[index]);
                                     store.set_complete(key(stripe, index)).unwrap();
                                     store.trash(key(stripe, index), round).unwrap();
@@ -473,16 +474,20 @@ fn writers_readers_and_compaction_side_by_side() {
             stop.store(true, Ordering::Relaxed);
             assert!(emptier.join().unwrap() > 3);
         });
-        assert_eq!(store.lost(), 0);
-        let kept = store.with_table(Table::clone);
+        assert_eq!(store.lost_count(), 0);
+        let kept = store.with_table(LogTable::clone);
         // Imitate a kill: the active segment and those queued for sealing stay unsealed.
         std::mem::forget(store);
         let store = SegmentStore::open(disk, options(512 << 10)).unwrap();
-        assert_eq!(store.with_table(Table::clone), kept);
-        let unsealed = store.found().segments - store.found().sealed;
-        assert!(store.found().is_whole() && (unsealed == 1 || threaded && unsealed > 1), "{:?}", store.found());
+        assert_eq!(store.with_table(LogTable::clone), kept);
+        let unsealed = store.recovery_report().segments - store.recovery_report().sealed;
+        assert!(
+            store.recovery_report().is_whole() && (unsealed == 1 || threaded && unsealed > 1),
+            "{:?}",
+            store.recovery_report()
+        );
         for stripe in &stripes {
-            let held = store.held(&stripe.0.id());
+            let held = store.shards_of(&stripe.0.id());
             assert_eq!(held.iter().map(|held| (held.index, held.complete)).collect::<Vec<_>>(), [(1, true)]);
         }
     }
@@ -495,7 +500,7 @@ fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
     for seed in 0..30 {
         let disk = double(seed);
         let threaded = seed % 2 == 0;
-        let options = Options { threaded, ..options(512 << 10) };
+        let options = StoreOptions { threaded, ..options(512 << 10) };
         let store = SegmentStore::open(Arc::new(disk.clone()), options.clone()).unwrap();
         if seed % 3 > 0 {
             disk.set_faults(Faults { write: 0.1, sync: 0.1, ..Faults::default() });
@@ -526,11 +531,11 @@ fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
         drop(store);
         let store = SegmentStore::open(Arc::new(disk), options).unwrap();
         for (key, is) in known.into_iter().flatten() {
-            let held = store.held(&key.stripe).iter().any(|held| held.index == key.index);
+            let held = store.shards_of(&key.stripe).iter().any(|held| held.index == key.index);
             assert!(is.is_none_or(|is| is == held), "seed {seed}: {key:?} should be {is:?}");
             if held {
                 let stripe = stripes.iter().find(|stripe| stripe.0.id() == key.stripe).unwrap();
-                assert_eq!(store.read(key, 0..0, Check::Here).unwrap().data, stripe.1[key.index], "seed {seed}");
+                assert_eq!(store.read(key, 0..0, VerifyBy::Store).unwrap().data, stripe.1[key.index], "seed {seed}");
             }
         }
     }
@@ -552,12 +557,12 @@ fn a_disk_that_others_have_filled_accepts_small_records() {
     let free = disk.space().unwrap().free;
     let _others = disk.create("others", free - (1 << 20)).unwrap();
     let store = open(&disk);
-    assert!(store.full() && disk.space().unwrap().free < 2 << 20);
-    assert_eq!(store.log.left(), 0);
+    assert!(store.is_full() && disk.space().unwrap().free < 2 << 20);
+    assert_eq!(store.log.bytes_left(), 0);
     assert_eq!(store.compact().unwrap(), None, "too little is dead");
     assert!(store.delete(gone, 9).unwrap());
-    assert_eq!(store.read(back, 0..0, Check::Here).unwrap().data, stripes[2].1[0]);
-    store.keep(Kind::Member, [1; 32], b"record").unwrap();
+    assert_eq!(store.read(back, 0..0, VerifyBy::Store).unwrap().data, stripes[2].1[0]);
+    store.put_fact(RecordKind::Member, [1; 32], b"record").unwrap();
     assert!(matches!(put(&store, &stripes[3], 1), Err(StoreError::Full)));
 }
 
@@ -597,14 +602,14 @@ fn an_old_trash_record_keeps_its_expiry() {
     let entry = store.entry(&key).unwrap();
     let header = RecordHeader {
         generation: entry.generation,
-        trashed: Some(Trashed::Until(700)),
-        ..RecordHeader::bare(Kind::Trash, key.stripe.0, 0)
+        trashed: Some(TrashTime::Until(700)),
+        ..RecordHeader::bare(RecordKind::Trash, key.stripe.0, 0)
     };
-    store.log.append(Job::new(&*store.disk, header, &[], &[], &[])).unwrap();
+    store.log.append(PendingRecord::new(&*store.disk, header, &[], &[], &[])).unwrap();
     drop(store);
     for trash_ms in [300, 500, 900] {
         let disk = disk.copy();
-        let store = SegmentStore::open(Arc::new(disk), Options { trash_ms, ..options(1 << 20) }).unwrap();
+        let store = SegmentStore::open(Arc::new(disk), StoreOptions { trash_ms, ..options(1 << 20) }).unwrap();
         // Ask as upkeep does: was it trashed at least `trash_ms` ago?
         let over = |now_ms: u64| now_ms.checked_sub(trash_ms).is_some_and(|since| store.delete(key, since).unwrap());
         assert!(!over(699), "{trash_ms}");
@@ -618,17 +623,17 @@ fn a_disk_counts_as_full_while_it_cannot_create_a_segment() {
     let disk = double(1);
     let stripe = stripe(1, 1_000);
     let store = open(&disk);
-    assert!(!store.full());
+    assert!(!store.is_full());
     disk.set_faults(Faults { names: 1.0, ..Faults::default() });
     for index in [0, 1] {
         assert!(matches!(put(&store, &stripe, index), Err(StoreError::Full)));
-        assert!(store.full());
+        assert!(store.is_full());
         assert_eq!(store.compact().unwrap(), None);
     }
     disk.set_faults(Faults::default());
-    assert!(store.full(), "nobody has tried it");
+    assert!(store.is_full(), "nobody has tried it");
     assert_eq!(store.compact().unwrap(), None);
-    assert!(!store.full() && put(&store, &stripe, 0).unwrap());
+    assert!(!store.is_full() && put(&store, &stripe, 0).unwrap());
     assert!(disk.list().unwrap().iter().all(|name| name != "trial"));
 }
 
@@ -638,23 +643,23 @@ fn reclaimable_trash_counts_as_free_space() {
     let store = SegmentStore::open(Arc::new(disk.clone()), options(256 << 10)).unwrap();
     let stripes: Vec<Stripe> = (0..90).map(|salt| stripe(salt, 300_000)).collect();
     let held = stripes.iter().take_while(|stripe| put(&store, stripe, 0).is_ok()).count();
-    assert!(held > 30 && held < stripes.len() && store.full(), "{held}");
-    let lacking = store.lacking();
+    assert!(held > 30 && held < stripes.len() && store.is_full(), "{held}");
+    let lacking = store.trash_to_free();
     assert!(lacking > 0);
     let keys = stripes[..held].iter().map(|stripe| key(stripe, 0));
     keys.clone().for_each(|key| store.trash(key, 5).unwrap());
-    assert!(store.full(), "all of it has its time");
-    store.set_ready(store.usage().trash);
-    assert!(!store.full());
+    assert!(store.is_full(), "all of it has its time");
+    store.set_reclaimable_trash(store.usage().trash);
+    assert!(!store.is_full());
     // Delete only enough to reach the target headroom.
     let mut freed = 0;
-    for key in keys.take_while(|_| store.lacking() > 0) {
+    for key in keys.take_while(|_| store.trash_to_free() > 0) {
         freed += store.with_table(|table| table.in_trash(&key)).unwrap().1;
         assert!(store.delete(key, 5).unwrap());
     }
     assert!((lacking / 2..2 * lacking + (1 << 20)).contains(&freed), "{freed} for {lacking}");
-    store.set_ready(0);
-    assert!(!store.full(), "compaction frees it");
+    store.set_reclaimable_trash(0);
+    assert!(!store.is_full(), "compaction frees it");
     while store.compact().unwrap().is_some() {}
     assert!(put(&store, &stripes[held], 0).unwrap());
 }
@@ -671,7 +676,7 @@ fn unknown_version_stays(version: u8, advice: &str) {
     let stripe = stripe(1, 1_000);
     let store = open(&disk);
     put(&store, &stripe, 0).unwrap();
-    store.keep(Kind::Head, [1; 32], b"head").unwrap();
+    store.put_fact(RecordKind::Head, [1; 32], b"head").unwrap();
     store.close();
     drop(store);
     let file = disk.open(&segment_name(1)).unwrap();
@@ -687,15 +692,15 @@ fn unknown_version_stays(version: u8, advice: &str) {
     let end = bytes.len() as u64;
     file.write_at(end - BLOCK as u64, &[&[0; BLOCK]]).unwrap();
     let older = open(&disk);
-    assert!(!older.found().is_whole() && older.held(&stripe.0.id()).is_empty());
-    assert!(older.found().gaps[0].why.contains(advice));
+    assert!(!older.recovery_report().is_whole() && older.shards_of(&stripe.0.id()).is_empty());
+    assert!(older.recovery_report().gaps[0].why.contains(advice));
     assert_eq!(older.compact().unwrap(), None);
     drop(older);
     assert!(disk.has(&segment_name(1)));
     disk.open(&segment_name(1)).unwrap().write_at(0, &[&bytes]).unwrap();
     let newer = open(&disk);
     assert_eq!(newer.verify(key(&stripe, 0)).unwrap(), stripe.1[0].len() as u64);
-    assert_eq!(&newer.kept(Kind::Head, [1; 32]).unwrap()[..], b"head");
+    assert_eq!(&newer.read_fact(RecordKind::Head, [1; 32]).unwrap()[..], b"head");
 }
 
 /// A segment header and the file that names the store are both redundant.
@@ -718,7 +723,7 @@ fn a_loss_gives_the_store_another_lineage_and_a_torn_end_does_not() {
     let store = open(&disk);
     let before = store.lineage();
     (0..3).for_each(|index| assert!(put(&store, &stripe, index).unwrap()));
-    let at = |index: usize| store.entry(&key(&stripe, index)).unwrap().place.offset;
+    let at = |index: usize| store.entry(&key(&stripe, index)).unwrap().location.offset;
     let first = at(0);
     let last = at(2);
     // Without a footer.

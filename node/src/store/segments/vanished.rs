@@ -14,8 +14,8 @@ use potluck_proto::id::StripeId;
 
 use super::SegmentStore;
 use super::compaction::CompactError;
-use super::format::Kind;
-use super::locks::Name;
+use super::format::RecordKind;
+use super::locks::LockKey;
 use super::log::{lock, segment_name, segment_number};
 use super::recovery::STORE_NAME;
 use crate::store::ShardKey;
@@ -28,12 +28,12 @@ const SEGMENTS_A_SKIP: usize = 1000;
 
 /// Lets a large store skip most checks for vanished segments. Listing 30,000 files takes 30 ms.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
+pub(crate) struct FolderWatch {
     changed: Option<Vec<SystemTime>>,
     skipped: usize,
 }
 
-impl Watch {
+impl FolderWatch {
     /// Returns whether a listing is due. Some file systems miss changes in a folder's time, so the skips are limited.
     fn is_due(&mut self, segments: usize, changed: Option<Vec<SystemTime>>) -> bool {
         let is_same = changed.is_some() && self.changed == changed;
@@ -45,19 +45,19 @@ impl Watch {
 
 /// The result of salvaging a deleted segment.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Salvaged {
+pub(crate) struct Salvaged {
     /// Bytes that were copied out of it.
-    pub copied: u64,
+    pub(crate) copied: u64,
     /// The number of shards that were lost with it.
-    pub lost: u64,
+    pub(crate) lost: u64,
     /// The heads, member records and live sets that were lost with it. The caller has them in memory, and stores them
     /// again.
-    pub facts: BTreeSet<(Kind, [u8; 32])>,
+    pub(crate) facts: BTreeSet<(RecordKind, [u8; 32])>,
 }
 
 impl SegmentStore {
     /// Like `vanished`, but usually skips the listing if the folder is unchanged and the last listing found nothing.
-    pub(crate) fn vanished_since(&self, watch: &mut Watch) -> io::Result<Vec<u64>> {
+    pub(crate) fn vanished_since(&self, watch: &mut FolderWatch) -> io::Result<Vec<u64>> {
         let segments = lock(&self.table).segments().len();
         let is_due = watch.is_due(segments, self.disk.listing_changed());
         let vanished = if is_due { self.vanished() } else { Ok(Vec::new()) };
@@ -97,15 +97,15 @@ impl SegmentStore {
         for segment in segments {
             self.files.forget(*segment);
         }
-        let before = self.lost();
+        let before = self.lost_count();
         let mut after = None;
         while let stripes = self.stripes(after, BATCH_SIZE)
             && let Some(last) = stripes.last()
         {
             after = Some(*last);
             for stripe in stripes.iter().copied() {
-                for key in self.held(&stripe).iter().map(|held| ShardKey { stripe, index: held.index }) {
-                    let place = self.entry(&key).map(|entry| entry.place);
+                for key in self.shards_of(&stripe).iter().map(|held| ShardKey { stripe, index: held.index }) {
+                    let place = self.entry(&key).map(|entry| entry.location);
                     let place = place.filter(|place| segments.binary_search(&place.segment).is_ok());
                     if place.is_some_and(|place| lock(&self.table).set_unreadable(key, place, true)) {
                         self.count_lost(key);
@@ -113,18 +113,18 @@ impl SegmentStore {
                 }
             }
         }
-        if self.lost() > before {
+        if self.lost_count() > before {
             tracing::error!("the store's folder is gone or empty: its shards count as missing until it is back");
-            self.renew_lineage(self.lost());
+            self.renew_lineage(self.lost_count());
         }
     }
 
     /// Copies what can still be read of a vanished segment, and drops the other shards. The
     /// segment counts as vanished until all its other records have been stored again.
-    pub fn salvage(&self, segment: u64) -> Salvaged {
+    pub(crate) fn salvage(&self, segment: u64) -> Salvaged {
         let mut compacting = lock(&self.compacting);
         compacting.take_if(|emptying| emptying.segment == segment);
-        let names = || lock(&self.table).names_in(segment);
+        let names = || lock(&self.table).keys_in(segment);
         let mut salvaged = Salvaged::default();
         if !self.disk.open(&segment_name(segment)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             return salvaged;
@@ -138,12 +138,12 @@ impl SegmentStore {
         let mut states = VecDeque::new();
         for name @ (kind, key, index) in names() {
             let shard = ShardKey { stripe: StripeId(key), index };
-            let place = lock(&self.table).entry(&shard).map(|entry| entry.place);
+            let place = lock(&self.table).entry(&shard).map(|entry| entry.location);
             lock(&self.table).forget_damaged_in(&shard, segment);
             if kind.is_fact() {
                 salvaged.facts.insert((kind, key));
             } else if let Some(place) = place.filter(|place| place.segment == segment) {
-                let _claim = self.locks.claim(name);
+                let _claim = self.locks.lock(name);
                 lock(&self.table).forget(shard, place);
                 self.count_lost(shard);
                 salvaged.lost += 1;
@@ -154,10 +154,10 @@ impl SegmentStore {
         // State records and tombstones can be rewritten from the table.
         self.move_all(segment, states, &mut salvaged);
         if salvaged.lost > 0 {
-            self.renew_lineage(self.lost());
+            self.renew_lineage(self.lost_count());
         }
         if names().is_empty()
-            && let Err(error) = self.forget_segment(&self.begin_emptying(segment))
+            && let Err(error) = self.forget_segment(&self.begin_compaction(segment))
         {
             tracing::debug!(segment, %error, "a deleted segment cannot be forgotten yet");
         }
@@ -165,12 +165,12 @@ impl SegmentStore {
     }
 
     /// Copies the readable ones of these records out of a segment. Returns false if a write has failed.
-    fn move_all(&self, segment: u64, mut names: VecDeque<Name>, salvaged: &mut Salvaged) -> bool {
+    fn move_all(&self, segment: u64, mut names: VecDeque<LockKey>, salvaged: &mut Salvaged) -> bool {
         let mut batch_size = BATCH_SIZE;
         while !names.is_empty() {
-            let mut batch: VecDeque<Name> = names.iter().take(batch_size).copied().collect();
+            let mut batch: VecDeque<LockKey> = names.iter().take(batch_size).copied().collect();
             let count = batch.len();
-            match self.move_out(segment, &mut batch) {
+            match self.copy_out(segment, &mut batch) {
                 Ok(bytes) => salvaged.copied += bytes,
                 Err(CompactError::Append(_)) => return false,
                 // One bad record has failed the whole batch, so continue one by one.

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::context::Subsystem;
 use crate::store::{StoreError, VaultTag};
 use crate::vaults::Vaults;
-use crate::vaults::endings::{judge, stated};
+use crate::vaults::endings::{ended_vaults, update_countdowns};
 
 /// The time between two checks of the countdowns.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -43,10 +43,10 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
 /// Acts on the current countdowns. `trashed` holds the vaults whose shards this run has already moved to the trash.
 async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
     let view = vaults.membership.view();
-    let before = vaults.endings.counts.lock().clone();
+    let before = vaults.endings.countdowns.lock().clone();
     let running_ms = vaults.ctx.running_ms();
-    let (counts, expired) = judge(stated(&view.table), &before, running_ms);
-    let was_expired = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
+    let (counts, expired) = update_countdowns(ended_vaults(&view.table), &before, running_ms);
+    let was_expired = before.iter().filter(|(_, count)| count.remaining(running_ms).is_zero()).map(|(vault, _)| *vault);
     let cancelled: BTreeSet<VaultId> = was_expired.filter(|vault| !expired.contains(vault)).collect();
     vaults.live_sets.set_ended(expired.clone());
     trashed.retain(|vault| expired.contains(vault));
@@ -63,10 +63,10 @@ async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<
     // Saved after the revival, so that a node which is stopped midway resumes it.
     vaults.blocking(move |vaults| vaults.endings.set(counts)).await??;
     // A node without a majority may have an outdated table, so it trashes nothing.
-    if !expired.is_subset(trashed) && view.majority() {
+    if !expired.is_subset(trashed) && view.has_majority() {
         let ended = expired.clone();
         let shards = for_each_batch(vaults, &expired, move |vaults, stripes| {
-            vaults.live_sets.give_up(&ended, stripes, running_ms)
+            vaults.live_sets.trash_ended(&ended, stripes, running_ms)
         })
         .await?;
         tracing::info!(vaults = expired.len(), shards, "moved the shards of ended vaults to the trash");
@@ -82,7 +82,7 @@ fn revive(vaults: &Vaults, vault_ids: &BTreeSet<VaultId>, stripes: &[StripeId]) 
         match vaults.store.header(stripe) {
             Ok(header) if vault_ids.contains(&header.vault) => vaults.live_sets.hold(stripe, 0)?,
             // A stripe with a damaged header is left to repair.
-            Err(error) if !error.lost() => return Err(error),
+            Err(error) if !error.is_shard_lost() => return Err(error),
             _ => continue,
         }
         revived += 1;
@@ -105,7 +105,7 @@ async fn for_each_batch(
         let mut stripes = vaults.store.stripes(after, BATCH_SIZE);
         let Some(last) = stripes.last() else { return Ok(done) };
         after = Some(*last);
-        stripes.retain(|stripe| vaults.store.held(stripe).first().is_some_and(|held| tags.contains(&held.vault)));
+        stripes.retain(|stripe| vaults.store.shards_of(stripe).first().is_some_and(|held| tags.contains(&held.vault)));
         vaults.throttle.pace(stripes.len() * HEADER_READ_COST).await;
         let act = act.clone();
         done += vaults.blocking(move |vaults| act(vaults, &stripes)).await??;

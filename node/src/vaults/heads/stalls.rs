@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::replica::ReplicaList;
-use potluck_proto::verdict::{long_mark, mark};
+use potluck_proto::verdict::{short_id_prefix, vault_prefix};
 use potluck_proto::wire;
 use tokio::time::Instant;
 
@@ -44,15 +44,15 @@ impl Stalls {
     pub(super) fn note(&mut self, view: &Arc<View>, vault: VaultId, list: &ReplicaList, answered: usize) {
         let earlier = self.0.remove(&vault).filter(|stall| stall.is_unchanged_in(view));
         let is_up = |node: &NodeId| *node == view.me || view.is_up(node);
-        let awaited = Vec::from_iter(list.members().filter(|node| !is_up(node) && !view.gone(node)));
+        let awaited = Vec::from_iter(list.members().filter(|node| !is_up(node) && !view.is_gone(node)));
         // A node that is up and has not answered may do so in a moment.
         if awaited.is_empty() || answered < list.members().filter(is_up).count() {
             return;
         }
         let report = wire::Stall {
-            vault: long_mark(&vault),
+            vault: vault_prefix(&vault),
             lacking: list.quorum().saturating_sub(answered).clamp(1, awaited.len()) as u32,
-            awaited: awaited.iter().map(|node| mark(&node.0)).collect(),
+            awaited: awaited.iter().map(|node| short_id_prefix(&node.0)).collect(),
         };
         let now = Instant::now();
         let since = earlier.map_or(now, |stall| stall.since);

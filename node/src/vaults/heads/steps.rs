@@ -57,7 +57,7 @@ impl Steps {
 
 /// A node's own steps and those of its peers.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct StepCounters {
     /// Its persisted steps, which may be announced.
     own: Steps,
     /// Heads were accepted since the last step.
@@ -74,7 +74,7 @@ pub(super) struct Memory {
     reporters: BTreeSet<NodeId>,
 }
 
-impl Memory {
+impl StepCounters {
     /// Starts a run from the stored bytes, if any. Persist the result before announcing it.
     pub(super) fn begin(found: Option<&[u8]>, leap: u32) -> Result<Self, DecodeError> {
         let Some(bytes) = found else { return Ok(Self { own: Steps::after(0, leap), leap, ..Self::default() }) };
@@ -94,12 +94,12 @@ impl Memory {
     }
 
     /// Records that heads were accepted.
-    pub(super) fn moves(&mut self) {
+    pub(super) fn note_new_heads(&mut self) {
         self.has_new_heads = true;
     }
 
     /// Records a peer's steps, and returns the step that is remembered for it. That advances only if the peer knows it.
-    pub(super) fn hear(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
+    pub(super) fn record_peer(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
         let last = self.others.get(&node).copied().unwrap_or(0);
         if steps.now == last || !Steps::from_wire(steps).knows(last) {
             return last;
@@ -120,7 +120,7 @@ impl Memory {
     }
 
     /// Records the last step of this node that the peer `by` remembers.
-    pub(super) fn is_told(&mut self, by: NodeId, step: u64) {
+    pub(super) fn record_remembered(&mut self, by: NodeId, step: u64) {
         let is_made_up = step >= self.own.now.saturating_add(MAX_STEPS_AHEAD);
         if !self.own.knows(step) && !is_made_up && self.reporters.insert(by) {
             self.forgotten = self.forgotten.max(Some(step));
@@ -139,13 +139,13 @@ impl Memory {
     }
 
     /// Records that these steps are on disk.
-    pub(super) fn kept(&mut self, steps: Steps) {
+    pub(super) fn mark_saved(&mut self, steps: Steps) {
         self.own = steps;
         self.forgotten = self.forgotten.filter(|step| !steps.knows(*step));
     }
 
     /// Records a failed write, so that it is retried.
-    pub(super) fn not_kept(&mut self) {
+    pub(super) fn mark_unsaved(&mut self) {
         self.has_new_heads = true;
         self.has_unsaved_peers = true;
     }
@@ -167,31 +167,31 @@ mod tests {
     const ME: NodeId = NodeId([1; 32]);
 
     /// Simulates a startup from `disk`.
-    fn start(disk: &mut Vec<u8>, leap: u32) -> Memory {
-        let memory = Memory::begin(Some(&disk[..]).filter(|disk| !disk.is_empty()), leap).unwrap();
+    fn start(disk: &mut Vec<u8>, leap: u32) -> StepCounters {
+        let memory = StepCounters::begin(Some(&disk[..]).filter(|disk| !disk.is_empty()), leap).unwrap();
         *disk = memory.encode(memory.own());
         memory
     }
 
-    fn take(memory: &mut Memory, disk: &mut Vec<u8>) {
-        memory.moves();
+    fn take(memory: &mut StepCounters, disk: &mut Vec<u8>) {
+        memory.note_new_heads();
         let (steps, bytes) = memory.next().unwrap();
         *disk = bytes;
-        memory.kept(steps);
+        memory.mark_saved(steps);
         assert_eq!(memory.next(), None);
     }
 
     /// Returns whether the other names a step that this one has forgotten.
-    fn is_set_back(memory: &mut Memory, other: &mut Memory) -> bool {
-        let step = other.hear(ME, &memory.own().to_wire());
-        memory.is_told(NodeId([2; 32]), step);
+    fn is_set_back(memory: &mut StepCounters, other: &mut StepCounters) -> bool {
+        let step = other.record_peer(ME, &memory.own().to_wire());
+        memory.record_remembered(NodeId([2; 32]), step);
         !memory.own().knows(step)
     }
 
     #[test]
     fn restarts_are_not_taken_for_rollbacks() {
         let mut disk = Vec::new();
-        let mut others = [Memory::default(), Memory::default()];
+        let mut others = [StepCounters::default(), StepCounters::default()];
         for life in 0..20 {
             let mut memory = start(&mut disk, life * 7 % 5);
             for step in 0..life {
@@ -206,8 +206,8 @@ mod tests {
     #[test]
     fn peers_report_a_rollback_until_the_node_has_handled_it() {
         let mut disk = Vec::new();
-        let mut other = Memory::default();
-        let mut away = Memory::default();
+        let mut other = StepCounters::default();
+        let mut away = StepCounters::default();
         let mut memory = start(&mut disk, 5);
         let copies = [disk.clone(), {
             take(&mut memory, &mut disk);
@@ -222,14 +222,14 @@ mod tests {
         for (copy, leap) in copies.into_iter().zip([1000, 20_000]) {
             let mut disk = copy;
             let memory_of_others = other.encode(Steps::default());
-            let mut other = Memory::begin(Some(&memory_of_others), 0).unwrap();
+            let mut other = StepCounters::begin(Some(&memory_of_others), 0).unwrap();
             let mut memory = start(&mut disk, leap);
             assert!(is_set_back(&mut memory, &mut other));
             take(&mut memory, &mut disk);
             assert!(is_set_back(&mut memory, &mut other), "the first answer may get lost");
             assert!(memory.has_forgotten());
             let (steps, bytes) = memory.next_after_forgotten().unwrap();
-            (disk, _) = (bytes, memory.kept(steps));
+            (disk, _) = (bytes, memory.mark_saved(steps));
             assert!(!is_set_back(&mut memory, &mut other) && !memory.has_forgotten());
             let mut memory = start(&mut disk, 2);
             assert!(!is_set_back(&mut memory, &mut other) && !is_set_back(&mut memory, &mut away));
@@ -239,23 +239,23 @@ mod tests {
     #[test]
     fn a_lying_peer_is_believed_only_once() {
         let mut memory = start(&mut Vec::new(), 0);
-        memory.is_told(ME, u64::MAX);
+        memory.record_remembered(ME, u64::MAX);
         assert!(!memory.has_forgotten());
         for step in [1000, 1 << 40, 1 << 41] {
-            memory.is_told(ME, step);
+            memory.record_remembered(ME, step);
             assert_eq!(memory.has_forgotten(), step == 1000);
             if let Some((steps, _)) = memory.next_after_forgotten() {
-                memory.kept(steps);
+                memory.mark_saved(steps);
             }
         }
     }
 
     #[test]
     fn the_stored_format_is_as_documented() {
-        let mut memory = Memory::begin(None, 0).unwrap();
-        memory.hear(ME, &wire::Steps { found: 0, first: 3, now: 9 });
+        let mut memory = StepCounters::begin(None, 0).unwrap();
+        memory.record_peer(ME, &wire::Steps { found: 0, first: 3, now: 9 });
         let expected = [&[1, 0][..], &1u64.to_le_bytes(), &[1], &ME.0, &9u64.to_le_bytes()].concat();
         assert_eq!(memory.next().unwrap().1, expected);
-        assert!((0..expected.len()).all(|cut| Memory::begin(Some(&expected[..cut]), 0).is_err()));
+        assert!((0..expected.len()).all(|cut| StepCounters::begin(Some(&expected[..cut]), 0).is_err()));
     }
 }

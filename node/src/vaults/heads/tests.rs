@@ -22,11 +22,11 @@ fn store_on(disk: &FaultyDisk) -> Arc<SegmentStore> {
 }
 
 /// The heads that a store holds, on a node that knows of one vault.
-fn open(store: Arc<SegmentStore>) -> (Heads, Arc<Membership>) {
+fn open(store: Arc<SegmentStore>) -> (HeadReplicas, Arc<Membership>) {
     let table = MemberTable::new(key(1).public().into());
     let membership = Arc::new(Membership::open(store.clone(), key(2), table, Arc::new(|| 0)).unwrap());
-    membership.learn_vault(VaultCert::issue(&key(1), key(5).public().into(), 0, 0));
-    (Heads::open(store, Executor::inline(), membership.clone(), Arc::new(|| 0), 0).unwrap(), membership)
+    membership.add_vault(VaultCert::issue(&key(1), key(5).public().into(), 0, 0));
+    (HeadReplicas::open(store, Executor::inline(), membership.clone(), Arc::new(|| 0), 0).unwrap(), membership)
 }
 
 /// An exchange request that carries one device's head.
@@ -50,7 +50,7 @@ async fn nobody_brings_a_head_that_a_revoked_device_has_signed_since() {
     let before = brought(1);
     assert_eq!(heads.exchange(OTHER, &before).await.unwrap().heads, before.heads);
     let revocations = vec![Revocation::issue(&key(5), key(6).public().into(), 0).as_bytes().clone()];
-    assert_eq!(membership.merge(&wire::Table { revocations, ..Default::default() }).news, 1);
+    assert_eq!(membership.merge(&wire::Table { revocations, ..Default::default() }).added, 1);
     let after = heads.exchange(OTHER, &brought(u64::MAX)).await.unwrap();
     assert_eq!(after.heads, before.heads, "the thief's changes nothing");
     assert_eq!(heads.exchange(OTHER, &before).await.unwrap().heads, before.heads, "what was written before counts");
@@ -59,13 +59,13 @@ async fn nobody_brings_a_head_that_a_revoked_device_has_signed_since() {
 #[test]
 fn a_new_head_and_a_new_list_change_a_vaults_mark() {
     let mut replica = Replica::default();
-    let mark = |replica: &Replica| digests::mark(&VaultId([5; 32]), replica);
+    let mark = |replica: &Replica| digests::fingerprint(&VaultId([5; 32]), replica);
     let mut marks = BTreeSet::from([mark(&replica)]);
     for counter in 1..3 {
         replica.write(SignedHead::decode(brought(counter).heads.remove(0)).unwrap()).unwrap();
         assert!(marks.insert(mark(&replica)));
     }
-    replica.follow(&ReplicaList::new([OTHER]), None);
+    replica.switch_list(&ReplicaList::new([OTHER]), None);
     assert!(marks.insert(mark(&replica)));
     assert!(marks.contains(&mark(&Replica::decode(&replica.encode()).unwrap())));
 }
@@ -83,7 +83,7 @@ async fn a_node_whose_disk_has_lost_heads_says_that_it_has_forgotten() {
             heads.exchange(OTHER, &brought(counter)).await.unwrap();
         }
         assert!(!heads.read(&ask).await.unwrap().memory.unwrap().forgotten);
-        let place = store.with_table(|table| table.fact(Kind::Head, vault)).unwrap().place;
+        let place = store.with_table(|table| table.fact(RecordKind::Head, vault)).unwrap().location;
         // Something was acknowledged after it.
         membership.persist().unwrap();
         // After a clean shutdown the footer lists every record. After a crash only readable ones are known.

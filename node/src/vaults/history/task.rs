@@ -25,7 +25,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
         let is_last = tokio::time::timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_ok();
         unsaved.append(&mut vaults.heads.history.unsaved.lock());
         for (vault, timeline) in vaults.heads.history.timelines.lock().iter_mut() {
-            let has_changed = timeline.advance(
+            let has_changed = timeline.expire(
                 vaults.ctx.running_ms(),
                 vaults.live_sets.delay_elapsed(vault),
                 vaults.ctx.config.trash_time,

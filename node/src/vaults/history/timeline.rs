@@ -46,7 +46,7 @@ pub(crate) struct Timeline(Vec<TimelineEntry>);
 
 impl Timeline {
     /// Adds a head, and returns whether it is new.
-    pub(crate) fn note(&mut self, head: &SignedHead, now_ms: u64) -> bool {
+    pub(crate) fn record(&mut self, head: &SignedHead, now_ms: u64) -> bool {
         if self.0.iter().rev().any(|entry| entry.head == head.bytes()) {
             return false;
         }
@@ -57,7 +57,7 @@ impl Timeline {
             previous_arrival_ms = last.arrival_ms;
         }
         let live_set = head.live_set;
-        let is_guests = head.is_guests();
+        let is_guests = head.is_from_guest();
         let head = head.bytes().clone();
         self.0.push(TimelineEntry {
             head,
@@ -120,7 +120,7 @@ impl Timeline {
 
     /// Drops the heads whose data has been garbage for the `trash` time. `delay_elapsed` is the newest live set whose
     /// grace period is over. Returns whether anything has changed.
-    pub(crate) fn advance(&mut self, running_ms: u64, delay_elapsed: u64, trash: Duration) -> bool {
+    pub(crate) fn expire(&mut self, running_ms: u64, delay_elapsed: u64, trash: Duration) -> bool {
         let mut has_changed = false;
         self.0.retain_mut(|entry| {
             let since_ms = if entry.live_set < delay_elapsed { entry.expired_ms.min(running_ms) } else { NOT_YET };
@@ -137,7 +137,7 @@ impl Timeline {
         heads.extend(own.filter_map(|entry| Some((entry.arrival_ms, SignedHead::decode(entry.head).ok()?))));
         heads.sort_by_key(|(time_ms, _)| *time_ms);
         for (time_ms, head) in &heads {
-            self.note(head, *time_ms);
+            self.record(head, *time_ms);
         }
     }
 
@@ -206,19 +206,19 @@ mod tests {
         {
             let mut timeline = Timeline::default();
             let good = Vec::from_iter((1..=30).map(|day| head(day, 0, 1)));
-            good.iter().zip(1..).for_each(|(head, day)| _ = timeline.note(head, day * 24 * HOUR));
+            good.iter().zip(1..).for_each(|(head, day)| _ = timeline.record(head, day * 24 * HOUR));
             for number in 0..count {
-                timeline.note(&head(100 + number, number, width), month + number * pause);
+                timeline.record(&head(100 + number, number, width), month + number * pause);
                 assert!(timeline.bytes() <= MAX_BYTES);
             }
-            assert!(good.iter().all(|head| !timeline.note(head, 0)), "{count} heads, {pause} ms apart");
+            assert!(good.iter().all(|head| !timeline.record(head, 0)), "{count} heads, {pause} ms apart");
         }
     }
 
     #[test]
     fn a_steady_stream_of_commits_leaves_some_of_every_day() {
         let mut timeline = Timeline::default();
-        (0..30 * 24 * 6).for_each(|number| _ = timeline.note(&head(number + 1, 0, 1), number * HOUR / 6));
+        (0..30 * 24 * 6).for_each(|number| _ = timeline.record(&head(number + 1, 0, 1), number * HOUR / 6));
         let longest = timeline.0.windows(2).map(|two| two[1].arrival_ms - two[0].arrival_ms).max().unwrap();
         assert!(longest < 24 * HOUR, "{} hours", longest / HOUR);
     }
@@ -227,16 +227,16 @@ mod tests {
     fn a_newcomer_adopts_the_older_heads_and_keeps_them_until_the_trash_is_emptied() {
         let mut timeline = Timeline::default();
         let trash = Duration::from_millis(HOUR);
-        timeline.note(&head(2, 1, 1), 50);
+        timeline.record(&head(2, 1, 1), 50);
         timeline.adopt(vec![(10, head(1, 0, 1)), (20, head(2, 1, 1))]);
         assert!(timeline.to_wire().iter().map(|past| past.time_ms).eq([10, 20]));
-        assert!(!timeline.advance(5 * HOUR, 0, trash));
-        assert!(timeline.advance(9 * HOUR, 1, trash) && !timeline.advance(10 * HOUR - 1, 1, trash));
+        assert!(!timeline.expire(5 * HOUR, 0, trash));
+        assert!(timeline.expire(9 * HOUR, 1, trash) && !timeline.expire(10 * HOUR - 1, 1, trash));
 
         let mut bytes = timeline.encode();
         assert_eq!(Timeline::decode(&bytes).unwrap(), timeline);
         *bytes.last_mut().unwrap() ^= 1;
         assert!(Timeline::decode(&bytes).is_err());
-        assert!(timeline.advance(10 * HOUR, 1, trash) && timeline.0.len() == 1);
+        assert!(timeline.expire(10 * HOUR, 1, trash) && timeline.0.len() == 1);
     }
 }

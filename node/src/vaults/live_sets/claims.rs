@@ -24,13 +24,13 @@ const MAX_VAULTS: usize = 1024;
 
 /// The latest answer of a vault's head replicas.
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct QuorumAnswer {
     pub(crate) at: Option<Instant>,
     /// The newest live set; `None` if no settled quorum agreed on one.
     pub(crate) newest: Option<u64>,
 }
 
-impl Answer {
+impl QuorumAnswer {
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {
         self.at.is_some_and(|at| now.saturating_duration_since(at) < CACHE_LIFETIME)
     }
@@ -48,11 +48,11 @@ pub(crate) fn is_ahead(number: u64, newest: u64) -> bool {
 
 /// The cached answers.
 #[derive(Default)]
-pub(crate) struct Claims(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<Answer>>>>);
+pub(crate) struct ClaimCache(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<QuorumAnswer>>>>);
 
-impl Claims {
+impl ClaimCache {
     /// Returns a vault's entry, which one task refreshes while the others wait. Returns `None` if the cache is full.
-    pub(crate) fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
+    pub(crate) fn entry(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<QuorumAnswer>>> {
         let mut answers = self.0.lock();
         if answers.len() >= MAX_VAULTS && !answers.contains_key(&vault) {
             // A locked entry is being refreshed.
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn only_a_settled_quorum_refuses_and_only_what_is_far_ahead() {
-        let answer = |newest| Answer { at: None, newest };
+        let answer = |newest| QuorumAnswer { at: None, newest };
         let refused = |newest, number| answer(newest).refuses(number);
         assert!(!refused(None, u64::MAX), "nobody knows");
         // A pruning device names the next live set.
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn answers_are_bounded_and_forgotten_for_others() {
-        let claims = Claims::default();
+        let claims = ClaimCache::default();
         let now = Instant::now();
         let vault = |number: u32| {
             let mut id = [0; 32];
@@ -87,11 +87,11 @@ mod tests {
             VaultId(id)
         };
         for number in 0..MAX_VAULTS as u32 {
-            let answer = claims.about(vault(number), now).unwrap();
-            *answer.try_lock().unwrap() = Answer { at: Some(now), newest: Some(1) };
+            let answer = claims.entry(vault(number), now).unwrap();
+            *answer.try_lock().unwrap() = QuorumAnswer { at: Some(now), newest: Some(1) };
         }
-        assert!(claims.about(vault(u32::MAX), now).is_none());
-        assert!(claims.about(vault(3), now).is_some());
-        assert!(claims.about(vault(u32::MAX), now + CACHE_LIFETIME).is_some());
+        assert!(claims.entry(vault(u32::MAX), now).is_none());
+        assert!(claims.entry(vault(3), now).is_some());
+        assert!(claims.entry(vault(u32::MAX), now + CACHE_LIFETIME).is_some());
     }
 }

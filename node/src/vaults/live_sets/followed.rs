@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::clocks::Stamp;
+use potluck_proto::clocks::DualTimestamp;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::StripeId;
 use potluck_proto::live_set::LiveSet;
@@ -26,20 +26,20 @@ const MAX_DATES: usize = 512;
 
 /// A vault's newest live set, and how far this node has applied it.
 #[derive(Debug, Clone)]
-pub(crate) struct Followed {
+pub(crate) struct FollowedLiveSet {
     /// The stripe that contains the live set.
     pub(crate) list: StripeId,
     pub(crate) live_set: Arc<LiveSet>,
     /// All local shards that it condemns are in the trash.
-    pub(crate) done: bool,
+    pub(crate) is_applied: bool,
     /// The bytes of shards that were in their grace period when it was last applied.
-    pub(crate) waiting: u64,
+    pub(crate) bytes_in_grace_period: u64,
     /// The newest live set whose grace period is over.
     delay_elapsed: u64,
     /// The same on most other nodes. They would refuse the shards that this live set makes garbage.
     pub(crate) delay_elapsed_elsewhere: u64,
     /// The live sets that are still in their grace period, and since when this node has followed each.
-    dated: Vec<(u64, Stamp)>,
+    dated: Vec<(u64, DualTimestamp)>,
     /// Set until the raised `last_needed` numbers are on disk.
     pending_raise: Option<PendingRaise>,
 }
@@ -54,16 +54,16 @@ struct PendingRaise {
 
 /// Whether a vault still needs a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Liveness {
     Needed,
     /// The stripe is in its grace period. The value is its `last_needed` number.
-    Waiting(u64),
-    Condemned,
+    InGracePeriod(u64),
+    Garbage,
 }
 
-impl Followed {
+impl FollowedLiveSet {
     /// Begins to follow a live set after the `last` one.
-    pub(crate) fn after(last: Option<&Self>, list: StripeId, live_set: LiveSet, now: Stamp) -> Self {
+    pub(crate) fn after(last: Option<&Self>, list: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
         let applied =
             last.and_then(|last| last.pending_raise.as_ref().map_or(Some(&last.live_set), |it| it.applied.as_ref()));
         // Another list under the same number must not profit from that number's age.
@@ -78,8 +78,8 @@ impl Followed {
         Self {
             list,
             live_set: Arc::new(live_set),
-            done: false,
-            waiting: 0,
+            is_applied: false,
+            bytes_in_grace_period: 0,
             delay_elapsed,
             delay_elapsed_elsewhere,
             dated,
@@ -93,28 +93,28 @@ impl Followed {
     }
 
     /// Returns whether the grace period of the newest live set is still running.
-    pub(crate) fn waits(&self) -> bool {
+    pub(crate) fn is_in_grace_period(&self) -> bool {
         self.delay_elapsed < self.live_set.number()
     }
 
     /// Ends the grace period of the live sets that are older than `delay`, and of those up to `freed`, which the owner
     /// has released early. Returns whether a date had to be corrected.
-    pub(crate) fn ripen(&mut self, delay: Duration, freed: u64, now: Stamp) -> bool {
-        let corrected = self.dated.iter_mut().filter_map(|(_, since)| since.mend(now).then_some(())).count();
-        let lasted = self.dated.iter().filter(|(_, since)| since.has_lasted(delay, now)).map(|(number, _)| *number);
+    pub(crate) fn advance_grace_period(&mut self, delay: Duration, freed: u64, now: DualTimestamp) -> bool {
+        let corrected = self.dated.iter_mut().filter_map(|(_, since)| since.backfill(now).then_some(())).count();
+        let lasted = self.dated.iter().filter(|(_, since)| since.has_elapsed(delay, now)).map(|(number, _)| *number);
         let delay_elapsed =
             if delay.is_zero() { NO_GRACE_PERIOD } else { lasted.fold(freed, u64::max).min(self.live_set.number()) };
         if delay_elapsed > self.delay_elapsed {
             self.delay_elapsed = delay_elapsed;
-            self.done = false;
+            self.is_applied = false;
         }
         self.dated.retain(|(number, _)| *number > self.delay_elapsed);
         corrected > 0
     }
 
     /// Returns how much of the newest live set's grace period is left.
-    pub(crate) fn left(&self, delay: Duration, now: Stamp) -> Duration {
-        self.dated.last().map_or(Duration::ZERO, |(_, since)| since.left(delay, now))
+    pub(crate) fn grace_period_left(&self, delay: Duration, now: DualTimestamp) -> Duration {
+        self.dated.last().map_or(Duration::ZERO, |(_, since)| since.remaining(delay, now))
     }
 
     /// Returns a value that changes whenever the liveness of some stripe may change.
@@ -123,21 +123,21 @@ impl Followed {
     }
 
     /// Records that the live set is applied to all local stripes.
-    pub(crate) fn applied(&mut self, waiting: u64) {
-        self.done = true;
+    pub(crate) fn mark_applied(&mut self, waiting: u64) {
+        self.is_applied = true;
         self.pending_raise = None;
-        self.waiting = waiting;
+        self.bytes_in_grace_period = waiting;
     }
 
     /// Returns whether the vault needs a stripe with this `last_needed` number.
-    pub(crate) fn fate(&self, stripe: &StripeId, last_needed: u64) -> Fate {
-        let leaves_out = |live_set: &LiveSet| live_set.condemns(stripe, last_needed, last_needed);
+    pub(crate) fn liveness(&self, stripe: &StripeId, last_needed: u64) -> Liveness {
+        let leaves_out = |live_set: &LiveSet| live_set.is_unreferenced(stripe, last_needed, last_needed);
         if !leaves_out(&self.live_set) {
-            return Fate::Needed;
+            return Liveness::Needed;
         }
         let raised = self.pending_raise.as_ref().filter(|it| !it.applied.as_deref().is_some_and(leaves_out));
         let last_needed = raised.map_or(last_needed, |it| it.last_needed);
-        if last_needed < self.delay_elapsed { Fate::Condemned } else { Fate::Waiting(last_needed) }
+        if last_needed < self.delay_elapsed { Liveness::Garbage } else { Liveness::InGracePeriod(last_needed) }
     }
 
     /// Returns the record for the store. Layout: FORMAT.md, "History".
@@ -146,7 +146,7 @@ impl Followed {
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let mut encoder = Encoder::new();
         encoder.raw(self.list.as_bytes());
-        if self.waits() {
+        if self.is_in_grace_period() {
             encoder.raw(TAG_WITH_DATES).u64(self.delay_elapsed).varint(self.dated.len() as u64);
             for (number, since) in &self.dated {
                 since.encode(encoder.u64(*number));
@@ -168,17 +168,17 @@ impl Followed {
             delay_elapsed = decoder.u64("ripe")?;
         }
         for _ in 0..if has_dates { decoder.count("dates", MAX_DATES)? } else { 0 } {
-            dated.push((decoder.u64("sweep")?, Stamp::decode(&mut decoder)?));
+            dated.push((decoder.u64("sweep")?, DualTimestamp::decode(&mut decoder)?));
         }
         let live_set = Arc::new(LiveSet::decode(decoder.raw("sweep", decoder.left())?)?);
         // A record without dates gets an impossible one. Correcting it restarts the grace period.
-        dated.extend(has_none.then(|| (live_set.number(), Stamp { wall_ms: None, running_ms: u64::MAX })));
+        dated.extend(has_none.then(|| (live_set.number(), DualTimestamp { wall_ms: None, running_ms: u64::MAX })));
         // The bytes in their grace period are not stored, so the live set is applied again to count them.
         Ok(Self {
             list,
             live_set,
-            done: delay_elapsed == NO_GRACE_PERIOD,
-            waiting: 0,
+            is_applied: delay_elapsed == NO_GRACE_PERIOD,
+            bytes_in_grace_period: 0,
             delay_elapsed,
             delay_elapsed_elsewhere: 0,
             dated,
@@ -206,7 +206,7 @@ mod tests {
         live_sets: Vec<(u64, bool)>,
         /// When a state could last use the stripe.
         needed: u64,
-        followed: Option<Followed>,
+        followed: Option<FollowedLiveSet>,
         record: Option<Vec<u8>>,
         last_needed: u64,
     }
@@ -228,25 +228,27 @@ mod tests {
         fn look(&mut self) {
             let list = StripeId([self.live_sets.len() as u8; ID_LEN]);
             let (number, lists) = self.newest();
-            let now = Stamp { wall_ms: None, running_ms: self.now };
+            let now = DualTimestamp { wall_ms: None, running_ms: self.now };
             if number > 0 && self.followed.as_ref().is_none_or(|followed| followed.list != list) {
                 let live_set = LiveSet::new(number, lists.then_some(&STRIPE));
-                self.followed = Some(Followed::after(self.followed.as_ref(), list, live_set, now));
+                self.followed = Some(FollowedLiveSet::after(self.followed.as_ref(), list, live_set, now));
             }
-            self.followed.iter_mut().for_each(|it| _ = it.ripen(Duration::from_millis(DELAY), 0, now));
+            self.followed.iter_mut().for_each(|it| _ = it.advance_grace_period(Duration::from_millis(DELAY), 0, now));
         }
 
         fn apply(&mut self) {
             let Some(followed) = &mut self.followed else { return };
-            if let Fate::Waiting(last_needed) = followed.fate(&STRIPE, self.last_needed) {
+            if let Liveness::InGracePeriod(last_needed) = followed.liveness(&STRIPE, self.last_needed) {
                 self.last_needed = last_needed;
             }
-            followed.applied(0);
+            followed.mark_applied(0);
             self.record = followed.encode();
         }
 
         fn is_condemned(&self) -> bool {
-            self.followed.as_ref().is_some_and(|followed| followed.fate(&STRIPE, self.last_needed) == Fate::Condemned)
+            self.followed
+                .as_ref()
+                .is_some_and(|followed| followed.liveness(&STRIPE, self.last_needed) == Liveness::Garbage)
         }
 
         fn explore(mut self, steps: usize) {
@@ -269,7 +271,7 @@ mod tests {
                     0 => next.now += 1,
                     1 => next.look(),
                     2 => next.apply(),
-                    3 => next.followed = next.record.as_ref().map(|kept| Followed::decode(kept).unwrap()),
+                    3 => next.followed = next.record.as_ref().map(|kept| FollowedLiveSet::decode(kept).unwrap()),
                     _ => next.live_set((step - 4) / 2, step % 2 == 1),
                 }
                 next.explore(steps - 1);
@@ -286,9 +288,9 @@ mod tests {
     #[test]
     fn a_live_set_that_waited_in_version_0_3_waits_for_a_whole_delay() {
         let record = [&STRIPE.0[..], TAG_WITHOUT_DATES, &2_u64.to_le_bytes(), &LiveSet::new(5, &[]).encode()].concat();
-        let mut followed = Followed::decode(&record).unwrap();
+        let mut followed = FollowedLiveSet::decode(&record).unwrap();
         let delay_elapsed = [100, 109, 110].map(|running_ms| {
-            followed.ripen(Duration::from_millis(10), 0, Stamp { wall_ms: None, running_ms });
+            followed.advance_grace_period(Duration::from_millis(10), 0, DualTimestamp { wall_ms: None, running_ms });
             followed.delay_elapsed()
         });
         assert_eq!(delay_elapsed, [2, 2, 5]);

@@ -53,7 +53,7 @@ fn stripe(number: usize) -> StripeId {
 /// Calls the production rule.
 fn condemns((number, listed): Swept, which: usize, born: u8, touched: u8) -> bool {
     let listed: Vec<StripeId> = (0..STRIPES).filter(|place| listed >> place & 1 == 1).map(stripe).collect();
-    LiveSet::new(number.into(), &listed).condemns(&stripe(which), born.into(), touched.into())
+    LiveSet::new(number.into(), &listed).is_unreferenced(&stripe(which), born.into(), touched.into())
 }
 
 fn head(made: Made, swept: Swept) -> SignedHead {

@@ -25,9 +25,9 @@ use tokio::time::Instant;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::Loop;
-use crate::store::{Check, ShardKey, StoreError};
+use crate::store::{ShardKey, StoreError, VerifyBy};
 use crate::vaults::live_sets::agreed_on;
-use crate::vaults::live_sets::claims::{Answer, is_ahead};
+use crate::vaults::live_sets::claims::{QuorumAnswer, is_ahead};
 use crate::vaults::{Vaults, head_reads};
 
 /// The delay after a start before checking for missed live sets.
@@ -75,7 +75,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
         }
         let began = Instant::now();
         let view = vaults.membership.view();
-        let hinted = vaults.live_sets.take_told();
+        let hinted = vaults.live_sets.take_hinted();
         let is_full_check = began >= next;
         let vault_ids: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
         let interval = (INTERVAL_PER_VAULT * vault_ids.len() as u32).clamp(MIN_INTERVAL, MAX_INTERVAL);
@@ -87,8 +87,8 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
             left |= found.is_none() && hinted.contains(&vault);
             is_unknown |= found.is_none();
         }
-        let has_pending = |vaults: &Vaults| !vaults.live_sets.following(true).is_empty();
-        if has_pending(&vaults) && view.majority() {
+        let has_pending = |vaults: &Vaults| !vaults.live_sets.versions(true).is_empty();
+        if has_pending(&vaults) && view.has_majority() {
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
@@ -118,14 +118,14 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
 /// Works out which trashed stripes are garbage, since a restart loses that set.
 async fn rebuild_garbage_set(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     let mut after = None;
-    let vault_ids = Arc::new(BTreeSet::from_iter(vaults.live_sets.following(false).into_keys()));
+    let vault_ids = Arc::new(BTreeSet::from_iter(vaults.live_sets.versions(false).into_keys()));
     let running_ms = vaults.ctx.running_ms();
     while !vault_ids.is_empty() {
         let vault_ids = Arc::clone(&vault_ids);
         let sorted = vaults.blocking(move |vaults| {
             let trashed = vaults.store.trashed_by(u64::MAX, after, BATCH_SIZE);
             let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
-            vaults.live_sets.sort_out(&vault_ids, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
+            vaults.live_sets.collect_garbage(&vault_ids, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
             Ok::<_, StoreError>(trashed.last().copied())
         });
         after = sorted.await??;
@@ -138,7 +138,7 @@ async fn rebuild_garbage_set(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
 
 /// Applies the pending live sets to all local stripes.
 async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
-    let following = vaults.live_sets.following(true);
+    let following = vaults.live_sets.versions(true);
     let vault_ids: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
     let mut after = None;
     let mut gone = 0;
@@ -152,18 +152,18 @@ async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
         let vault_ids = vault_ids.clone();
         let running_ms = vaults.ctx.running_ms();
         let sorted =
-            vaults.blocking(move |vaults| vaults.live_sets.sort_out(&vault_ids, &stripes, running_ms)).await??;
-        vaults.throttle.pace(sorted.read as usize * HEADER_READ_COST).await;
-        vaults.throttle.yield_disk(sorted.read + 2 * sorted.gone).await;
-        vaults.ctx.metrics.swept_shards.inc_by(sorted.gone);
-        gone += sorted.gone;
+            vaults.blocking(move |vaults| vaults.live_sets.collect_garbage(&vault_ids, &stripes, running_ms)).await??;
+        vaults.throttle.pace(sorted.headers_read as usize * HEADER_READ_COST).await;
+        vaults.throttle.yield_disk(sorted.headers_read + 2 * sorted.trashed).await;
+        vaults.ctx.metrics.swept_shards.inc_by(sorted.trashed);
+        gone += sorted.trashed;
         for (vault, bytes) in sorted.waiting {
             *waiting.entry(vault).or_default() += bytes;
         }
     }
     tracing::info!(shards = gone, "moved condemned shards to the trash");
     for (vault, version) in following {
-        if vaults.live_sets.applied(&vault, version, waiting.remove(&vault).unwrap_or(0)) {
+        if vaults.live_sets.mark_applied(&vault, version, waiting.remove(&vault).unwrap_or(0)) {
             vaults.blocking(move |vaults| vaults.live_sets.write(vault)).await??;
         }
     }
@@ -173,12 +173,12 @@ async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
 /// Follows a vault's newer live set if there is one, and advances its grace period. Returns `None` if that fails now.
 pub(crate) async fn check_vault(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<()> {
     let (number, list, delay_elapsed_elsewhere) = query_replicas(vaults, view, vault).await?;
-    if vaults.live_sets.is_news(&vault, (number, list)) {
+    if vaults.live_sets.is_newer(&vault, (number, list)) {
         let (header, data) = read_stripe(vaults, view, list).await?;
         let device = &header.device;
         let is_own = header.vault == vault;
         let is_authorized =
-            is_own && device.rights().contains(Rights::LIVE_SET) && !view.table.vault_states().revoked(device);
+            is_own && device.rights().contains(Rights::PRUNE) && !view.table.vault_states().is_revoked(device);
         match LiveSet::decode(&data) {
             Ok(live_set) if is_authorized && live_set.number() == number => {
                 vaults.live_sets.follow(vault, list, live_set, vaults.stamp())
@@ -188,21 +188,21 @@ pub(crate) async fn check_vault(vaults: &Arc<Vaults>, view: &View, vault: VaultI
         }
     }
     // Only a node that follows the newest live set may end a grace period: the data may have been restored meanwhile.
-    if vaults.live_sets.is_news(&vault, (number, list)) {
+    if vaults.live_sets.is_newer(&vault, (number, list)) {
         return Some(());
     }
     let table = vaults.membership.view().table.clone();
     let (delay, freed) = table
         .vault_states()
         .vault_policy(&vault)
-        .map(|vault_policy| (vault_policy.delay, vault_policy.freed))
+        .map(|vault_policy| (vault_policy.delay, vault_policy.exempt_up_to))
         .unwrap_or_default();
     // A leaving node cannot hand over the stripes that the others have deleted, so it adopts their progress.
     let freed = if vaults.record.is_leaving() { freed.max(delay_elapsed_elsewhere) } else { freed };
     let now = vaults.stamp();
     let has_new_dates = vaults.live_sets.with(&vault, |followed| {
         followed.delay_elapsed_elsewhere = delay_elapsed_elsewhere;
-        followed.ripen(delay, freed, now)
+        followed.advance_grace_period(delay, freed, now)
     });
     if has_new_dates && let Ok(Err(error)) = vaults.blocking(move |vaults| vaults.live_sets.write(vault)).await {
         tracing::warn!(%vault, %error, "the date of a sweep cannot be saved: its delay may last longer");
@@ -215,7 +215,7 @@ pub(crate) async fn check_vault(vaults: &Arc<Vaults>, view: &View, vault: VaultI
 /// The result is the live set's number (0 before the first), the stripe that contains it, and the newest live set whose
 /// grace period is over on most replicas.
 async fn query_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
-    let list = view.head_list(&vault);
+    let list = view.head_replicas(&vault);
     let answers = head_reads::ask_replicas(vaults, view, vault).await;
     // A node that reports no grace period has applied every live set at once.
     let mut delay_elapsed = Vec::from_iter(answers.iter().map(|answer| answer.delay_elapsed.unwrap_or(u64::MAX)));
@@ -224,7 +224,7 @@ async fn query_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Op
     let named = answers.into_iter().filter(|answer| answer.settled).map(|answer| {
         let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
         let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
-        let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_guests());
+        let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_from_guest());
         let newest = owners.iter().map(|head| head.live_set).max().unwrap_or(0);
         // A guest's head counts only if it has yet to learn of the newest live set.
         let late = guests.iter().filter(|head| head.live_set < newest);
@@ -235,7 +235,7 @@ async fn query_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Op
 
 /// Reads a whole stripe from its holders, verified against its id.
 async fn read_stripe(vaults: &Arc<Vaults>, view: &View, stripe: StripeId) -> Option<(SignedHeader, Vec<u8>)> {
-    let walk: Vec<NodeId> = view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect();
+    let walk: Vec<NodeId> = view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect();
     let holders = walk.into_iter().filter(|node| view.is_up(node));
     let answers = stream::iter(holders)
         .map(|node| fetch_any_shard(vaults, view, node, stripe))
@@ -270,8 +270,8 @@ async fn fetch_any_shard(
 ) -> Option<(SignedHeader, usize, Bytes)> {
     let (header, index, shard) = if node == view.me {
         let read = vaults.blocking(move |vaults| {
-            let index = vaults.store.held(&stripe).first()?.index;
-            let read = vaults.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
+            let index = vaults.store.shards_of(&stripe).first()?.index;
+            let read = vaults.live_sets.read(ShardKey { stripe, index }, 0..0, VerifyBy::Store).ok()?;
             Some((read.header, index, read.data))
         });
         read.await.ok()??
@@ -294,7 +294,7 @@ pub(crate) async fn follow_live_set(
     vault: VaultId,
     number: u64,
 ) -> Result<wire::FollowLiveSetReply, wire::Error> {
-    vaults.live_sets.tell(vault, number);
+    vaults.live_sets.hint(vault, number);
     let progress = vaults.blocking(move |vaults| vaults.live_sets.progress(&vault)).await;
     let progress = progress.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?;
     let delay = vaults
@@ -307,24 +307,28 @@ pub(crate) async fn follow_live_set(
         .unwrap_or_default();
     let now = vaults.stamp();
     Ok(wire::FollowLiveSetReply {
-        waits_s: vaults.live_sets.with(&vault, |it| it.left(delay, now)).as_secs(),
+        waits_s: vaults.live_sets.with(&vault, |it| it.grace_period_left(delay, now)).as_secs(),
         ..progress
     })
 }
 
 /// Fails if a device names a live set that its vault has not reached, according to a settled quorum of head replicas.
 /// They are asked only if the number is well ahead of the followed live set.
-pub(crate) async fn check_named(vaults: &Arc<Vaults>, vault: VaultId, number: u64) -> Result<(), wire::Error> {
+pub(crate) async fn check_claimed_live_set(
+    vaults: &Arc<Vaults>,
+    vault: VaultId,
+    number: u64,
+) -> Result<(), wire::Error> {
     if !is_ahead(number, vaults.live_sets.number(&vault)) {
         return Ok(());
     }
-    let Some(answer) = vaults.live_sets.claims.about(vault, Instant::now()) else { return Ok(()) };
+    let Some(answer) = vaults.live_sets.claims.entry(vault, Instant::now()) else { return Ok(()) };
     let mut answer = answer.lock().await;
     if !answer.is_fresh(Instant::now()) {
         let newest = query_replicas(vaults, &vaults.membership.view(), vault).await.map(|(number, ..)| number);
-        *answer = Answer { at: Some(Instant::now()), newest };
+        *answer = QuorumAnswer { at: Some(Instant::now()), newest };
         if let Some(newest) = newest.filter(|newest| *newest > 0) {
-            vaults.live_sets.tell(vault, newest);
+            vaults.live_sets.hint(vault, newest);
         }
     }
     if !answer.refuses(number) {

@@ -44,17 +44,19 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     let store = open();
     let live_sets = LiveSets::open(store.clone());
     let vaults = keys.each_ref().map(|vault| VaultId::from(vault.public()));
-    live_sets.follow(vaults[0], StripeId([7; 32]), LiveSet::new(1, &stripes[0][3..]), Stamp::default());
-    live_sets.with(&vaults[0], |followed| followed.ripen(std::time::Duration::ZERO, 0, Stamp::default()));
+    live_sets.follow(vaults[0], StripeId([7; 32]), LiveSet::new(1, &stripes[0][3..]), DualTimestamp::default());
+    live_sets.with(&vaults[0], |followed| {
+        followed.advance_grace_period(std::time::Duration::ZERO, 0, DualTimestamp::default())
+    });
     // The other live set was applied long ago, and its vault has many newer stripes.
-    live_sets.follow(vaults[1], StripeId([8; 32]), LiveSet::new(1, &[]), Stamp::default());
-    live_sets.state.lock().followed.get_mut(&vaults[1]).unwrap().done = true;
+    live_sets.follow(vaults[1], StripeId([8; 32]), LiveSet::new(1, &[]), DualTimestamp::default());
+    live_sets.state.lock().followed.get_mut(&vaults[1]).unwrap().is_applied = true;
 
-    let undone: BTreeSet<VaultId> = live_sets.following(true).into_keys().collect();
+    let undone: BTreeSet<VaultId> = live_sets.versions(true).into_keys().collect();
     let before = disk.reads();
-    let sorted = live_sets.sort_out(&undone, &store.stripes(None, usize::MAX), 5).unwrap();
+    let sorted = live_sets.collect_garbage(&undone, &store.stripes(None, usize::MAX), 5).unwrap();
     let reads = disk.reads() - before;
-    assert_eq!((sorted.gone, sorted.read), (3, 3));
+    assert_eq!((sorted.trashed, sorted.headers_read), (3, 3));
     assert!((3..=6).contains(&reads), "{reads} reads for 3 of {} stripes", 2 * STRIPES);
     let trashed = store.trashed_by(5, None, usize::MAX);
     assert!(trashed.iter().map(|key| key.stripe).eq(stripes[0][..3].iter().copied().collect::<BTreeSet<_>>()));
@@ -66,10 +68,13 @@ fn only_what_no_list_has_is_looked_at_where_a_record_does_not_say_whose_it_is() 
     let [own, other, none] = [[1; 8], [2; 8], [0; 8]].map(VaultTag);
     let [listed, unlisted] = [1, 2].map(|number| StripeId([number; 32]));
     let lists = BTreeMap::from([(own, Arc::new(LiveSet::new(1, &[listed])))]);
-    let told = |stripe, noted: &[VaultTag]| by_lists(&lists, &stripe, noted.iter().copied());
-    assert_eq!([told(listed, &[own]), told(unlisted, &[own])], [ByLists::Needed, ByLists::Unlisted]);
-    assert_eq!([told(listed, &[other]), told(unlisted, &[other])], [ByLists::Foreign, ByLists::Foreign]);
-    assert_eq!([told(listed, &[none]), told(unlisted, &[none])], [ByLists::Needed, ByLists::Unlisted]);
+    let told = |stripe, noted: &[VaultTag]| list_status(&lists, &stripe, noted.iter().copied());
+    assert_eq!([told(listed, &[own]), told(unlisted, &[own])], [ListStatus::Needed, ListStatus::Unlisted]);
+    assert_eq!([told(listed, &[other]), told(unlisted, &[other])], [ListStatus::Foreign, ListStatus::Foreign]);
+    assert_eq!([told(listed, &[none]), told(unlisted, &[none])], [ListStatus::Needed, ListStatus::Unlisted]);
     // One of its shards was copied by a version that records the tag.
-    assert_eq!([told(unlisted, &[none, other]), told(unlisted, &[none, own])], [ByLists::Foreign, ByLists::Unlisted]);
+    assert_eq!(
+        [told(unlisted, &[none, other]), told(unlisted, &[none, own])],
+        [ListStatus::Foreign, ListStatus::Unlisted]
+    );
 }

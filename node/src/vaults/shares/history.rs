@@ -23,7 +23,7 @@ const MAX_FALL_DIVISOR: u64 = 40;
 const GROWTH_DAYS: u64 = 14;
 
 /// One day's figures, in bytes: the usage by the prefix of each vault's id, and the contribution by each member's hash.
-pub(crate) struct Sample {
+pub(crate) struct UsageSample {
     pub(crate) taken: BTreeMap<u64, u64>,
     pub(crate) earned: BTreeMap<u64, u64>,
 }
@@ -39,14 +39,14 @@ struct Growth {
 
 /// The smoothed figures as of the last sample.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct History {
+pub(crate) struct UsageHistory {
     at_ms: u64,
     taken: BTreeMap<u64, Growth>,
     /// The least that each member counts as contributing.
     floors: BTreeMap<u64, u64>,
 }
 
-impl History {
+impl UsageHistory {
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) >= DAY_MS
     }
@@ -66,7 +66,7 @@ impl History {
 
     /// Returns the history after one more sample. A vault's size at its first sample is its first backup, and not
     /// growth.
-    pub(crate) fn next(&self, Sample { taken, mut earned }: Sample, at_ms: u64) -> Self {
+    pub(crate) fn next(&self, UsageSample { taken, mut earned }: UsageSample, at_ms: u64) -> Self {
         let passed = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
         let grown = |(vault, bytes): (u64, u64)| {
             let Some(old) = self.taken.get(&vault) else { return (vault, Growth { bytes, daily: 0, days: 0 }) };
@@ -128,10 +128,10 @@ mod tests {
         for day in 1..=28 {
             let taken = [(7, 1_000_000 + 500 * day)].into();
             let earned = (day == 1).then_some((9, 1_000_000));
-            let sample = Sample { taken, earned: earned.into_iter().collect() };
-            History::read(folder.path()).unwrap().next(sample, day * DAY_MS).write(folder.path()).unwrap();
+            let sample = UsageSample { taken, earned: earned.into_iter().collect() };
+            UsageHistory::read(folder.path()).unwrap().next(sample, day * DAY_MS).write(folder.path()).unwrap();
         }
-        let history = History::read(folder.path()).unwrap();
+        let history = UsageHistory::read(folder.path()).unwrap();
         let mut earned = BTreeMap::new();
         history.raise(&mut earned);
         assert_eq!((earned[&9] / 10_000, history.daily(7)), (49, 500));

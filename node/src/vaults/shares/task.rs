@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_proto::id::{ID_LEN, NodeId, VaultId};
-use potluck_proto::shares::{BOOKS_READ, Shares};
+use potluck_proto::shares::{MAX_USAGE_REPORTS, Shares};
 use potluck_proto::wire;
-use potluck_proto::wire::{Books, reply, request};
+use potluck_proto::wire::{UsageReport, reply, request};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::membership::View;
 use crate::vaults::Vaults;
-use crate::vaults::shares::{Balance, PAUSE};
+use crate::vaults::shares::{PAUSE, ShareBalance};
 
 /// The time that a node has to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,33 +39,33 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Returns this node's usage report, and those of the peers that answer.
-pub(crate) async fn gather(vaults: &Vaults, view: &View) -> Vec<(NodeId, Books)> {
+pub(crate) async fn collect_reports(vaults: &Vaults, view: &View) -> Vec<(NodeId, UsageReport)> {
     let own = vaults.usage_report().map(|books| (view.me, books));
     // Each node asks those that follow it, which spreads the load.
     let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));
-    let answers = join_all(others.take(BOOKS_READ - 1).map(|node| fetch_report(vaults, view, node))).await;
+    let answers = join_all(others.take(MAX_USAGE_REPORTS - 1).map(|node| fetch_report(vaults, view, node))).await;
     own.into_iter().chain(answers.into_iter().flatten()).collect()
 }
 
-async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, Balance> {
+async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, ShareBalance> {
     let at = Instant::now();
     let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
-    let books = gather(vaults, view).await;
+    let books = collect_reports(vaults, view).await;
     let books = books.iter().map(|(node, books)| (*node, books));
     let mut balances = BTreeMap::new();
-    for account in Shares::of(&view.table, &view.club().disks(), books).accounts() {
+    for account in Shares::of(&view.table, &view.layout().disks(), books).accounts() {
         let Some(allowed) = account.allowed_bytes else { continue };
         for (vault, here) in account.vaults.iter().filter_map(|vault| here.get_key_value(vault)) {
-            balances.insert(*vault, Balance { here: *here, taken: account.taken_bytes.max(*here), allowed, at });
+            balances.insert(*vault, ShareBalance { here: *here, taken: account.taken_bytes.max(*here), allowed, at });
         }
     }
     balances
 }
 
-async fn fetch_report(vaults: &Vaults, view: &View, node: NodeId) -> Option<(NodeId, Books)> {
+async fn fetch_report(vaults: &Vaults, view: &View, node: NodeId) -> Option<(NodeId, UsageReport)> {
     let call = request::Kind::VaultUse(wire::VaultUse { vault: vec![0; ID_LEN].into() });
     match vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), CALL_TIMEOUT).await {
-        Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply.books?)),
+        Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply.usage_report?)),
         _ => None,
     }
 }

@@ -7,22 +7,22 @@ use std::collections::BTreeMap;
 use std::io;
 
 use potluck_proto::member::FILL_PARTS;
-use potluck_proto::shares::member_mark;
-use potluck_proto::verdict::{VAULTS_LIMIT, long_mark};
-use potluck_proto::wire::Books;
-use potluck_proto::wire::books::{Earned, Taken};
+use potluck_proto::shares::member_hash;
+use potluck_proto::verdict::{VAULTS_LIMIT, vault_prefix};
+use potluck_proto::wire::UsageReport;
+use potluck_proto::wire::usage_report::{Earned, Taken};
 
 use crate::membership::View;
 use crate::vaults::Vaults;
-use crate::vaults::shares::history::Sample;
+use crate::vaults::shares::history::UsageSample;
 
 /// A peer that should hold a shard of this many local stripes is certain to be audited within a month.
 const MIN_STRIPES_FOR_AUDIT: f64 = 50.0;
 
 impl Vaults {
     /// Returns this node's usage report, or `None` while shares are off.
-    pub(crate) fn usage_report(&self) -> Option<Books> {
-        let Sample { taken, mut earned } = self.sample(&self.membership.view())?;
+    pub(crate) fn usage_report(&self) -> Option<UsageReport> {
+        let UsageSample { taken, mut earned } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
         let present = earned.clone();
         history.raise(&mut earned);
@@ -32,7 +32,10 @@ impl Vaults {
             bytes,
             raised: bytes - present.get(&member).unwrap_or(&0),
         });
-        Some(Books { taken: largest(taken.collect(), |it| it.bytes), earned: largest(earned.collect(), |it| it.bytes) })
+        Some(UsageReport {
+            taken: largest(taken.collect(), |it| it.bytes),
+            earned: largest(earned.collect(), |it| it.bytes),
+        })
     }
 
     /// Adds a sample to the history if a day has passed. Blocks on the disk.
@@ -49,23 +52,26 @@ impl Vaults {
         Ok(())
     }
 
-    fn sample(&self, view: &View) -> Option<Sample> {
-        let disks = view.table.admin_records().has_shares().then(|| view.club().disks())?;
-        let stripes_per_byte = self.store.usage().shards as f64 / disks.room().max(1) as f64;
+    fn sample(&self, view: &View) -> Option<UsageSample> {
+        let disks = view.table.admin_records().has_shares().then(|| view.layout().disks())?;
+        let stripes_per_byte = self.store.usage().shards as f64 / disks.total().max(1) as f64;
         let mut earned: BTreeMap<u64, u64> = BTreeMap::new();
         let usual = self.scores.usual_uptime(self.record.uptime_percent().map(|percent| f64::from(percent) / 100.0));
         for record in view.table.members() {
             let usable = disks.usable(&record.node());
-            let merit =
-                self.scores.merit(&record.node(), usable as f64 * stripes_per_byte >= MIN_STRIPES_FOR_AUDIT, usual);
+            let merit = self.scores.credited_fraction(
+                &record.node(),
+                usable as f64 * stripes_per_byte >= MIN_STRIPES_FOR_AUDIT,
+                usual,
+            );
             // A full node contributes what it holds, whatever it offers. Shares fill only four fifths of a disk.
             let held = record.used().saturating_add(record.weight() / FILL_PARTS);
             let real = if record.full { held.saturating_add(held / 4) } else { usable };
-            let sum = earned.entry(member_mark(record.cert.zone())).or_default();
+            let sum = earned.entry(member_hash(record.cert.zone())).or_default();
             *sum = sum.saturating_add((usable.min(real) as f64 * merit) as u64);
         }
-        let taken = view.table.vaults().map(|cert| (long_mark(&cert.vault()), self.charged_bytes(&cert.vault())));
-        Some(Sample { taken: taken.filter(|(_, bytes)| *bytes > 0).collect(), earned })
+        let taken = view.table.vaults().map(|cert| (vault_prefix(&cert.vault()), self.charged_bytes(&cert.vault())));
+        Some(UsageSample { taken: taken.filter(|(_, bytes)| *bytes > 0).collect(), earned })
     }
 }
 

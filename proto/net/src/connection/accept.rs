@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use super::hello;
 use crate::context::{EndpointContext, Lifecycle};
 use crate::limits::MAX_HANDSHAKES;
-use crate::link::{Direction, Greeted};
+use crate::link::{AdmittedConnection, Direction};
 use crate::nat::routes;
 use crate::quic::{close_code, tls};
-use crate::{Gate, Limits};
+use crate::{EndpointLimits, Gate};
 
 /// Accepts connections until the endpoint ends, and marks it as failed unless it was closed.
 pub(crate) async fn run(context: Arc<EndpointContext>) {
@@ -52,7 +52,7 @@ impl Acceptor {
     fn handle(&self, context: &Arc<EndpointContext>, incoming: quinn::Incoming) {
         let serving = context.service.get().is_some() && *context.state.borrow() == Lifecycle::Open;
         if !serving {
-            context.stats.lock().turned_away += 1;
+            context.stats.lock().rejected += 1;
             return incoming.refuse();
         }
 
@@ -66,7 +66,7 @@ impl Acceptor {
         }
 
         // Relayed callers have no address, and a relay could invent them, so they all share one limit.
-        let Limits { connections, connections_per_ip, .. } = context.limits;
+        let EndpointLimits { connections, connections_per_ip, .. } = context.limits;
         let is_relayed = routes::is_virtual(incoming.remote_address());
         let (ip, limit) = if is_relayed {
             (Ipv6Addr::UNSPECIFIED.into(), connections / 4)
@@ -76,7 +76,7 @@ impl Acceptor {
         let handshake = self.handshakes.clone().try_acquire_owned();
         let connection = self.connections.clone().try_acquire_owned();
         let (Ok(handshake), Ok(connection), Some(ip)) = (handshake, connection, self.ip_permit(ip, limit)) else {
-            context.stats.lock().turned_away += 1;
+            context.stats.lock().rejected += 1;
             return incoming.refuse();
         };
         tokio::spawn(accept(context.clone(), incoming, handshake, connection, ip));
@@ -140,14 +140,14 @@ async fn accept(
             context.admit(greeted, Direction::Incoming, Box::new((connection_permit, ip_permit)));
         }
         failed => {
-            context.stats.lock().turned_away += 1;
+            context.stats.lock().rejected += 1;
             let reason = failed.map_or("too slow".to_string(), |result| result.err().unwrap_or_default());
             tracing::debug!(%address, reason, "incoming connection turned away");
         }
     }
 }
 
-async fn handshake(context: &EndpointContext, incoming: quinn::Incoming) -> Result<Greeted, String> {
+async fn handshake(context: &EndpointContext, incoming: quinn::Incoming) -> Result<AdmittedConnection, String> {
     let connecting = incoming.accept().map_err(|error| error.to_string())?;
     let connection = connecting.await.map_err(|error| error.to_string())?;
     let Some(key) = tls::peer_key(&connection) else {
@@ -155,7 +155,7 @@ async fn handshake(context: &EndpointContext, incoming: quinn::Incoming) -> Resu
         return Err("it has proved no key".into());
     };
     let gate: &dyn Gate = &*context.gate;
-    hello::hear(&connection, gate, key).await
+    hello::receive_hello(&connection, gate, key).await
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use potluck_proto::id::ID_LEN;
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::{Directions, Peer};
+use potluck_proto::peer::{Peer, RouteHints};
 use quinn::{ConnectError, ConnectionError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -21,7 +21,7 @@ use super::hello;
 use crate::context::{EndpointContext, Lifecycle};
 use crate::limits::{ATTEMPT_STAGGER, MAX_ADDRESSES};
 use crate::link::pool::PoolDecision;
-use crate::link::{Greeted, Link};
+use crate::link::{AdmittedConnection, Link};
 use crate::quic::{close_code, tls};
 use crate::{CallError, Gate};
 
@@ -35,7 +35,7 @@ enum Relaying {
     Forbidden,
 }
 
-type AttemptResult = Result<Greeted, CallError>;
+type AttemptResult = Result<AdmittedConnection, CallError>;
 
 /// Returns a link to `peer`, and whether it already existed.
 pub(crate) async fn connect(
@@ -98,8 +98,8 @@ fn preconnect_rendezvous_node(context: &Arc<EndpointContext>, peer: &Peer) {
     }
 }
 
-fn start_with(context: Arc<EndpointContext>, peer: Peer, directions: Directions) {
-    if directions.is_hidden && directions.is_up {
+fn start_with(context: Arc<EndpointContext>, peer: Peer, directions: RouteHints) {
+    if directions.is_behind_nat && directions.is_up {
         context.pool().expect_rendezvous(peer.key);
     }
     tokio::spawn(async move {
@@ -112,7 +112,7 @@ fn start_with(context: Arc<EndpointContext>, peer: Peer, directions: Directions)
 /// Tries a peer's new addresses while a dial to its old ones is still running. On success, the callers that wait for
 /// that dial get the new link.
 async fn dial_new_addresses(context: Arc<EndpointContext>, peer: Peer) {
-    let dialled = dial(&context, &peer, &Directions::default(), Relaying::Forbidden).await;
+    let dialled = dial(&context, &peer, &RouteHints::default(), Relaying::Forbidden).await;
     tracing::debug!(peer = ?peer.key, found = dialled.is_ok(), "tried a peer's new addresses");
 }
 
@@ -128,10 +128,10 @@ pub(crate) async fn try_direct(context: Arc<EndpointContext>, key: PublicKey) {
 async fn dial(
     context: &Arc<EndpointContext>,
     peer: &Peer,
-    directions: &Directions,
+    directions: &RouteHints,
     relaying: Relaying,
 ) -> Result<Arc<Link>, CallError> {
-    let permits = if directions.is_hidden { &context.rendezvous_dials } else { &context.dials };
+    let permits = if directions.is_behind_nat { &context.rendezvous_dials } else { &context.dials };
     context
         .dial_with_permits(peer.key, permits, async {
             let mut routes: FuturesUnordered<_> = traversal::by_names(context, peer.key, directions).collect();
@@ -156,7 +156,7 @@ async fn dial(
 async fn race(
     context: &Arc<EndpointContext>,
     peer: &Peer,
-    directions: &Directions,
+    directions: &RouteHints,
     relaying: Relaying,
 ) -> AttemptResult {
     let unreachable = |reason: String| CallError::Unreachable { peer: peer.key, reason };
@@ -210,9 +210,9 @@ async fn race(
         Ok(None) => Err(best_error.unwrap_or_else(|| unreachable("it has no address".into()))),
         // An actual answer says more than a timeout. A hidden peer's own addresses always time out.
         Err(_) => {
-            Err(best_error.filter(|error| informativeness(error) > 0 || directions.is_hidden).unwrap_or_else(|| {
-                unreachable(format!("no answer from {addresses:?} within {:?}", context.limits.dial_timeout))
-            }))
+            Err(best_error.filter(|error| informativeness(error) > 0 || directions.is_behind_nat).unwrap_or_else(
+                || unreachable(format!("no answer from {addresses:?} within {:?}", context.limits.dial_timeout)),
+            ))
         }
     }
 }
@@ -266,7 +266,7 @@ async fn attempt(context: &EndpointContext, expected: Option<PublicKey>, address
         return Err(CallError::WrongPeer { expected: peer });
     };
     let gate: &dyn Gate = &*context.gate;
-    match hello::say(&connection, gate, key).await {
+    match hello::send_hello(&connection, gate, key).await {
         Err(CallError::Closed(reason)) => Err(unreachable(reason)),
         greeted => greeted,
     }

@@ -13,11 +13,11 @@ use potluck_proto::wire::{PROTOCOL_VERSIONS, reply, request};
 use quinn::Connection;
 use tokio::time::timeout;
 
-use crate::limits::{GOODBYE_TIME, STRANGER_MESSAGE_LIMIT};
-use crate::link::{Greeted, address_of};
+use crate::limits::{CLOSE_TIMEOUT, STRANGER_MESSAGE_LIMIT};
+use crate::link::{AdmittedConnection, address_of};
 use crate::quic::frame::{FrameError, FrameLimit};
 use crate::quic::{close_code, frame};
-use crate::{CallError, Caller, Gate, Role};
+use crate::{CallError, Caller, Gate, PeerRole};
 
 const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
 
@@ -26,12 +26,13 @@ const HELLO_FRAME_LIMIT: FrameLimit = FrameLimit { message: STRANGER_MESSAGE_LIM
 /// The most characters of a peer's software name that an error message repeats.
 const MAX_SOFTWARE_CHARS: usize = 64;
 
-/// The shortest time between two warnings about outdated peers. Such a peer keeps dialling, and anybody can pose as one.
+/// The shortest time between two warnings about outdated peers. Such a peer keeps dialling, and anybody can pose as
+/// one.
 const OUTDATED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-fn greeted(connection: &Connection, key: PublicKey, role: Role, hello: &wire::Hello) -> Greeted {
+fn greeted(connection: &Connection, key: PublicKey, role: PeerRole, hello: &wire::Hello) -> AdmittedConnection {
     let caller = Caller { key, role, address: address_of(connection) };
-    Greeted { connection: connection.clone(), caller, reads_stamps: hello.reads_stamps }
+    AdmittedConnection { connection: connection.clone(), caller, reads_timestamps: hello.reads_stamps }
 }
 
 /// Returns this process's Hello: the gate's credentials, plus the versions and capabilities of the transport.
@@ -41,7 +42,7 @@ fn own_hello(gate: &dyn Gate) -> wire::Hello {
 }
 
 /// Checks that the peer's version is compatible, then asks the gate for the peer's role.
-fn check_peer(gate: &dyn Gate, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
+fn check_peer(gate: &dyn Gate, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
     let (oldest, newest) = PROTOCOL_VERSIONS;
     if hello.version_min > newest || hello.version_max < oldest || hello.version_min > hello.version_max {
         let message = format!(
@@ -87,7 +88,11 @@ fn refuse(connection: &Connection, error: &wire::Error) {
 }
 
 /// Runs the dialler's side of the exchange: sends this process's Hello, then checks the peer's.
-pub(super) async fn say(connection: &Connection, gate: &dyn Gate, key: PublicKey) -> Result<Greeted, CallError> {
+pub(super) async fn send_hello(
+    connection: &Connection,
+    gate: &dyn Gate,
+    key: PublicKey,
+) -> Result<AdmittedConnection, CallError> {
     let lost = |reason: String| CallError::Closed(format!("during the Hello: {reason}"));
     let (mut send, mut recv) = connection.open_bi().await.map_err(|error| lost(error.to_string()))?;
     let message = wire::Request { kind: Some(request::Kind::Hello(own_hello(gate))) };
@@ -98,7 +103,7 @@ pub(super) async fn say(connection: &Connection, gate: &dyn Gate, key: PublicKey
         FrameError::Bad(reason) => CallError::BadReply(reason),
         FrameError::Gone(reason) => lost(reason),
     };
-    let head = frame::read_head(&mut recv, HELLO_FRAME_LIMIT).await.map_err(to_call_error)?;
+    let head = frame::read_header(&mut recv, HELLO_FRAME_LIMIT).await.map_err(to_call_error)?;
     let (message, _) = frame::read_body::<wire::Reply>(&mut recv, head).await.map_err(to_call_error)?;
     let hello = match message.kind {
         Some(reply::Kind::Hello(hello)) => hello,
@@ -113,7 +118,11 @@ pub(super) async fn say(connection: &Connection, gate: &dyn Gate, key: PublicKey
 }
 
 /// Runs the accepting side of the exchange. A peer that is refused gets the reason, and the connection is closed.
-pub(super) async fn hear(connection: &Connection, gate: &dyn Gate, key: PublicKey) -> Result<Greeted, String> {
+pub(super) async fn receive_hello(
+    connection: &Connection,
+    gate: &dyn Gate,
+    key: PublicKey,
+) -> Result<AdmittedConnection, String> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let outcome = match read_hello(&mut recv).await {
         Ok(hello) => check_peer(gate, key, &hello).map(|role| greeted(connection, key, role, &hello)),
@@ -130,7 +139,7 @@ pub(super) async fn hear(connection: &Connection, gate: &dyn Gate, key: PublicKe
         Ok(greeted) => Ok(greeted),
         Err(error) => {
             // Closing discards undelivered data, so wait until the peer has received the error.
-            let _ = timeout(GOODBYE_TIME, send.stopped()).await;
+            let _ = timeout(CLOSE_TIMEOUT, send.stopped()).await;
             refuse(connection, &error);
             Err(format!("refused: {}", error.message))
         }
@@ -138,7 +147,7 @@ pub(super) async fn hear(connection: &Connection, gate: &dyn Gate, key: PublicKe
 }
 
 async fn read_hello(recv: &mut quinn::RecvStream) -> Result<wire::Hello, FrameError> {
-    let head = frame::read_head(recv, HELLO_FRAME_LIMIT).await?;
+    let head = frame::read_header(recv, HELLO_FRAME_LIMIT).await?;
     match frame::read_body::<wire::Request>(recv, head).await?.0.kind {
         Some(request::Kind::Hello(hello)) => Ok(hello),
         _ => Err(FrameError::Bad("the first request on a connection must be a Hello".into())),
@@ -156,8 +165,8 @@ mod tests {
             wire::Hello { version_min: 99, software: "made up".into(), ..Default::default() }
         }
 
-        fn admit(&self, _: PublicKey, _: &wire::Hello) -> Result<Role, wire::Error> {
-            Ok(Role::Stranger)
+        fn admit(&self, _: PublicKey, _: &wire::Hello) -> Result<PeerRole, wire::Error> {
+            Ok(PeerRole::Stranger)
         }
     }
 
@@ -167,7 +176,7 @@ mod tests {
             check_peer(&Open, PublicKey([1; 32]), &wire::Hello { version_min, version_max, ..own_hello(&Open) })
         };
         let (oldest, newest) = PROTOCOL_VERSIONS;
-        assert_eq!(check(oldest, newest + 7), Ok(Role::Stranger));
+        assert_eq!(check(oldest, newest + 7), Ok(PeerRole::Stranger));
         let error = check(newest + 1, newest + 3).unwrap_err();
         assert_eq!(error.code(), wire::Code::UnsupportedVersion);
         assert!(error.message.contains(&format!("here {oldest} to {newest}, there {} to {}", newest + 1, newest + 3)));
@@ -184,7 +193,7 @@ mod tests {
             reads_stamps: true,
             ..Default::default()
         };
-        assert_eq!(check_peer(&Open, PublicKey([1; 32]), &of_0_6), Ok(Role::Stranger));
+        assert_eq!(check_peer(&Open, PublicKey([1; 32]), &of_0_6), Ok(PeerRole::Stranger));
 
         let of_0_5 = wire::Hello { software: "potluck 0.5.0\n".into(), reads_stamps: false, ..of_0_6 };
         let error = check_peer(&Open, PublicKey([1; 32]), &of_0_5).unwrap_err();

@@ -45,7 +45,7 @@ impl Announcer {
         if unannounced.is_empty() {
             return Ok(());
         }
-        let dht = &Dht::enter().await?;
+        let dht = &Dht::join().await?;
         let searches =
             stream::iter(unannounced).map(|topic| async move { (topic, announce_to_nearest(dht, topic, port).await) });
         let mut outcome = Ok(());
@@ -103,7 +103,7 @@ async fn announce_to_node(node: SocketAddrV4, topic: Id, port: u16) -> Option<()
         bencode(b"port"),
         format!("i{port}e").into(),
         bencode(b"token"),
-        bencode(token_in(&answer)?),
+        bencode(extract_token(&answer)?),
     ];
     send_query(&socket, b"announce_peer", &announcement.concat()).await.map(drop)
 }
@@ -133,7 +133,7 @@ fn after<'a>(bytes: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
 /// Extracts the write token from an answer to `get_peers`, without parsing the bencode. A node that embeds the key in
 /// other data only breaks the announcement to itself.
 #[must_use]
-pub fn token_in(answer: &[u8]) -> Option<&[u8]> {
+pub fn extract_token(answer: &[u8]) -> Option<&[u8]> {
     let value = after(answer, b"5:token")?;
     let (digits, rest) = value.split_at(value.iter().position(|byte| *byte == b':')?);
     let length = str::from_utf8(digits).ok()?.parse().ok().filter(|length| *length <= TOKEN_LIMIT)?;
@@ -188,8 +188,8 @@ mod tests {
     #[test]
     fn a_token_is_whole_or_absent() {
         let answer = b"d1:rd2:id2:ab5:token4:a:cde1:y1:re";
-        assert_eq!(token_in(answer), Some(&b"a:cd"[..]));
-        assert!((0..26).all(|length| token_in(&answer[..length]).is_none()));
-        assert_eq!([token_in(b"5:token99999999999999999999999:a"), token_in(b"5:tokeni3e1:y")], [None, None]);
+        assert_eq!(extract_token(answer), Some(&b"a:cd"[..]));
+        assert!((0..26).all(|length| extract_token(&answer[..length]).is_none()));
+        assert_eq!([extract_token(b"5:token99999999999999999999999:a"), extract_token(b"5:tokeni3e1:y")], [None, None]);
     }
 }

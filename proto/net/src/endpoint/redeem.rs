@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::human::Address;
-use potluck_proto::invite::{Claimed, Invitation};
+use potluck_proto::invite::{ClaimKind, Invitation};
 use potluck_proto::key::PublicKey;
 use potluck_proto::peer::Peer;
 use potluck_proto::wire;
@@ -25,7 +25,7 @@ impl Endpoint {
     pub fn redeem<'a>(
         &'a self,
         token: &'a Invitation,
-        claimed: Claimed,
+        claimed: ClaimKind,
         zone: &'a str,
         deadline: Duration,
     ) -> BoxFuture<'a, Result<reply::Kind, CallError>> {
@@ -36,7 +36,7 @@ impl Endpoint {
                     let call = wire::Redeem {
                         secret: Bytes::copy_from_slice(&token.secret),
                         cluster: Bytes::copy_from_slice(token.cluster.as_bytes()),
-                        vault: claimed == Claimed::Vault,
+                        vault: claimed == ClaimKind::Vault,
                         zone: zone.into(),
                         inviter: Bytes::copy_from_slice(token.inviter.as_bytes()),
                         reads_delegations: true,
@@ -46,7 +46,7 @@ impl Endpoint {
                 }
                 Invitation::Short(token) => {
                     let call = request::Kind::Claim(token.claim(claimed, self.public_key(), zone));
-                    self.call_first_available(&token.doors, &call, deadline).await
+                    self.call_first_available(&token.addresses, &call, deadline).await
                 }
             }
         })
@@ -87,7 +87,7 @@ impl Endpoint {
         request: &request::Kind,
         deadline: Duration,
     ) -> Result<reply::Kind, CallError> {
-        let peer = Peer { key: self.meet(address).await?, addresses: vec![address] };
+        let peer = Peer { key: self.connect_to_address(address).await?, addresses: vec![address] };
         Ok(self.call(&peer, request.clone(), Vec::new(), deadline).await?.0)
     }
 }

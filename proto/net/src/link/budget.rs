@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::limits::ADMISSION_TIMEOUT;
-use crate::{Caller, Role};
+use crate::{Caller, PeerRole};
 
 /// A limit on work in flight. Each key has one share across all its connections. A vault's devices also have a common
 /// share, because the owner can create any number of them.
@@ -59,7 +59,7 @@ impl Budget {
     /// Returns the shares that apply to `caller`.
     pub(crate) fn shares_of(&self, caller: &Caller) -> Shares {
         let mut shares = vec![self.share(caller.key.0, self.key_share_size)];
-        if let Role::Device(cert) = &caller.role {
+        if let PeerRole::Device(cert) = &caller.role {
             shares.push(self.share(cert.vault().0, self.vault_share_size));
         }
         shares

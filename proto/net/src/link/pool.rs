@@ -17,7 +17,7 @@ use crate::limits::{
     DIAL_ROUND_TRIPS, MAX_LINKS_PER_PEER, RENDEZVOUS_EXTRA_TIME, SIMULTANEOUS_DIAL_WINDOW, SPARE_LINK_TIMEOUT,
 };
 use crate::quic::close_code;
-use crate::{CallError, Limits, Role};
+use crate::{CallError, EndpointLimits, PeerRole};
 
 /// A dial's result, shared by all its waiters.
 pub(crate) type DialResult = Option<Result<Arc<Link>, CallError>>;
@@ -124,7 +124,7 @@ impl Pool {
     /// Returns the nodes with a direct link, by ascending round-trip time.
     pub(crate) fn direct_nodes(&self) -> Vec<PublicKey> {
         let mut links: Vec<_> = self.peers.keys().filter_map(|key| self.direct_link(*key)).collect();
-        links.retain(|link| matches!(link.caller.role, Role::Node(_)));
+        links.retain(|link| matches!(link.caller.role, PeerRole::Node(_)));
         links.sort_by_cached_key(|link| link.connection.rtt());
         links.iter().map(|link| link.caller.key).collect()
     }
@@ -223,7 +223,7 @@ impl Pool {
     }
 
     /// Closes idle and spare connections that this side dialled, and drops peers with no state left.
-    pub(crate) fn remove_expired(&mut self, limits: &Limits, now: Instant) {
+    pub(crate) fn remove_expired(&mut self, limits: &EndpointLimits, now: Instant) {
         let own_key = self.own_key;
         self.peers.retain(|_, entry| {
             // A link with an inflated round-trip time works until its first lost packet, and then stalls.

@@ -278,7 +278,7 @@ mod tests {
 
     use super::*;
     use crate::udp::null_socket::NullSocket;
-    use crate::{Caller, Role};
+    use crate::{Caller, PeerRole};
 
     /// Random packets and their stride. Most begin with one of a few headers, so that all kinds meet in one batch.
     fn batches() -> impl Strategy<Value = (Vec<u8>, usize)> {
@@ -296,7 +296,10 @@ mod tests {
     fn check(bytes: &[u8], stride: usize, is_known: bool) {
         let hop = |number| Hop { address: ([192, 0, 2, number], 1).into(), local: None };
         let end = |number| {
-            (Caller { key: PublicKey([number; 32]), role: Role::Stranger, address: hop(number).address }, hop(number))
+            (
+                Caller { key: PublicKey([number; 32]), role: PeerRole::Stranger, address: hop(number).address },
+                hop(number),
+            )
         };
         let own = hop(9).address;
         let from = hop(if is_known { 0 } else { 2 }).address;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::routes::Hop;
 use crate::limits::LARGEST_PACKET;
 use crate::udp::token_bucket::{BucketSize, TokenBucket};
-use crate::{Caller, Rate, Role};
+use crate::{Caller, PeerRole, RateLimiter};
 
 /// Most circuits in total, and most opened by one node or vault.
 const MAX_CIRCUITS: usize = 8192;
@@ -41,8 +41,8 @@ const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// The node or vault that a caller is charged to. A vault can create any number of devices.
 pub(crate) fn billed_party(caller: &Caller) -> [u8; 32] {
     match &caller.role {
-        Role::Device(cert) => cert.vault().0,
-        Role::Node(_) | Role::Stranger => caller.key.0,
+        PeerRole::Device(cert) => cert.vault().0,
+        PeerRole::Node(_) | PeerRole::Stranger => caller.key.0,
     }
 }
 
@@ -70,7 +70,7 @@ struct Circuit {
 /// The circuits that this process relays, with their queues.
 #[derive(Debug)]
 pub(crate) struct Relay {
-    budget: Option<Rate>,
+    budget: Option<RateLimiter>,
     exemption: TokenBucket,
     circuits: BTreeMap<u64, Circuit>,
     /// The lanes with queued packets in round-robin order, each as its circuit's number and its index there.
@@ -84,7 +84,7 @@ pub(crate) struct Relay {
 impl Relay {
     /// A relay that forwards `per_second` bytes per second. With 0 it opens no circuits.
     pub(crate) fn new(per_second: u64) -> Self {
-        let budget = (per_second > 0).then(|| Rate::new(per_second));
+        let budget = (per_second > 0).then(|| RateLimiter::new(per_second));
         Self {
             budget,
             exemption: TokenBucket::new(TOTAL_EXEMPTION, Instant::now()),
@@ -151,7 +151,7 @@ impl Relay {
 
         let is_in_budget = self.active_lanes.is_empty() && budget.busy_until(now).is_none();
         if is_in_budget {
-            budget.turn(packets.len(), now);
+            budget.reserve(packets.len(), now);
         }
         let is_exempt = !is_in_budget
             && lane.queue.is_empty()
@@ -204,7 +204,7 @@ impl Relay {
             if !lane.queue.is_empty() {
                 self.active_lanes.push_front((number, side));
             }
-            budget.turn(packet.len(), now);
+            budget.reserve(packet.len(), now);
             return Some((lane.hop, packet));
         }
     }
@@ -234,7 +234,7 @@ mod tests {
 
     fn end(number: u8, port: u16) -> (Caller, Hop) {
         let address = SocketAddr::from(([192, 0, 2, number], port));
-        (Caller { key: PublicKey([number; 32]), role: Role::Stranger, address }, Hop { address, local: None })
+        (Caller { key: PublicKey([number; 32]), role: PeerRole::Stranger, address }, Hop { address, local: None })
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use potluck_proto::wire;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 use prost::Message;
 use quinn::{ReadError, ReadExactError, RecvStream, SendStream, WriteError};
 
@@ -26,7 +26,7 @@ const MIN_POOLED_LEN: usize = 64 << 10;
 /// flight, and with fewer it would map fresh pages all the time.
 const POOL_LIMIT: usize = 48 << 20;
 
-static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
 /// The longest message and the longest payload that a reader accepts, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub(crate) async fn write(send: &mut SendStream, mut frame: Vec<Bytes>) -> Resul
 }
 
 /// Reads a frame's header and checks it against `limit`.
-pub(crate) async fn read_head(recv: &mut RecvStream, limit: FrameLimit) -> Result<FrameHeader, FrameError> {
+pub(crate) async fn read_header(recv: &mut RecvStream, limit: FrameLimit) -> Result<FrameHeader, FrameError> {
     let mut bytes = [0; HEADER_LEN];
     read_exact(recv, &mut bytes).await?;
     FrameHeader::decode(bytes, limit)

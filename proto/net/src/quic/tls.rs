@@ -37,7 +37,7 @@ pub(crate) struct Tls {
 
 impl Tls {
     pub(crate) fn new(identity: &SecretKey) -> Result<Self, rustls::Error> {
-        let provider = Arc::new(provider());
+        let provider = Arc::new(crypto_provider());
         let verifier = Arc::new(Verifier(provider.signature_verification_algorithms));
         let pkcs8 = identity.to_pkcs8();
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(&pkcs8[..])).clone_key();
@@ -77,7 +77,7 @@ impl Tls {
 /// The ciphers come from aws-lc, which is fastest with AVX-512. Most home processors have vector AES instructions but
 /// no AVX-512. On those, ring's ciphers are used, which are 1.8 times as fast with packets of 6,400 bytes.
 #[must_use]
-pub fn provider() -> CryptoProvider {
+pub fn crypto_provider() -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
     if has_vaes_without_avx512() {
         provider.cipher_suites = ring::DEFAULT_CIPHER_SUITES.to_vec();
@@ -293,6 +293,6 @@ mod tests {
 
     #[test]
     fn aes_128_comes_first() {
-        assert_eq!(provider().cipher_suites[0].suite(), CipherSuite::TLS13_AES_128_GCM_SHA256);
+        assert_eq!(crypto_provider().cipher_suites[0].suite(), CipherSuite::TLS13_AES_128_GCM_SHA256);
     }
 }

@@ -24,7 +24,7 @@ use crate::nat::demux;
 use crate::nat::relay::billed_party;
 use crate::nat::routes::{Hop, may_redirect, parse_address};
 use crate::udp::token_bucket::{BucketSize, TokenBucket};
-use crate::{CallError, Role, exchange};
+use crate::{CallError, PeerRole, exchange};
 
 /// The rate limit of one node or vault on these calls, in the units of the costs below.
 const RATE_LIMIT: BucketSize = BucketSize { per_second: 64, burst: 2048 };
@@ -45,13 +45,13 @@ const MAX_PORTS: usize = 2;
 
 /// The result of a reachability test that another member has run against this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Witness {
+pub struct ReachabilityTest {
     /// The address of the member that ran the test.
-    pub at: SocketAddr,
+    pub tester_address: SocketAddr,
     /// This process's external address, as that member sees it.
-    pub sees: SocketAddr,
+    pub external_address: SocketAddr,
     /// Whether the member's knock arrived. It came from a port to which this process had sent nothing.
-    pub came_in: bool,
+    pub knock_arrived: bool,
 }
 
 /// Who may make a call.
@@ -65,9 +65,9 @@ enum AllowedCallers {
 /// limit.
 fn authorize(context: &EndpointContext, link: &Link, cost: usize, allowed: AllowedCallers) -> Result<(), wire::Error> {
     let is_allowed = match link.caller.role {
-        Role::Node(_) => true,
-        Role::Device(_) => allowed == AllowedCallers::NodesAndDevices,
-        Role::Stranger => false,
+        PeerRole::Node(_) => true,
+        PeerRole::Device(_) => allowed == AllowedCallers::NodesAndDevices,
+        PeerRole::Stranger => false,
     };
     if !is_allowed || link.caller().is_relayed() {
         return Err(wire::Error::new(Code::Forbidden, "this call is for members on a direct connection"));
@@ -93,7 +93,7 @@ pub(crate) async fn introduce(
     let target = context
         .pool()
         .direct_link(wire::id("node", &request.to)?)
-        .filter(|target| matches!(target.caller.role, Role::Node(_)));
+        .filter(|target| matches!(target.caller.role, PeerRole::Node(_)));
     let target = target.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
 
     let ends = [link, &target].map(|end| (end.caller(), end.hop()));
@@ -168,16 +168,20 @@ pub(crate) async fn test_reachability(
     context: &Arc<EndpointContext>,
     peer: &Peer,
     ports: &[u16],
-) -> Result<Witness, CallError> {
+) -> Result<ReachabilityTest, CallError> {
     let (link, _) = dial::connect(context, peer, Instant::now() + CALL_TIMEOUT).await?;
     let token = context.token();
-    let at = link.hop().address;
+    let tester_address = link.hop().address;
     let knock = context.demux.expect_knock(token);
     let request = request::Kind::Knock(wire::Knock { token, ports: ports.iter().copied().map(u32::from).collect() });
-    let sees = match exchange::call_over_link(context, link, request, CALL_TIMEOUT).await? {
+    let external_address = match exchange::call_over_link(context, link, request, CALL_TIMEOUT).await? {
         reply::Kind::Knocked(knocked) => parse_address(&knocked.seen_at),
         _ => None,
     };
-    let sees = sees.ok_or_else(|| CallError::BadReply("it names no address".into()))?;
-    Ok(Witness { at, sees, came_in: timeout(2 * KNOCK_PAUSES.iter().sum::<Duration>(), knock).await.is_ok() })
+    let external_address = external_address.ok_or_else(|| CallError::BadReply("it names no address".into()))?;
+    Ok(ReachabilityTest {
+        tester_address,
+        external_address,
+        knock_arrived: timeout(2 * KNOCK_PAUSES.iter().sum::<Duration>(), knock).await.is_ok(),
+    })
 }

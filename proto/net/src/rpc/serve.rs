@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
-use potluck_sys::executor::message;
+use potluck_sys::executor::panic_message;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,13 +17,13 @@ use super::rendezvous;
 use crate::context::{EndpointContext, Lifecycle, RunningGuard};
 use crate::limits::{
     BASE_FRAME_TIMEOUT, DECODED_FACTOR, LIVENESS_CHECK_INTERVAL, SMALL_REQUEST, STRANGER_MESSAGE_LIMIT,
-    UNREACHABLE_AFTER, frame_time,
+    UNREACHABLE_AFTER, frame_timeout,
 };
 use crate::link::Link;
 use crate::quic::frame::{FrameError, FrameLimit, HEADER_LEN};
 use crate::quic::{close_code, frame};
 use crate::udp::congestion;
-use crate::{Answer, Role};
+use crate::{PeerRole, ServiceResponse};
 
 /// Spawns the tasks that serve `link` until it closes.
 pub(crate) fn start(context: &Arc<EndpointContext>, link: &Arc<Link>) {
@@ -65,7 +65,7 @@ async fn datagrams(context: Arc<EndpointContext>, link: Arc<Link>) {
         }
         link.touch();
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| service.datagram(&link.caller(), data))) {
-            tracing::error!(panic = message(&*panic), "a datagram made the service panic");
+            tracing::error!(panic = panic_message(&*panic), "a datagram made the service panic");
         }
     }
 }
@@ -113,7 +113,7 @@ async fn answer(
         Ok(served) => served,
         Err(ServeError::Reject(error)) => {
             context.stats.lock().request_errors += 1;
-            (Answer::of(reply::Kind::Error(error)), None)
+            (ServiceResponse::without_payload(reply::Kind::Error(error)), None)
         }
         Err(ServeError::Gone) => {
             context.stats.lock().request_errors += 1;
@@ -147,7 +147,7 @@ async fn answer(
             }
         }
     };
-    if timeout(frame_time(head.frame_len()), sent).await.is_err() {
+    if timeout(frame_timeout(head.frame_len()), sent).await.is_err() {
         let _ = send.reset(close_code::CANCELLED);
     }
 }
@@ -170,14 +170,14 @@ async fn serve(
     context: &Arc<EndpointContext>,
     link: &Link,
     recv: &mut RecvStream,
-) -> Result<(Answer, Option<Vec<OwnedSemaphorePermit>>), ServeError> {
+) -> Result<(ServiceResponse, Option<Vec<OwnedSemaphorePermit>>), ServeError> {
     let limit = if link.is_stranger() {
         FrameLimit { message: STRANGER_MESSAGE_LIMIT, payload: 0 }
     } else {
         FrameLimit { message: wire::MESSAGE_LIMIT, payload: wire::PAYLOAD_LIMIT }
     };
     let too_slow = || wire::Error::new(Code::BadRequest, "the request comes too slowly");
-    let head = timeout(BASE_FRAME_TIMEOUT, frame::read_head(recv, limit)).await.map_err(|_| too_slow())??;
+    let head = timeout(BASE_FRAME_TIMEOUT, frame::read_header(recv, limit)).await.map_err(|_| too_slow())??;
 
     // Held until the service has answered.
     let _budget = if head.message + head.payload > SMALL_REQUEST {
@@ -190,7 +190,7 @@ async fn serve(
         None
     };
     let body = link.receive(head.frame_len(), frame::read_body::<wire::Request>(recv, head));
-    let (message, payload) = timeout(frame_time(head.frame_len()), body).await.map_err(|_| too_slow())??;
+    let (message, payload) = timeout(frame_timeout(head.frame_len()), body).await.map_err(|_| too_slow())??;
     context.stats.lock().bytes_in += (HEADER_LEN + head.message + head.payload) as u64;
 
     if !matches!(*context.state.borrow(), Lifecycle::Open) {
@@ -202,7 +202,7 @@ async fn serve(
     };
 
     // The transport answers the calls for NAT traversal itself.
-    let respond = |reply| Ok((Answer::of(reply), None));
+    let respond = |reply| Ok((ServiceResponse::without_payload(reply), None));
     let request = match message.kind {
         Some(request::Kind::Hello(_)) => {
             return Err(wire::Error::new(Code::BadRequest, "a connection has one Hello").into());
@@ -221,7 +221,7 @@ async fn serve(
         bytes => {
             // A person is waiting for what a device reads, so it may compete with other traffic. That does not apply
             // through a relay, whose owner's uplink would suffer.
-            if matches!(link.caller.role, Role::Device(_)) && !link.caller.is_relayed() {
+            if matches!(link.caller.role, PeerRole::Device(_)) && !link.caller.is_relayed() {
                 congestion::set_foreground(&link.connection);
             }
             let taken = context.answer_budget.take(&link.answer_shares, bytes).await;
@@ -237,7 +237,7 @@ async fn call_service(
     link: &Link,
     request: request::Kind,
     payload: Bytes,
-) -> Result<Answer, wire::Error> {
+) -> Result<ServiceResponse, wire::Error> {
     let Some(service) = context.service.get().cloned() else {
         return Err(wire::Error::new(Code::NotAdmitted, "this process serves nobody"));
     };
@@ -247,7 +247,7 @@ async fn call_service(
     match timeout(context.limits.service_timeout, call).await {
         Ok(Ok(result)) => result.inspect_err(|_| context.stats.lock().request_errors += 1),
         Ok(Err(panic)) => {
-            tracing::error!(panic = message(&*panic), "a request made the service panic");
+            tracing::error!(panic = panic_message(&*panic), "a request made the service panic");
             Err(wire::Error::new(Code::Internal, "the request failed here; the log says more"))
         }
         Err(_) => Err(wire::Error::new(Code::Internal, "the request took too long here")),

@@ -9,18 +9,18 @@ use potluck_proto::wire::{Code, PROTOCOL_VERSIONS, reply, request};
 use prost::Message;
 use quinn::{ClientConfig, Connection};
 
-use super::rig::{Rig, TestGate, bytes_of, get, patience, secret, until};
+use super::rig::{TestGate, TestPeer, bytes_of, generous_timeout, get, secret, until};
 use crate::quic::frame;
 use crate::quic::frame::FrameLimit;
 use crate::quic::tls::{Tls, server_name};
-use crate::{CallError, Gate, Limits, quic};
+use crate::{CallError, EndpointLimits, Gate, quic};
 
 /// A raw connection to `rig` with a valid key. The returned endpoint keeps it alive.
-async fn connect(rig: &Rig, number: u8) -> (quinn::Endpoint, Connection) {
+async fn connect(rig: &TestPeer, number: u8) -> (quinn::Endpoint, Connection) {
     connect_with(rig, number, quinn::TransportConfig::default()).await
 }
 
-async fn connect_with(rig: &Rig, number: u8, config: quinn::TransportConfig) -> (quinn::Endpoint, Connection) {
+async fn connect_with(rig: &TestPeer, number: u8, config: quinn::TransportConfig) -> (quinn::Endpoint, Connection) {
     let mut endpoint = quinn::Endpoint::client(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let mut client = ClientConfig::new(Tls::new(&secret(number)).unwrap().client);
     client.transport_config(Arc::new(config));
@@ -52,7 +52,7 @@ async fn ask(connection: &Connection, bytes: &[u8]) -> Result<reply::Kind, Strin
     let _ = send.finish();
     let limit = FrameLimit { message: wire::MESSAGE_LIMIT, payload: wire::PAYLOAD_LIMIT };
     let answer = async {
-        let head = frame::read_head(&mut recv, limit).await?;
+        let head = frame::read_header(&mut recv, limit).await?;
         frame::read_body::<wire::Reply>(&mut recv, head).await
     };
     answer.await.map_err(|error| format!("{error:?}"))?.0.kind.ok_or_else(|| "an empty reply".into())
@@ -67,7 +67,7 @@ fn code(answer: Result<reply::Kind, String>) -> Code {
 
 #[tokio::test]
 async fn a_version_from_the_future_is_refused_by_name() {
-    let rig = Rig::node(1);
+    let rig = TestPeer::node(1);
     let (_endpoint, connection) = connect(&rig, 9).await;
     let hello = wire::Hello { version_min: 40, version_max: 41, ..hello(9) };
     match ask(&connection, &request(request::Kind::Hello(hello))).await {
@@ -82,7 +82,7 @@ async fn a_version_from_the_future_is_refused_by_name() {
 
 #[tokio::test]
 async fn an_acceptor_of_another_version_is_refused_by_the_dialler() {
-    let limits = Limits::node();
+    let limits = EndpointLimits::node();
     let quic::QuicConfig { server, .. } = quic::QuicConfig::new(&secret(8), &limits, None).unwrap();
     let raw = quinn::Endpoint::server(server, ([127, 0, 0, 1], 0).into()).unwrap();
     let peer = Peer { key: secret(8).public(), addresses: vec![raw.local_addr().unwrap()] };
@@ -95,7 +95,7 @@ async fn an_acceptor_of_another_version_is_refused_by_the_dialler() {
         send.finish().unwrap();
         connection.closed().await
     });
-    let error = Rig::node(1).endpoint.call(&peer, get(1), Vec::new(), patience()).await.unwrap_err();
+    let error = TestPeer::node(1).endpoint.call(&peer, get(1), Vec::new(), generous_timeout()).await.unwrap_err();
     assert!(matches!(error, CallError::Unaccepted(_)), "{error}");
     assert_eq!(error.code(), Some(Code::UnsupportedVersion));
     assert!(matches!(future.await.unwrap(), quinn::ConnectionError::ApplicationClosed(_)));
@@ -103,23 +103,23 @@ async fn an_acceptor_of_another_version_is_refused_by_the_dialler() {
 
 #[tokio::test]
 async fn nothing_is_served_before_the_hello() {
-    let rig = Rig::node(1);
+    let rig = TestPeer::node(1);
     for first in [request(get(1)), framed(b"\xff\xff\xff", b""), vec![0xff; 8], b"abc".to_vec(), framed(b"", b"")] {
         let (_endpoint, connection) = connect(&rig, 9).await;
         assert_eq!(code(ask(&connection, &first).await), Code::BadRequest);
         connection.closed().await;
     }
     // A Hello that never comes times out.
-    let limits = Limits { hello_timeout: std::time::Duration::from_millis(200), ..Limits::node() };
-    let hasty = Rig::with(2, TestGate::node(2), limits);
+    let limits = EndpointLimits { hello_timeout: std::time::Duration::from_millis(200), ..EndpointLimits::node() };
+    let hasty = TestPeer::with(2, TestGate::node(2), limits);
     let (_endpoint, connection) = connect(&hasty, 9).await;
     connection.closed().await;
-    assert_eq!((rig.service.calls(), hasty.endpoint.stats().turned_away), (0, 1));
+    assert_eq!((rig.service.calls(), hasty.endpoint.stats().rejected), (0, 1));
 }
 
 #[tokio::test]
 async fn broken_frames_are_bad_requests_and_the_connection_goes_on() {
-    let rig = Rig::node(1);
+    let rig = TestPeer::node(1);
     let (_endpoint, connection) = connect(&rig, 9).await;
     assert!(matches!(ask(&connection, &request(request::Kind::Hello(hello(9)))).await, Ok(reply::Kind::Hello(_))));
 
@@ -151,8 +151,8 @@ async fn broken_frames_are_bad_requests_and_the_connection_goes_on() {
 
 #[tokio::test]
 async fn strangers_who_send_slowly_keep_nobody_else_waiting() {
-    let member = Rig::node(1);
-    let rig = Rig::with(2, TestGate::node(2), Limits { requests: 4, ..Limits::node() });
+    let member = TestPeer::node(1);
+    let rig = TestPeer::with(2, TestGate::node(2), EndpointLimits { requests: 4, ..EndpointLimits::node() });
     let (_endpoint, connection) = connect(&rig, 9).await;
     let (version_min, version_max) = PROTOCOL_VERSIONS;
     let hello = wire::Hello { version_min, version_max, reads_stamps: true, ..TestGate::stranger(9).hello() };
@@ -170,9 +170,9 @@ async fn strangers_who_send_slowly_keep_nobody_else_waiting() {
 #[tokio::test]
 async fn a_caller_that_reads_no_answers_keeps_nobody_else_waiting() {
     const ANSWER: usize = 1 << 20;
-    let limits = Limits { answer_budget: 3 * ANSWER, ..Limits::node() };
-    let member = Rig::node(1);
-    let rig = Rig::with(2, TestGate::node(2), limits);
+    let limits = EndpointLimits { response_budget: 3 * ANSWER, ..EndpointLimits::node() };
+    let member = TestPeer::node(1);
+    let rig = TestPeer::with(2, TestGate::node(2), limits);
     let mut config = quinn::TransportConfig::default();
     config.stream_receive_window(1000u32.into());
     let (_endpoint, connection) = connect_with(&rig, 9, config).await;
@@ -190,7 +190,7 @@ async fn a_caller_that_reads_no_answers_keeps_nobody_else_waiting() {
 
 #[tokio::test]
 async fn a_cancelled_request_is_never_served() {
-    let rig = Rig::node(1);
+    let rig = TestPeer::node(1);
     let (_endpoint, connection) = connect(&rig, 9).await;
     ask(&connection, &request(request::Kind::Hello(hello(9)))).await.unwrap();
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
@@ -203,8 +203,8 @@ async fn a_cancelled_request_is_never_served() {
 
 #[tokio::test]
 async fn random_bytes_on_the_port_disturb_nobody() {
-    let a = Rig::node(1);
-    let b = Rig::node(2);
+    let a = TestPeer::node(1);
+    let b = TestPeer::node(2);
     let target = b.endpoint.local_address();
     let noise = tokio::spawn(async move {
         let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -232,7 +232,7 @@ async fn random_bytes_on_the_port_disturb_nobody() {
 
 #[tokio::test]
 async fn a_reply_that_breaks_the_protocol_is_a_bad_reply() {
-    let quic::QuicConfig { server, .. } = quic::QuicConfig::new(&secret(8), &Limits::node(), None).unwrap();
+    let quic::QuicConfig { server, .. } = quic::QuicConfig::new(&secret(8), &EndpointLimits::node(), None).unwrap();
     let mut server = server;
     server.transport_config(Arc::new(quinn::TransportConfig::default()));
     let raw = quinn::Endpoint::server(server, ([127, 0, 0, 1], 0).into()).unwrap();
@@ -257,11 +257,11 @@ async fn a_reply_that_breaks_the_protocol_is_a_bad_reply() {
         }
         connection.closed().await;
     });
-    let a = Rig::node(1);
+    let a = TestPeer::node(1);
     for _ in 0..count {
-        let error = a.endpoint.call(&peer, super::put(1), Vec::new(), patience()).await.unwrap_err();
+        let error = a.endpoint.call(&peer, super::put(1), Vec::new(), generous_timeout()).await.unwrap_err();
         assert!(matches!(error, CallError::BadReply(_)), "{error}");
     }
-    a.endpoint.close(patience()).await;
+    a.endpoint.close(generous_timeout()).await;
     liar.await.unwrap();
 }

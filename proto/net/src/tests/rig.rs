@@ -14,7 +14,7 @@ use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use tokio::sync::Semaphore;
 
-use crate::{Answer, CallError, Caller, Endpoint, Gate, Limits, Role, Service};
+use crate::{CallError, Caller, Endpoint, EndpointLimits, Gate, PeerRole, Service, ServiceResponse};
 
 /// The secret key of test peer `number`.
 pub(super) fn secret(number: u8) -> SecretKey {
@@ -32,7 +32,7 @@ pub(super) fn bytes_of(length: usize) -> Bytes {
 }
 
 /// A generous deadline for things that are expected to happen.
-pub(super) fn patience() -> Duration {
+pub(super) fn generous_timeout() -> Duration {
     Duration::from_secs(60)
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(patience(), holds).await.is_ok(), "waited in vain for {what}");
+    assert!(tokio::time::timeout(generous_timeout(), holds).await.is_ok(), "waited in vain for {what}");
 }
 
 pub(super) fn put(index: u32) -> request::Kind {
@@ -99,9 +99,9 @@ impl Gate for TestGate {
         wire::Hello { member_cert, ..Default::default() }
     }
 
-    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
+    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
         if hello.member_cert.is_empty() {
-            return Ok(Role::Stranger);
+            return Ok(PeerRole::Stranger);
         }
         let cert = MemberCert::decode(&hello.member_cert)?;
         if self.judges && cert.cluster() != cluster(self.foreign).public().into() {
@@ -110,7 +110,7 @@ impl Gate for TestGate {
         if PublicKey::from(cert.node()) != key {
             return Err(wire::Error::new(Code::NotAdmitted, "another's certificate"));
         }
-        Ok(Role::Node(cert))
+        Ok(PeerRole::Node(cert))
     }
 
     fn still_admitted(&self, _: &Caller) -> Result<(), wire::Error> {
@@ -174,7 +174,7 @@ impl Service for TestService {
         caller: Caller,
         request: request::Kind,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, wire::Error>> {
+    ) -> BoxFuture<'static, Result<ServiceResponse, wire::Error>> {
         self.calls.fetch_add(1, Ordering::SeqCst);
         let behaviour = *self.behaviour.lock().unwrap();
         if matches!(behaviour, Behaviour::Panic) {
@@ -192,8 +192,10 @@ impl Service for TestService {
             }
             self.at_once.fetch_sub(1, Ordering::SeqCst);
             match request {
-                request::Kind::PutShard(_) => Ok(Answer::of(reply::Kind::PutShard(wire::PutShardReply::default()))),
-                request::Kind::GetShard(get) => Ok(Answer {
+                request::Kind::PutShard(_) => {
+                    Ok(ServiceResponse::without_payload(reply::Kind::PutShard(wire::PutShardReply::default())))
+                }
+                request::Kind::GetShard(get) => Ok(ServiceResponse {
                     reply: reply::Kind::GetShard(wire::GetShardReply::default()),
                     payload: vec![bytes_of(get.length as usize)],
                 }),
@@ -212,16 +214,16 @@ impl Service for TestService {
 }
 
 /// An endpoint on loopback with its gate and service.
-pub(super) struct Rig {
+pub(super) struct TestPeer {
     pub(super) endpoint: Endpoint,
     pub(super) gate: Arc<TestGate>,
     pub(super) service: Arc<TestService>,
 }
 
-impl Rig {
+impl TestPeer {
     /// A member that serves.
     pub(super) fn node(number: u8) -> Self {
-        Self::with(number, TestGate::node(number), Limits::node())
+        Self::with(number, TestGate::node(number), EndpointLimits::node())
     }
 
     /// A member that serves and gives up dialling soon.
@@ -232,11 +234,11 @@ impl Rig {
     /// A member that does not serve.
     pub(super) fn client(number: u8) -> Self {
         let gate = TestGate::node(number);
-        let endpoint = bind(([127, 0, 0, 1], 0).into(), number, gate.clone(), Limits::client()).unwrap();
+        let endpoint = bind(([127, 0, 0, 1], 0).into(), number, gate.clone(), EndpointLimits::client()).unwrap();
         Self { endpoint, gate, service: Arc::default() }
     }
 
-    pub(super) fn with(number: u8, gate: Arc<TestGate>, limits: Limits) -> Self {
+    pub(super) fn with(number: u8, gate: Arc<TestGate>, limits: EndpointLimits) -> Self {
         Self::serve(bind(([127, 0, 0, 1], 0).into(), number, gate.clone(), limits).unwrap(), gate)
     }
 
@@ -252,30 +254,35 @@ impl Rig {
 
     pub(super) async fn call(
         &self,
-        other: &Rig,
+        other: &TestPeer,
         request: request::Kind,
         payload: Vec<Bytes>,
     ) -> Result<(reply::Kind, Bytes), CallError> {
-        self.endpoint.call(&other.peer(), request, payload, patience()).await
+        self.endpoint.call(&other.peer(), request, payload, generous_timeout()).await
     }
 }
 
-pub(super) fn quick_limits() -> Limits {
-    Limits { dial_timeout: Duration::from_millis(500), ..Limits::node() }
+pub(super) fn quick_limits() -> EndpointLimits {
+    EndpointLimits { dial_timeout: Duration::from_millis(500), ..EndpointLimits::node() }
 }
 
-fn bind(address: SocketAddr, number: u8, gate: Arc<TestGate>, limits: Limits) -> Result<Endpoint, crate::BindError> {
+fn bind(
+    address: SocketAddr,
+    number: u8,
+    gate: Arc<TestGate>,
+    limits: EndpointLimits,
+) -> Result<Endpoint, crate::BindError> {
     Endpoint::bind(address, &secret(number), gate, limits)
 }
 
 /// Binds the port again as soon as it is free.
-pub(super) async fn bind_again(address: SocketAddr, number: u8) -> Rig {
+pub(super) async fn bind_again(address: SocketAddr, number: u8) -> TestPeer {
     let gate = TestGate::node(number);
     let mut bound = None;
     until("the port to be free", || {
-        bound = bind(address, number, gate.clone(), Limits::node()).ok();
+        bound = bind(address, number, gate.clone(), EndpointLimits::node()).ok();
         bound.is_some()
     })
     .await;
-    Rig::serve(bound.unwrap(), gate)
+    TestPeer::serve(bound.unwrap(), gate)
 }

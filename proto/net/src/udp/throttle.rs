@@ -16,7 +16,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use crate::Rate;
+use crate::RateLimiter;
 
 /// Longest time that one batch of packets may take, so that other traffic can interleave.
 const MAX_BURST: Duration = Duration::from_millis(5);
@@ -27,7 +27,7 @@ const TYPICAL_PACKET_LEN: u64 = 1500;
 #[derive(Debug)]
 pub(crate) struct ThrottledSocket {
     socket: Arc<dyn AsyncUdpSocket>,
-    rate: Rate,
+    rate: RateLimiter,
     /// A FIFO lock. Its holder waits for the rate limiter, and the other connections queue behind it.
     queue: Mutex<()>,
 }
@@ -35,7 +35,7 @@ pub(crate) struct ThrottledSocket {
 impl ThrottledSocket {
     /// Limits `socket` to `per_second` bytes per second, including IP and UDP headers.
     pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>, per_second: u64) -> Self {
-        Self { socket, rate: Rate::new(per_second), queue: Mutex::default() }
+        Self { socket, rate: RateLimiter::new(per_second), queue: Mutex::default() }
     }
 }
 
@@ -61,7 +61,7 @@ impl AsyncUdpSocket for ThrottledSocket {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         self.socket.try_send(transmit)?;
-        self.rate.turn(wire_len(transmit), now);
+        self.rate.reserve(wire_len(transmit), now);
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::planner::{is_worth_recoding, losses_survived};
+use crate::planner::{failures_tolerated, is_worth_recoding};
 
 const HISTORIES: u64 = 10_000;
 
@@ -30,7 +30,7 @@ struct Tally {
 }
 
 struct History<'a> {
-    model: Club,
+    model: CapacityModel,
     /// Each member's bytes of files, by their scheme.
     files: BTreeMap<String, Vec<(Scheme, f64)>>,
     fill: f64,
@@ -41,12 +41,12 @@ struct History<'a> {
 impl History<'_> {
     /// The members with a machine, each with its share.
     fn shares(&self) -> BTreeMap<String, f64> {
-        let zones = self.model.ring().map(|(disk, _)| &disk.machine.zone);
+        let zones = self.model.ring().map(|(disk, _)| &disk.profile.zone);
         zones.map(|zone| (zone.clone(), self.model.whole_share(zone))).collect()
     }
 
     fn taken(&self, member: &str) -> f64 {
-        let machines = self.model.machines.len();
+        let machines = self.model.nodes.len();
         let shards = |(scheme, bytes): &(Scheme, f64)| bytes * scheme.n().min(machines) as f64 / scheme.k() as f64;
         self.files.get(member).into_iter().flatten().map(shards).sum()
     }
@@ -57,8 +57,8 @@ impl History<'_> {
             member.account.taken_bytes = taken.get(member.zone.as_ref().unwrap()).copied().unwrap_or(0.0) as u64;
         }
         let disks = self.model.disks();
-        let part = taken.values().sum::<f64>() / disks.room() as f64;
-        for (node, machine) in &mut self.model.machines {
+        let part = taken.values().sum::<f64>() / disks.total() as f64;
+        for (node, machine) in &mut self.model.nodes {
             machine.held = (part * disks.usable(node) as f64) as u64;
         }
     }
@@ -73,12 +73,12 @@ impl History<'_> {
     }
 
     /// Makes the changes. Then the members recode what is worth it, and fits.
-    fn change(&mut self, changes: &[Change]) {
+    fn change(&mut self, changes: &[ClusterChange]) {
         let old = self.model.scheme();
         self.model.apply(changes);
         let new = self.model.scheme();
-        let machines = self.model.machines.len();
-        assert!(new.m() >= losses_survived(old, machines) && new.n() <= machines, "seed {}", self.seed);
+        let machines = self.model.nodes.len();
+        assert!(new.m() >= failures_tolerated(old, machines) && new.n() <= machines, "seed {}", self.seed);
         for (member, share) in self.shares() {
             let mut taken = self.taken(&member);
             let files = self.files.entry(member).or_default();
@@ -97,7 +97,7 @@ impl History<'_> {
     }
 
     /// Makes changes that must harm nobody. Returns the deepest cut of a member's room.
-    fn change_harmlessly(&mut self, changes: &[Change]) -> f64 {
+    fn change_harmlessly(&mut self, changes: &[ClusterChange]) -> f64 {
         let old = self.model.scheme();
         let mut before = self.shares();
         before.retain(|member, share| self.taken(member) < *share);
@@ -112,32 +112,32 @@ impl History<'_> {
 
     fn join(&mut self, zone: String, capacity: u64) {
         self.fill_shares();
-        let cut = self.change_harmlessly(&[Change::Join { zone, capacity }]);
+        let cut = self.change_harmlessly(&[ClusterChange::Join { zone, capacity }]);
         self.tally.joins += 1;
         self.tally.cutting_joins += u32::from(cut > 0.05);
         self.tally.deepest_cut = self.tally.deepest_cut.max(cut);
     }
 
-    fn some_machine(&self, rng: &mut StdRng) -> Disk {
+    fn some_machine(&self, rng: &mut StdRng) -> MemberDisk {
         Vec::from_iter(self.model.ring().map(|(disk, _)| disk)).choose(rng).copied().unwrap().clone()
     }
 
     /// A holiday changes no table. After months the machine is lost, and it is back, or replaced by an equal one.
     fn mishap(&mut self, rng: &mut StdRng) {
         self.fill_shares();
-        let Disk { node, machine, .. } = self.some_machine(rng);
-        let back = Change::Join { zone: machine.zone, capacity: machine.capacity };
+        let MemberDisk { node, profile, .. } = self.some_machine(rng);
+        let back = ClusterChange::Join { zone: profile.zone, capacity: profile.capacity };
         match rng.random_range(0..4) {
             0 | 1 => _ = self.change_harmlessly(&[]),
-            2 => _ = self.change_harmlessly(&[back, Change::Leave(node)]),
+            2 => _ = self.change_harmlessly(&[back, ClusterChange::Leave(node)]),
             _ => {
                 let old = self.model.scheme();
-                self.change(&[Change::Leave(node)]);
+                self.change(&[ClusterChange::Leave(node)]);
                 self.change(&[back]);
                 assert!(self.model.scheme().m() >= old.m(), "seed {}: {old} has not returned", self.seed);
             }
         }
-        if self.model.machines.len() >= 4 {
+        if self.model.nodes.len() >= 4 {
             self.tally.samples += 1;
             self.tally.weak_samples += u32::from(self.model.scheme().m() < 2);
         }
@@ -155,15 +155,15 @@ fn in_ten_thousand_histories_clubs_get_two_losses_and_no_join_stops_a_backup() {
         let sizes: [u64; 8] = std::array::from_fn(|_| (smallest * GB as f64 * spread.powf(rng.random())) as u64);
         let fill = FILLS[seed as usize / 3 % 3];
         let mut history = History { model: pair.clone(), files: BTreeMap::new(), fill, seed, tally: &mut tally };
-        history.change(&[0, 1].map(|number| Change::Resize { node: node(number), capacity: sizes[number] }));
+        history.change(&[0, 1].map(|number| ClusterChange::Resize { node: node(number), capacity: sizes[number] }));
         for (number, capacity) in sizes.into_iter().enumerate().skip(2) {
             history.join(number.to_string(), capacity);
             history.mishap(&mut rng);
         }
-        while history.model.machines.len() > 3 {
+        while history.model.nodes.len() > 3 {
             history.fill_shares();
             let gone = history.some_machine(&mut rng).node;
-            history.change(&[Change::Leave(gone)]);
+            history.change(&[ClusterChange::Leave(gone)]);
             history.mishap(&mut rng);
         }
     }

@@ -6,7 +6,7 @@ use std::arch::x86_64::{
     _mm256_setzero_si256, _mm256_shuffle_epi8, _mm256_srli_epi64, _mm256_storeu_si256, _mm256_xor_si256,
 };
 
-use super::Rows;
+use super::CodingMatrix;
 use super::factors::HALVES;
 use super::fused::{self, Vectors};
 
@@ -23,15 +23,15 @@ impl Avx2 {
         is_x86_feature_detected!("avx2").then_some(Self(()))
     }
 
-    /// See [`Rows::combine`].
-    pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    /// See [`CodingMatrix::combine`].
+    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "avx2")]
-fn combine(vectors: Avx2, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+fn combine(vectors: Avx2, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     fused::combine::<Avx2, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
 }
 

@@ -6,7 +6,7 @@ use std::arch::x86_64::{
     _mm512_storeu_si512, _mm512_ternarylogic_epi64, _mm512_xor_si512,
 };
 
-use super::Rows;
+use super::CodingMatrix;
 use super::factors::MATRICES;
 use super::fused::{self, Vectors};
 
@@ -24,15 +24,15 @@ impl GfniAvx512 {
         (is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("gfni")).then_some(Self(()))
     }
 
-    /// See [`Rows::combine`].
-    pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    /// See [`CodingMatrix::combine`].
+    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "avx512f,gfni")]
-fn combine(vectors: GfniAvx512, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+fn combine(vectors: GfniAvx512, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     fused::combine::<GfniAvx512, OUTPUTS, LANES, FEW>(vectors, rows, inputs, outputs);
 }
 

@@ -5,7 +5,7 @@
 //! cache. The loop has no `unsafe`, and is compiled once per instruction set.
 
 use super::portable::combine_few;
-use super::{Group, Rows};
+use super::{CodingMatrix, Group};
 
 /// Bytes of each shard per block. On a Zen 4 with GFNI and AVX-512, 4 KiB was up to a sixth slower from memory. So was
 /// 32 KiB for 29+51, whose block overflows the L2 cache. Prefetching inputs 384 to 2,048 bytes ahead cost up to a
@@ -50,14 +50,14 @@ pub(super) trait Vectors: Copy {
     }
 }
 
-/// See [`Rows::combine`]. A group has up to `OUTPUTS` outputs. Each keeps `LANES` vectors in registers, or `FEW` (at
-/// most `LANES`) in groups of 5 or 6.
+/// See [`CodingMatrix::combine`]. A group has up to `OUTPUTS` outputs. Each keeps `LANES` vectors in registers, or
+/// `FEW` (at most `LANES`) in groups of 5 or 6.
 ///
 /// The caller must be compiled for the instruction set. Everything is inlined into it, so nothing here is a closure.
 #[inline(always)]
 pub(super) fn combine<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize>(
     vectors: V,
-    rows: &Rows,
+    rows: &CodingMatrix,
     inputs: &[&[u8]],
     outputs: &mut [&mut [u8]],
 ) {
@@ -74,7 +74,7 @@ pub(super) fn combine<V: Vectors, const OUTPUTS: usize, const LANES: usize, cons
 #[inline(always)]
 fn blocks<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize>(
     vectors: V,
-    rows: &Rows,
+    rows: &CodingMatrix,
     inputs: &[&[u8]],
     outputs: &mut [&mut [u8]],
 ) {

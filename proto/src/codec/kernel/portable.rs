@@ -7,7 +7,7 @@
 
 use reed_solomon_erasure::galois_8;
 
-use super::Rows;
+use super::CodingMatrix;
 use super::factors::REDUCTION;
 
 /// Bytes per step: eight SSE2 vectors, so that a sum stays in registers. Half as many was up to a third slower, and
@@ -17,8 +17,8 @@ const LANE: usize = 128;
 /// For each bit of the coefficients of one output, highest first, the inputs whose coefficient has it.
 pub(super) type Terms = [Vec<usize>; 8];
 
-/// See [`Rows::combine`].
-pub(super) fn combine(rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+/// See [`CodingMatrix::combine`].
+pub(super) fn combine(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     let (inputs, input_ends): (Vec<_>, Vec<_>) = inputs.iter().map(|input| input.as_chunks::<LANE>()).unzip();
     let (mut outputs, mut output_ends): (Vec<_>, Vec<_>) =
         outputs.iter_mut().map(|output| output.as_chunks_mut::<LANE>()).unzip();
@@ -33,7 +33,7 @@ pub(super) fn combine(rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) 
 }
 
 /// The same, byte by byte with the crate's tables.
-pub(super) fn combine_few(rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+pub(super) fn combine_few(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     for (output, row) in outputs.iter_mut().zip(&rows.rows) {
         output.fill(0);
         for (&coefficient, input) in row.iter().zip(inputs) {

@@ -6,7 +6,7 @@ use std::arch::x86_64::{
     _mm_storeu_si128, _mm_xor_si128,
 };
 
-use super::Rows;
+use super::CodingMatrix;
 use super::factors::HALVES;
 use super::fused::{self, Vectors};
 
@@ -23,15 +23,15 @@ impl Ssse3 {
         is_x86_feature_detected!("ssse3").then_some(Self(()))
     }
 
-    /// See [`Rows::combine`].
-    pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    /// See [`CodingMatrix::combine`].
+    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "ssse3")]
-fn combine(vectors: Ssse3, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+fn combine(vectors: Ssse3, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     fused::combine::<Ssse3, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
 }
 

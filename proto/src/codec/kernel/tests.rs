@@ -6,7 +6,7 @@ use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_assert, prop_o
 use proptest::sample::subsequence;
 use reed_solomon_erasure::galois_8::{self, ReedSolomon};
 
-use super::{Level, Rows};
+use super::{CodingMatrix, SimdLevel};
 use crate::codec::Codec;
 use crate::stripe::Scheme;
 
@@ -33,7 +33,7 @@ fn reference(rows: &[Vec<u8>], inputs: &[&[u8]], len: usize) -> Vec<Vec<u8>> {
 }
 
 /// Runs `level` with each input and output offset in its buffer by `shifts`. Fails on a write outside the outputs.
-fn sums(level: Level, rows: &[Vec<u8>], inputs: &[&[u8]], len: usize, shifts: &[usize]) -> Vec<Vec<u8>> {
+fn sums(level: SimdLevel, rows: &[Vec<u8>], inputs: &[&[u8]], len: usize, shifts: &[usize]) -> Vec<Vec<u8>> {
     let shift = |number: usize| shifts[number % shifts.len()];
     let held: Vec<Vec<u8>> =
         inputs.iter().enumerate().map(|(number, input)| [&vec![0; shift(number)], *input].concat()).collect();
@@ -42,7 +42,7 @@ fn sums(level: Level, rows: &[Vec<u8>], inputs: &[&[u8]], len: usize, shifts: &[
     let at = |number: usize| shift(number + inputs.len());
     let mut outputs: Vec<&mut [u8]> =
         room.iter_mut().enumerate().map(|(number, bytes)| &mut bytes[at(number)..][..len]).collect();
-    Rows::new(level, rows.iter().map(Vec::as_slice)).combine(&inputs, &mut outputs);
+    CodingMatrix::new(level, rows.iter().map(Vec::as_slice)).combine(&inputs, &mut outputs);
     for (number, bytes) in room.iter().enumerate() {
         let around = bytes[..at(number)].iter().chain(&bytes[at(number) + len..]);
         assert!(around.into_iter().all(|&byte| byte == GUARD), "{level} writes out of its room");
@@ -52,9 +52,9 @@ fn sums(level: Level, rows: &[Vec<u8>], inputs: &[&[u8]], len: usize, shifts: &[
 
 #[test]
 fn this_machine_has_the_portable_level_at_least() {
-    let levels = Level::all();
+    let levels = SimdLevel::all();
     assert_eq!(levels.last().map(|level| level.name()), Some("portable"));
-    assert_eq!(levels.first(), Some(&Level::best()));
+    assert_eq!(levels.first(), Some(&SimdLevel::best()));
     // With --nocapture this shows which levels the other tests cover.
     println!("levels: {levels:?}");
 }
@@ -64,7 +64,7 @@ fn every_product_is_the_crates() {
     let bytes: Vec<u8> = (0..=255).collect();
     let rows: Vec<Vec<u8>> = (0..=255).map(|coefficient| vec![coefficient]).collect();
     let expected = reference(&rows, &[&bytes], bytes.len());
-    for level in Level::all() {
+    for level in SimdLevel::all() {
         assert!(sums(level, &rows, &[&bytes], bytes.len(), &[0]) == expected, "{level}");
     }
 }
@@ -81,7 +81,7 @@ fn every_length_to_past_a_few_vectors_and_around_a_block_is_right() {
     for len in lens {
         let inputs = [&noise[..len], &noise[40_000..][..len]];
         let expected = reference(&rows, &inputs, len);
-        for level in Level::all() {
+        for level in SimdLevel::all() {
             assert!(sums(level, &rows, &inputs, len, &[len % 3, 1]) == expected, "{level}, {len} bytes");
         }
     }
@@ -94,7 +94,7 @@ fn every_number_of_outputs_is_grouped_right() {
     for outputs in 0..=64u8 {
         let rows: Vec<Vec<u8>> = (0..outputs).map(|row| vec![row, row.wrapping_mul(31), 255 - row]).collect();
         let expected = reference(&rows, &inputs, 300);
-        for level in Level::all() {
+        for level in SimdLevel::all() {
             assert!(sums(level, &rows, &inputs, 300, &[0]) == expected, "{level}, {outputs} outputs");
         }
     }
@@ -130,7 +130,7 @@ proptest! {
         let noise = noise(inputs * len, seed);
         let inputs: Vec<&[u8]> = (0..inputs).map(|input| &noise[input * len..][..len]).collect();
         let expected = reference(&rows, &inputs, len);
-        for level in Level::all() {
+        for level in SimdLevel::all() {
             prop_assert!(sums(level, &rows, &inputs, len, &shifts) == expected, "{}", level);
         }
     }
@@ -152,7 +152,7 @@ proptest! {
         }
         let given: Vec<(usize, &[u8])> = present.iter().map(|&index| (index, &shards[index][..])).collect();
         let expected: Vec<Vec<u8>> = wanted.iter().map(|&index| shards[index].clone()).collect();
-        for level in Level::all() {
+        for level in SimdLevel::all() {
             let codec = Codec::at(Scheme::new(k, m)?, level);
             let mut room = vec![GUARD; shift + m * len];
             codec.encode(data, &mut room[shift..])?;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use potluck_node::config::Settings;
 use potluck_node::store::ShardKey;
 use potluck_node::store::segments::SegmentStore;
-use potluck_node::store::segments::compaction::Step;
+use potluck_node::store::segments::compaction::CompactionStep;
 use potluck_proto::stripe::SignedHeader;
 
 use super::lanes::{in_lanes, median};
@@ -106,13 +106,13 @@ fn compact(store: &SegmentStore) -> Result<u64> {
     let mut copied = 0;
     while began.elapsed() < TIMED {
         match store.compact_step()? {
-            Step::Idle => bail!("there was too little to compact"),
-            Step::Copied(bytes) => {
+            CompactionStep::Idle => bail!("there was too little to compact"),
+            CompactionStep::Copied(bytes) => {
                 copied += bytes;
                 // Read, written, and read back.
                 std::thread::sleep(Duration::from_secs_f64(3.0 * bytes as f64 / budget as f64));
             }
-            Step::Emptied(_) => {}
+            CompactionStep::Emptied(_) => {}
         }
     }
     Ok(copied)

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use potluck_node::store::Check;
-use potluck_sys::buffers::{Buffer, Pool};
+use potluck_node::store::VerifyBy;
+use potluck_sys::buffers::{BufferPool, PooledBuffer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
@@ -29,8 +29,8 @@ fn direct(options: &mut OpenOptions, path: &Path) -> Result<File> {
 }
 
 /// Incompressible bytes, aligned for direct I/O.
-fn noise(len: usize) -> Buffer {
-    let mut buffer = Pool::new(0).take(len);
+fn noise(len: usize) -> PooledBuffer {
+    let mut buffer = BufferPool::new(0).take(len);
     blake3::Hasher::new().update(b"noise").finalize_xof().fill(&mut buffer);
     buffer
 }
@@ -50,15 +50,16 @@ pub(crate) fn sequential(path: &Path, bytes: usize) -> Result<Duration> {
 }
 
 /// Reads `count` random pieces of `len` bytes on `readers` threads, and hashes them if `check` asks for it.
-pub(crate) fn random(path: &Path, len: usize, count: usize, readers: usize, check: Check) -> Result<Duration> {
+pub(crate) fn random(path: &Path, len: usize, count: usize, readers: usize, check: VerifyBy) -> Result<Duration> {
     #[derive(Default)]
-    struct Own(Option<(Buffer, StdRng)>);
+    struct Own(Option<(PooledBuffer, StdRng)>);
     let file = direct(OpenOptions::new().read(true), path)?;
     let places = file.metadata()?.len() / len as u64;
     in_lanes(readers, count, |number, own: &mut Own| {
-        let (buffer, rng) = own.0.get_or_insert_with(|| (Pool::new(0).take(len), StdRng::seed_from_u64(number as u64)));
+        let (buffer, rng) =
+            own.0.get_or_insert_with(|| (BufferPool::new(0).take(len), StdRng::seed_from_u64(number as u64)));
         file.read_exact_at(buffer, rng.random_range(0..places) * len as u64)?;
-        if check == Check::Here {
+        if check == VerifyBy::Store {
             black_box(blake3::hash(buffer));
         }
         Ok(())
@@ -83,10 +84,10 @@ impl Files {
 
     /// Puts `count` shards durably on `writers` threads: write a temporary file, sync it, rename it, sync the folder.
     pub(super) fn put(&self, front: &[u8], payload: &[u8], count: usize, writers: usize) -> Result<Duration> {
-        in_lanes(writers, count, |number, own: &mut Option<Buffer>| {
+        in_lanes(writers, count, |number, own: &mut Option<PooledBuffer>| {
             let len = front.len() + payload.len();
             let room = len.next_multiple_of(BLOCK);
-            let buffer = own.get_or_insert_with(|| Pool::new(0).take(room));
+            let buffer = own.get_or_insert_with(|| BufferPool::new(0).take(room));
             buffer[..front.len()].copy_from_slice(front);
             buffer[front.len()..len].copy_from_slice(payload);
             buffer[len..].fill(0);

@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use potluck_node::store::segments::SegmentStore;
-use potluck_node::store::{Check, ShardKey};
+use potluck_node::store::{ShardKey, VerifyBy};
 use potluck_proto::blocks::{BlockTree, chaining_values};
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader};
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
 use super::lanes::in_lanes;
 
@@ -37,7 +37,7 @@ impl Stripes {
         let device = DeviceCert::issue(&vault, key.public().into(), Rights::ALL, 0, 0);
         let payload = |index: usize| {
             // Page-aligned, like received shards.
-            let mut bytes = Pool::new(0).take(len);
+            let mut bytes = BufferPool::new(0).take(len);
             blake3::Hasher::new().update(&index.to_le_bytes()).finalize_xof().fill(&mut bytes);
             let tree = chaining_values(&bytes);
             (bytes.freeze(), tree)
@@ -109,7 +109,7 @@ impl Stripes {
     /// Reads one shard, verified, and compares it.
     pub(super) fn read(&self, store: &SegmentStore, stripe: &SignedHeader, index: usize) -> Result<()> {
         let key = ShardKey { stripe: stripe.id(), index };
-        let read = store.read(key, 0..0, Check::Here)?;
+        let read = store.read(key, 0..0, VerifyBy::Store)?;
         ensure!(read.data == self.payloads[index].0, "the bytes read differ from those put");
         Ok(())
     }

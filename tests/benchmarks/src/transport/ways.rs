@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use potluck_net::{Endpoint, Limits};
-use potluck_proto::peer::{Directions, Peer};
+use potluck_net::{Endpoint, EndpointLimits};
+use potluck_proto::peer::{Peer, RouteHints};
 use potluck_tests::peers::{Open, get, key};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
@@ -30,10 +30,10 @@ pub(super) async fn measure(open: SocketAddr, hidden: SocketAddr, bytes: u64) ->
     let relayed = walled(6, open)?;
     for caller in [&punched, &relayed] {
         let rendezvous_node = Peer { key: key(OPEN).public(), addresses: vec![open] };
-        caller.guide(move |key| Directions {
-            is_hidden: key != rendezvous_node.key,
+        caller.set_directions_source(move |key| RouteHints {
+            is_behind_nat: key != rendezvous_node.key,
             rendezvous_nodes: vec![rendezvous_node.clone()],
-            ..Directions::default()
+            ..RouteHints::default()
         });
     }
     let key = key(HIDDEN).public();
@@ -80,7 +80,7 @@ fn walled(number: u8, door: SocketAddr) -> Result<Endpoint> {
     UdpSocketState::new((&socket).into())?.set_recv_buffer_size((&socket).into(), 4 << 20)?;
     let socket = Arc::new(Walled { socket: TokioRuntime.wrap_udp_socket(socket)?, door });
     let gate = Arc::new(Open(identity.public()));
-    Ok(Endpoint::with_socket(socket, Arc::new(TokioRuntime), None, &identity, gate, Limits::node())?)
+    Ok(Endpoint::with_socket(socket, Arc::new(TokioRuntime), None, &identity, gate, EndpointLimits::node())?)
 }
 
 /// A socket whose packets reach one address alone.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::Context;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::invite::Invitation;
-use potluck_proto::member::{Fate, Standing};
+use potluck_proto::member::{LossKind, MemberStatus};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 use rand::RngExt;
 
-use super::forecast::Change;
+use super::forecast::ClusterChange;
 use super::{ClubLife, MONTH};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -124,9 +124,9 @@ impl ClubLife {
         self.pass_days(1).await;
         self.night().await?;
         let node = self.desk.cluster.id(dead);
-        let forecast = self.foresee(&[Change::Join { zone, capacity }, Change::Retire(node)]).await?;
-        if !(has_words && self.succeed(at, Fate::Lost).await?) {
-            if has_words && self.table()?.standing(&node) != Some(Standing::Lost) {
+        let forecast = self.foresee(&[ClusterChange::Join { zone, capacity }, ClusterChange::Retire(node)]).await?;
+        if !(has_words && self.succeed(at, LossKind::Lost).await?) {
+            if has_words && self.table()?.status(&node) != Some(MemberStatus::Lost) {
                 self.fault("the words do not retire a dead machine", String::new());
             }
             let invite = admin::Invite { replaces: self.state_of(dead).node, ..Default::default() };
@@ -146,8 +146,9 @@ impl ClubLife {
         let node = self.desk.cluster.id(stolen);
         self.tell(format!("the machine of {zone} is stolen"));
         self.friends[at].has_failed_club = true;
-        let forecast = self.foresee(&[Change::Join { zone: zone.clone(), capacity }, Change::Retire(node)]).await?;
-        let has_successor = self.succeed(at, Fate::Stolen).await?;
+        let forecast =
+            self.foresee(&[ClusterChange::Join { zone: zone.clone(), capacity }, ClusterChange::Retire(node)]).await?;
+        let has_successor = self.succeed(at, LossKind::Stolen).await?;
         for told in [at].into_iter().chain(self.inviter()?) {
             let step = self.problem(told, &["stolen"]).await?.map(|problem| problem["remedy"]["line"].clone());
             if step != Some(format!("potluck node evict {}", node.short()).into()) {
@@ -187,22 +188,22 @@ impl ClubLife {
     }
 
     /// Does for the member's machine what a recovery does. Returns whether it has a successor.
-    async fn succeed(&mut self, at: usize, fate: Fate) -> anyhow::Result<bool> {
+    async fn succeed(&mut self, at: usize, fate: LossKind) -> anyhow::Result<bool> {
         let former = self.desk.cluster.id(self.friends[at].machine);
         let sheet: RecoverySheet = std::fs::read_to_string(&self.friends[at].sheet)?.parse()?;
         self.seat(at);
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
         let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
         session.access().unlock(sheet.secret)?;
-        anyhow::ensure!(session.own_node().report_machine(former, fate).await?, "there is nothing to report");
+        anyhow::ensure!(session.own_node().report_node(former, fate).await?, "there is nothing to report");
         self.settle().await;
         let is_first_loss = self.table()?.records().filter(|it| it.cert.zone() == self.friends[at].name).count() == 1;
-        let token = session.own_node().invite_successor().await;
+        let token = session.own_node().invite_replacement().await;
         match &token {
             Ok(token) => {
                 self.friends[at].machine =
                     self.start_machine(Invitation::Short(token.clone()), self.friends[at].capacity).await?;
-                session.own_node().come_back(&environment(), token.clone()).await?;
+                session.own_node().claim_replacement(&environment(), token.clone()).await?;
                 self.report.remedies.insert("succeed".into());
             }
             Err(why) if is_first_loss && self.inviter()?.is_some() => {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use potluck_node::store::ShardState;
-use potluck_proto::club::Consequences;
+use potluck_proto::club::ChangePreview;
 use potluck_proto::invite::Invitation;
 use potluck_proto::wire::{AdminReply, StatusReply, admin};
 use rand::RngExt;
 
-use super::forecast::Change;
+use super::forecast::ClusterChange;
 use super::{ClubLife, MB, MONTH};
 use crate::life::members::text;
 
@@ -88,7 +88,7 @@ impl ClubLife {
         let name = format!("friend-{}", self.desk.cluster.len());
         self.tell(format!("{name} joins with {} MB", capacity / MB));
         let rooms_before = self.rooms().await?;
-        let forecast = self.foresee(&[Change::Join { zone: name.clone(), capacity }]).await?;
+        let forecast = self.foresee(&[ClusterChange::Join { zone: name.clone(), capacity }]).await?;
         let invite = admin::Invite { zone: name.clone(), ..Default::default() };
         let (machine, token) = self.bring_machine(invite, capacity).await?;
         let mut computer = self.desk.buy(&name)?;
@@ -133,7 +133,7 @@ impl ClubLife {
         let capacity = self.friends[at].capacity / 4 * if self.rng.random() { 3 } else { 8 };
         self.tell(format!("{} gives {} MB", self.friends[at].name, capacity / MB));
         let node = self.desk.cluster.id(self.friends[at].machine);
-        let forecast = self.foresee(&[Change::Resize { node, capacity }]).await?;
+        let forecast = self.foresee(&[ClusterChange::Resize { node, capacity }]).await?;
         self.give(at, capacity).await?;
         self.check_forecast(forecast).await?;
         self.night().await.map(drop)
@@ -148,7 +148,7 @@ impl ClubLife {
         self.settle().await;
         self.pass_days(1).await;
         self.night().await?;
-        let forecast = self.foresee(&[Change::Retire(self.desk.cluster.id(friend.machine))]).await?;
+        let forecast = self.foresee(&[ClusterChange::Retire(self.desk.cluster.id(friend.machine))]).await?;
         self.pass_days(MONTH).await;
         self.check_forecast(forecast.clone()).await?;
         self.after_departure(&forecast).await
@@ -177,7 +177,7 @@ impl ClubLife {
             self.night().await?;
             self.pass_days(MONTH).await;
         }
-        let forecast = self.foresee(&[Change::Leave(self.desk.cluster.id(machine))]).await?;
+        let forecast = self.foresee(&[ClusterChange::Leave(self.desk.cluster.id(machine))]).await?;
         self.friends.remove(at);
         let cluster = &mut self.desk.cluster;
         cluster.operate_at(machine, admin::Kind::Leave(admin::Leave {})).await?;
@@ -205,13 +205,15 @@ impl ClubLife {
     pub(super) fn leftovers(&self, machine: usize) -> String {
         let cluster = &self.desk.cluster;
         let own = cluster.store(machine);
-        let is_live = |stripe: &_| own.held(stripe).iter().any(|it| it.state == ShardState::Live);
+        let is_live = |stripe: &_| own.shards_of(stripe).iter().any(|it| it.state == ShardState::Live);
         let stripes = Vec::from_iter(own.stripes(None, usize::MAX).into_iter().filter(is_live).take(4));
         let line = |node: &potluck_node::node::Node| {
             let status = node.status();
             let store = node.store();
             let held = Vec::from_iter(stripes.iter().map(|stripe| {
-                Vec::from_iter(store.held(stripe).iter().map(|it| (it.scheme.to_string(), it.len, it.index, it.state)))
+                Vec::from_iter(
+                    store.shards_of(stripe).iter().map(|it| (it.scheme.to_string(), it.len, it.index, it.state)),
+                )
             }));
             let StatusReply { zone, used, trash, capacity, full, suspect, .. } = status;
             format!("\n    {zone}: {used} and {trash} of {capacity}, full: {full}, doubts {}, {held:?}", suspect.len())
@@ -233,7 +235,7 @@ impl ClubLife {
         Ok(have_succeeded)
     }
 
-    async fn after_departure(&mut self, forecast: &Consequences) -> anyhow::Result<()> {
+    async fn after_departure(&mut self, forecast: &ChangePreview) -> anyhow::Result<()> {
         let mut unwarned = Vec::new();
         for at in 0..self.friends.len() {
             let name = self.friends[at].name.clone();

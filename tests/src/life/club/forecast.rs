@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-pub(super) use potluck_proto::club::Change;
-use potluck_proto::club::{Club, Consequences};
-use potluck_proto::member::{Aged, Arrivals, MemberTable};
+pub(super) use potluck_proto::club::ClusterChange;
+use potluck_proto::club::{CapacityModel, ChangePreview};
+use potluck_proto::member::{AgedNodes, Arrivals, MemberTable};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 
@@ -20,7 +20,7 @@ impl ClubLife {
         Ok(node.membership().view().table.clone())
     }
 
-    fn aged_for(&self, machine: usize) -> anyhow::Result<Aged> {
+    fn aged_for(&self, machine: usize) -> anyhow::Result<AgedNodes> {
         let node = self.desk.cluster.node(machine).context("the machine does not run")?;
         let file = potluck_sys::durable::read(&node.identity().folder.join("arrivals"))?;
         let arrivals = file.map(|bytes| Arrivals::decode(&bytes)).transpose()?.unwrap_or_default();
@@ -30,7 +30,8 @@ impl ClubLife {
     /// Whether some node does not rely on all the others yet. A forecast is for the time after that.
     fn is_vetting(&self) -> anyhow::Result<bool> {
         let table = self.table()?;
-        let all: anyhow::Result<Vec<Aged>> = self.friends.iter().map(|friend| self.aged_for(friend.machine)).collect();
+        let all: anyhow::Result<Vec<AgedNodes>> =
+            self.friends.iter().map(|friend| self.aged_for(friend.machine)).collect();
         Ok(all?.iter().any(|aged| aged.vetted_nodes(&table).is_some()))
     }
 
@@ -52,18 +53,18 @@ impl ClubLife {
     }
 
     pub(super) async fn choose(&mut self, scheme: Scheme) -> anyhow::Result<()> {
-        let forecast = self.foresee(&[Change::Choose(scheme)]).await?;
+        let forecast = self.foresee(&[ClusterChange::Choose(scheme)]).await?;
         self.chosen = Some(scheme);
         self.govern(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
         self.settle().await;
         self.check_forecast(forecast).await.map(drop)
     }
 
-    pub(super) async fn foresee(&mut self, changes: &[Change]) -> anyhow::Result<Consequences> {
-        Ok(self.survey().await?.foresee(changes))
+    pub(super) async fn foresee(&mut self, changes: &[ClusterChange]) -> anyhow::Result<ChangePreview> {
+        Ok(self.survey().await?.preview(changes))
     }
 
-    pub(super) async fn survey(&mut self) -> anyhow::Result<Club> {
+    pub(super) async fn survey(&mut self) -> anyhow::Result<CapacityModel> {
         self.seat(self.host());
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
         let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
@@ -73,13 +74,14 @@ impl ClubLife {
         sockets.close();
         let table = self.table()?;
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
-        let club = Club::of(&table, &self.aged_for(self.friends[self.host()].machine)?).with_reports(&table, reports);
+        let club = CapacityModel::of(&table, &self.aged_for(self.friends[self.host()].machine)?)
+            .with_status_replies(&table, reports);
         tracing::info!(?club);
         Ok(club)
     }
 
     /// Returns the rooms as they are.
-    pub(super) async fn check_forecast(&mut self, forecast: Consequences) -> anyhow::Result<BTreeMap<String, u64>> {
+    pub(super) async fn check_forecast(&mut self, forecast: ChangePreview) -> anyhow::Result<BTreeMap<String, u64>> {
         if self.scheme().await?.to_string() != forecast.scheme {
             if self.is_vetting()? {
                 self.pass_days(MONTH).await;

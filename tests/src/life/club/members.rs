@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use potluck::cli::Exit;
-use potluck_engine::nightly::{AgentFile, Journal, Outcome};
+use potluck_engine::nightly::{AgentFile, AgentJournal, RunOutcome};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 use rand::RngExt;
@@ -117,8 +117,8 @@ impl ClubLife {
             self.friends[at].recoded +=
                 recoded["stored_bytes"].as_u64().unwrap_or(0) * scheme.k() as u64 / scheme.n() as u64;
         }
-        let outcome = Journal::read(&self.desk.vault).runs.last().context("no run")?.outcome;
-        Ok((outcome != Outcome::Done).then(|| format!("{}: {outcome:?}: {}", self.friends[at].name, exit.err)))
+        let outcome = AgentJournal::read(&self.desk.vault).runs.last().context("no run")?.outcome;
+        Ok((outcome != RunOutcome::Done).then(|| format!("{}: {outcome:?}: {}", self.friends[at].name, exit.err)))
     }
 
     /// Each member adds a file and backs up, with remedies if need be. Returns why some have needed those.

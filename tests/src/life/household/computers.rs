@@ -6,7 +6,7 @@ use std::fs;
 use std::ops::Range;
 
 use anyhow::Context;
-use potluck_engine::nightly::{AgentFile, Journal, Outcome};
+use potluck_engine::nightly::{AgentFile, AgentJournal, RunOutcome};
 use potluck_engine::recovery::Recovery;
 
 use super::Member;
@@ -66,7 +66,7 @@ impl Member {
         let before = self.folder.expected();
         self.desk.run(&["agent", "work"]).await?;
         // A backup with a gap is not the last, so the member makes room first.
-        if Journal::read(&self.desk.vault).runs.last().is_some_and(|run| run.outcome == Outcome::Crowded) {
+        if AgentJournal::read(&self.desk.vault).runs.last().is_some_and(|run| run.outcome == RunOutcome::OutOfSpace) {
             self.desk.run(&["prune", "--now", "--words", &self.desk.sheet()]).await?;
             self.desk.run(&["agent", "work"]).await?;
         }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::Session;
-use potluck_engine::tasks::browse::{Hit, Query, Sources, search};
+use potluck_engine::tasks::browse::{BrowseSources, SearchHit, SearchQuery, search};
 use potluck_engine::tasks::storage::computers;
 
 use super::Member;
@@ -23,13 +23,13 @@ struct ShownHistory {
 }
 
 async fn read(session: &Session) -> anyhow::Result<ShownHistory> {
-    let recovered = Recovery::read(session.folder())?.map(|it| it.plan.places.recovered_paths());
-    let sources = Sources::read(session, recovered.as_ref()).await?;
-    let mut query = Query::default();
+    let recovered = Recovery::read(session.folder())?.map(|it| it.plan.locations.recovered_paths());
+    let sources = BrowseSources::read(session, recovered.as_ref()).await?;
+    let mut query = SearchQuery::default();
     query.deleted = true;
     query.part = "file-".into();
     let mut deleted = Vec::new();
-    let note = |hit: Hit<'_>| {
+    let note = |hit: SearchHit<'_>| {
         deleted.push(Path::new("/").join(&*String::from_utf8_lossy(&hit.source.current_key(&hit.key))));
         ControlFlow::Continue(())
     };

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use potluck::cli::Exit;
-use potluck_proto::notice::Notice;
+use potluck_proto::notice::Notification;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde_json::Value;
@@ -90,7 +90,7 @@ impl Judge {
     }
 
     /// `room` is what the nodes' disks show to be left of the quota.
-    pub(super) fn hear(&mut self, folder: &Folder, (room, is_clock_wrong): (u64, bool), notices: Vec<Notice>) {
+    pub(super) fn hear(&mut self, folder: &Folder, (room, is_clock_wrong): (u64, bool), notices: Vec<Notification>) {
         let day = self.day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
         self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
@@ -98,7 +98,7 @@ impl Judge {
             self.loss_seen_on = Some(day);
         }
         let within = |days: u32, on: Option<u32>| on.is_some_and(|on| day <= on + days);
-        for Notice { cause, text, .. } in notices {
+        for Notification { cause, text, .. } in notices {
             let had = |days, trouble| within(days, self.troubled.get(&trouble).copied());
             let has_cause = match &cause[..] {
                 "well" => self.year.notices.iter().any(|(_, cause)| cause != "well"),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 use potluck::cli::Exit;
 use potluck_engine::health::ProblemKind;
-use potluck_proto::notice::Notice;
+use potluck_proto::notice::Notification;
 use rand::RngExt;
 use serde_json::Value;
 
@@ -68,14 +68,14 @@ impl Inbox {
     pub(super) async fn compare(
         &mut self,
         desk: &mut Desk,
-        notices: &[Notice],
+        notices: &[Notification],
         judge: &mut Judge,
     ) -> anyhow::Result<Exit> {
         let status = desk.attempt(&["status"]).await?;
         let host = &desk.device.host;
         let day = judge.day;
         self.shown = ShownProblem::all(&status)?;
-        for Notice { cause, text, is_good, .. } in notices {
+        for Notification { cause, text, is_good, .. } in notices {
             let agrees = match is_good {
                 true => self.shown.iter().all(ShownProblem::is_lesser),
                 false => self.shown.iter().any(|problem| problem.cause() == cause),

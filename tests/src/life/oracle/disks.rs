@@ -6,10 +6,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use potluck_node::store::segments::SegmentStore;
-use potluck_node::store::segments::format::Kind;
+use potluck_node::store::segments::format::RecordKind;
 use potluck_node::store::segments::log::segment_name;
-use potluck_node::store::segments::table::Place;
-use potluck_node::store::{Check, ShardKey, ShardState};
+use potluck_node::store::segments::table::RecordLocation;
+use potluck_node::store::{ShardKey, ShardState, VerifyBy};
 use potluck_proto::codec::Codec;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{HeadId, StripeId, VaultId};
@@ -29,7 +29,7 @@ pub(super) struct Holding {
     pub(super) is_kept: bool,
     pub(super) is_trash: bool,
     /// Where it lay when it rotted. Its node has not noticed yet.
-    pub(super) rotten: Option<Place>,
+    pub(super) rotten: Option<RecordLocation>,
 }
 
 pub(super) struct Stripe {
@@ -82,18 +82,18 @@ impl Disks {
         for number in machines.those(|_, machine| machine.exists()) {
             let store = machines.cluster.store(number);
             let disk = machines.cluster.disk(number);
-            let is_linked = |place: Place| disk.has(&segment_name(place.segment));
+            let is_linked = |place: RecordLocation| disk.has(&segment_name(place.segment));
             for held in store.stripes(None, usize::MAX).into_iter().flat_map(|id| keys(store, id)) {
                 let Some(entry) = store.with_table(|table| table.entry(&held)).filter(|entry| !entry.unreadable) else {
                     continue;
                 };
                 let Some(stripe) = self.stripe(store, held.stripe) else { continue };
-                let is_kept = is_linked(entry.place);
-                let is_trash = entry.held.state != ShardState::Live;
+                let is_kept = is_linked(entry.location);
+                let is_trash = entry.info.state != ShardState::Live;
                 let new = Holding { since: now, until: Some(now), is_kept, is_trash, rotten: None };
                 let holding = stripe.holdings.entry((number, held.index)).or_insert(new);
                 (holding.is_kept, holding.is_trash) = (is_kept, is_trash);
-                if holding.rotten.take_if(|place| *place != entry.place).is_some() {
+                if holding.rotten.take_if(|place| *place != entry.location).is_some() {
                     holding.since = now;
                 }
                 holding.serve(is_kept && machines.runs(number), now);
@@ -125,8 +125,8 @@ impl Disks {
     }
 
     fn look_at_heads(&mut self, number: usize, store: &SegmentStore, runs: bool, now: Instant) {
-        for vault in store.kept_keys(Kind::Head) {
-            let Ok(bytes) = store.kept(Kind::Head, vault) else { continue };
+        for vault in store.fact_keys(RecordKind::Head) {
+            let Ok(bytes) = store.read_fact(RecordKind::Head, vault) else { continue };
             let (known, ids) = self.replicas.entry((number, VaultId(vault))).or_default();
             if *known != bytes {
                 // A node keeps one record of this kind that is no replica.
@@ -149,7 +149,7 @@ impl Disks {
 }
 
 fn keys(store: &SegmentStore, stripe: StripeId) -> impl Iterator<Item = ShardKey> {
-    store.held(&stripe).into_iter().map(move |held| ShardKey { stripe, index: held.index })
+    store.shards_of(&stripe).into_iter().map(move |held| ShardKey { stripe, index: held.index })
 }
 
 impl Holding {
@@ -178,7 +178,7 @@ impl Stripe {
         if self.data.is_some() || self.shards.contains_key(&key.index) {
             return;
         }
-        self.shards.extend(store.peek(key, 0..0, Check::Here).map(|read| (key.index, read.data)));
+        self.shards.extend(store.peek(key, 0..0, VerifyBy::Store).map(|read| (key.index, read.data)));
         let scheme = self.header.scheme;
         if self.shards.len() == scheme.k() {
             let shards = std::mem::take(&mut self.shards);

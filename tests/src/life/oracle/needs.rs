@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use potluck_engine::vault::commit::{Commit, RootPointer};
-use potluck_engine::vault::content::References;
-use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::content::ContentRefs;
+use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::keys::VaultKeys;
 use potluck_engine::vault::pointer::PendingPointer;
 use potluck_engine::vault::seal::Opener;
@@ -52,13 +52,13 @@ impl Reader<'_> {
         let mut needs = Needs::new();
         let files = self.entries(&commit.files).await?;
         let of_list = &of_commit | &self.take();
-        for file in files.iter().filter(|entry| entry.kind == Kind::File) {
+        for file in files.iter().filter(|entry| entry.kind == EntryKind::File) {
             self.touch(file).await?;
             needs.insert(Item::File(file.size), &of_list | &self.take());
         }
         let records = self.entries(&commit.snapshots).await?;
         let of_list = &of_commit | &self.take();
-        for snapshot in records.iter().filter(|entry| entry.kind == Kind::Snapshot).flat_map(Snapshot::of) {
+        for snapshot in records.iter().filter(|entry| entry.kind == EntryKind::Snapshot).flat_map(Snapshot::of) {
             for file in self.entries(&snapshot.files).await? {
                 self.touch(&file).await?;
             }
@@ -77,7 +77,7 @@ impl Reader<'_> {
     }
 
     async fn touch(&self, file: &Entry) -> Result<(), VaultError> {
-        let mut references = References::of(file);
+        let mut references = ContentRefs::of(file);
         while let Some((chunk, _)) = references.next_new(self, self.keys, |_, _| false).await? {
             self.touched.lock().insert(chunk.pointer.sealed()?.stripe);
         }

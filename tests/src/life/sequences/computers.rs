@@ -235,7 +235,7 @@ impl SequenceLife {
         self.back_up().await?;
         let mut files = read_tree(&self.home())?;
         if !is_quiet && self.here.told.contains("recovered") {
-            let aside = Recovery::read(&self.desk.vault)?.context("no recovery")?.plan.places.aside;
+            let aside = Recovery::read(&self.desk.vault)?.context("no recovery")?.plan.locations.aside;
             files.extend(read_tree(&aside.join(self.home().strip_prefix("/")?))?);
         }
         self.check_tree("a last change has not come over to the new computer", &old, &files);

@@ -274,7 +274,7 @@ impl SequenceLife {
             let store = cluster.store(machine);
             for stripe in store.stripes(None, usize::MAX) {
                 let is_data = store.header(&stripe).is_ok_and(|header| header.scheme.k() > 1);
-                for held in store.held(&stripe).into_iter().filter(|held| is_data && held.index > 0) {
+                for held in store.shards_of(&stripe).into_iter().filter(|held| is_data && held.index > 0) {
                     let key = ShardKey { stripe, index: held.index };
                     ensure!(cluster.damage(machine, key) && store.verify(key).is_err(), "a shard stays sound");
                 }

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use potluck_engine::session::{Environment, Reader, Session, is_loss};
-use potluck_engine::vault::entry::{Entry, Kind};
-use potluck_engine::volume::view::{Access, Caller, New, SetStat};
-use potluck_engine::volume::{Event, Settings, Staging, Volume, VolumeError};
+use potluck_engine::vault::entry::{Entry, EntryKind};
+use potluck_engine::volume::view::{Caller, NewEntry, OpenMode, SetStat};
+use potluck_engine::volume::{Staging, Volume, VolumeError, VolumeEvent, VolumeSettings};
 use tokio::sync::mpsc;
 
 use super::contents::{FileChange, FileSet};
@@ -48,8 +48,8 @@ pub(super) async fn mount(
     changes: &[FileChange],
 ) -> anyhow::Result<Vec<String>> {
     let work = async |environment: Environment, folder| {
-        let settings = Settings { owner: (0, 0), ..Settings::default() };
-        let (session, _) = Session::open_anyway(&environment, folder, None).await?;
+        let settings = VolumeSettings { owner: (0, 0), ..VolumeSettings::default() };
+        let (session, _) = Session::open_allowing_offline(&environment, folder, None).await?;
         session.offline().cache_on_disk(settings.staging_limit)?;
         let state = match connectivity {
             Connectivity::Online => session.state().await?,
@@ -72,7 +72,7 @@ pub(super) async fn mount(
         let mut conflicts = Vec::new();
         while let Ok(event) = events.try_recv() {
             tracing::info!(device.host, ?event);
-            if let Event::Conflict(conflict) = event {
+            if let VolumeEvent::Conflict(conflict) = event {
                 conflicts
                     .extend([conflict.path, conflict.copy].map(|name| String::from_utf8_lossy(&name).into_owned()));
             }
@@ -85,12 +85,12 @@ pub(super) async fn mount(
 async fn upload(volume: &Volume) -> anyhow::Result<()> {
     let mut result = Ok(());
     for _ in 0..UPLOAD_ATTEMPTS {
-        if volume.waiting().changes > 0 {
+        if volume.pending_changes().changes > 0 {
             result = volume.flush().await;
         }
     }
     result?;
-    ensure!(volume.waiting().changes == 0, "changes stay in the staging");
+    ensure!(volume.pending_changes().changes == 0, "changes stay in the staging");
     Ok(())
 }
 
@@ -98,22 +98,22 @@ async fn apply(volume: &Volume, change: &FileChange) -> Result<(), VolumeError> 
     let (parent, name) = locate(volume, change.path()).await?;
     match change {
         FileChange::Write { bytes, .. } => {
-            let ino = find_or_create(volume, parent, name, Kind::File).await?;
-            volume.with(|view| view.open(ino, Access::Writes)).await?;
+            let ino = find_or_create(volume, parent, name, EntryKind::File).await?;
+            volume.with_view(|view| view.open(ino, OpenMode::Write)).await?;
             let mut truncation = SetStat::default();
             truncation.size = Some(0);
-            volume.with(|view| view.set_stat(ino, truncation, Caller::default())).await?;
+            volume.with_view(|view| view.set_stat(ino, truncation, Caller::default())).await?;
             for (offset, part) in (0..).step_by(REQUEST_SIZE).zip(bytes.chunks(REQUEST_SIZE)) {
-                volume.with(|view| view.write(ino, offset, part)).await?;
+                volume.with_view(|view| view.write(ino, offset, part)).await?;
             }
-            volume.close(ino, ino, Access::Writes);
+            volume.close(ino, ino, OpenMode::Write);
             Ok(())
         }
         FileChange::Remove { path } => {
-            volume.with(|view| view.remove(parent, name, false)).await?;
+            volume.with_view(|view| view.remove(parent, name, false)).await?;
             for (end, _) in path.rmatch_indices('/') {
                 let (parent, name) = locate(volume, &path[..end]).await?;
-                match volume.with(|view| view.remove(parent, name, true)).await {
+                match volume.with_view(|view| view.remove(parent, name, true)).await {
                     Err(VolumeError::NotEmpty) => break,
                     removed => removed?,
                 }
@@ -122,7 +122,7 @@ async fn apply(volume: &Volume, change: &FileChange) -> Result<(), VolumeError> 
         }
         FileChange::Rename { to, .. } => {
             let target = locate(volume, to).await?;
-            volume.with(|view| view.rename((parent, name), target, true)).await
+            volume.with_view(|view| view.rename((parent, name), target, true)).await
         }
     }
 }
@@ -133,15 +133,15 @@ async fn locate<'p>(volume: &Volume, path: &'p str) -> Result<(u64, &'p [u8]), V
     let name = names.next_back().unwrap_or_default();
     let mut parent = TOP;
     for folder in names {
-        parent = find_or_create(volume, parent, folder, Kind::Dir).await?;
+        parent = find_or_create(volume, parent, folder, EntryKind::Dir).await?;
     }
     Ok((parent, name))
 }
 
-async fn find_or_create(volume: &Volume, parent: u64, name: &[u8], kind: Kind) -> Result<u64, VolumeError> {
-    let new = New { parent, name: name.into(), entry: Entry::inline(kind, ""), caller: Caller::default() };
-    let stat = match volume.with(|view| view.lookup(parent, name)).await {
-        Err(VolumeError::NotFound) => volume.with(|view| view.create(&new)).await,
+async fn find_or_create(volume: &Volume, parent: u64, name: &[u8], kind: EntryKind) -> Result<u64, VolumeError> {
+    let new = NewEntry { parent, name: name.into(), entry: Entry::inline(kind, ""), caller: Caller::default() };
+    let stat = match volume.with_view(|view| view.lookup(parent, name)).await {
+        Err(VolumeError::NotFound) => volume.with_view(|view| view.create(&new)).await,
         found => found,
     };
     Ok(stat?.ino)
@@ -187,7 +187,7 @@ async fn read_files(reader: &Reader, is_wanted: impl Fn(&Entry) -> bool) -> anyh
     let mut scan = reader.scan(Bytes::new());
     let mut reads = Vec::new();
     while let Some((key, entry)) = scan.next().await? {
-        if entry.kind == Kind::File && is_wanted(&entry) {
+        if entry.kind == EntryKind::File && is_wanted(&entry) {
             let size = usize::try_from(entry.size)?;
             reads.push(async move { (key, reader.open(entry).read_at(0, size).await) });
         }

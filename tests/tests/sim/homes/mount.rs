@@ -91,7 +91,7 @@ fn a_small_save_does_not_wait_for_a_large_copy_that_follows_it() {
         sleep(seconds(5)).await;
         let stored = async |name| read(&newest(&homes.session).await.unwrap(), name).await.unwrap();
         assert_eq!(stored("letter").await.as_deref(), Some(&b"Dear all"[..]));
-        assert!(stored("film").await.is_none() && mount.volume.waiting().changes == 1);
+        assert!(stored("film").await.is_none() && mount.volume.pending_changes().changes == 1);
         mount.volume.fsync(open).await.unwrap();
         mount.volume.flush().await.unwrap();
         assert!(stored("film").await == Some(film));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use potluck_engine::local::home::Home;
-use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Recipient, giving};
+use potluck_engine::session::gifts::{GiftCode, GiftError, ReceivedGift, Recipient, giving};
 use potluck_engine::session::maintenance::{pruning, recoding};
 use potluck_engine::session::{Environment, Progress, Session, Writer};
 use potluck_engine::tasks::Unobserved;
@@ -62,7 +62,7 @@ impl Friends {
     async fn receive(&mut self, code: &GiftCode, days: u64) -> Result<(), GiftError> {
         let session = self.reopen(self.bob.clone(), days).await;
         let target = self.cluster.new_folder().unwrap();
-        let gift = Gift::open(&session, code).await?;
+        let gift = ReceivedGift::open(&session, code).await?;
         let stats = gift.receive(&session, &Home::at(target.join("keys")), &target, &Unobserved).await.unwrap();
         assert_eq!((stats.files, stats.left_out), (1, 0));
         assert!(std::fs::read(target.join("trip/day/photo")).unwrap() == photo());
@@ -81,7 +81,7 @@ fn a_gift_outlasts_a_recode_and_prunes_for_thirty_days_and_then_frees_its_room()
         let code = friends.give(ann.writer().await.unwrap()).await;
         ann.scheme_choice().set("2+2".parse().ok()).unwrap();
         let mut writer = ann.writer().await.unwrap();
-        let weak = ann.maintenance().weak(writer.base()).await.unwrap();
+        let weak = ann.maintenance().find_weak(writer.base()).await.unwrap();
         assert!(recoding::recode(&mut writer, &weak, &Progress::default()).await.unwrap().chunks > 0);
         writer.commit().await.unwrap();
         remove(&ann, "trip/day/photo").await;
@@ -107,7 +107,7 @@ fn a_gift_survives_a_prune_that_has_not_heard_of_it() {
             remove(&other, "trip/day/photo").await;
             let pruning = other.writer().await.unwrap();
             let plan = other.maintenance().plan_prune(pruning.base(), 0.3).await.unwrap();
-            assert!(plan.moves > 0);
+            assert!(plan.bytes_to_move > 0);
             let pruned = async {
                 swept(&other, pruning::prune(pruning, &plan, &Progress::default()).await.unwrap().live_set, NODES)
                     .await;

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::Cursor;
 
-use potluck_engine::health::Reports;
-use potluck_engine::session::{Draft, ListedSnapshot, Portion, Progress, Session};
+use potluck_engine::health::NodeReports;
+use potluck_engine::session::{ListedSnapshot, Progress, Session, SnapshotDraft, StripeSample};
 use potluck_engine::tasks::Unobserved;
-use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
+use potluck_engine::tasks::housekeeping::{AutoMaintenance, MaintenanceState, RetentionPeriods};
 use potluck_engine::vault::entry::{Content, Entry};
 use potluck_engine::vault::snapshot::Snapshot;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::Answer;
+use potluck_proto::verdict::SafetyAnswer;
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::{another, create, noise, store};
@@ -27,16 +27,16 @@ const FILE_BYTES: usize = 100_000;
 async fn back_up(session: &Session, days_ago: u64, bytes: &[u8]) -> String {
     let mut writer = session.writer().await.unwrap();
     let source = writer.prepare(Cursor::new(bytes.to_vec()));
-    let (entry, _) = writer.take(source, None, &Progress::default()).await.unwrap();
-    let mut draft = Draft::default();
-    writer.draw(&mut draft, "file".into(), Some(entry)).await.unwrap();
+    let (entry, _) = writer.upload_prepared(source, None, &Progress::default()).await.unwrap();
+    let mut draft = SnapshotDraft::default();
+    writer.set_in_draft(&mut draft, "file".into(), Some(entry)).await.unwrap();
     let about = Snapshot {
         time_ms: session.now_ms() - days_ago * DAY_MS,
         device: Some(session.device()),
         complete: true,
         ..Snapshot::default()
     };
-    let kept = writer.keep(&mut draft, about, None).await.unwrap();
+    let kept = writer.save_snapshot(&mut draft, about, None).await.unwrap();
     writer.commit().await.unwrap();
     kept.id
 }
@@ -50,9 +50,9 @@ async fn file_in(session: &Session, id: &str) -> Entry {
     session.reader(&state).get(b"file").await.unwrap().unwrap()
 }
 
-async fn until_answer(session: &Session, wanted: Answer) {
+async fn until_answer(session: &Session, wanted: SafetyAnswer) {
     for _ in 0..300 {
-        if Reports::through_vault(&Unobserved, session).await.unwrap().overview.verdict.answer == wanted {
+        if NodeReports::query(&Unobserved, session).await.unwrap().overview.verdict.answer == wanted {
             return;
         }
         tokio::time::sleep(seconds(1)).await;
@@ -76,17 +76,22 @@ fn housekeeping_mends_what_was_stored_again_and_gives_nothing_else_up() {
         cluster.destroy(2).await;
         cluster.start(2).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        until_answer(&session, Answer::No).await;
+        until_answer(&session, SafetyAnswer::No).await;
 
         session.scheme_choice().set(Scheme::new(1, 2).ok()).unwrap();
         let made = [back_up(&session, 0, &photo).await];
-        let mut keep = Keep::default();
+        let mut keep = RetentionPeriods::default();
         [keep.days, keep.weeks, keep.months, keep.years] = [1, 0, 0, 0];
-        let mut chores = Chores::default();
+        let mut chores = MaintenanceState::default();
         let mut keep_house = async || {
-            let begun_ms = session.now_ms();
-            let run =
-                Housekeeping { session: &session, made: &made, begun_ms, keep: Some(keep), observer: &Unobserved };
+            let started_ms = session.now_ms();
+            let run = AutoMaintenance {
+                session: &session,
+                new_snapshots: &made,
+                started_ms,
+                retention: Some(keep),
+                observer: &Unobserved,
+            };
             run.run(&mut chores).await.join(" ")
         };
         let said = keep_house().await;
@@ -96,7 +101,7 @@ fn housekeeping_mends_what_was_stored_again_and_gives_nothing_else_up() {
             assert!(said.contains(words), "{said}");
         }
         assert_eq!(file_in(&session, &with_photo[4]).await, file_in(&session, &made[0]).await);
-        until_answer(&session, Answer::No).await;
+        until_answer(&session, SafetyAnswer::No).await;
 
         // A reference with the letter's id and the photo's bytes mends nothing.
         let lost_letter = file_in(&session, &with_letter).await;
@@ -106,21 +111,21 @@ fn housekeeping_mends_what_was_stored_again_and_gives_nothing_else_up() {
         };
         lies[0].id = lost[0].id;
         let mut writer = session.writer().await.unwrap();
-        let mut draft = Draft::default();
-        writer.draw(&mut draft, "file".into(), Some(forged)).await.unwrap();
-        let forgery = writer.keep(&mut draft, Snapshot::default(), None).await.unwrap();
+        let mut draft = SnapshotDraft::default();
+        writer.set_in_draft(&mut draft, "file".into(), Some(forged)).await.unwrap();
+        let forgery = writer.save_snapshot(&mut draft, Snapshot::default(), None).await.unwrap();
         writer.checkpoint(&Progress::default()).await.unwrap();
         assert!(keep_house().await.contains("still lost"));
         assert_eq!(file_in(&session, &with_letter).await, lost_letter);
-        writer.forget([forgery.key]).await.unwrap();
+        writer.forget_snapshots([forgery.key]).await.unwrap();
         writer.commit().await.unwrap();
 
         store(&session, &BTreeMap::from([("found in the attic", letter)])).await;
         assert!(!keep_house().await.contains("still lost"));
-        until_answer(&session, Answer::Yes).await;
+        until_answer(&session, SafetyAnswer::Yes).await;
         let other = another(&mut cluster, &session).await;
         let state = other.state().await.unwrap();
-        let checked = other.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
-        assert!(checked.wrong.is_empty() && listed(&other, &with_letter).await.is_some(), "{checked:?}");
+        let checked = other.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
+        assert!(checked.broken.is_empty() && listed(&other, &with_letter).await.is_some(), "{checked:?}");
     });
 }

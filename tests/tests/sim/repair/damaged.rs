@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_engine::cluster::ReadError;
 use potluck_node::config::Settings;
-use potluck_node::store::{Check, ShardKey};
+use potluck_node::store::{ShardKey, VerifyBy};
 use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::human::Span;
 use potluck_proto::id::StripeId;
@@ -32,14 +32,16 @@ fn scheme() -> Scheme {
 async fn one_stripe(network: sim::Network, nodes: usize) -> (SimCluster, Writer, StripeId) {
     let (cluster, mut writer) = ready(network, seed(), nodes, nodes, quick()).await;
     let (stripe, _) = writer.put(scheme(), (2 * ROWS * BLOCK) as usize).await.unwrap();
-    let is_complete =
-        |cluster: &SimCluster| (0..nodes).flat_map(|number| cluster.store(number).held(&stripe)).all(|it| it.complete);
+    let is_complete = |cluster: &SimCluster| {
+        (0..nodes).flat_map(|number| cluster.store(number).shards_of(&stripe)).all(|it| it.complete)
+    };
     cluster.until("the stripe is proved", seconds(900), is_complete).await.unwrap();
     (cluster, writer, stripe)
 }
 
 fn holder(cluster: &SimCluster, key: ShardKey) -> usize {
-    let holds = |number: &usize| cluster.store(*number).held(&key.stripe).iter().any(|held| held.index == key.index);
+    let holds =
+        |number: &usize| cluster.store(*number).shards_of(&key.stripe).iter().any(|held| held.index == key.index);
     (0..cluster.len()).find(holds).unwrap()
 }
 
@@ -119,7 +121,7 @@ fn after_random_damage_all_decodable_blocks_are_read_and_all_decodable_stripes_a
             let (stripe, _) = writer.put(scheme, k * (ROWS * BLOCK) as usize).await.unwrap();
             all.push(Damaged { stripe, scheme, intact: BTreeSet::new() });
         }
-        let held_on = |cluster: &SimCluster, number: usize, stripe: &StripeId| cluster.store(number).held(stripe);
+        let held_on = |cluster: &SimCluster, number: usize, stripe: &StripeId| cluster.store(number).shards_of(stripe);
         let are_complete = |cluster: &SimCluster| {
             all.iter()
                 .all(|it| (0..NODES).flat_map(|number| held_on(cluster, number, &it.stripe)).all(|it| it.complete))
@@ -203,8 +205,8 @@ fn a_damaged_shard_is_deleted_once_another_node_has_it() {
         let (cluster, _, stripe) = one_stripe(network, 5).await;
         let key = ShardKey { stripe, index: 0 };
         let home = cluster.store(holder(&cluster, key));
-        let read = home.read(key, 0..0, Check::Here).unwrap();
-        let spare = (0..5).find(|number| cluster.store(*number).held(&stripe).is_empty()).unwrap();
+        let read = home.read(key, 0..0, VerifyBy::Store).unwrap();
+        let spare = (0..5).find(|number| cluster.store(*number).shards_of(&stripe).is_empty()).unwrap();
         cluster.store(spare).put(&home.header(&stripe).unwrap(), 0, &read.data, &read.tree, 0).unwrap();
         rot(&cluster, spare, key, 0);
         assert!(damaged_bytes(&cluster) > 0);
@@ -222,7 +224,7 @@ fn what_is_left_of_a_lost_stripe_stays_until_it_is_pruned_and_the_trash_time_is_
         store(&session, &BTreeMap::from([("film", noise(1, 2_000_000))])).await;
         for number in 0..4 {
             for stripe in cluster.store(number).stripes(None, usize::MAX) {
-                for held in cluster.store(number).held(&stripe).iter().filter(|held| held.len > 300_000) {
+                for held in cluster.store(number).shards_of(&stripe).iter().filter(|held| held.len > 300_000) {
                     rot(&cluster, number, ShardKey { stripe, index: held.index }, 1);
                 }
             }

@@ -6,7 +6,7 @@ use potluck_node::node::Node;
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
 use potluck_node::store::{ShardKey, ShardState};
-use potluck_proto::verdict::Overview;
+use potluck_proto::verdict::ClusterOverview;
 use potluck_tests::sim::Ports;
 use potluck_tests::vaults::{self, noise};
 use tokio::time::sleep;
@@ -27,7 +27,7 @@ async fn with_vault(network: Network, count: usize, scheme: &str) -> (SimCluster
 async fn commit(cluster: &SimCluster, session: &Session, name: &str) -> Vec<usize> {
     let large = |number: usize| {
         let store = cluster.store(number);
-        store.stripes(None, 999).iter().filter(|stripe| store.held(stripe)[0].len >= 200_000).count()
+        store.stripes(None, 999).iter().filter(|stripe| store.shards_of(stripe)[0].len >= 200_000).count()
     };
     let before: Vec<usize> = (0..cluster.len()).map(large).collect();
     vaults::store(session, &[(name, noise(before.iter().sum::<usize>() as u64, 600_000))].into()).await;
@@ -56,7 +56,8 @@ async fn all_say(cluster: &SimCluster, words: &str) {
 /// Waits until each stripe that the first node holds is whole, by the stores themselves.
 async fn heals(cluster: &SimCluster) {
     let store = cluster.store(0);
-    let is_whole = |it: &SimCluster| store.stripes(None, 999).iter().all(|id| whole(it, id, store.held(id)[0].scheme));
+    let is_whole =
+        |it: &SimCluster| store.stripes(None, 999).iter().all(|id| whole(it, id, store.shards_of(id)[0].scheme));
     cluster.until("all is whole", seconds(180), is_whole).await.unwrap();
 }
 
@@ -184,7 +185,7 @@ fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_i
         session.cluster().refresh().await.unwrap();
         let checked =
             session.maintenance().check(&session.state().await.unwrap(), None, &Progress::default()).await.unwrap();
-        assert!(checked.lacking.iter().any(|stripe| stripe.proved == 0));
+        assert!(checked.degraded.iter().any(|stripe| stripe.proved == 0));
         says(&cluster, 0, LOST, &[]).await;
 
         vaults::remove(&session, "lost").await;
@@ -246,11 +247,12 @@ fn no_answer_right_after_a_commit_is_too_good() {
         vaults::store(&session, &[("small", vec![1])].into()).await;
         all_say(&cluster, "Yes. Any five machines may fail.").await;
         vaults::store(&session, &[("large", noise(1, 2_000_000))].into()).await;
-        session.cluster().settle().await;
+        session.cluster().finish_background_calls().await;
         cluster.kill(7).await;
         let view = cluster.node(0).unwrap().membership().view();
         let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.status())).collect();
-        let verdict = Overview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
+        let verdict =
+            ClusterOverview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
         assert!(matches!(verdict.may_fail, None | Some(1 | 2)), "{verdict:?}");
         says_within(seconds(60), &cluster, 0, "is away; two more may fail.", &["no", "careful"]).await;
     });
@@ -331,10 +333,10 @@ fn a_last_copy_in_the_trash_is_brought_back() {
         let [keeper, sleeper] = commit(&cluster, &session, "file").await[..] else { panic!("not two holders") };
         all_say(&cluster, "Yes. Any one machine may fail.").await;
         let store = cluster.store(keeper).clone();
-        let stripe = store.stripes(None, 999).into_iter().find(|id| store.held(id)[0].len >= 200_000).unwrap();
-        store.trash(ShardKey { stripe, index: store.held(&stripe)[0].index }, 0).unwrap();
+        let stripe = store.stripes(None, 999).into_iter().find(|id| store.shards_of(id)[0].len >= 200_000).unwrap();
+        store.trash(ShardKey { stripe, index: store.shards_of(&stripe)[0].index }, 0).unwrap();
         cluster.kill(sleeper).await;
-        let has_it = |node: &&Node| node.store().held(&stripe).iter().any(|it| it.state == ShardState::Live);
+        let has_it = |node: &&Node| node.store().shards_of(&stripe).iter().any(|it| it.state == ShardState::Live);
         cluster.until("it is back", seconds(180), |it| it.running().filter(has_it).count() == 1).await.unwrap();
     });
 }
@@ -554,7 +556,7 @@ fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
 fn nor_does_it_while_the_older_images_start_one_by_one() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 7, "1+2").await;
-        session.connection().outlast(potluck_engine::session::OUTAGE);
+        session.connection().retry_outages_for(potluck_engine::session::OUTAGE_TIMEOUT);
         let images = Vec::from_iter((0..7).map(|number| cluster.copy_of(number).unwrap()));
         commit(&cluster, &session, "lost").await;
         let mut writer = session.writer().await.unwrap();
@@ -606,7 +608,7 @@ fn a_stripe_that_has_outlived_a_prune_is_missed() {
         late.commit().await.unwrap();
         for store in (0..4).map(|number| cluster.store(number)) {
             for stripe in store.stripes(None, 999) {
-                let large = store.held(&stripe).into_iter().filter(|held| held.len >= 200_000);
+                let large = store.shards_of(&stripe).into_iter().filter(|held| held.len >= 200_000);
                 for key in large.map(|held| ShardKey { stripe, index: held.index }) {
                     store.trash(key, 0).unwrap();
                     assert!(store.delete(key, u64::MAX).unwrap());

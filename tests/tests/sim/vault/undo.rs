@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use potluck_engine::session::{Session, Undo};
+use potluck_engine::session::{Session, UndoOptions};
 use potluck_engine::tasks::deletions::LargeDeletion;
 use potluck_engine::tasks::undelete::{Revert, undelete_since};
 use potluck_engine::vault::entry::Entry;
@@ -113,8 +113,8 @@ fn a_theft_recovery_revives_no_old_journal_and_keeps_the_thiefs_state_apart() {
         change(session, "a.db=2 a.db-wal").await;
         let since = moment(session).await;
         change(session, "b.db-wal=thief").await;
-        let mut undo = Undo::since(since);
-        undo.distrusts = true;
+        let mut undo = UndoOptions::since(since);
+        undo.distrust = true;
         undo.deleted_since_ms = Some(0);
         session.maintenance().undo(&session.history().past().await, &undo).await.unwrap();
         assert_eq!(listing(session).await, "a.db=2 b(newer).db=1 b(newer).db-wal=thief b.db=1");

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::archive::local::{Bounded, open};
+use crate::archive::local::{BoundedReader, open};
 use crate::os::files::clone;
 use crate::os::metadata::{Stat, lstat};
 use crate::os::{FileAt, FileMetadata};
@@ -38,7 +38,7 @@ const WAL_HEADER_LEN: u64 = 32;
 
 /// The kind of file, which determines when a copy counts as consistent.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Nature {
+pub(super) enum CopyKind {
     /// A SQLite database, its write-ahead log and its journal, in this order. Any single moment is consistent.
     Database,
     /// A file that is being appended to. Further growth does not invalidate the copy.
@@ -56,7 +56,7 @@ enum FileChange {
 }
 
 /// The temporary copy of one file.
-pub(super) struct Copy {
+pub(super) struct FileCopy {
     path: PathBuf,
     file: File,
     length: u64,
@@ -67,17 +67,17 @@ pub(super) struct Copy {
 }
 
 /// The copies of files that belong together.
-pub(super) struct Frozen {
-    pub(super) copies: Vec<Copy>,
+pub(super) struct StableCopies {
+    pub(super) copies: Vec<FileCopy>,
     /// False if the files changed during every round.
-    pub(super) is_sound: bool,
+    pub(super) is_consistent: bool,
 }
 
-impl Copy {
+impl FileCopy {
     /// Creates a clone or an empty copy in the `scratch` folder. Fails if the disk has too little space for a copy.
-    fn new(path: PathBuf, scratch: &Path, kind: Nature) -> io::Result<Self> {
+    fn new(path: PathBuf, scratch: &Path, kind: CopyKind) -> io::Result<Self> {
         let size = lstat(&path).map_or(0, |metadata| metadata.len());
-        let is_clone_only = kind != Nature::Database && size > COPY_LIMIT;
+        let is_clone_only = kind != CopyKind::Database && size > COPY_LIMIT;
         let file = match clone(&path, scratch) {
             Err(_) if !is_clone_only => tempfile::tempfile_in(scratch)?,
             clone => clone?,
@@ -93,7 +93,7 @@ impl Copy {
     fn update(&mut self, scratch: &Path, stop: &AtomicBool) -> io::Result<FileChange> {
         let opened = lstat(&self.path).and_then(|metadata| Ok((open(&self.path)?, metadata)));
         let (mut source, now) = match opened {
-            Err(error) if error.kind() == io::ErrorKind::NotFound || is_void(&self.path) => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound || is_missing_or_empty(&self.path) => {
                 return Ok(self.metadata.take().map_or(FileChange::Nothing, |_| FileChange::Other));
             }
             opened => opened?,
@@ -133,15 +133,15 @@ impl Copy {
         Ok(change)
     }
 
-    pub(super) fn open(self) -> io::Result<Bounded> {
+    pub(super) fn open(self) -> io::Result<BoundedReader> {
         let metadata = self.file.metadata()?;
-        let mut file = Bounded::new(self.file, &metadata);
+        let mut file = BoundedReader::new(self.file, &metadata);
         file.seek_to(0).map(|()| file)
     }
 }
 
 /// Returns whether a file is missing or empty. Failing to open such a file loses nothing.
-pub(super) fn is_void(path: &Path) -> bool {
+pub(super) fn is_missing_or_empty(path: &Path) -> bool {
     lstat(path).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |metadata| metadata.len() == 0)
 }
 
@@ -152,8 +152,8 @@ fn wal_header(path: &Path) -> Option<Vec<u8>> {
 }
 
 /// Updates all copies, and returns whether they are now consistent.
-fn update_all(copies: &mut [Copy], kind: Nature, scratch: &Path, stop: &AtomicBool) -> io::Result<bool> {
-    let header = |copies: &[Copy]| wal_header(&copies.get(1)?.path);
+fn update_all(copies: &mut [FileCopy], kind: CopyKind, scratch: &Path, stop: &AtomicBool) -> io::Result<bool> {
+    let header = |copies: &[FileCopy]| wal_header(&copies.get(1)?.path);
     let before = header(copies);
     let mut change = FileChange::Nothing;
     for copy in &mut *copies {
@@ -161,33 +161,35 @@ fn update_all(copies: &mut [Copy], kind: Nature, scratch: &Path, stop: &AtomicBo
     }
     // Until SQLite restarts its write-ahead log, that log has every page that was written to the database meanwhile.
     let is_covered_by_log = before.is_some() && before == header(copies);
-    Ok(is_covered_by_log || change == FileChange::Nothing || (change, kind) == (FileChange::Growth, Nature::Log))
+    Ok(is_covered_by_log || change == FileChange::Nothing || (change, kind) == (FileChange::Growth, CopyKind::Log))
 }
 
 /// Copies the files, in as many rounds as needed. Returns `None` if no copy can be made, for example on a full disk.
-pub(super) async fn freeze(
+pub(super) async fn make_stable_copies(
     session: &Session,
     paths: Vec<PathBuf>,
-    kind: Nature,
+    kind: CopyKind,
     stop: &Arc<AtomicBool>,
-) -> Result<Option<Frozen>, SessionError> {
+) -> Result<Option<StableCopies>, SessionError> {
     let started_at = Instant::now();
     let scratch = session.folder().path();
     let folder = scratch.to_owned();
-    let new = move || paths.into_iter().map(|path| Copy::new(path, &folder, kind)).collect::<io::Result<Vec<_>>>();
-    let mut result = session.blocking(new).await?.map(|copies| Frozen { copies, is_sound: false });
+    let new = move || paths.into_iter().map(|path| FileCopy::new(path, &folder, kind)).collect::<io::Result<Vec<_>>>();
+    let mut result = session.blocking(new).await?.map(|copies| StableCopies { copies, is_consistent: false });
     for number in 0.. {
-        let has_time = number < MAX_ROUNDS || (kind == Nature::Database && started_at.elapsed() < DATABASE_TIMEOUT);
+        let has_time = number < MAX_ROUNDS || (kind == CopyKind::Database && started_at.elapsed() < DATABASE_TIMEOUT);
         let mut copies = match result {
-            Ok(Frozen { copies, is_sound: false }) if has_time => copies,
+            Ok(StableCopies { copies, is_consistent: false }) if has_time => copies,
             ended => return Ok(ended.inspect_err(|error| tracing::debug!(%error, "no copy is made")).ok()),
         };
-        if number > 0 && kind != Nature::Database {
+        if number > 0 && kind != CopyKind::Database {
             tokio::time::sleep(QUIET_PERIOD).await;
         }
         let folder = scratch.to_owned();
         let stop = stop.clone();
-        let work = move || update_all(&mut copies, kind, &folder, &stop).map(|is_sound| Frozen { copies, is_sound });
+        let work = move || {
+            update_all(&mut copies, kind, &folder, &stop).map(|is_consistent| StableCopies { copies, is_consistent })
+        };
         result = session.blocking(work).await?;
     }
     Ok(None)
@@ -205,7 +207,7 @@ mod tests {
         let stop = AtomicBool::new(false);
         let path = folder.path().join("file");
         let long = vec![7; 2 * COMPARE_BLOCK_LEN + 5];
-        let mut copy = Copy::new(path.clone(), folder.path(), Nature::Log).unwrap();
+        let mut copy = FileCopy::new(path.clone(), folder.path(), CopyKind::Log).unwrap();
         let nothing = FileChange::Nothing;
         let growth = FileChange::Growth;
         let other = FileChange::Other;

@@ -15,8 +15,8 @@ fn marker_file(session: &Session, host: &str) -> PathBuf {
 }
 
 /// Records that this device has backed up under this host name. A failure is only logged.
-pub(super) fn note(session: &Session, host: &str) {
-    if !is_noted(session, host)
+pub(super) fn record_host_name(session: &Session, host: &str) {
+    if !has_used_host_name(session, host)
         && let Err(error) = durable::replace(&marker_file(session, host), b"")
     {
         tracing::warn!(%error, "cannot note that this computer has made a backup");
@@ -24,6 +24,6 @@ pub(super) fn note(session: &Session, host: &str) {
 }
 
 /// Returns whether this device has backed up under this host name.
-pub(crate) fn is_noted(session: &Session, host: &str) -> bool {
+pub(crate) fn has_used_host_name(session: &Session, host: &str) -> bool {
     marker_file(session, host).exists()
 }

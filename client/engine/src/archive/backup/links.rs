@@ -15,7 +15,7 @@ use potluck_sys::os::canonical;
 use crate::archive::local::is_empty_folder;
 use crate::archive::patterns::Patterns;
 use crate::archive::walk::key_of;
-use crate::disks::ask_within;
+use crate::disks::access_with_timeout;
 use crate::os::metadata::stat;
 use crate::os::{FileIdentity, NameBytes, mount_table, names};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
@@ -37,7 +37,7 @@ const TEMPORARY_FOLDERS: [&str; 4] = ["/tmp", "/var/tmp", "/private/tmp", "/priv
 const TARGET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks links against the paths of one backup.
-pub(super) struct Links<'a> {
+pub(super) struct OutwardLinkFinder<'a> {
     excluded: &'a Patterns,
     roots: HashSet<&'a Path>,
     /// The target of a visible link has timed out, so no further ones are examined.
@@ -92,7 +92,7 @@ fn is_user_made(link: &Path, target: &Path, is_at_top: bool) -> bool {
     !is_temporary && (is_at_top || disk(target).is_some_and(|other| link.parent().and_then(disk) != Some(other)))
 }
 
-impl<'a> Links<'a> {
+impl<'a> OutwardLinkFinder<'a> {
     /// `roots` are the paths that the user asked to back up.
     pub(super) fn new(roots: HashSet<&'a Path>, excluded: &'a Patterns) -> Self {
         Self { excluded, roots, is_visible_timed_out: false, is_hidden_timed_out: false }
@@ -126,7 +126,7 @@ impl<'a> Links<'a> {
         let examine =
             move |link: &Path| real_target(link, asked).filter(|it| !is_hidden || is_user_made(link, it, is_at_top));
         let is_timed_out = if is_hidden { &mut self.is_hidden_timed_out } else { &mut self.is_visible_timed_out };
-        let answer = if *is_timed_out { None } else { ask_within(link, TARGET_TIMEOUT, examine) };
+        let answer = if *is_timed_out { None } else { access_with_timeout(link, TARGET_TIMEOUT, examine) };
         let Some(target) = answer else {
             *is_timed_out = true;
             return (!is_hidden || was_gap).then_some(written);

@@ -21,12 +21,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The lock on one list of paths in one vault. It is released on drop, or when the process ends.
-pub(super) struct Lock {
+pub(super) struct BackupLock {
     path: PathBuf,
     _lock: File,
 }
 
-impl Lock {
+impl BackupLock {
     /// Takes the lock for these paths. If another backup holds it, this reports that and waits up to `LOCK_TIMEOUT`.
     pub(super) async fn acquire(
         folder: &VaultFolder,
@@ -51,7 +51,7 @@ impl Lock {
     }
 }
 
-impl Drop for Lock {
+impl Drop for BackupLock {
     fn drop(&mut self) {
         // A leftover file does no harm: only its lock counts.
         let _ = fs::remove_file(&self.path);

@@ -8,13 +8,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 
-use super::stat::{birth_ns, stamp};
-use crate::archive::walk::Found;
+use super::stat::{birth_ns, ctime_and_inode};
+use crate::archive::walk::WalkEntry;
 use crate::os::metadata::lstat;
 use crate::os::{FileMetadata, simulated};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path;
 
 /// The maximum number of indexed files per snapshot, which take about 45 MB. Further files count as new after a move.
@@ -33,14 +33,14 @@ struct MoveKey {
 
 impl MoveKey {
     fn of_entry(entry: &Entry) -> Option<Self> {
-        if entry.kind != Kind::File || entry.size == 0 || Attributes::doubt(entry).is_some() {
+        if entry.kind != EntryKind::File || entry.size == 0 || Attributes::changed_while_read(entry).is_some() {
             return None;
         }
         Some(Self { inode: Attributes::of(entry).ok()?.inode, size: entry.size, mtime_ns: entry.mtime_ns })
     }
 
-    fn of_file(found: &Found) -> Option<Self> {
-        let (_, inode) = stamp(&found.metadata);
+    fn of_file(found: &WalkEntry) -> Option<Self> {
+        let (_, inode) = ctime_and_inode(&found.metadata);
         // A simulation has no inodes, and uses only the size and the time.
         let has_inode = inode != 0 || simulated::is_on();
         (has_inode && found.size() > 0).then(|| Self { inode, size: found.size(), mtime_ns: found.metadata.mtime_ns() })
@@ -123,18 +123,18 @@ impl MoveSource {
 
     /// Returns whether the file was already in its folder when the snapshot was made, as a file is that backups always
     /// leave out. A move would have updated the change times of both the file and the folder.
-    async fn was_in_place(&self, found: &Found) -> bool {
+    async fn was_in_place(&self, found: &WalkEntry) -> bool {
         let Ok(Some(entry)) = self.reader.get(path::parent(&found.key)).await else { return false };
         let Ok(stored) = Attributes::of(&entry) else { return false };
-        let Some(Ok(folder)) = found.place().parent().map(lstat) else { return false };
-        let (folder_ctime_ns, folder_inode) = stamp(&folder);
-        let (file_ctime_ns, _) = stamp(&found.metadata);
+        let Some(Ok(folder)) = found.read_path().parent().map(lstat) else { return false };
+        let (folder_ctime_ns, folder_inode) = ctime_and_inode(&folder);
+        let (file_ctime_ns, _) = ctime_and_inode(&found.metadata);
         let is_same_folder = stored.inode != 0 && stored.inode == folder_inode;
         is_same_folder && (folder_ctime_ns == stored.ctime_ns || file_ctime_ns < stored.ctime_ns)
     }
 
     /// Returns the entry that this file probably had under another path. The caller must confirm that by its contents.
-    pub(super) async fn former_entry(&mut self, found: &Found, now_ms: u64) -> Option<Entry> {
+    pub(super) async fn find_former_entry(&mut self, found: &WalkEntry, now_ms: u64) -> Option<Entry> {
         let wanted = MoveKey::of_file(found)?;
         let created_ns = birth_ns(&found.metadata);
         // The snapshot cannot have a file that was created or written later, so a usual backup builds no index.

@@ -12,22 +12,22 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::Source;
-use super::stat::stamp;
+use super::stat::ctime_and_inode;
 use crate::archive::local::{is_empty_folder, is_mount_point};
-use crate::archive::walk::Found;
+use crate::archive::walk::WalkEntry;
 use crate::disks::MountedDisks;
 use crate::file_group::COMPANION_SUFFIXES;
 use crate::known_paths::PathKind;
 use crate::os::{FileMetadata, names};
-use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
+use crate::session::{EntryScan, ListedSnapshot, Reader, Session, SessionError};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path::is_within;
 use crate::vault::snapshot::Snapshot;
 
 /// Returns whether two snapshots are of the same paths on the same computer.
-pub(super) fn is_alike(other: &Snapshot, header: &Snapshot) -> bool {
-    other.is_of_same_machine(header) && other.paths == header.paths
+pub(super) fn has_same_source(other: &Snapshot, header: &Snapshot) -> bool {
+    other.is_of_same_computer(header) && other.paths == header.paths
 }
 
 /// Returns the last snapshot of the same paths on the same computer, by a trusted device. If there is none, as after
@@ -40,7 +40,7 @@ pub(super) fn find_parent(
     let own = || {
         snapshots
             .iter()
-            .filter(|listed| session.snapshot_list().trusts(listed) && listed.snapshot.is_of_same_machine(header))
+            .filter(|listed| session.snapshot_list().trusts(listed) && listed.snapshot.is_of_same_computer(header))
     };
     let with_same_paths = own().filter(|listed| listed.snapshot.paths == header.paths);
     with_same_paths.max_by_key(|listed| !listed.snapshot.is_ahead(session.now_ms())).cloned().or_else(|| {
@@ -53,35 +53,35 @@ pub(super) fn find_parent(
 
 /// A set of paths, each of which stands for everything below it too. The parent's entries at these paths are kept.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Unread(BTreeSet<Bytes>);
+pub(super) struct PathSet(BTreeSet<Bytes>);
 
-impl Unread {
+impl PathSet {
     pub(super) fn add(&mut self, path: &Path) {
         let key = &*names::stored(path);
         self.0.insert(Bytes::copy_from_slice(key.strip_prefix(b"/").unwrap_or(key)));
     }
 
     /// Returns whether the key `old` is one of the paths, or lies inside one.
-    pub(super) fn has(&self, old: &[u8]) -> bool {
+    pub(super) fn covers(&self, old: &[u8]) -> bool {
         let slashes = (0..old.len()).filter(|at| old[*at] == b'/');
         slashes.chain([0, old.len()]).any(|end| self.0.contains(&old[..end]))
     }
 
     /// Returns whether the key `old` is a folder above one of the paths.
-    pub(super) fn is_below(&self, old: &[u8]) -> bool {
+    pub(super) fn has_path_below(&self, old: &[u8]) -> bool {
         let mut behind = self.0.range::<[u8], _>((Bound::Included(old), Bound::Unbounded));
         old.ends_with(b"/") && behind.next().is_some_and(|key| key.starts_with(old))
     }
 }
 
 /// Returns whether a stored folder was a mount point.
-pub(super) fn was_mounted(entry: &Entry) -> bool {
-    entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|attributes| attributes.device != 0)
+pub(super) fn was_mount_point(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Dir && Attributes::of(entry).is_ok_and(|attributes| attributes.device != 0)
 }
 
 /// Returns whether a file is a lock or a database journal. Such a file is valid only at one moment: an old journal
 /// would corrupt a newer version of its database.
-pub(super) fn is_fleeting(key: &[u8]) -> bool {
+pub(super) fn is_transient(key: &[u8]) -> bool {
     PathKind::of(key) == Some(PathKind::Lock) || COMPANION_SUFFIXES.iter().any(|it| key.ends_with(it.as_bytes()))
 }
 
@@ -96,65 +96,73 @@ pub(super) fn is_removed(local_path: &Path) -> bool {
 }
 
 /// Returns the local path for a key of a snapshot.
-pub(super) fn place_of(key: &[u8]) -> PathBuf {
+pub(super) fn local_path_of(key: &[u8]) -> PathBuf {
     names::local(key).unwrap_or_else(|| Path::new("/").join(names::to_safe_name(key.strip_suffix(b"/").unwrap_or(key))))
 }
 
 /// Scans the parent's entries in step with the walk.
 pub(super) struct ParentScan<'r> {
     pub(super) reader: &'r Reader,
-    scan: Scan<'r>,
+    scan: EntryScan<'r>,
     /// The parent's next entry, which the walk has not reached yet.
     pub(super) next: Option<(Bytes, Entry)>,
     /// Unreadable paths found since the last key.
-    pub(super) unread: Unread,
+    pub(super) unreadable: PathSet,
     /// The backed-up paths that do not exist, and the mount points of absent disks.
-    pub(super) missing: Unread,
+    pub(super) missing: PathSet,
     /// The mount points of disks that may be outdated clones. The entries that such a disk lacks are kept.
-    pub(super) cloned: Unread,
+    pub(super) cloned: PathSet,
     source: &'r Source<'r>,
     /// The mount points of newly found absent disks. The caller drains and reports them.
-    pub(super) absent: Vec<PathBuf>,
+    pub(super) new_absent_disks: Vec<PathBuf>,
 }
 
 impl<'r> ParentScan<'r> {
-    pub(super) async fn new(reader: &'r Reader, source: &'r Source<'r>, missing: Unread) -> Result<Self, SessionError> {
+    pub(super) async fn new(
+        reader: &'r Reader,
+        source: &'r Source<'r>,
+        missing: PathSet,
+    ) -> Result<Self, SessionError> {
         let mut scan = reader.scan(Bytes::new());
         Ok(Self {
             next: scan.next().await?,
             reader,
             scan,
-            unread: Unread::default(),
+            unreadable: PathSet::default(),
             missing,
-            cloned: Unread::default(),
+            cloned: PathSet::default(),
             source,
-            absent: Vec::new(),
+            new_absent_disks: Vec::new(),
         })
     }
 
     /// Returns whether a path is the mount point of an absent disk, or lies inside one. The parent's entries are then
     /// kept, because a program may have created an empty file under the name of a real one. `old` is the parent's
     /// entry.
-    pub(super) async fn lacks_disk(&mut self, found: &Found, old: Option<&Entry>) -> Result<bool, SessionError> {
+    pub(super) async fn is_on_absent_disk(
+        &mut self,
+        found: &WalkEntry,
+        old: Option<&Entry>,
+    ) -> Result<bool, SessionError> {
         if !found.metadata.is_dir() && self.hides_disk(&found.key).await? {
             return Ok(true);
         }
         if old.is_some_and(|old| self.had_disk(&found.key, old) && self.shows_no_disk(found, old)) {
-            self.await_disk(found.path.clone());
+            self.mark_disk_absent(found.path.clone());
         }
-        Ok(self.missing.has(&found.key))
+        Ok(self.missing.covers(&found.key))
     }
 
     /// Returns whether a former mount point now lacks its disk.
     ///
     /// A container gets an empty mount instead of a share that is locked, or was not mounted when the container
     /// started. The inode distinguishes that from a disk that the user has emptied.
-    fn shows_no_disk(&self, found: &Found, old: &Entry) -> bool {
-        if !found.mounted {
+    fn shows_no_disk(&self, found: &WalkEntry, old: &Entry) -> bool {
+        if !found.is_mount_point {
             return !is_mount_point(&found.path);
         }
         !self.source.filter.excludes.other_file_systems
-            && Attributes::of(old).is_ok_and(|attributes| attributes.inode != stamp(&found.metadata).1)
+            && Attributes::of(old).is_ok_and(|attributes| attributes.inode != ctime_and_inode(&found.metadata).1)
             && is_empty_folder(&found.path)
     }
 
@@ -171,59 +179,62 @@ impl<'r> ParentScan<'r> {
         let mut mount_point = None::<Bytes>;
         while let Some((inside, entry)) = scan.next().await? {
             if let Some(above) = mount_point.filter(|above| inside.starts_with(above)) {
-                self.await_disk(place_of(&above));
+                self.mark_disk_absent(local_path_of(&above));
             }
-            mount_point = was_mounted(&entry).then_some(inside);
+            mount_point = was_mount_point(&entry).then_some(inside);
         }
-        Ok(self.missing.has(&folder) || self.missing.is_below(&folder))
+        Ok(self.missing.covers(&folder) || self.missing.has_path_below(&folder))
     }
 
     /// Returns whether the entry that was scanned last is a mount point with files.
     fn had_disk(&self, key: &[u8], entry: &Entry) -> bool {
-        was_mounted(entry) && self.next.as_ref().is_some_and(|(next, _)| next.starts_with(key))
+        was_mount_point(entry) && self.next.as_ref().is_some_and(|(next, _)| next.starts_with(key))
     }
 
     /// Records that the disk at this mount point is absent, unless the user has declared it gone for good.
-    pub(super) fn await_disk(&mut self, local_path: PathBuf) {
-        if self.source.awaits_disk(&local_path) && !self.missing.has(&names::stored(&local_path)[1..]) {
+    pub(super) fn mark_disk_absent(&mut self, local_path: PathBuf) {
+        if self.source.expects_disk(&local_path) && !self.missing.covers(&names::stored(&local_path)[1..]) {
             self.missing.add(&local_path);
-            self.absent.push(local_path);
+            self.new_absent_disks.push(local_path);
         }
     }
 
     /// Checks whether a mount point that the walk did not find belongs to an absent disk. Desktops remove a mount point
     /// when its disk is unplugged, but the walk also skips mount points that are excluded.
-    fn look_for_disk(&mut self, key: &Bytes, deleted: &[Bytes]) {
-        let local_path = place_of(key);
+    fn check_removed_mount_point(&mut self, key: &Bytes, deleted: &[Bytes]) {
+        let local_path = local_path_of(key);
         let mut folders = deleted.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above)).chain([key]);
         if !folders.any(|folder| self.source.filter.patterns.matches(folder)) && is_removed(&local_path) {
-            self.await_disk(local_path);
+            self.mark_disk_absent(local_path);
         }
     }
 
     /// Returns whether this entry is missing only because the mounted disk may be an outdated clone.
     fn is_lacking_on_clone(&self, key: &[u8]) -> bool {
         let is_absent = || {
-            place_of(key.strip_suffix(b"/").unwrap_or(key))
+            local_path_of(key.strip_suffix(b"/").unwrap_or(key))
                 .symlink_metadata()
                 .is_err_and(|error| error.kind() == ErrorKind::NotFound)
         };
-        self.cloned.has(key) && !is_fleeting(key) && is_absent()
+        self.cloned.covers(key) && !is_transient(key) && is_absent()
     }
 
     /// Returns whether a file on a possible clone is older than its `old` entry.
-    pub(super) fn has_newer_than_clone(&self, found: &Found, old: &Entry) -> bool {
+    pub(super) fn has_newer_than_clone(&self, found: &WalkEntry, old: &Entry) -> bool {
         found.metadata.is_file()
             && is_older(&found.metadata, old)
-            && self.cloned.has(&found.key)
-            && !is_fleeting(&found.key)
+            && self.cloned.covers(&found.key)
+            && !is_transient(&found.key)
     }
 
     /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that were deleted.
-    pub(super) async fn until(&mut self, key: Option<&Bytes>) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
+    pub(super) async fn advance_to(
+        &mut self,
+        key: Option<&Bytes>,
+    ) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
         let mut found = None;
         let mut deleted = Vec::new();
-        let unread = std::mem::take(&mut self.unread);
+        let unread = std::mem::take(&mut self.unreadable);
         while let Some((old, entry)) = self.next.take() {
             if key.is_some_and(|key| old > *key) {
                 self.next = Some((old, entry));
@@ -234,16 +245,16 @@ impl<'r> ParentScan<'r> {
                 found = Some(entry);
                 break;
             }
-            if !unread.has(&old) {
-                if self.had_disk(&old, &entry) && !self.missing.is_below(&old) {
-                    self.look_for_disk(&old, &deleted);
+            if !unread.covers(&old) {
+                if self.had_disk(&old, &entry) && !self.missing.has_path_below(&old) {
+                    self.check_removed_mount_point(&old, &deleted);
                 }
-                if !self.missing.has(&old) && !self.is_lacking_on_clone(&old) {
+                if !self.missing.covers(&old) && !self.is_lacking_on_clone(&old) {
                     deleted.push(old);
                 }
             }
         }
-        deleted.retain(|old| !self.missing.is_below(old));
+        deleted.retain(|old| !self.missing.has_path_below(old));
         Ok((found, deleted))
     }
 }
@@ -254,18 +265,18 @@ mod tests {
 
     #[test]
     fn a_set_of_paths_covers_everything_below_them() {
-        let mut unread = Unread::default();
+        let mut unread = PathSet::default();
         for path in ["/srv/a", "/srv/b"] {
             unread.add(Path::new(path));
         }
         for stays in ["srv/a", "srv/a/", "srv/a/x", "srv/b/y/z"] {
-            assert!(unread.has(stays.as_bytes()), "{stays}");
+            assert!(unread.covers(stays.as_bytes()), "{stays}");
         }
         for goes in ["srv/", "srv/ab", "srv/a.b", "srv/c"] {
-            assert!(!unread.has(goes.as_bytes()), "{goes}");
+            assert!(!unread.covers(goes.as_bytes()), "{goes}");
         }
-        assert!(unread.is_below(b"srv/") && !unread.is_below(b"srv/c/") && !unread.is_below(b"sr"));
+        assert!(unread.has_path_below(b"srv/") && !unread.has_path_below(b"srv/c/") && !unread.has_path_below(b"sr"));
         unread.add(Path::new("/"));
-        assert!(unread.has(b"srv/c"));
+        assert!(unread.covers(b"srv/c"));
     }
 }

@@ -23,11 +23,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::damage::KnownDamage;
-use self::evidence::{WINDOW, WriteTrace, is_amid_compressed_data, weigh};
+use self::evidence::{WINDOW_LEN, WriteEvidence, classify_difference, is_amid_compressed_data};
 use super::Backup;
-use super::stat::{if_unchanged, is_unmodified, looks_same, stamp};
+use super::stat::{attributes_if_unchanged, ctime_and_inode, has_same_size_and_mtime, is_unmodified};
 use crate::archive::local::{allocated_len, open};
-use crate::archive::walk::Found;
+use crate::archive::walk::WalkEntry;
 use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
 use crate::local::state_file::StateFile;
@@ -36,8 +36,8 @@ use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, simulated};
 use crate::session::{Reader, SessionError, is_loss};
 use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::chunker::CHUNK_MAX;
-use crate::vault::content::{Piece, Pieces};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::content::{FilePart, FileParts};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::{path, seal};
@@ -52,7 +52,7 @@ const SLICE_INTERVAL_MS: u64 = 20 * HOUR_MS;
 const ROUND_INTERVAL_MS: u64 = 30 * DAY_MS;
 
 /// The maximum number of differing files that are remembered. The next round finds the others again.
-const SUSPECTS: usize = 10_000;
+const MAX_SUSPECTS: usize = 10_000;
 
 /// How long after its last modification a file counts as *settled*. A program that has memory-mapped a file can write
 /// to it without changing its metadata until the kernel flushes the page, which Linux does after about 30 seconds.
@@ -69,9 +69,9 @@ const MAGIC_LEN: u64 = 2;
 
 /// The result of comparing a file with its stored version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum RecheckResult {
     /// No comparison was made, or it changes nothing. The metadata decides, as usual.
-    Nothing,
+    Inconclusive,
     /// The content is the same, and only the metadata has changed.
     Same,
     /// A program has changed the content.
@@ -84,26 +84,26 @@ pub(super) enum Finding {
 
 /// A position within the files of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Position {
+struct RoundPosition {
     key: Vec<u8>,
     offset: u64,
 }
 
 /// One pass over a class of files, in the order of their keys.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Round {
+struct RecheckRound {
     begun_ms: u64,
     /// Where the next slice continues, or `None` once the round has ended.
-    next: Option<Position>,
+    next: Option<RoundPosition>,
     #[serde(skip)]
     time_left: Duration,
 }
 
-impl Round {
+impl RecheckRound {
     /// Grants a new slice of time, and starts a new round if the last one has ended and is `interval_ms` old.
     fn begin_slice(&mut self, interval_ms: u64, now_ms: u64) {
         if self.next.is_none() && now_ms.abs_diff(self.begun_ms) >= interval_ms {
-            *self = Self { begun_ms: now_ms, next: Some(Position::default()), ..Self::default() };
+            *self = Self { begun_ms: now_ms, next: Some(RoundPosition::default()), ..Self::default() };
         }
         self.time_left = SLICE_DURATION;
     }
@@ -130,9 +130,9 @@ struct RecheckRecord {
     sliced_ms: Option<u64>,
     /// The round over the files that are likely to differ: those on disks without a change time, except photos,
     /// videos and documents.
-    likely: Round,
+    likely: RecheckRound,
     /// The round over all other files.
-    others: Round,
+    others: RecheckRound,
     /// The keys of files that differed, with the offset. Each backup compares them there, until they match again.
     suspects: BTreeMap<String, u64>,
     /// The files that are known to be damaged, by their keys.
@@ -141,7 +141,8 @@ struct RecheckRecord {
     /// A file with a modification time in one of these ranges was not settled when a backup read it, and has not been
     /// compared since.
     #[serde(default)]
-    unrested_ms: Vec<Range<u64>>,
+    #[serde(rename = "unrested_ms")]
+    unsettled_ms: Vec<Range<u64>>,
 }
 
 impl StateFile for RecheckRecord {
@@ -150,7 +151,7 @@ impl StateFile for RecheckRecord {
 }
 
 /// How a comparison of chunks ended. All offsets are chunk boundaries of the stored version.
-enum Compared {
+enum ChunkComparison {
     SameUntil(u64),
     Differs { offset: u64, local: Vec<u8> },
     BadSector(u64),
@@ -167,9 +168,9 @@ struct StoredChunk {
 
 impl StoredChunk {
     async fn read(reader: &Reader, entry: &Entry, offset: u64, len: usize) -> Result<Self, SessionError> {
-        let from = offset.saturating_sub(WINDOW as u64);
+        let from = offset.saturating_sub(WINDOW_LEN as u64);
         let start = (offset - from) as usize;
-        let bytes = reader.open(entry.clone()).read_at(from, start + len + WINDOW).await?;
+        let bytes = reader.open(entry.clone()).read_at(from, start + len + WINDOW_LEN).await?;
         Ok(Self { offset, bytes, start })
     }
 
@@ -185,7 +186,7 @@ impl StoredChunk {
 }
 
 /// The comparisons of one backup pass.
-pub(super) struct Rechecks<'a> {
+pub(super) struct Rechecker<'a> {
     backup: &'a Backup<'a>,
     /// The record as it was loaded.
     saved: RecheckRecord,
@@ -195,9 +196,9 @@ pub(super) struct Rechecks<'a> {
     damaged_in_parent: BTreeSet<String>,
 }
 
-impl<'a> Rechecks<'a> {
+impl<'a> Rechecker<'a> {
     /// Loads the saved state, and begins a slice if one is due.
-    pub(super) fn of(backup: &'a Backup<'a>) -> Self {
+    pub(super) fn load(backup: &'a Backup<'a>) -> Self {
         let saved: RecheckRecord = backup.session.folder().read_state().unwrap_or_default();
         let mut record = saved.clone();
         let now_ms = backup.session.now_ms();
@@ -215,11 +216,11 @@ impl<'a> Rechecks<'a> {
     }
 
     /// Takes over the parent's damaged files, and records the period whose files were not settled for that backup.
-    pub(super) fn follow(&mut self, parent: &Snapshot, parent_gaps: &Gaps) {
+    pub(super) fn set_parent(&mut self, parent: &Snapshot, parent_gaps: &Gaps) {
         let damaged = parent_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
         self.damaged_in_parent = damaged.map(|gap| gap.path.trim_start_matches('/').into()).collect();
         if parent.files.is_some() {
-            let spans = &mut self.record.unrested_ms;
+            let spans = &mut self.record.unsettled_ms;
             spans.drain(..spans.len().saturating_sub(MAX_UNSETTLED_PERIODS));
             spans.push(parent.time_ms.saturating_sub(SETTLE_TIME_MS)..parent.time_ms.saturating_add(parent.took_ms));
         }
@@ -228,7 +229,7 @@ impl<'a> Rechecks<'a> {
     /// Ends the slice and saves the state. `gaps` are those of the new snapshot. A failure is only logged.
     pub(super) fn save(&mut self, is_complete: bool, gaps: &Gaps) {
         if is_complete && self.backup.setup.is_some() {
-            self.record.unrested_ms.clear();
+            self.record.unsettled_ms.clear();
             // A damaged file within these folders that no longer has a gap was deleted.
             let folders = Vec::from_iter(self.backup.source.paths.iter().flat_map(path::dir));
             self.record.damaged.retain(|key, _| {
@@ -248,44 +249,46 @@ impl<'a> Rechecks<'a> {
     }
 
     /// Compares a file with its `old` entry in the `parent`, if that is due.
-    pub(super) async fn examine(&mut self, parent: &Reader, found: &Found, old: &Entry) -> Finding {
-        if old.kind != Kind::File || old.size == 0 || Attributes::doubt(old).is_some() {
-            return Finding::Nothing;
+    pub(super) async fn examine(&mut self, parent: &Reader, found: &WalkEntry, old: &Entry) -> RecheckResult {
+        if old.kind != EntryKind::File || old.size == 0 || Attributes::changed_while_read(old).is_some() {
+            return RecheckResult::Inconclusive;
         }
         let name = String::from_utf8_lossy(&found.key);
         let suspect = self.record.suspects.remove(&*name);
         if let Some(offset) = self.damaged_offset(&name, old) {
             return Box::pin(self.examine_damaged(parent, found, old, offset)).await;
         }
-        if !looks_same(old, found) {
-            return Finding::Nothing;
+        if !has_same_size_and_mtime(old, found) {
+            return RecheckResult::Inconclusive;
         }
         let is_untouched = self.is_skipped_as_unchanged(found, old);
         // Only a scheduled backup spends time on the files that it would otherwise not open.
         if is_untouched && self.backup.setup.is_none() && suspect.is_none() {
-            return Finding::Nothing;
+            return RecheckResult::Inconclusive;
         }
 
         let compared = match suspect {
             Some(offset) if is_untouched => Box::pin(self.compare(parent, found, old, offset, Duration::ZERO)).await,
-            _ if is_untouched && self.had_rested(old) => self.compare_if_due(parent, found, old).await,
-            _ if self.is_costly(found) => return Finding::Nothing,
+            _ if is_untouched && self.was_settled(old) => self.compare_if_due(parent, found, old).await,
+            _ if self.is_costly(found) => return RecheckResult::Inconclusive,
             // A `chmod` must not let corrupt bytes in, and a memory-mapped write must not later be taken for damage.
             _ => Box::pin(self.compare(parent, found, old, 0, Duration::MAX)).await,
         };
         let (offset, finding) = match (&compared, suspect) {
-            (Some(_), _) if !is_unmodified(found.place(), &found.metadata) => return Finding::Nothing,
-            (Some(Compared::SameUntil(end)), _) if *end == old.size && !is_untouched => return Finding::Same,
-            (Some(Compared::SameUntil(_)), _) | (None, None) => return Finding::Nothing,
-            (None, Some(offset)) => (offset, Finding::Nothing),
-            (Some(Compared::BadSector(offset)), _) => (*offset, Finding::Damaged),
-            (Some(Compared::Differs { offset, local }), _) => {
+            (Some(_), _) if !is_unmodified(found.read_path(), &found.metadata) => return RecheckResult::Inconclusive,
+            (Some(ChunkComparison::SameUntil(end)), _) if *end == old.size && !is_untouched => {
+                return RecheckResult::Same;
+            }
+            (Some(ChunkComparison::SameUntil(_)), _) | (None, None) => return RecheckResult::Inconclusive,
+            (None, Some(offset)) => (offset, RecheckResult::Inconclusive),
+            (Some(ChunkComparison::BadSector(offset)), _) => (*offset, RecheckResult::Damaged),
+            (Some(ChunkComparison::Differs { offset, local }), _) => {
                 (*offset, Box::pin(self.download_and_classify(parent, found, old, *offset, local)).await)
             }
         };
-        if let (Finding::Damaged, Some(compared)) = (finding, &compared) {
-            self.note_damage(found, old, compared);
-        } else if self.record.suspects.len() < SUSPECTS {
+        if let (RecheckResult::Damaged, Some(compared)) = (finding, &compared) {
+            self.record_damage(found, old, compared);
+        } else if self.record.suspects.len() < MAX_SUSPECTS {
             self.record.suspects.insert(name.into(), offset);
         }
         finding
@@ -293,53 +296,54 @@ impl<'a> Rechecks<'a> {
 
     /// Compares a file that is about to be stored again because the cluster has lost its `old` version. A copy of the
     /// vault may still have that version, so a difference must be recorded.
-    pub(super) async fn examine_lost(&self, parent: &Reader, found: &Found, old: &Entry) -> Finding {
-        if Attributes::doubt(old).is_some() || self.is_costly(found) {
-            return Finding::Nothing;
+    pub(super) async fn examine_lost(&self, parent: &Reader, found: &WalkEntry, old: &Entry) -> RecheckResult {
+        if Attributes::changed_while_read(old).is_some() || self.is_costly(found) {
+            return RecheckResult::Inconclusive;
         }
         match self.compare(parent, found, old, 0, Duration::MAX).await {
-            Some(Compared::Differs { .. }) => Finding::Altered,
-            _ => Finding::Nothing,
+            Some(ChunkComparison::Differs { .. }) => RecheckResult::Altered,
+            _ => RecheckResult::Inconclusive,
         }
     }
 
     /// Returns whether the backup would keep the `old` entry, unless a comparison finds a difference.
-    fn is_skipped_as_unchanged(&self, found: &Found, old: &Entry) -> bool {
-        !self.backup.options.reread && if_unchanged(old, found).is_some()
+    fn is_skipped_as_unchanged(&self, found: &WalkEntry, old: &Entry) -> bool {
+        !self.backup.options.reread && attributes_if_unchanged(old, found).is_some()
     }
 
     /// Returns whether the file was settled when its `old` version was read.
-    fn had_rested(&self, old: &Entry) -> bool {
+    fn was_settled(&self, old: &Entry) -> bool {
         !u64::try_from(old.mtime_ns / 1_000_000)
-            .is_ok_and(|ms| self.record.unrested_ms.iter().any(|span| span.contains(&ms)))
+            .is_ok_and(|ms| self.record.unsettled_ms.iter().any(|span| span.contains(&ms)))
     }
 
-    fn is_in_cloud(&self, found: &Found) -> bool {
-        self.backup.source.filter.disks.kind_around(&found.path) == Some(DiskKind::Cloud)
+    fn is_in_cloud(&self, found: &WalkEntry) -> bool {
+        self.backup.source.filter.disks.kind_containing(&found.path) == Some(DiskKind::Cloud)
     }
 
     /// Returns whether comparing the whole file would download it from a cloud, or would hash large holes.
-    fn is_costly(&self, found: &Found) -> bool {
+    fn is_costly(&self, found: &WalkEntry) -> bool {
         self.is_in_cloud(found) || found.size().saturating_sub(allocated_len(&found.metadata)) > HOLES_LIMIT
     }
 
     /// Returns what the metadata reveals about writes since the `old` version was stored.
-    fn write_trace(&self, found: &Found, old: &Entry) -> WriteTrace {
+    fn write_trace(&self, found: &WalkEntry, old: &Entry) -> WriteEvidence {
         // A program that preserves the modification time may have written since the walk examined the file.
-        let is_untouched = if_unchanged(old, found).is_some()
-            && lstat(found.place()).is_ok_and(|now| stamp(&now) == stamp(&found.metadata));
+        let is_untouched = attributes_if_unchanged(old, found).is_some()
+            && lstat(found.read_path()).is_ok_and(|now| ctime_and_inode(&now) == ctime_and_inode(&found.metadata));
         let old_owner = Attributes::of(old).ok().and_then(|attributes| attributes.owner);
         let has_new_owner = old_owner.is_some() && old_owner != found.metadata.owner();
         if has_new_owner || old.mode != found.metadata.mode() & 0o7777 {
-            WriteTrace::Unknown
-        } else if !is_untouched || !self.had_rested(old) {
-            WriteTrace::Likely
-        } else if simulated::has_reliable_ctime(found.place()).unwrap_or_else(|| has_reliable_ctime(found.place()))
+            WriteEvidence::Unknown
+        } else if !is_untouched || !self.was_settled(old) {
+            WriteEvidence::Likely
+        } else if simulated::has_reliable_ctime(found.read_path())
+            .unwrap_or_else(|| has_reliable_ctime(found.read_path()))
             && !self.is_costly(found)
         {
-            WriteTrace::RuledOut
+            WriteEvidence::RuledOut
         } else {
-            WriteTrace::Unknown
+            WriteEvidence::Unknown
         }
     }
 
@@ -347,34 +351,41 @@ impl<'a> Rechecks<'a> {
     async fn download_and_classify(
         &self,
         parent: &Reader,
-        found: &Found,
+        found: &WalkEntry,
         old: &Entry,
         offset: u64,
         local: &[u8],
-    ) -> Finding {
+    ) -> RecheckResult {
         match StoredChunk::read(parent, old, offset, local.len()).await {
-            Ok(stored) => Self::weigh_difference(self.write_trace(found, old), found, old, &stored, local),
+            Ok(stored) => Self::classify_chunk(self.write_trace(found, old), found, old, &stored, local),
             // The stored chunk may only be on offline nodes. The file remains a suspect.
-            Err(error) if !is_loss(&error) && self.is_skipped_as_unchanged(found, old) => Finding::Nothing,
-            Err(_) => Finding::Altered,
+            Err(error) if !is_loss(&error) && self.is_skipped_as_unchanged(found, old) => RecheckResult::Inconclusive,
+            Err(_) => RecheckResult::Altered,
         }
     }
 
-    fn weigh_difference(trace: WriteTrace, found: &Found, old: &Entry, stored: &StoredChunk, local: &[u8]) -> Finding {
+    fn classify_chunk(
+        trace: WriteEvidence,
+        found: &WalkEntry,
+        old: &Entry,
+        stored: &StoredChunk,
+        local: &[u8],
+    ) -> RecheckResult {
         // The stored version may itself be damaged, and the user may have put the intact one back.
-        if trace != WriteTrace::RuledOut && Provenance::of(old).altered_ns == Some(old.mtime_ns) {
-            return Finding::Altered;
+        if trace != WriteEvidence::RuledOut && Provenance::of(old).altered_ns == Some(old.mtime_ns) {
+            return RecheckResult::Altered;
         }
-        weigh(trace, stored.looks_like_damage(local), &found.key)
+        classify_difference(trace, stored.looks_like_damage(local), &found.key)
     }
 
-    fn round(&mut self, is_likely: bool) -> &mut Round {
+    fn round(&mut self, is_likely: bool) -> &mut RecheckRound {
         if is_likely { &mut self.record.likely } else { &mut self.record.others }
     }
 
     /// Compares a file if its round has reached it and has time left.
-    async fn compare_if_due(&mut self, parent: &Reader, found: &Found, old: &Entry) -> Option<Compared> {
-        let hides_writes = *self.hides_writes.entry(found.metadata.dev()).or_insert_with(|| renumbers(found.place()));
+    async fn compare_if_due(&mut self, parent: &Reader, found: &WalkEntry, old: &Entry) -> Option<ChunkComparison> {
+        let hides_writes =
+            *self.hides_writes.entry(found.metadata.dev()).or_insert_with(|| renumbers(found.read_path()));
         let is_likely = hides_writes && !is_precious(path::name(&found.key));
         let from = self.round(is_likely).due(&found.key)?;
         if self.is_in_cloud(found) {
@@ -383,10 +394,10 @@ impl<'a> Rechecks<'a> {
         let started_at = Instant::now();
         let time_left = self.round(is_likely).time_left;
         let compared = Box::pin(self.compare(parent, found, old, from, time_left)).await;
-        let offset = if let Some(Compared::SameUntil(end)) = compared { end } else { old.size };
+        let offset = if let Some(ChunkComparison::SameUntil(end)) = compared { end } else { old.size };
         let round = self.round(is_likely);
         round.time_left = time_left.saturating_sub(started_at.elapsed());
-        round.next = Some(Position { key: found.key.clone(), offset });
+        round.next = Some(RoundPosition { key: found.key.clone(), offset });
         compared
     }
 
@@ -395,33 +406,33 @@ impl<'a> Rechecks<'a> {
     async fn compare(
         &self,
         parent: &Reader,
-        found: &Found,
+        found: &WalkEntry,
         old: &Entry,
         from: u64,
         time: Duration,
-    ) -> Option<Compared> {
+    ) -> Option<ChunkComparison> {
         let started_at = Instant::now();
-        let mut file = open(found.place()).ok()?;
+        let mut file = open(found.read_path()).ok()?;
         let mut offset = from.min(old.size);
-        let mut pieces = Pieces::new(old, offset..old.size);
+        let mut pieces = FileParts::new(old, offset..old.size);
         let mut local = Vec::new();
         while let Some(piece) = pieces.next(parent, parent.keys()).await.ok()? {
             match &piece {
-                Piece::Inline(bytes) => local.resize(bytes.len(), 0),
-                Piece::Chunk { chunk, from, .. } => {
+                FilePart::Inline(bytes) => local.resize(bytes.len(), 0),
+                FilePart::Chunk { chunk, from, .. } => {
                     offset = offset.checked_sub(*from as u64)?;
                     local.resize(usize::try_from(chunk.size).ok().filter(|len| *len <= CHUNK_MAX)?, 0);
                 }
             }
             if let Err(error) = file.seek_to(offset).and_then(|()| file.read_exact(&mut local)) {
-                return is_bad_sector(&error).then_some(Compared::BadSector(offset));
+                return is_bad_sector(&error).then_some(ChunkComparison::BadSector(offset));
             }
             let is_same = match &piece {
-                Piece::Inline(bytes) => *bytes == local,
-                Piece::Chunk { chunk, .. } => chunk.id == seal::chunk_id(parent.keys(), &local),
+                FilePart::Inline(bytes) => *bytes == local,
+                FilePart::Chunk { chunk, .. } => chunk.id == seal::chunk_id(parent.keys(), &local),
             };
             if !is_same {
-                return Some(Compared::Differs { offset, local });
+                return Some(ChunkComparison::Differs { offset, local });
             }
             offset += local.len() as u64;
             if started_at.elapsed() >= time || self.backup.stop.load(Ordering::Relaxed) {
@@ -429,7 +440,7 @@ impl<'a> Rechecks<'a> {
             }
             tokio::task::yield_now().await;
         }
-        Some(Compared::SameUntil(offset))
+        Some(ChunkComparison::SameUntil(offset))
     }
 }
 
@@ -443,10 +454,10 @@ mod tests {
 
     #[test]
     fn a_round_resumes_where_its_time_ran_out_and_then_waits_for_its_interval() {
-        let mut round = Round::default();
+        let mut round = RecheckRound::default();
         round.begin_slice(ROUND_INTERVAL_MS, ROUND_INTERVAL_MS);
         assert_eq!(round.due(b"a"), Some(0));
-        round.next = Some(Position { key: b"b".into(), offset: 7 });
+        round.next = Some(RoundPosition { key: b"b".into(), offset: 7 });
         round.time_left = Duration::ZERO;
         assert_eq!(round.due(b"c"), None);
         round.end_slice(true);

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::moves::MoveSource;
-use super::parent::{is_alike, was_mounted};
-use super::stat::if_unchanged;
-use crate::archive::walk::{Found, key_of};
+use super::parent::{has_same_source, was_mount_point};
+use super::stat::attributes_if_unchanged;
+use crate::archive::walk::{WalkEntry, key_of};
 use crate::local::disks;
 use crate::session::{ListedSnapshot, Reader, Session, State};
 use crate::vault::entry::Entry;
@@ -23,7 +23,7 @@ const MAX_RELATED_SNAPSHOTS: usize = 8;
 
 /// The snapshots that a backup consults besides its parent.
 #[derive(Default)]
-pub(super) struct Related {
+pub(super) struct RelatedSnapshots {
     /// Newest first.
     others: Vec<RelatedSnapshot>,
     /// This computer's last complete snapshot, whatever its paths. A disk may have had another mount point then.
@@ -42,9 +42,9 @@ struct RelatedSnapshot {
     only_for: Option<Vec<u8>>,
 }
 
-impl Related {
+impl RelatedSnapshots {
     /// Selects the newest snapshot of each set of paths, among those made since this backup last completed.
-    pub(super) fn of(
+    pub(super) fn select(
         session: &Session,
         state: &State,
         snapshots: &[ListedSnapshot],
@@ -59,9 +59,9 @@ impl Related {
             .rev()
             .filter(|listed| session.snapshot_list().trusts(listed))
             .map(|listed| &listed.snapshot)
-            .take_while(|other| !(other.complete && is_alike(other, header) && !other.is_ahead(now_ms)))
+            .take_while(|other| !(other.complete && has_same_source(other, header) && !other.is_ahead(now_ms)))
             .filter(|other| {
-                !is_alike(other, header)
+                !has_same_source(other, header)
                     && other.device.map_or(other.host == header.host, |device| device == session.device())
             })
             .filter(|other| lists.insert((&other.paths, other.complete)) && other.paths.iter().any(overlaps));
@@ -72,14 +72,14 @@ impl Related {
             only_for: None,
         };
         let inherited = disks::known_disks(session.folder()).0.into_iter().filter_map(|(folder, disk)| {
-            let listed = snapshots.iter().find(|listed| Some(&listed.id) == disk.stand_in.as_ref())?;
+            let listed = snapshots.iter().find(|listed| Some(&listed.id) == disk.predecessor_snapshot.as_ref())?;
             Some(RelatedSnapshot {
                 outranks_parent: false,
                 only_for: Some(key_of(&folder, true)),
                 ..other(&listed.snapshot)
             })
         });
-        let is_own_backup = |it: &Snapshot| it.complete && it.is_of_same_machine(header) && !it.is_of_present_files();
+        let is_own_backup = |it: &Snapshot| it.complete && it.is_of_same_computer(header) && !it.is_of_live_files();
         let last =
             snapshots.iter().rfind(|listed| session.snapshot_list().trusts(listed) && is_own_backup(&listed.snapshot));
         let searched = [parent].into_iter().chain(last.map(|last| &last.snapshot).filter(|last| *last != parent));
@@ -96,9 +96,9 @@ impl Related {
     }
 
     /// Returns the entry that a moved file probably had, judging by its metadata, and the reader of that snapshot.
-    pub(super) async fn before_move(&mut self, found: &Found, now_ms: u64) -> Option<(Reader, Entry)> {
+    pub(super) async fn find_moved(&mut self, found: &WalkEntry, now_ms: u64) -> Option<(Reader, Entry)> {
         for source in &mut self.move_sources {
-            if let Some(entry) = source.former_entry(found, now_ms).await {
+            if let Some(entry) = source.find_former_entry(found, now_ms).await {
                 return Some((source.reader.clone(), entry));
             }
         }
@@ -110,12 +110,12 @@ impl Related {
     }
 
     /// Finds an entry that has the file's current content.
-    pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
+    pub(super) async fn find_unchanged(&mut self, found: &WalkEntry) -> Option<Entry> {
         for (number, RelatedSnapshot { reader, .. }) in
             self.others.iter().enumerate().filter(|(_, it)| it.only_for.is_none())
         {
             match reader.get(&found.key).await {
-                Ok(Some(entry)) if if_unchanged(&entry, found).is_some() => return Some(entry),
+                Ok(Some(entry)) if attributes_if_unchanged(&entry, found).is_some() => return Some(entry),
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(%error, "another snapshot cannot be read: its files are read from the disk");
@@ -128,14 +128,14 @@ impl Related {
     }
 
     /// Returns the snapshots whose version of a path takes priority over the parent's, the newest first.
-    pub(super) fn standing_in(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
+    pub(super) fn preferred_readers(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
         let all = self.others.iter().filter(|other| other.only_for.as_ref().is_none_or(|folder| folder == key));
         all.filter(|other| other.outranks_parent || !is_in_parent).map(|other| &other.reader).collect()
     }
 
     /// Returns the first of those snapshots that has this key, with its entry.
     pub(super) async fn newest(&self, key: &[u8], is_in_parent: bool) -> Option<(&Reader, Entry)> {
-        for reader in self.standing_in(key, is_in_parent) {
+        for reader in self.preferred_readers(key, is_in_parent) {
             if let Ok(Some(entry)) = reader.get(key).await {
                 return Some((reader, entry));
             }
@@ -151,7 +151,7 @@ impl Related {
         let mut all = Vec::new();
         while let Ok(Some((key, entry))) = scan.next().await {
             all.extend(last.filter(|above| key.starts_with(above)));
-            last = was_mounted(&entry).then_some(key);
+            last = was_mount_point(&entry).then_some(key);
         }
         all
     }
@@ -160,7 +160,7 @@ impl Related {
     /// folder must also have been a mount point.
     pub(super) async fn had_files(&self, folder: &[u8], is_in_parent: bool, must_be_mount_point: bool) -> bool {
         let newest =
-            self.newest(folder, is_in_parent).await.filter(|(_, entry)| !must_be_mount_point || was_mounted(entry));
+            self.newest(folder, is_in_parent).await.filter(|(_, entry)| !must_be_mount_point || was_mount_point(entry));
         let Some(Ok(mut listing)) = newest.map(|(reader, _)| reader.list(folder)) else { return false };
         matches!(listing.next().await, Ok(Some(_)))
     }

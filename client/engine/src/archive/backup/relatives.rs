@@ -8,18 +8,18 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::computers::facts::{Stranger, setup_in, signer_of, strangers};
-use crate::computers::{list, own_devices, plain_name, successor};
-use crate::local::lineage::{Lineage, Retired, Twin};
+use crate::computers::facts::{DivergedBackup, diverged_backups, read_setup, signer_of};
+use crate::computers::{list, own_devices, sanitize_host_name, successor};
+use crate::local::lineage::{ComputerLineage, Retirement, Twin};
 use crate::session::{ListedSnapshot, Session, State};
-use crate::vault::setup::Setup;
+use crate::vault::setup::ComputerSetup;
 
 /// The maximum number of other devices whose backups are searched for a former twin.
 const MAX_SEARCHED_DEVICES: usize = 16;
 
 /// The result of the check.
-pub(super) struct Relatives {
-    lineage: Lineage,
+pub(super) struct IdentityCheck {
+    lineage: ComputerLineage,
     /// The name of the computer that has replaced this one.
     successor: Option<String>,
     /// The computer's setup record, with the updated trail, as this backup stores it.
@@ -27,13 +27,18 @@ pub(super) struct Relatives {
 }
 
 /// Returns whether a twin has since continued its backups under a key of its own.
-async fn has_new_key(session: &Session, state: &State, snapshots: &[ListedSnapshot], twin: &Stranger<'_>) -> bool {
+async fn has_new_key(
+    session: &Session,
+    state: &State,
+    snapshots: &[ListedSnapshot],
+    twin: &DivergedBackup<'_>,
+) -> bool {
     let mut seen = own_devices(session);
     let later = snapshots.iter().skip_while(|it| it.id != twin.listed.id);
     let first_backups =
         Vec::from_iter(later.filter(|it| signer_of(it).is_some_and(|by| seen.insert(by))).take(MAX_SEARCHED_DEVICES));
     for first in first_backups {
-        if matches!(setup_in(session, state, first).await, Ok(Some(setup)) if setup.trail.continues(&twin.trail)) {
+        if matches!(read_setup(session, state, first).await, Ok(Some(setup)) if setup.trail.continues(&twin.trail)) {
             return true;
         }
     }
@@ -49,22 +54,22 @@ async fn successor_name(session: &Session, state: &State, snapshots: &[ListedSna
     Some(named.map_or("another computer".into(), |computer| computer.name))
 }
 
-impl Relatives {
+impl IdentityCheck {
     /// Runs the check, and adds this backup's time to the trail. A twin's backups are removed from `snapshots`, because
     /// they must not become parents.
-    pub(super) async fn find(
+    pub(super) async fn run(
         session: &Session,
         state: &State,
         snapshots: &mut Vec<ListedSnapshot>,
         record: &Bytes,
         time_ms: u64,
     ) -> Self {
-        let saved = Lineage::of(session.folder());
+        let saved = ComputerLineage::of(session.folder());
         let mut lineage = saved.clone();
-        let strangers = strangers(session, state, snapshots, &own_devices(session), &saved.trail).await;
-        if let Some(rival) = strangers.iter().find(|it| saved.trail.is_rivalled_by(&it.trail)) {
+        let strangers = diverged_backups(session, state, snapshots, &own_devices(session), &saved.trail).await;
+        if let Some(rival) = strangers.iter().find(|it| saved.trail.is_active_clone(&it.trail)) {
             let twin = Twin {
-                host: plain_name(&rival.listed.snapshot.host),
+                host: sanitize_host_name(&rival.listed.snapshot.host),
                 since_ms: saved.twin(time_ms).map_or(time_ms, |twin| twin.since_ms),
                 last_ms: rival.listed.snapshot.time_ms,
             };
@@ -80,16 +85,17 @@ impl Relatives {
             lineage = saved;
         }
 
-        let setup: Setup = serde_json::from_slice(record).unwrap_or_default();
+        let setup: ComputerSetup = serde_json::from_slice(record).unwrap_or_default();
         let successor = if setup.is_last { successor_name(session, state, snapshots).await } else { None };
-        let record = Setup { is_last: successor.is_some(), ..setup }.with_trail(lineage.trail.clone());
+        let record = ComputerSetup { is_last: successor.is_some(), ..setup }.with_backup_times(lineage.trail.clone());
         Self { lineage, successor, record }
     }
 
     /// Retires this computer if it has a successor. The backup must be complete, and have no open gap.
-    pub(super) fn end(self, session: &Session) {
+    pub(super) fn retire_if_replaced(self, session: &Session) {
         let Some(successor) = self.successor else { return };
-        let lineage = Lineage { retired: Some(Retired { successor, since_ms: session.now_ms() }), ..self.lineage };
+        let lineage =
+            ComputerLineage { retired: Some(Retirement { successor, since_ms: session.now_ms() }), ..self.lineage };
         if let Err(error) = lineage.write(session.folder()) {
             tracing::warn!(%error, "cannot note that this computer is retired");
         }

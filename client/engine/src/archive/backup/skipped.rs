@@ -17,7 +17,7 @@ use crate::os::NameBytes;
 /// The maximum number of locked files that are remembered. Further ones are named in every run.
 const MAX_LOCKED_FILES: usize = 10_000;
 
-pub(super) struct Skipped {
+pub(super) struct SkippedFiles {
     /// The file that lists what the last backup of the same paths found locked, one path per line.
     list: PathBuf,
     /// The contents of that list.
@@ -27,8 +27,8 @@ pub(super) struct Skipped {
     pub(super) placeholders: u64,
 }
 
-impl Skipped {
-    pub(super) fn of(vault: &Path, paths: &[Bytes]) -> Self {
+impl SkippedFiles {
+    pub(super) fn load(vault: &Path, paths: &[Bytes]) -> Self {
         let list = vault.join(format!("in-use-{}.txt", &blake3::hash(&paths.join(&0)).to_hex()[..16]));
         let previously_locked = fs::read_to_string(&list).unwrap_or_default().lines().map(String::from).collect();
         Self { list, previously_locked, locked: BTreeSet::new(), placeholders: 0 }
@@ -68,7 +68,7 @@ mod tests {
     fn a_locked_file_is_reported_again_only_after_it_was_readable() {
         let folder = tempfile::tempdir().unwrap();
         let night = |locked: &[&str]| {
-            let mut skipped = Skipped::of(folder.path(), &[]);
+            let mut skipped = SkippedFiles::load(folder.path(), &[]);
             let known = Vec::from_iter(locked.iter().map(|name| skipped.is_locked_again(name.as_ref())));
             skipped.finish(&|_: Event<'_>| {});
             known

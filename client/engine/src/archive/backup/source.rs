@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use potluck_sys::os::canonical;
 
-use super::links::Links;
+use super::links::OutwardLinkFinder;
 use crate::archive::error::StoreError;
-use crate::archive::filter::{Excludes, Filter, Image};
+use crate::archive::filter::{Excludes, FileSystemImage, WalkFilter};
 use crate::archive::local::is_empty_folder;
 use crate::archive::paths::absolute;
 use crate::archive::patterns::{Pattern, PatternError, Patterns};
 use crate::archive::upload::OpenStream;
-use crate::archive::walk::{Unreadable, Walk, key_of};
-use crate::disks::{MountedDisks, silence};
+use crate::archive::walk::{UnreadablePath, Walk, key_of};
+use crate::disks::{MountedDisks, unresponsive_error};
 use crate::known_paths::PathKind;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
@@ -33,12 +33,12 @@ const MAX_RECORDED_PATH_BYTES: usize = 8 << 10;
 pub struct Source<'a> {
     pub(super) roots: Vec<PathBuf>,
     /// Named paths that cannot be read.
-    pub(super) missing: Vec<Unreadable>,
+    pub(super) missing: Vec<UnreadablePath>,
     /// If set, there are no roots.
     pub(super) stream: Option<OpenStream<'a>>,
     /// The paths that the snapshot records.
     pub(super) paths: Vec<Bytes>,
-    pub(super) filter: Filter,
+    pub(super) filter: WalkFilter,
     /// The mount points of disks that the user has declared gone for good.
     gone_disks: Vec<PathBuf>,
 }
@@ -50,7 +50,7 @@ impl<'a> Source<'a> {
         let NamedPaths { roots, nested, missing } = roots(paths, &disks)?;
         let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
         let paths = recorded_paths(all.map(PathBuf::as_path).collect());
-        let filter = Filter { roots: roots.iter().cloned().collect(), nested, disks, ..Filter::default() };
+        let filter = WalkFilter { roots: roots.iter().cloned().collect(), nested, disks, ..WalkFilter::default() };
         Ok(Self { roots, missing, paths, filter, ..Self::default() })
     }
 
@@ -83,15 +83,20 @@ impl<'a> Source<'a> {
     /// Returns the cloud mounts and decrypted views inside the folders that are left out.
     #[must_use]
     pub fn omitted_mounts(&self) -> Vec<&Path> {
-        let Filter { kinds, disks, nested, .. } = &self.filter;
+        let WalkFilter { kinds, disks, nested, .. } = &self.filter;
         let is_inside = |point: &&Path| self.roots.iter().any(|root| point.starts_with(root) && point != root);
         let is_unnamed = |point: &&Path| !nested.contains(*point);
-        disks.to_choose().filter(|_| kinds.contains(&PathKind::Mount)).filter(is_inside).filter(is_unnamed).collect()
+        disks
+            .opt_in_mounts()
+            .filter(|_| kinds.contains(&PathKind::Mount))
+            .filter(is_inside)
+            .filter(is_unnamed)
+            .collect()
     }
 
     /// Returns the size of the excluded trash and cache folders in bytes, as far as it can be measured in about `time`.
     #[must_use]
-    pub fn saved_within(&self, time: std::time::Duration) -> u64 {
+    pub fn excluded_size_within(&self, time: std::time::Duration) -> u64 {
         let started_at = std::time::Instant::now();
         let mut walk = self.walk();
         walk.only_folders = true;
@@ -107,7 +112,7 @@ impl<'a> Source<'a> {
         self.gone_disks = mount_points.iter().flat_map(|place| absolute(place)).collect();
         self.missing = std::mem::take(&mut self.missing)
             .into_iter()
-            .filter(|missing| missing.error.kind() != ErrorKind::NotFound || self.awaits_disk(&missing.path))
+            .filter(|missing| missing.error.kind() != ErrorKind::NotFound || self.expects_disk(&missing.path))
             .collect();
         self
     }
@@ -117,32 +122,35 @@ impl<'a> Source<'a> {
     pub fn reading_from(mut self, folder: &Path, image: &Path) -> Result<Self, StoreError> {
         let real = |path: &Path| canonical(path).map_err(|error| StoreError::Unreadable(path.into(), error));
         let folder = real(folder)?;
-        let place = real(image)?;
+        let mount_point = real(image)?;
         let device = lstat(&folder).map_err(|error| StoreError::Unreadable(folder.clone(), error))?.dev();
-        if !place.is_dir() || is_empty_folder(&place) || folder.starts_with(&place) {
-            return Err(StoreError::Unreadable(place, std::io::Error::other("it shows no snapshot of that folder")));
+        if !mount_point.is_dir() || is_empty_folder(&mount_point) || folder.starts_with(&mount_point) {
+            return Err(StoreError::Unreadable(
+                mount_point,
+                std::io::Error::other("it shows no snapshot of that folder"),
+            ));
         }
-        self.filter.images.push(Image { folder, device, place });
+        self.filter.images.push(FileSystemImage { folder, device, mount_point });
         Ok(self)
     }
 
     /// Returns the links at `path`, or up to `levels` below it, that lead out of the backup. Each is paired with its
     /// target.
     #[must_use]
-    pub fn links_out(&self, path: &Path, levels: usize) -> Vec<(PathBuf, PathBuf)> {
+    pub fn outward_links(&self, path: &Path, levels: usize) -> Vec<(PathBuf, PathBuf)> {
         let mut found = Vec::new();
         self.links().search(path, levels, &mut found);
         found.sort();
         found
     }
 
-    pub(super) fn links(&self) -> Links<'_> {
+    pub(super) fn links(&self) -> OutwardLinkFinder<'_> {
         let named = self.roots.iter().chain(self.missing.iter().map(|missing| &missing.path));
-        Links::new(named.map(PathBuf::as_path).collect(), &self.filter.patterns)
+        OutwardLinkFinder::new(named.map(PathBuf::as_path).collect(), &self.filter.patterns)
     }
 
     /// Returns whether a disk that is missing at this path may come back.
-    pub(super) fn awaits_disk(&self, place: &Path) -> bool {
+    pub(super) fn expects_disk(&self, place: &Path) -> bool {
         !self.gone_disks.iter().any(|gone| place.starts_with(gone))
     }
 
@@ -178,7 +186,7 @@ struct NamedPaths {
     /// Those that lie inside a root.
     nested: HashSet<PathBuf>,
     /// Those that cannot be read.
-    missing: Vec<Unreadable>,
+    missing: Vec<UnreadablePath>,
 }
 
 /// Classifies the named paths. A named link also adds its target. Fails if none of the paths can be read.
@@ -219,23 +227,23 @@ fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<NamedPaths, StoreErr
 }
 
 /// Resolves a named path, and adds it to `keyed` with its key. For a link, this adds the target too.
-fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unreadable> {
+fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), UnreadablePath> {
     let mut add = |path: PathBuf| match fs::symlink_metadata(&path) {
         Ok(metadata) => {
             keyed.push((key_of(&path, metadata.is_dir()), path));
             Ok(metadata.is_symlink())
         }
-        Err(error) => Err(Unreadable { path, error }),
+        Err(error) => Err(UnreadablePath { path, error }),
     };
     // Resolve `..`, which no key may contain.
     let parent = |path: &Path| path.parent().map(canonical).transpose();
-    let absolute = std::path::absolute(path).map_err(|error| Unreadable { path: path.into(), error })?;
+    let absolute = std::path::absolute(path).map_err(|error| UnreadablePath { path: path.into(), error })?;
     if let Some(path) = disks.hung_target(&absolute) {
-        return Err(Unreadable { path, error: silence() });
+        return Err(UnreadablePath { path, error: unresponsive_error() });
     }
     let absolute = match (parent(&absolute), absolute.file_name()) {
         (Ok(Some(parent)), Some(name)) => parent.join(name),
-        _ => canonical(&absolute).map_err(|error| Unreadable { path: absolute.clone(), error })?,
+        _ => canonical(&absolute).map_err(|error| UnreadablePath { path: absolute.clone(), error })?,
     };
     // On a case-insensitive file system, record the spelling on the disk rather than the typed one.
     let spelled = (names::IGNORES_CASE && !absolute.is_symlink()).then(|| canonical(&absolute).ok());
@@ -245,11 +253,11 @@ fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf
             // The target may be on an unmounted disk, so the parent's files there must stay.
             let above = absolute.parent().unwrap_or(Path::new("/"));
             let target = fs::read_link(&absolute).map_or_else(|_| absolute.clone(), |target| above.join(target));
-            Unreadable { path: target, error }
+            UnreadablePath { path: target, error }
         })?;
         if target.is_symlink() {
             keyed.pop();
-            return Err(Unreadable { path: target, error: std::io::Error::other("its disk needs a drive letter") });
+            return Err(UnreadablePath { path: target, error: std::io::Error::other("its disk needs a drive letter") });
         }
         add(target)?;
     }
@@ -331,7 +339,7 @@ mod tests {
         let NamedPaths { roots: found, nested, missing } = roots(&named).unwrap();
         assert!(missing.is_empty() && nested.contains(&root.join("a/b")));
         assert_eq!(found, [root.join("a.c"), root.join("a"), root.join("link")]);
-        let filter = Filter::default();
+        let filter = WalkFilter::default();
         let paths: Vec<PathBuf> = Walk::for_backup(&found, &filter).map(|found| found.unwrap().path).collect();
         let expected = ["a.c", "a", "a/b", "link"].map(|name| root.join(name));
         assert_eq!(paths[paths.len() - 4..], expected);
@@ -359,7 +367,7 @@ mod tests {
         for (link, target) in wanted.iter().chain(&others).chain(&[("dead", "../gone"), ("void", "../empty")]) {
             std::os::unix::fs::symlink(target, top.join("home").join(link)).unwrap();
         }
-        let found = Source::files(&[top.join("home")]).unwrap().links_out(&top.join("home"), 2);
+        let found = Source::files(&[top.join("home")]).unwrap().outward_links(&top.join("home"), 2);
         assert!(
             found.iter().map(|(link, _)| link.clone()).eq(wanted.map(|(link, _)| top.join("home").join(link))),
             "{found:?}"

@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use crate::archive::walk::Found;
+use crate::archive::walk::WalkEntry;
 use crate::os::metadata::{Stat, kind, lstat, renumbers};
-use crate::os::simulated;
-use crate::os::{FileIdentity, FileMetadata};
+use crate::os::{FileIdentity, FileMetadata, simulated};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
 
@@ -19,12 +18,12 @@ pub(super) fn is_unmodified(path: &Path, before: &Stat) -> bool {
 }
 
 /// Returns whether a file has the size and the modification time of its `old` entry.
-pub(super) fn looks_same(old: &Entry, found: &Found) -> bool {
+pub(super) fn has_same_size_and_mtime(old: &Entry, found: &WalkEntry) -> bool {
     old.size == found.size() && old.mtime_ns == found.metadata.mtime_ns()
 }
 
 /// Returns a file's change time and inode, which no program can set. Both are 0 in a simulation.
-pub(super) fn stamp(metadata: &Stat) -> (i64, u64) {
+pub(super) fn ctime_and_inode(metadata: &Stat) -> (i64, u64) {
     if simulated::is_on() { (0, 0) } else { (metadata.ctime_ns(), metadata.ino()) }
 }
 
@@ -37,7 +36,7 @@ pub(super) fn birth_ns(metadata: &Stat) -> Option<i64> {
 }
 
 /// Returns the attributes of the `old` entry if the file's metadata shows no change since then.
-pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
+pub(super) fn attributes_if_unchanged(old: &Entry, found: &WalkEntry) -> Option<Attributes> {
     let attributes = Attributes::of(old).ok()?;
     let metadata = &found.metadata;
     // Some file systems, such as FAT, assign new inode numbers at each mount.
@@ -45,13 +44,13 @@ pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
         let path = found.path.parent().filter(|_| metadata.is_symlink()).unwrap_or(&found.path);
         renumbers(path)
     };
-    let (ctime_ns, inode) = stamp(metadata);
+    let (ctime_ns, inode) = ctime_and_inode(metadata);
     let is_untouched = kind(metadata) == old.kind
-        && Attributes::doubt(old).is_none()
+        && Attributes::changed_while_read(old).is_none()
         && (!metadata.is_file() || old.size == metadata.len())
         && old.mtime_ns == metadata.mtime_ns()
         && attributes.ctime_ns == ctime_ns
         && (attributes.inode == inode || is_renumbered())
-        && (!metadata.is_dir() || attributes.device == u64::from(found.mounted));
+        && (!metadata.is_dir() || attributes.device == u64::from(found.is_mount_point));
     is_untouched.then_some(attributes)
 }

@@ -19,7 +19,7 @@ const MIN_WORD_LETTERS: usize = 3;
 
 /// The properties of one interpretation of a pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Reading {
+pub(super) struct PatternReading {
     /// It begins with `!`.
     pub(super) is_exception: bool,
     /// It ends with `/`.
@@ -33,7 +33,7 @@ pub(super) fn readings(
     written: &Pattern,
     folders: &[Bytes],
     any_case: bool,
-) -> Result<Vec<(Reading, Vec<Glob>)>, Error> {
+) -> Result<Vec<(PatternReading, Vec<Glob>)>, Error> {
     let is_line = written.line.is_some();
     let is_path = written.is_path;
     let written = text::composed(&written.text);
@@ -53,7 +53,7 @@ pub(super) fn readings(
         patterns.dedup();
         for (number, pattern) in patterns.iter().enumerate() {
             let path = pattern.strip_prefix('!');
-            let reading = Reading {
+            let reading = PatternReading {
                 is_exception: path.is_some(),
                 only_folders: pattern.ends_with('/'),
                 is_unlikely: number > 0 && has_word_in_brackets(text),

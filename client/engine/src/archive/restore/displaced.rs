@@ -19,7 +19,7 @@ use potluck_proto::sync::Mutex;
 
 pub use self::record::DisplacedFolder;
 pub(super) use self::record::TreeSize;
-use crate::archive::databases::path_of;
+use crate::archive::databases::path_with_suffix;
 use crate::archive::syncer::Syncer;
 use crate::dates;
 use crate::local::home::{Home, VaultFolder};
@@ -38,7 +38,7 @@ const FOLDER_MODE: u32 = 0o700;
 
 /// The local files that a restore has moved aside, because the vault lacks their contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Displaced {
+pub struct DisplacedFiles {
     /// Number of files.
     pub files: u64,
     /// Their total size in bytes.
@@ -91,9 +91,9 @@ impl Displacer {
 
     /// Returns what has been moved so far.
     #[must_use]
-    pub fn displaced(&self) -> Displaced {
+    pub fn displaced(&self) -> DisplacedFiles {
         let state = self.state.lock();
-        Displaced {
+        DisplacedFiles {
             files: state.size.files,
             bytes: state.size.bytes,
             folders: state.folders.values().cloned().collect(),
@@ -107,8 +107,8 @@ impl Displacer {
         self.sync()?;
         if !self.is_dry_run {
             for suffix in [""].iter().chain(suffixes) {
-                let old_name = path_of(local_path, suffix);
-                if is_same_file(&old_name, &path_of(&moved_to, suffix)) {
+                let old_name = path_with_suffix(local_path, suffix);
+                if is_same_file(&old_name, &path_with_suffix(&moved_to, suffix)) {
                     fs::remove_file(old_name)?;
                 }
             }
@@ -120,9 +120,9 @@ impl Displacer {
     /// call `sync` before it replaces those.
     pub(super) fn preserve(&self, local_path: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
         let local_path = std::path::absolute(local_path)?;
-        let exists = |suffix: &&str| path_of(&local_path, suffix).symlink_metadata().is_ok();
+        let exists = |suffix: &&str| path_with_suffix(&local_path, suffix).symlink_metadata().is_ok();
         let members = Vec::from_iter([""].iter().chain(suffixes).copied().filter(exists));
-        let size = members.iter().map(|suffix| TreeSize::of(&path_of(&local_path, suffix))).sum();
+        let size = members.iter().map(|suffix| TreeSize::of(&path_with_suffix(&local_path, suffix))).sum();
         let mut state = self.state.lock();
         let mut result = Err(ErrorKind::NotFound.into());
         for base in self.bases(&local_path) {
@@ -221,7 +221,7 @@ pub(super) fn is_same_file(left: &Path, right: &Path) -> bool {
 
 /// Yields `name`, `name.2`, `name.3` and so on.
 fn numbered_names(name: &Path) -> impl Iterator<Item = PathBuf> {
-    let numbered = (2..MAX_NAME_ATTEMPTS).map(move |number| path_of(name, &format!(".{number}")));
+    let numbered = (2..MAX_NAME_ATTEMPTS).map(move |number| path_with_suffix(name, &format!(".{number}")));
     [name.to_path_buf()].into_iter().chain(numbered)
 }
 
@@ -250,10 +250,12 @@ fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()>
 
 /// Links or renames all members to names that are free, or none of them. `members` are suffixes of both paths.
 fn link_all(local_path: &Path, destination: &Path, members: &[&str]) -> io::Result<PathBuf> {
-    let is_free = |name: &PathBuf| members.iter().all(|suffix| path_of(name, suffix).symlink_metadata().is_err());
+    let is_free =
+        |name: &PathBuf| members.iter().all(|suffix| path_with_suffix(name, suffix).symlink_metadata().is_err());
     let destination = numbered_names(destination).find(is_free).ok_or(ErrorKind::AlreadyExists)?;
-    let pairs =
-        Vec::from_iter(members.iter().map(|suffix| (path_of(local_path, suffix), path_of(&destination, suffix))));
+    let pairs = Vec::from_iter(
+        members.iter().map(|suffix| (path_with_suffix(local_path, suffix), path_with_suffix(&destination, suffix))),
+    );
     for (done, (from, to)) in pairs.iter().enumerate() {
         let Err(error) = link_or_rename(from, to) else { continue };
         for (from, to) in &pairs[..done] {
@@ -297,7 +299,7 @@ mod tests {
         });
         assert_eq!(moved.each_ref().map(|path| fs::read_to_string(path).unwrap()), ["a", "b", "c"]);
         assert!(!file.exists());
-        let Displaced { files, bytes, folders } = first.displaced();
+        let DisplacedFiles { files, bytes, folders } = first.displaced();
         assert_eq!((files, bytes, folders.len()), (2, 2, 1));
         assert_eq!(folders[0].parent(), Some(restored.path()));
         assert_eq!(moved[0], folders[0].join("sub/file"));

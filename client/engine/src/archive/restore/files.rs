@@ -11,27 +11,26 @@ use std::{fs, io};
 use bytes::Bytes;
 
 use super::displaced::{TreeSize, is_same_file};
-use super::finished::Finished;
-use super::outdated::OutdatedFiles;
-use super::queue::{Job, OrderedFiles};
-use super::renamer::{Placement, Renamer};
-use super::replacing::Replacing;
+use super::finished::RestoreJournal;
+use super::outdated::ReplaceableFiles;
+use super::queue::{OrderedFiles, RestoreItem};
+use super::renamer::{RenameOutcome, Renamer};
+use super::replacing::ReplacePolicy;
 use super::sparse::SparseWriter;
 use super::versions::StoredVersions;
 use super::{RestoreOptions, RestoreStats};
-use crate::archive::error::{FileError, at};
-use crate::archive::local::{Bounded, is_empty_folder};
+use crate::archive::error::{FileError, write_error};
+use crate::archive::local::{BoundedReader, is_empty_folder};
 use crate::archive::report::{Event, Reporter};
-use crate::archive::temporary::{self, Leftovers, TempFile};
+use crate::archive::temporary::{self, StaleTempFiles, TempFile};
 use crate::os::files::{MAKES_SPECIAL, make_link, make_special, open_to_sync, replace, space};
-use crate::os::simulated;
-use crate::os::{FileMetadata, NameBytes, names};
+use crate::os::{FileMetadata, NameBytes, names, simulated};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, INLINE_LIMIT, Kind, TARGET_LIMIT};
+use crate::vault::entry::{Entry, EntryKind, INLINE_LIMIT, TARGET_LIMIT};
 
 /// Files up to this many bytes are always downloaded whole. Larger ones reuse chunks of a local or partial version.
-pub(super) const SMALL: u64 = 16 << 20;
+pub(super) const SMALL_FILE_LIMIT: u64 = 16 << 20;
 
 /// The time resolutions of FAT, older Unix file systems, exFAT and NTFS.
 const TIME_STEPS_NS: [u64; 4] = [2_000_000_000, 1_000_000_000, 10_000_000, 100];
@@ -41,7 +40,7 @@ const PARTIAL_LIMIT: usize = 16;
 
 /// The result of preparing an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Prepared {
+pub(super) enum PrepareOutcome {
     /// The entry exists now, and needs nothing more.
     Done,
     /// A different local file is at its path, and is kept.
@@ -51,7 +50,7 @@ pub(super) enum Prepared {
 }
 
 /// Creates the non-folder entries of one restore.
-pub(super) struct Files<'a> {
+pub(super) struct FileRestorer<'a> {
     reader: &'a Reader,
     reporter: &'a dyn Reporter,
     options: RestoreOptions,
@@ -62,22 +61,22 @@ pub(super) struct Files<'a> {
     partial: HashMap<PathBuf, fs::File>,
     /// Bytes that were reported as progress, but whose file then failed. They are subtracted from later progress.
     overcounted: u64,
-    leftovers: Leftovers,
+    leftovers: StaleTempFiles,
     renamer: Renamer,
     versions: StoredVersions<'a>,
     /// At least one replaced local file is moved aside, and so still takes disk space.
     pub(super) is_keeping_both: bool,
     /// The journal of finished files. It is `None` in a dry run, and when restoring a single small file.
-    pub(super) finished: Option<Finished>,
+    pub(super) journal: Option<RestoreJournal>,
 }
 
-impl<'a> Files<'a> {
+impl<'a> FileRestorer<'a> {
     pub(super) fn new(
         reader: &'a Reader,
         reporter: &'a dyn Reporter,
         options: RestoreOptions,
-        finished: Option<Finished>,
-        replacing: Replacing,
+        journal: Option<RestoreJournal>,
+        replacing: ReplacePolicy,
         versions: StoredVersions<'a>,
     ) -> Self {
         Self {
@@ -88,17 +87,17 @@ impl<'a> Files<'a> {
             linked: HashMap::new(),
             partial: HashMap::new(),
             overcounted: 0,
-            leftovers: Leftovers::default(),
+            leftovers: StaleTempFiles::default(),
             renamer: Renamer::new(replacing),
             versions,
             is_keeping_both: false,
-            finished,
+            journal,
         }
     }
 
     /// Allows only these local files to be replaced. Call it before the first file.
-    pub(super) fn replace_only(&mut self, outdated: OutdatedFiles) {
-        self.renamer = Renamer::new(Replacing::Only(outdated));
+    pub(super) fn replace_only(&mut self, outdated: ReplaceableFiles) {
+        self.renamer = Renamer::new(ReplacePolicy::Only(outdated));
     }
 
     /// Reports progress.
@@ -107,15 +106,15 @@ impl<'a> Files<'a> {
         self.overcounted = self.overcounted.saturating_sub(bytes);
     }
 
-    pub(super) fn replacing(&self) -> &Replacing {
+    pub(super) fn replace_policy(&self) -> &ReplacePolicy {
         &self.renamer.replacing
     }
 
     /// Checks whether the vault has the contents of a local file that is about to be replaced, and remembers the
     /// answer. `existing` is the file's metadata from before the check. Returns whether the file may be overwritten
     /// while unchanged.
-    pub(super) async fn examine(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
-        let Replacing::Safely { stored, .. } = &self.renamer.replacing else { return true };
+    pub(super) async fn check_replaceable(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
+        let ReplacePolicy::Safely { stored, .. } = &self.renamer.replacing else { return true };
         if !existing.is_file() {
             return true;
         }
@@ -130,8 +129,8 @@ impl<'a> Files<'a> {
     }
 
     /// Counts and reports a replaced local file.
-    pub(super) fn replaces(&mut self, path: &Path, moved_to: Option<&Path>) {
-        if let Replacing::Safely { stored, .. } = self.replacing() {
+    pub(super) fn count_replaced(&mut self, path: &Path, moved_to: Option<&Path>) {
+        if let ReplacePolicy::Safely { stored, .. } = self.replace_policy() {
             stored.remove(path);
         }
         self.stats.replaced += 1;
@@ -149,8 +148,8 @@ impl<'a> Files<'a> {
     }
 
     /// Counts a file that the caller has fetched, renamed and synced itself.
-    pub(super) fn count_created(&mut self, job: Job) {
-        self.count(job, &Placement::Created);
+    pub(super) fn count_created(&mut self, job: RestoreItem) {
+        self.count(job, &RenameOutcome::Created);
     }
 
     /// Deletes the file or folder at `local_path` if that makes space for `needed` bytes, and returns whether it did.
@@ -159,13 +158,13 @@ impl<'a> Files<'a> {
         let Ok(file) = open_to_sync(local_path) else { return false };
         let Ok((_, free)) = space(&file) else { return false };
         drop(file);
-        let partial = self.leftovers.of(local_path).map_or(0, |partial| TreeSize::of(&partial).bytes);
+        let partial = self.leftovers.longest_for(local_path).map_or(0, |partial| TreeSize::of(&partial).bytes);
         let would_fit = free + partial + TreeSize::of(local_path).bytes >= needed;
-        let is_deleted = matches!(self.replacing(), Replacing::All)
+        let is_deleted = matches!(self.replace_policy(), ReplacePolicy::All)
             && would_fit
             && fs::remove_file(local_path).or_else(|_| fs::remove_dir_all(local_path)).is_ok();
         if is_deleted {
-            self.replaces(local_path, None);
+            self.count_replaced(local_path, None);
         }
         is_deleted
     }
@@ -177,9 +176,11 @@ impl<'a> Files<'a> {
     }
 
     /// Returns whether a large file can reuse chunks from an older or a partial local version.
-    pub(super) fn has_local_chunks(&mut self, Job { entry, local_path, .. }: &Job) -> bool {
-        entry.size > SMALL
-            && (self.partial.contains_key(local_path) || local_path.exists() || self.leftovers.of(local_path).is_some())
+    pub(super) fn has_local_chunks(&mut self, RestoreItem { entry, local_path, .. }: &RestoreItem) -> bool {
+        entry.size > SMALL_FILE_LIMIT
+            && (self.partial.contains_key(local_path)
+                || local_path.exists()
+                || self.leftovers.longest_for(local_path).is_some())
     }
 
     /// Returns whether no written file is waiting to be renamed.
@@ -190,15 +191,18 @@ impl<'a> Files<'a> {
     /// Counts and records the files that are now durable, and returns those that failed or were blocked by a kept file.
     ///
     /// It waits for `all` files, or else only until the batch has space for another. Call it after each file.
-    pub(super) async fn collect(&mut self, all: bool) -> Result<Vec<(Job, Result<Prepared, FileError>)>, FileError> {
+    pub(super) async fn collect(
+        &mut self,
+        all: bool,
+    ) -> Result<Vec<(RestoreItem, Result<PrepareOutcome, FileError>)>, FileError> {
         let stopped = || SessionError::Internal("the thread that syncs restored files has stopped".into());
         let mut unfinished = Vec::new();
         for (job, placement) in self.renamer.collect(all).await.ok_or_else(stopped)? {
-            match placement.map_err(at(&job.local_path)) {
+            match placement.map_err(write_error(&job.local_path)) {
                 Err(error) => unfinished.push((job, Err(error))),
-                Ok(Placement::Kept) => {
+                Ok(RenameOutcome::Kept) => {
                     self.stats.kept += 1;
-                    unfinished.push((job, Ok(Prepared::Kept)));
+                    unfinished.push((job, Ok(PrepareOutcome::Kept)));
                 }
                 Ok(placement) => self.count(job, &placement),
             }
@@ -206,17 +210,17 @@ impl<'a> Files<'a> {
         Ok(unfinished)
     }
 
-    fn count(&mut self, Job { entry, local_path, .. }: Job, placement: &Placement) {
-        if *placement == Placement::Same {
+    fn count(&mut self, RestoreItem { entry, local_path, .. }: RestoreItem, placement: &RenameOutcome) {
+        if *placement == RenameOutcome::Same {
             self.stats.same += 1;
         } else {
             self.stats.files += 1;
             self.stats.bytes += entry.size;
         }
-        if let Placement::Replaced { moved_to } = placement {
-            self.replaces(&local_path, moved_to.as_deref());
+        if let RenameOutcome::Replaced { moved_to } = placement {
+            self.count_replaced(&local_path, moved_to.as_deref());
         }
-        if let Some(finished) = &mut self.finished {
+        if let Some(finished) = &mut self.journal {
             finished.add(&entry, &local_path);
         }
         if let Some(group) = self.link_group(&entry) {
@@ -225,21 +229,24 @@ impl<'a> Files<'a> {
     }
 
     fn was_finished(&self, entry: &Entry, local_path: &Path) -> bool {
-        self.finished.as_ref().is_some_and(|finished| finished.has(entry, local_path))
+        self.journal.as_ref().is_some_and(|finished| finished.has(entry, local_path))
     }
 
     /// Creates a non-folder entry, and waits until it is durable. No other file may be waiting to be renamed.
-    pub(super) async fn make(&mut self, job: &Job) -> Result<Prepared, FileError> {
+    pub(super) async fn make(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         let mut prepared = self.prepare(job).await?;
-        if prepared == Prepared::NeedsContent {
+        if prepared == PrepareOutcome::NeedsContent {
             self.write(job, None).await?;
-            prepared = Prepared::Done;
+            prepared = PrepareOutcome::Done;
         }
         self.collect(true).await?.pop().map_or(Ok(prepared), |(_, other)| other)
     }
 
     /// Creates a non-folder entry, except that it downloads no file content.
-    pub(super) async fn prepare(&mut self, job @ Job { entry, local_path, .. }: &Job) -> Result<Prepared, FileError> {
+    pub(super) async fn prepare(
+        &mut self,
+        job @ RestoreItem { entry, local_path, .. }: &RestoreItem,
+    ) -> Result<PrepareOutcome, FileError> {
         let mut existing = fs::symlink_metadata(local_path);
         if existing.as_ref().is_ok_and(fs::Metadata::is_dir) {
             if self.options.keep || !is_empty_folder(local_path) {
@@ -247,7 +254,7 @@ impl<'a> Files<'a> {
                 return Err(FileError::InTheWay(local_path.into(), problem));
             }
             if !self.options.dry_run {
-                fs::remove_dir(local_path).map_err(at(local_path))?;
+                fs::remove_dir(local_path).map_err(write_error(local_path))?;
             }
             existing = Err(io::ErrorKind::NotFound.into());
         }
@@ -259,38 +266,38 @@ impl<'a> Files<'a> {
         }
 
         let Ok(existing) = existing else { return self.make_or_link(job, false).await };
-        if self.is_as_it_was(entry, local_path).await? {
+        if self.matches_entry(entry, local_path).await? {
             return self.make_or_link(job, true).await;
         }
-        if !self.replacing().allows(local_path) {
+        if !self.replace_policy().allows(local_path) {
             self.count_kept(entry);
-            return Ok(Prepared::Kept);
+            return Ok(PrepareOutcome::Kept);
         }
 
-        self.examine(&job.key, local_path, &existing).await;
+        self.check_replaceable(&job.key, local_path, &existing).await;
         // A regular file displaces the local one later, when it is renamed.
         let mut moved_to = None;
         if self.is_made_at_once(entry) {
-            moved_to = self.replacing().make_way(local_path).map_err(at(local_path))?;
+            moved_to = self.replace_policy().displace_if_needed(local_path).map_err(write_error(local_path))?;
         }
         let prepared = self.make_or_link(job, false).await?;
-        if prepared == Prepared::Done || moved_to.is_some() {
-            self.replaces(local_path, moved_to.as_deref());
+        if prepared == PrepareOutcome::Done || moved_to.is_some() {
+            self.count_replaced(local_path, moved_to.as_deref());
         }
         Ok(prepared)
     }
 
     /// Finishes an entry whose content the caller has already found on the disk.
-    pub(super) async fn accept(&mut self, job: &Job) -> Result<Prepared, FileError> {
+    pub(super) async fn accept(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         self.make_or_link(job, true).await
     }
 
     /// Returns whether `make_or_link` creates this entry immediately, without a temporary file.
     fn is_made_at_once(&self, entry: &Entry) -> bool {
         match entry.kind {
-            Kind::File => self.options.dry_run || self.first_name(entry).is_some(),
-            Kind::Symlink => true,
-            Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice if MAKES_SPECIAL => {
+            EntryKind::File => self.options.dry_run || self.first_name(entry).is_some(),
+            EntryKind::Symlink => true,
+            EntryKind::Fifo | EntryKind::Socket | EntryKind::CharDevice | EntryKind::BlockDevice if MAKES_SPECIAL => {
                 self.options.preserve_all
             }
             _ => false,
@@ -306,9 +313,9 @@ impl<'a> Files<'a> {
     /// Creates an entry, as a hard link if another of its names exists. `same` means that its content is already there.
     async fn make_or_link(
         &mut self,
-        job @ Job { entry, local_path, .. }: &Job,
+        job @ RestoreItem { entry, local_path, .. }: &RestoreItem,
         same: bool,
-    ) -> Result<Prepared, FileError> {
+    ) -> Result<PrepareOutcome, FileError> {
         if self.options.dry_run {
             if same {
                 self.stats.same += 1;
@@ -316,7 +323,7 @@ impl<'a> Files<'a> {
                 self.stats.files += 1;
                 self.stats.bytes += entry.size;
             }
-            return Ok(Prepared::Done);
+            return Ok(PrepareOutcome::Done);
         }
 
         self.attributes(entry)?;
@@ -330,25 +337,29 @@ impl<'a> Files<'a> {
                 self.stats.same += u64::from(is_linked);
                 self.stats.files += u64::from(!is_linked);
                 self.advance(entry.size);
-                return Ok(Prepared::Done);
+                return Ok(PrepareOutcome::Done);
             }
             // Some file systems have no hard links, so fall back to a copy.
         }
 
-        if entry.kind == Kind::File && !same {
-            return Ok(Prepared::NeedsContent);
+        if entry.kind == EntryKind::File && !same {
+            return Ok(PrepareOutcome::NeedsContent);
         }
         self.make_new(job, same).await?;
         if let Some(group) = group {
             self.linked.insert(group, (local_path.clone(), entry.clone()));
         }
-        Ok(Prepared::Done)
+        Ok(PrepareOutcome::Done)
     }
 
     /// Creates a link or a special file. If the entry is already there (`same`), this only sets its metadata.
-    async fn make_new(&mut self, job @ Job { entry, local_path, .. }: &Job, same: bool) -> Result<(), FileError> {
+    async fn make_new(
+        &mut self,
+        job @ RestoreItem { entry, local_path, .. }: &RestoreItem,
+        same: bool,
+    ) -> Result<(), FileError> {
         match entry.kind {
-            Kind::File => self.confirm_existing(job),
+            EntryKind::File => self.confirm_existing(job),
             _ if same => {
                 self.stats.same += 1;
                 if self.options.preserve_all {
@@ -356,11 +367,13 @@ impl<'a> Files<'a> {
                 }
                 Ok(())
             }
-            Kind::Symlink => self.create_symlink(entry, local_path).await,
-            Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice if self.options.preserve_all => {
+            EntryKind::Symlink => self.create_symlink(entry, local_path).await,
+            EntryKind::Fifo | EntryKind::Socket | EntryKind::CharDevice | EntryKind::BlockDevice
+                if self.options.preserve_all =>
+            {
                 self.create_special(entry, local_path)
             }
-            Kind::Other(kind) => {
+            EntryKind::Other(kind) => {
                 Err(FileError::Unsupported(format!("a newer Potluck is needed for this kind of file ({kind})")))
             }
             _ => Err(FileError::Unsupported("not a file, folder or link: 'potluck restore' can create it".into())),
@@ -368,7 +381,7 @@ impl<'a> Files<'a> {
     }
 
     /// Finishes a file whose content is already there. It is synced, because whoever wrote it may not have done that.
-    fn confirm_existing(&mut self, job @ Job { entry, local_path, .. }: &Job) -> Result<(), FileError> {
+    fn confirm_existing(&mut self, job @ RestoreItem { entry, local_path, .. }: &RestoreItem) -> Result<(), FileError> {
         self.advance(entry.size);
         if !self.was_finished(entry, local_path) && !self.reader.is_of_gift() {
             // Opening a cloud's placeholder would download it.
@@ -377,7 +390,7 @@ impl<'a> Files<'a> {
             self.set_metadata(local_path, entry);
             // A file that cannot be opened is not recorded as finished, so the next run compares it again.
             if let Some(Ok(file)) = file {
-                return self.renamer.add(job.clone(), file, None).map_err(at(local_path));
+                return self.renamer.add(job.clone(), file, None).map_err(write_error(local_path));
             }
         }
         self.stats.same += 1;
@@ -385,7 +398,7 @@ impl<'a> Files<'a> {
     }
 
     /// Returns whether the file at `local_path` has the entry's content.
-    pub(super) async fn is_there(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
+    pub(super) async fn has_content(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
         let existing =
             fs::symlink_metadata(local_path).ok().filter(|existing| existing.is_file() && existing.len() == entry.size);
         let Some(existing) = existing else { return Ok(false) };
@@ -397,9 +410,9 @@ impl<'a> Files<'a> {
             let step = TIME_STEPS_NS.into_iter().find(|step| existing.mtime_ns().unsigned_abs().is_multiple_of(*step));
             return Ok(existing.mtime_ns().abs_diff(entry.mtime_ns) < step.unwrap_or(1));
         }
-        let file = fs::File::open(local_path).map_err(at(local_path))?;
-        let metadata = file.metadata().map_err(at(local_path))?;
-        match self.reader.matches(entry, Bounded::new(file, &metadata)).await {
+        let file = fs::File::open(local_path).map_err(write_error(local_path))?;
+        let metadata = file.metadata().map_err(write_error(local_path))?;
+        match self.reader.matches(entry, BoundedReader::new(file, &metadata)).await {
             // An unreadable file counts as different.
             Err(SessionError::Source(_)) => Ok(false),
             matches => Ok(matches?),
@@ -407,10 +420,10 @@ impl<'a> Files<'a> {
     }
 
     /// Returns whether `local_path` already holds this entry of any kind, apart from metadata.
-    pub(super) async fn is_as_it_was(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
+    pub(super) async fn matches_entry(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
         match entry.kind {
-            Kind::File => Ok(self.was_finished(entry, local_path) || self.is_there(entry, local_path).await?),
-            Kind::Symlink => {
+            EntryKind::File => Ok(self.was_finished(entry, local_path) || self.has_content(entry, local_path).await?),
+            EntryKind::Symlink => {
                 let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
                 Ok(fs::read_link(local_path).is_ok_and(|existing| *names::slashed(&existing) == target))
             }
@@ -423,43 +436,51 @@ impl<'a> Files<'a> {
 
     /// Opens the temporary file, resuming a partial one if possible. Also returns a local file with reusable chunks.
     fn open_temporary(&mut self, entry: &Entry, local_path: &Path) -> io::Result<(SparseWriter, Option<fs::File>)> {
-        if entry.size <= SMALL {
+        if entry.size <= SMALL_FILE_LIMIT {
             return Ok((SparseWriter::new(entry, local_path)?, None));
         }
         let partial = self.partial.remove(local_path);
-        let left = self.leftovers.of(local_path);
-        if let Some((left, finished)) = left.as_ref().zip(self.finished.as_mut())
-            && let Some(start) = finished.start_in(entry, left)
+        let left = self.leftovers.longest_for(local_path);
+        if let Some((left, finished)) = left.as_ref().zip(self.journal.as_mut())
+            && let Some(start) = finished.partial_len(entry, left)
             && let Ok(temporary) = TempFile::adopt(left, local_path)
         {
-            finished.save_start(entry, (&temporary.name.path, &temporary.file), start)?;
+            finished.save_partial(entry, (&temporary.name.path, &temporary.file), start)?;
             self.advance(start);
-            return Ok((SparseWriter::after(entry, temporary, start), temporary::older(local_path)));
+            return Ok((SparseWriter::resume(entry, temporary, start), temporary::open_for_reuse(local_path)));
         }
-        let older = partial.or_else(|| temporary::older(left.as_deref().unwrap_or(local_path)));
+        let older = partial.or_else(|| temporary::open_for_reuse(left.as_deref().unwrap_or(local_path)));
         Ok((SparseWriter::new(entry, local_path)?, older))
     }
 
     /// Downloads a file and hands it to the renamer. It reads from the `shared` stream as far as that delivers.
-    pub(super) async fn write(&mut self, job: &Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
+    pub(super) async fn write(
+        &mut self,
+        job: &RestoreItem,
+        shared: Option<&mut OrderedFiles>,
+    ) -> Result<(), FileError> {
         let TempFile { file, name } = self.fetch(job, shared).await?;
-        self.renamer.add(job.clone(), file, Some(name)).map_err(at(&job.local_path))
+        self.renamer.add(job.clone(), file, Some(name)).map_err(write_error(&job.local_path))
     }
 
     /// Downloads a whole file under its temporary name. It is not synced yet.
-    pub(super) async fn fetch(&mut self, job: &Job, shared: Option<&mut OrderedFiles>) -> Result<TempFile, FileError> {
-        let Job { entry, local_path, .. } = job;
+    pub(super) async fn fetch(
+        &mut self,
+        job: &RestoreItem,
+        shared: Option<&mut OrderedFiles>,
+    ) -> Result<TempFile, FileError> {
+        let RestoreItem { entry, local_path, .. } = job;
         let (mut writer, older) = match shared {
-            Some(_) => (SparseWriter::new(entry, local_path).map_err(at(local_path))?, None),
-            None => self.open_temporary(entry, local_path).map_err(at(local_path))?,
+            Some(_) => (SparseWriter::new(entry, local_path).map_err(write_error(local_path))?, None),
+            None => self.open_temporary(entry, local_path).map_err(write_error(local_path))?,
         };
         let Err(error) = self.fill(&mut writer, job, shared, older).await else {
             return self.finish(writer, job).await;
         };
         self.overcounted += writer.position();
         let is_retried = matches!(error, FileError::Session(_)) && !self.options.wait.is_zero();
-        if is_retried && writer.position() > SMALL && self.partial.len() < PARTIAL_LIMIT {
-            self.partial.insert(local_path.into(), writer.into_file().map_err(at(local_path))?);
+        if is_retried && writer.position() > SMALL_FILE_LIMIT && self.partial.len() < PARTIAL_LIMIT {
+            self.partial.insert(local_path.into(), writer.into_file().map_err(write_error(local_path))?);
         }
         Err(error)
     }
@@ -468,7 +489,7 @@ impl<'a> Files<'a> {
     async fn fill(
         &mut self,
         writer: &mut SparseWriter,
-        Job { entry, local_path, .. }: &Job,
+        RestoreItem { entry, local_path, .. }: &RestoreItem,
         shared: Option<&mut OrderedFiles>,
         older: Option<fs::File>,
     ) -> Result<(), FileError> {
@@ -478,13 +499,13 @@ impl<'a> Files<'a> {
         }
         if let Some(shared) = shared {
             while let Some(bytes) = shared.next_bytes().await {
-                self.append(writer, entry, &bytes).map_err(at(local_path))?;
+                self.append(writer, entry, &bytes).map_err(write_error(local_path))?;
             }
         }
         if writer.position() < entry.size {
             let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), older);
             while let Some(bytes) = stream.next().await {
-                self.append(writer, entry, &bytes?).map_err(at(local_path))?;
+                self.append(writer, entry, &bytes?).map_err(write_error(local_path))?;
             }
         }
         Ok(())
@@ -492,12 +513,16 @@ impl<'a> Files<'a> {
 
     /// Appends bytes to a file. For a large file, it periodically saves the position for resuming.
     fn append(&mut self, writer: &mut SparseWriter, entry: &Entry, bytes: &[u8]) -> io::Result<()> {
-        if entry.size <= SMALL { writer.write(bytes) } else { simulated::block_in_place(|| writer.write(bytes)) }?;
+        if entry.size <= SMALL_FILE_LIMIT {
+            writer.write(bytes)
+        } else {
+            simulated::block_in_place(|| writer.write(bytes))
+        }?;
         self.advance(bytes.len() as u64);
         let position = writer.position();
-        if let Some(finished) = self.finished.as_mut().filter(|it| position > SMALL && it.is_due()) {
+        if let Some(finished) = self.journal.as_mut().filter(|it| position > SMALL_FILE_LIMIT && it.is_due()) {
             let TempFile { file, name } = &mut writer.temporary;
-            finished.save_start(entry, (&name.path, file), position)?;
+            finished.save_partial(entry, (&name.path, file), position)?;
             name.is_kept = true;
         }
         Ok(())
@@ -507,10 +532,10 @@ impl<'a> Files<'a> {
     async fn finish(
         &mut self,
         writer: SparseWriter,
-        Job { entry, local_path, .. }: &Job,
+        RestoreItem { entry, local_path, .. }: &RestoreItem,
     ) -> Result<TempFile, FileError> {
-        let TempFile { file, mut name } = writer.end().map_err(at(local_path))?;
-        if self.options.verify && !self.is_there(entry, &name.path).await? {
+        let TempFile { file, mut name } = writer.end().map_err(write_error(local_path))?;
+        if self.options.verify && !self.has_content(entry, &name.path).await? {
             name.is_kept = false;
             return Err(FileError::InTheWay(local_path.into(), "differs from the data that was written"));
         }
@@ -520,7 +545,7 @@ impl<'a> Files<'a> {
 
     async fn create_symlink(&mut self, entry: &Entry, local_path: &Path) -> Result<(), FileError> {
         let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
-        make_link(&OsStr::from_bytes(&target), local_path).map_err(at(local_path))?;
+        make_link(&OsStr::from_bytes(&target), local_path).map_err(write_error(local_path))?;
         if self.options.preserve_all {
             self.set_metadata(local_path, entry);
         }
@@ -535,9 +560,9 @@ impl<'a> Files<'a> {
         }
         let device = self.attributes(entry)?.device;
         if fs::symlink_metadata(local_path).is_ok() {
-            fs::remove_file(local_path).map_err(at(local_path))?;
+            fs::remove_file(local_path).map_err(write_error(local_path))?;
         }
-        make_special(local_path, entry.kind, device).map_err(at(local_path))?;
+        make_special(local_path, entry.kind, device).map_err(write_error(local_path))?;
         self.set_metadata(local_path, entry);
         self.stats.files += 1;
         Ok(())

@@ -9,26 +9,26 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use super::RestoreOptions;
-use crate::local::catalog::journal::Journal;
+use crate::local::catalog::journal::JobJournal;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, FileMetadata, NameBytes, simulated};
 use crate::session::Session;
 use crate::vault::entry::Entry;
 
 /// The journal for one target and one set of options.
-pub(super) struct Finished {
-    journal: Journal,
+pub(super) struct RestoreJournal {
+    journal: JobJournal,
 }
 
-impl Finished {
-    pub(super) fn of(session: &Session, target: &Path, options: RestoreOptions) -> Self {
+impl RestoreJournal {
+    pub(super) fn open(session: &Session, target: &Path, options: RestoreOptions) -> Self {
         let target = std::path::absolute(target).unwrap_or_default();
         let flags = [options.verify, options.preserve_all];
         Self { journal: session.journal(&[b"restore", target.as_os_str().as_bytes(), &flags.map(u8::from)]) }
     }
 
     /// Returns the journal key for the file at `local_path` in its current state.
-    fn name(&self, entry: &Entry, local_path: &Path) -> Option<i64> {
+    fn file_key(&self, entry: &Entry, local_path: &Path) -> Option<i64> {
         let file = lstat(local_path).ok()?;
         let stamp = [file.len(), file.ino(), file.mtime_ns().cast_unsigned(), file.ctime_ns().cast_unsigned()];
         let stamp = stamp.map(u64::to_le_bytes);
@@ -37,12 +37,12 @@ impl Finished {
 
     /// Returns whether an earlier run has restored this entry to `local_path`, and the file has not changed since.
     pub(super) fn has(&self, entry: &Entry, local_path: &Path) -> bool {
-        self.journal.has_saved() && self.name(entry, local_path).is_some_and(|name| self.journal.has(name))
+        self.journal.has_saved() && self.file_key(entry, local_path).is_some_and(|name| self.journal.has(name))
     }
 
     /// Records a file that has been synced.
     pub(super) fn add(&mut self, entry: &Entry, local_path: &Path) {
-        if let Some(name) = self.name(entry, local_path) {
+        if let Some(name) = self.file_key(entry, local_path) {
             self.journal.set(name, &[]);
         }
         if self.is_due() {
@@ -70,7 +70,7 @@ impl Finished {
     }
 
     /// Truncates a temporary file to the first `bytes` of this entry, syncs it, and records that length.
-    pub(super) fn save_start(&mut self, entry: &Entry, (path, file): (&Path, &File), bytes: u64) -> io::Result<()> {
+    pub(super) fn save_partial(&mut self, entry: &Entry, (path, file): (&Path, &File), bytes: u64) -> io::Result<()> {
         simulated::block_in_place(|| file.set_len(bytes).and_then(|()| potluck_sys::durable::sync_data(file)))?;
         if let Some(name) = self.partial_file_key(entry, path) {
             self.journal.set(name, &bytes.to_le_bytes());
@@ -80,13 +80,13 @@ impl Finished {
     }
 
     /// Returns how many of this entry's first bytes a temporary file is recorded to have.
-    pub(super) fn start_in(&self, entry: &Entry, temporary: &Path) -> Option<u64> {
+    pub(super) fn partial_len(&self, entry: &Entry, temporary: &Path) -> Option<u64> {
         let bytes = self.journal.number(self.partial_file_key(entry, temporary)?)?;
         lstat(temporary).is_ok_and(|file| file.len() >= bytes).then_some(bytes)
     }
 
     /// Discards the journal, so that the next restore to this target compares every file again.
     pub(super) fn end(&self) {
-        self.journal.end();
+        self.journal.clear();
     }
 }

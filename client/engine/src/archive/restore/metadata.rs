@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::os::metadata::{set_flags, set_mode, set_mtime, set_owner};
 use crate::os::xattrs::set_xattrs;
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// The permissions that are restored if the owner is not: read, write and execute, but never set-user-id.
 const MODE_MASK: u32 = 0o777;
@@ -39,7 +39,7 @@ impl MetadataErrors {
             self.record("times", final_path, set_mtime(path, ns));
         }
         // Without an owner, mode 0 means that none was recorded.
-        if (attributes.owner.is_some() || entry.mode != 0) && entry.kind != Kind::Symlink {
+        if (attributes.owner.is_some() || entry.mode != 0) && entry.kind != EntryKind::Symlink {
             self.record("permissions", final_path, set_mode(path, entry.mode & mask));
         }
         if let Some(flags) = Attributes::flags(entry) {

@@ -25,9 +25,9 @@ impl FileStamp {
 
 /// A set of files that may be overwritten. Clones share the same set.
 #[derive(Clone, Default)]
-pub(crate) struct OutdatedFiles(Arc<Mutex<HashMap<PathBuf, FileStamp>>>);
+pub(crate) struct ReplaceableFiles(Arc<Mutex<HashMap<PathBuf, FileStamp>>>);
 
-impl OutdatedFiles {
+impl ReplaceableFiles {
     /// Adds a file. `metadata` must be from before its contents were compared.
     pub(crate) fn add(&self, path: &Path, metadata: &Metadata) {
         self.0.lock().insert(path.into(), FileStamp::of(metadata));

@@ -16,13 +16,12 @@ use potluck_proto::text;
 
 use super::RestoreOptions;
 use super::metadata::MetadataErrors;
-use crate::archive::error::{FileError, at};
+use crate::archive::error::{FileError, write_error};
 use crate::archive::syncer::Syncer;
 use crate::archive::temporary;
 use crate::human;
 use crate::os::metadata::set_mode;
-use crate::os::{FileMetadata, NameBytes};
-use crate::os::{files, names, process};
+use crate::os::{FileMetadata, NameBytes, files, names, process};
 use crate::vault::entry::Entry;
 use crate::vault::path;
 
@@ -39,12 +38,12 @@ const VAULT_MARKERS: [&str; 2] = ["device.key", "vault.cert"];
 const NODE_MARKERS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
 
 /// Returns whether creating this file may make its folder look like that of a vault or a node.
-pub(super) fn is_last_mark(local_path: &Path) -> bool {
+pub(super) fn is_last_marker(local_path: &Path) -> bool {
     NODE_MARKERS.iter().chain([&VAULT_MARKERS]).any(|[_, last]| local_path.ends_with(last))
 }
 
 /// The local folder tree that a restore writes into.
-pub(super) struct Places {
+pub(super) struct TargetTree {
     options: RestoreOptions,
     root: BranchFolder,
     /// The folders between the root and the last key.
@@ -56,14 +55,14 @@ pub(super) struct Places {
     /// The folder most recently checked to have no link in its path.
     last_checked: PathBuf,
     /// The keys that got another name. The caller drains and reports them.
-    pub(super) renamed: Vec<Renamed>,
+    pub(super) renamed: Vec<RenamedKey>,
     /// Set when `resolve` fails because a file blocks a folder. The caller may then call `allow_removing` and retry.
     pub(super) file_in_the_way: Option<FileInTheWay>,
     removable: Option<PathBuf>,
 }
 
 /// A key whose local path has a different name.
-pub(super) struct Renamed {
+pub(super) struct RenamedKey {
     pub(super) key: Bytes,
     pub(super) local_path: PathBuf,
 }
@@ -106,7 +105,7 @@ impl BranchFolder {
     }
 }
 
-impl Places {
+impl TargetTree {
     /// Creates a tree in which the folder with the key `top` becomes `target`. This computer's vaults are in `home`.
     pub(super) fn new(top: Bytes, target: &Path, home: &Path, options: RestoreOptions) -> Self {
         let protected_area =
@@ -135,8 +134,9 @@ impl Places {
             return Err(FileError::InUse(local_path));
         }
         if !self.options.dry_run {
-            let existing =
-                fs::create_dir_all(&local_path).and_then(|()| local_path.metadata()).map_err(at(&local_path))?;
+            let existing = fs::create_dir_all(&local_path)
+                .and_then(|()| local_path.metadata())
+                .map_err(write_error(&local_path))?;
             self.folders.entry(key).or_default().enter(&local_path, &existing);
         }
         Ok(())
@@ -150,7 +150,7 @@ impl Places {
     }
 
     /// Returns the local path for a key. It creates the folders above it, and the key itself if that is a folder.
-    pub(super) fn of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
+    pub(super) fn resolve(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         if !key.strip_prefix(&self.root.key[..]).is_some_and(stays_below) {
             return Err(FileError::Unsupported("this path would lead out of the target".into()));
         }
@@ -204,7 +204,8 @@ impl Places {
             let similar_names = level.names.entry(folded(&name)).or_default();
             let is_taken = !similar_names.is_empty()
                 && !self.options.dry_run
-                && temporary::collides(&level.local_path, &name, similar_names).map_err(at(&level.local_path))?;
+                && temporary::collides(&level.local_path, &name, similar_names)
+                    .map_err(write_error(&level.local_path))?;
             similar_names.push(name.clone());
             if !is_taken {
                 break;
@@ -214,7 +215,7 @@ impl Places {
 
         let local_path = level.local_path.join(&name);
         if name.as_bytes() != path::name(key) {
-            self.renamed.push(Renamed { key: key.clone(), local_path: local_path.clone() });
+            self.renamed.push(RenamedKey { key: key.clone(), local_path: local_path.clone() });
         }
         level.last = Some((key.clone(), local_path.clone()));
         Ok(local_path)
@@ -238,18 +239,18 @@ impl Places {
             }
             Ok(_) => {
                 if !self.options.dry_run {
-                    fs::remove_file(local_path).map_err(at(local_path))?;
+                    fs::remove_file(local_path).map_err(write_error(local_path))?;
                 }
                 None
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
-            Err(error) => return Err(at(local_path)(error)),
+            Err(error) => return Err(write_error(local_path)(error)),
         };
         if !self.options.dry_run {
             let folder = self.folders.entry(key.clone()).or_default();
             let existing = existing
                 .map_or_else(|| folder.make(local_path, self.options.preserve_all), Ok)
-                .map_err(at(local_path))?;
+                .map_err(write_error(local_path))?;
             folder.enter(local_path, &existing);
         }
         Ok(())
@@ -280,7 +281,7 @@ impl Places {
 
     fn check_folder(&mut self, folder: &Path) -> Result<(), FileError> {
         for above in folder.ancestors().take_while(|above| !self.last_checked.starts_with(above)) {
-            if !above.symlink_metadata().map_err(at(above))?.is_dir() {
+            if !above.symlink_metadata().map_err(write_error(above))?.is_dir() {
                 return Err(FileError::InTheWay(above.into(), "is no longer a folder"));
             }
         }
@@ -296,9 +297,9 @@ impl Places {
         let mut syncer = Syncer::default();
         let mut added = Ok(());
         while let Some((local_path, folder)) = self.innermost() {
-            temporary::clear(&local_path);
+            temporary::remove_stale(&local_path);
             // Open the folder for syncing first, because its final mode may forbid that.
-            added = added.and_then(|()| syncer.add_path(&local_path).map_err(at(&local_path)));
+            added = added.and_then(|()| syncer.add_path(&local_path).map_err(write_error(&local_path)));
             folder.close(&local_path);
             match &folder.entry {
                 Some(entry) if folder.is_wanted => {
@@ -308,7 +309,7 @@ impl Places {
             }
         }
         added?;
-        syncer.sync_way_to(&self.root.local_path).map_err(at(&self.root.local_path))
+        syncer.sync_with_ancestors(&self.root.local_path).map_err(write_error(&self.root.local_path))
     }
 
     /// Removes and returns the next entered folder, children before parents.
@@ -324,7 +325,7 @@ impl Places {
     }
 }
 
-impl Drop for Places {
+impl Drop for TargetTree {
     /// Makes the read-only folders of an interrupted restore read-only again.
     fn drop(&mut self) {
         self.folders.retain(|_, folder| folder.original_mode.is_some());
@@ -408,8 +409,8 @@ fn numbered(name: &OsStr, number: usize) -> OsString {
 mod tests {
     use super::*;
 
-    fn places(target: &Path) -> Places {
-        let mut places = Places::new(Bytes::new(), target, Path::new(""), RestoreOptions::default());
+    fn places(target: &Path) -> TargetTree {
+        let mut places = TargetTree::new(Bytes::new(), target, Path::new(""), RestoreOptions::default());
         places.begin().unwrap();
         places
     }
@@ -418,9 +419,9 @@ mod tests {
     fn paths_stay_below_the_target() {
         let target = tempfile::tempdir().unwrap();
         let mut places = places(target.path());
-        assert_eq!(places.of(&"a/b".into()).unwrap(), target.path().join("a/b"));
+        assert_eq!(places.resolve(&"a/b".into()).unwrap(), target.path().join("a/b"));
         for bad in ["../a", "/etc/passwd", "a//b", "a/../../b", "a\0b"] {
-            assert!(places.of(&bad.into()).is_err(), "{bad:?}");
+            assert!(places.resolve(&bad.into()).is_err(), "{bad:?}");
         }
     }
 
@@ -428,7 +429,7 @@ mod tests {
     #[test]
     fn the_longest_windows_name_gets_a_path() {
         let target = tempfile::tempdir().unwrap();
-        let local_path = places(target.path()).of(&format!("{}.jpg", "語".repeat(251)).into()).unwrap();
+        let local_path = places(target.path()).resolve(&format!("{}.jpg", "語".repeat(251)).into()).unwrap();
         fs::write(&local_path, "").unwrap();
         assert_eq!(local_path.extension().unwrap(), "jpg");
     }
@@ -441,8 +442,8 @@ mod tests {
         let link = |name| std::os::unix::fs::symlink(outside.path(), target.path().join(name)).unwrap();
         let mut places = places(target.path());
         link("early");
-        assert!(places.of(&"early/sub/a".into()).is_err() && places.of(&"early/sub/b".into()).is_err());
-        let late = places.of(&"late/a".into()).unwrap();
+        assert!(places.resolve(&"early/sub/a".into()).is_err() && places.resolve(&"early/sub/b".into()).is_err());
+        let late = places.resolve(&"late/a".into()).unwrap();
         fs::remove_dir(target.path().join("late")).unwrap();
         link("late");
         assert!(places.check(&late).is_err());
@@ -453,7 +454,7 @@ mod tests {
     fn a_file_and_a_folder_with_one_name_get_two_paths() {
         let target = tempfile::tempdir().unwrap();
         let mut places = places(target.path());
-        let all = ["a.b", "a.b/x", "a.b/y"].map(|key| places.of(&key.into()).unwrap());
+        let all = ["a.b", "a.b/x", "a.b/y"].map(|key| places.resolve(&key.into()).unwrap());
         assert_eq!(all, ["a.b", "a (name 2).b/x", "a (name 2).b/y"].map(|local_path| target.path().join(local_path)));
     }
 }

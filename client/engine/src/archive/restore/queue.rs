@@ -11,7 +11,7 @@ use potluck_proto::id::StripeId;
 
 use crate::session::{FileStream, Reader};
 use crate::vault::NodeStore;
-use crate::vault::content::{Piece, Pieces};
+use crate::vault::content::{FilePart, FileParts};
 use crate::vault::entry::{Content, Entry};
 use crate::vault::pointer::Pointer;
 
@@ -32,7 +32,7 @@ const MAX_SKIPPED_BYTES: u64 = 32 << 20;
 
 /// An entry that has been assigned a local path, but is not created yet.
 #[derive(Clone)]
-pub(super) struct Job {
+pub(super) struct RestoreItem {
     pub(super) key: Bytes,
     pub(super) entry: Entry,
     pub(super) local_path: PathBuf,
@@ -41,7 +41,7 @@ pub(super) struct Job {
 /// The files that are waiting to be downloaded.
 #[derive(Default)]
 pub(super) struct FetchQueue {
-    jobs: Vec<(StoredAt, Job)>,
+    jobs: Vec<(StoredAt, RestoreItem)>,
     bytes: u64,
     memory: usize,
 }
@@ -51,12 +51,12 @@ type StoredAt = Option<(usize, u32)>;
 
 impl FetchQueue {
     /// Accounts for the memory of a file that waits until the queue is drained, in this queue or elsewhere.
-    pub(super) fn count(&mut self, job: &Job) {
+    pub(super) fn count(&mut self, job: &RestoreItem) {
         let attributes: usize = job.entry.other.iter().map(|(_, value)| value.len()).sum();
         self.memory += JOB_OVERHEAD + job.key.len() + job.local_path.as_os_str().len() + attributes;
     }
 
-    pub(super) fn push(&mut self, job: Job) {
+    pub(super) fn push(&mut self, job: RestoreItem) {
         self.count(&job);
         self.bytes = self.bytes.saturating_add(job.entry.size);
         self.jobs.push((None, job));
@@ -93,9 +93,9 @@ impl FetchQueue {
 
 /// Returns where the byte at this offset of a file is stored. Errors are ignored here, and recur during the download.
 async fn chunk_at(reader: &Reader, entry: &Entry, offset: u64) -> Option<Pointer> {
-    match Pieces::new(entry, offset..offset + 1).next(reader, reader.keys()).await.ok()?? {
-        Piece::Chunk { chunk, .. } => chunk.pointer.sealed().ok(),
-        Piece::Inline(_) => None,
+    match FileParts::new(entry, offset..offset + 1).next(reader, reader.keys()).await.ok()?? {
+        FilePart::Chunk { chunk, .. } => chunk.pointer.sealed().ok(),
+        FilePart::Inline(_) => None,
     }
 }
 
@@ -143,7 +143,7 @@ impl StripeChains {
 /// Files in the order of their stripes, with one stream for all their bytes.
 pub(super) struct OrderedFiles {
     reader: Reader,
-    jobs: VecDeque<(StoredAt, Job)>,
+    jobs: VecDeque<(StoredAt, RestoreItem)>,
     stream: Option<FileStream>,
     /// How many of the `jobs` have been added to the stream.
     streamed: usize,
@@ -157,7 +157,7 @@ pub(super) struct OrderedFiles {
 
 impl OrderedFiles {
     /// Returns the next file. Its bytes come from `next_bytes`.
-    pub(super) async fn next_file(&mut self) -> Option<Job> {
+    pub(super) async fn next_file(&mut self) -> Option<RestoreItem> {
         if self.left > MAX_SKIPPED_BYTES {
             self.stream = None;
         }

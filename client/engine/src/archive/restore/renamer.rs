@@ -15,10 +15,10 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::mpsc;
 
 use super::displaced::is_same_file;
-use super::queue::Job;
-use super::replacing::Replacing;
+use super::queue::RestoreItem;
+use super::replacing::ReplacePolicy;
 use crate::archive::databases;
-use crate::archive::syncer::{HANDLES, Syncer};
+use crate::archive::syncer::{MAX_OPEN_HANDLES, Syncer};
 use crate::archive::temporary::TempName;
 use crate::os::simulated;
 
@@ -31,7 +31,7 @@ const MAX_BATCH_BYTES: u64 = 256 << 20;
 
 /// The outcome for one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Placement {
+pub(super) enum RenameOutcome {
     Created,
     /// It replaced a local file, which was deleted or moved aside.
     Replaced {
@@ -44,12 +44,12 @@ pub(super) enum Placement {
 }
 
 /// A file with its outcome.
-pub(super) type Placed = (Job, io::Result<Placement>);
+pub(super) type RenameResult = (RestoreItem, io::Result<RenameOutcome>);
 
 #[derive(Default)]
 struct Batch {
     /// A file without a temporary name was already at its path, but may not have been synced.
-    files: Vec<(Job, Option<TempName>)>,
+    files: Vec<(RestoreItem, Option<TempName>)>,
     bytes: u64,
     /// The number of temporary names that keep their folder open.
     open_folders: usize,
@@ -62,12 +62,12 @@ struct Batch {
 
 impl Batch {
     fn is_full(&self) -> bool {
-        let lacks_handles = self.syncer.is_full() || self.open_folders >= HANDLES / 2;
+        let lacks_handles = self.syncer.is_full() || self.open_folders >= MAX_OPEN_HANDLES / 2;
         self.files.len() >= MAX_BATCH_FILES || self.bytes >= MAX_BATCH_BYTES || lacks_handles
     }
 
     /// Syncs and renames all files, and returns their outcomes.
-    fn commit(self, replacing: &Replacing) -> Vec<Placed> {
+    fn commit(self, replacing: &ReplacePolicy) -> Vec<RenameResult> {
         let Self { files, mut syncer, .. } = self;
         if let Err(error) = syncer.sync() {
             return files.into_iter().map(|(job, _)| (job, Err(clone_error(&error)))).collect();
@@ -77,15 +77,15 @@ impl Batch {
         let mut preserved = Vec::new();
         for (job, name) in files {
             let Some(mut name) = name else {
-                placed.push((job, Ok(Placement::Same)));
+                placed.push((job, Ok(RenameOutcome::Same)));
                 continue;
             };
             let placement = if job.local_path.symlink_metadata().is_err() {
-                name.rename(&job.local_path).map(|()| Placement::Created)
+                name.rename(&job.local_path).map(|()| RenameOutcome::Created)
             } else if !replacing.allows(&job.local_path) {
                 // The local file appeared during the download.
                 name.is_kept = false;
-                Ok(Placement::Kept)
+                Ok(RenameOutcome::Kept)
             } else if let Some(displacer) = replacing.displacer_for([&*job.local_path])
                 && !databases::has_log(&job.local_path)
             {
@@ -118,18 +118,18 @@ impl Batch {
 
 /// Renames a new file over a local one, which may have been `preserved` under another name.
 fn replace(
-    replacing: &Replacing,
+    replacing: &ReplacePolicy,
     local_path: &Path,
     name: TempName,
     preserved: Option<PathBuf>,
-) -> io::Result<Placement> {
+) -> io::Result<RenameOutcome> {
     let moved_to = match preserved {
         Some(link) if is_same_file(local_path, &link) => Some(link),
         // An editor may have saved a new file under this name meanwhile.
-        preserved => replacing.make_way(local_path)?.or(preserved),
+        preserved => replacing.displace_if_needed(local_path)?.or(preserved),
     };
     name.rename(local_path)?;
-    Ok(Placement::Replaced { moved_to })
+    Ok(RenameOutcome::Replaced { moved_to })
 }
 
 fn clone_error(error: &io::Error) -> io::Error {
@@ -162,11 +162,11 @@ impl OpenBatch {
 struct Worker {
     thread: JoinHandle<()>,
     /// An empty message signals that the open batch has space again.
-    results: mpsc::Receiver<Vec<Placed>>,
+    results: mpsc::Receiver<Vec<RenameResult>>,
 }
 
 impl Worker {
-    fn start(open: Arc<OpenBatch>, replacing: Replacing) -> io::Result<Self> {
+    fn start(open: Arc<OpenBatch>, replacing: ReplacePolicy) -> io::Result<Self> {
         // The restore reads these after each file, so at most two batches lie between two reads.
         let (sender, results) = mpsc::channel(8);
         let thread = std::thread::Builder::new().name("renamer".into()).spawn(move || {
@@ -186,7 +186,7 @@ impl Worker {
 /// The handle of the renaming thread. Dropping it waits until all files have been renamed.
 pub(super) struct Renamer {
     open: Arc<OpenBatch>,
-    pub(super) replacing: Replacing,
+    pub(super) replacing: ReplacePolicy,
     /// The thread, which starts with the first file. A simulation has none.
     worker: Option<Worker>,
     /// The number of files whose results were not collected yet.
@@ -194,12 +194,12 @@ pub(super) struct Renamer {
 }
 
 impl Renamer {
-    pub(super) fn new(replacing: Replacing) -> Self {
+    pub(super) fn new(replacing: ReplacePolicy) -> Self {
         Self { open: Arc::default(), replacing, worker: None, pending: 0 }
     }
 
     /// Queues a complete file. Call `collect` after each call.
-    pub(super) fn add(&mut self, job: Job, file: File, name: Option<TempName>) -> io::Result<()> {
+    pub(super) fn add(&mut self, job: RestoreItem, file: File, name: Option<TempName>) -> io::Result<()> {
         if self.worker.is_none() && !simulated::is_on() {
             self.worker = Some(Worker::start(self.open.clone(), self.replacing.clone())?);
         }
@@ -223,7 +223,7 @@ impl Renamer {
 
     /// Returns the outcomes since the last call, or `None` if the thread has panicked. It waits for `all` files, or
     /// else only until the batch has space for another.
-    pub(super) async fn collect(&mut self, all: bool) -> Option<Vec<Placed>> {
+    pub(super) async fn collect(&mut self, all: bool) -> Option<Vec<RenameResult>> {
         let Some(worker) = &mut self.worker else {
             self.pending = 0;
             return Some(std::mem::take(&mut *self.open.batch.lock()).commit(&self.replacing));

@@ -5,29 +5,29 @@ use std::{fs, io};
 
 use super::RestoreOptions;
 use super::displaced::Displacer;
-use super::outdated::OutdatedFiles;
+use super::outdated::ReplaceableFiles;
 use crate::archive::databases;
 use crate::file_group::COMPANION_SUFFIXES;
 
 /// Which existing files a restore replaces.
 #[derive(Clone)]
-pub(super) enum Replacing {
+pub(super) enum ReplacePolicy {
     /// All files, even if their contents are lost.
     All,
     /// Only these files. All others are kept.
-    Only(OutdatedFiles),
+    Only(ReplaceableFiles),
     /// All files. Those that are not known to be `stored` in the vault are moved aside first.
-    Safely { stored: OutdatedFiles, displacer: Displacer },
+    Safely { stored: ReplaceableFiles, displacer: Displacer },
 }
 
-impl Replacing {
+impl ReplacePolicy {
     pub(super) fn new(options: RestoreOptions, displacer: &Displacer) -> Self {
         if options.keep {
-            Self::Only(OutdatedFiles::default())
+            Self::Only(ReplaceableFiles::default())
         } else if options.overwrite {
             Self::All
         } else {
-            Self::Safely { stored: OutdatedFiles::default(), displacer: displacer.clone() }
+            Self::Safely { stored: ReplaceableFiles::default(), displacer: displacer.clone() }
         }
     }
 
@@ -52,7 +52,7 @@ impl Replacing {
 
     /// Moves the file at `local_path` aside if it must not be overwritten, and returns its new path. A database with a
     /// journal is always moved, because SQLite would apply that journal to the restored file.
-    pub(super) fn make_way(&self, local_path: &Path) -> io::Result<Option<PathBuf>> {
+    pub(super) fn displace_if_needed(&self, local_path: &Path) -> io::Result<Option<PathBuf>> {
         match self {
             Self::Safely { displacer, .. } if databases::has_log(local_path) => {
                 displacer.move_aside(local_path, &COMPANION_SUFFIXES).map(Some)

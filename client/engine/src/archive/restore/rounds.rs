@@ -18,24 +18,24 @@ use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
-use self::repositories::Repository;
-use super::displaced::{Displaced, Displacer};
-use super::files::{Files, Prepared};
-use super::finished::Finished;
-use super::places::{FileInTheWay, Places, Renamed, is_last_mark};
-use super::queue::{FetchQueue, Job, OrderedFiles};
-use super::replacing::Replacing;
+use self::repositories::CurrentRepository;
+use super::displaced::{DisplacedFiles, Displacer};
+use super::files::{FileRestorer, PrepareOutcome};
+use super::finished::RestoreJournal;
+use super::places::{FileInTheWay, RenamedKey, TargetTree, is_last_marker};
+use super::queue::{FetchQueue, OrderedFiles, RestoreItem};
+use super::replacing::ReplacePolicy;
 use super::versions::StoredVersions;
-use super::{OutdatedFiles, Restore, RestoreOptions, RestoreStats, size_of};
-use crate::archive::error::{FileError, RestoreError, at, is_full, wants_nodes};
+use super::{ReplaceableFiles, Restore, RestoreOptions, RestoreStats, size_of};
+use crate::archive::error::{FileError, RestoreError, is_full, needs_offline_nodes, write_error};
 use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::syncer::Syncer;
-use crate::archive::unlisted::Unlisted;
+use crate::archive::unlisted::UnreadableParts;
 use crate::local::home::Home;
 use crate::os::{NameBytes, simulated};
 use crate::session::{Reader, Session, SessionError};
-use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::entry::{Content, Entry, EntryKind};
 
 /// The maximum number of files that are remembered while they wait for nodes. Beyond it, the tree is scanned again.
 const MAX_WAITING_FILES: usize = 100_000;
@@ -49,7 +49,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) enum Wanted {
     Yes,
     /// An ancestor of selected paths. It is created if it is missing, and otherwise left unchanged.
-    OnTheWay,
+    Ancestor,
     /// Not selected. A folder is still created if something in it is selected.
     No,
 }
@@ -59,20 +59,21 @@ type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 /// Work left over from a round.
 #[derive(Default)]
 struct DeferredWork {
-    links: Vec<Job>,
+    links: Vec<RestoreItem>,
     /// The repositories that replace local ones.
-    repositories: Vec<Job>,
+    repositories: Vec<RestoreItem>,
     /// Files that offline nodes may have, each with its read error.
-    waiting: Vec<(Job, SessionError)>,
+    waiting: Vec<(RestoreItem, SessionError)>,
     /// The number of such files beyond `MAX_WAITING_FILES`.
     overflow: u64,
-    unlisted: Unlisted,
+    unlisted: UnreadableParts,
 }
 
 impl DeferredWork {
     /// Returns the number of waiting files that only another full scan can find.
     fn unremembered(&self) -> u64 {
-        self.overflow + if self.unlisted.why.as_ref().is_some_and(wants_nodes) { self.unlisted.files } else { 0 }
+        self.overflow
+            + if self.unlisted.last_error.as_ref().is_some_and(needs_offline_nodes) { self.unlisted.files } else { 0 }
     }
 
     fn all_waiting(&self) -> u64 {
@@ -81,22 +82,22 @@ impl DeferredWork {
 }
 
 /// The state of a running restore.
-pub(super) struct Rounds<'a> {
+pub(super) struct RestoreDriver<'a> {
     session: &'a Session,
     reader: &'a Reader,
     home: &'a Home,
     reporter: &'a dyn Reporter,
     options: RestoreOptions,
-    /// Must be dropped before `places`, which makes folders read-only again.
-    files: Files<'a>,
-    places: Places,
+    /// Must be dropped before `target`, which makes folders read-only again.
+    files: FileRestorer<'a>,
+    target: TargetTree,
     /// Must be dropped after `files`, which may move more files aside.
     displaced_guard: DisplacedReportGuard<'a>,
     queue: FetchQueue,
     /// The hard-linked files whose first name may not have been created yet.
     link_groups: HashSet<(u64, u64)>,
     /// The further names of those files, which are linked after the queue is drained.
-    other_names: Vec<Job>,
+    other_names: Vec<RestoreItem>,
     deferred: DeferredWork,
     /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
@@ -104,7 +105,7 @@ pub(super) struct Rounds<'a> {
     /// The keys of journals that were restored with their database, and that the scan must skip.
     companions: HashSet<Bytes>,
     /// The Git repository that the last key was in.
-    repository: Option<Repository>,
+    repository: Option<CurrentRepository>,
     /// The `NAME.git` folders above the last key that are not repositories.
     ordinary_folders: Vec<Bytes>,
     /// While a repository is restored under a temporary name: the local one that it will replace, to copy files from.
@@ -112,24 +113,24 @@ pub(super) struct Rounds<'a> {
     /// The restore is part of a recovery, which handles file groups itself.
     is_recovery: bool,
     /// If set, this collects the keys whose local paths are occupied. They then do not count as failures.
-    taken: Option<&'a Mutex<HashSet<Bytes>>>,
+    occupied: Option<&'a Mutex<HashSet<Bytes>>>,
 }
 
-impl<'a> Rounds<'a> {
+impl<'a> RestoreDriver<'a> {
     /// Prepares a restore in which the key `top` maps to `target`. If it `is_long`, it keeps a journal for resuming.
     pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path, is_long: bool, displacer: &Displacer) -> Self {
         let Restore { session, reader, home, options, reporter } = restore;
-        let finished = (is_long && !options.dry_run).then(|| Finished::of(session, target, options));
+        let finished = (is_long && !options.dry_run).then(|| RestoreJournal::open(session, target, options));
         let displacer = displacer.clone().with_dry_run(options.dry_run);
-        let replacing = Replacing::new(options, &displacer);
+        let replacing = ReplacePolicy::new(options, &displacer);
         Self {
             session,
             reader,
             home,
             reporter,
             options,
-            places: Places::new(top, target, home.path(), options),
-            files: Files::new(reader, reporter, options, finished, replacing, StoredVersions::new(session)),
+            target: TargetTree::new(top, target, home.path(), options),
+            files: FileRestorer::new(reader, reporter, options, finished, replacing, StoredVersions::new(session)),
             displaced_guard: DisplacedReportGuard { displacer, reporter, is_due: !options.dry_run },
             queue: FetchQueue::default(),
             link_groups: HashSet::new(),
@@ -142,36 +143,36 @@ impl<'a> Rounds<'a> {
             ordinary_folders: Vec::new(),
             seeds: None,
             is_recovery: false,
-            taken: None,
+            occupied: None,
         }
     }
 
-    /// Collects the keys whose local paths are occupied in `taken`, instead of reporting them.
-    pub(super) fn noting_taken(self, taken: &'a Mutex<HashSet<Bytes>>) -> Self {
-        Self { taken: Some(taken), ..self }
+    /// Collects the keys whose local paths are occupied in `occupied`, instead of reporting them.
+    pub(super) fn collecting_occupied(self, taken: &'a Mutex<HashSet<Bytes>>) -> Self {
+        Self { occupied: Some(taken), ..self }
     }
 
     /// Makes this part of a recovery, which may replace only the given files.
-    pub(super) fn replacing_only(mut self, outdated: &OutdatedFiles) -> Self {
+    pub(super) fn replacing_only(mut self, outdated: &ReplaceableFiles) -> Self {
         self.files.replace_only(outdated.clone());
         self.is_recovery = true;
         self
     }
 
     /// Restores one file or link at exactly `local_path`.
-    pub(super) async fn one(
+    pub(super) async fn restore_one(
         mut self,
         key: Bytes,
         entry: Entry,
         local_path: &Path,
     ) -> Result<RestoreStats, RestoreError> {
-        let job = Job { key, entry, local_path: local_path.into() };
+        let job = RestoreItem { key, entry, local_path: local_path.into() };
         let made = Box::pin(self.make_only(&job)).await;
         let sync = |_| {
             if self.options.dry_run {
                 Ok(())
             } else {
-                Syncer::default().sync_way_to(local_path).map_err(at(local_path))
+                Syncer::default().sync_with_ancestors(local_path).map_err(write_error(local_path))
             }
         };
         match made.and_then(sync) {
@@ -180,16 +181,16 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    async fn make_only(&mut self, job: &Job) -> Result<Prepared, FileError> {
-        if self.take_in_repository(&job.key, &job.entry, Wanted::Yes).await? {
-            return Ok(Prepared::Done);
+    async fn make_only(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+        if self.handle_repository_entry(&job.key, &job.entry, Wanted::Yes).await? {
+            return Ok(PrepareOutcome::Done);
         }
         self.check_lone_journal(job).await?;
         self.make_whole(job).await
     }
 
     /// Restores the named files, and the `wanted` parts of the named folders. `named` must be sorted and not nested.
-    pub(super) async fn all(
+    pub(super) async fn restore_all(
         mut self,
         named: &[(Bytes, Entry)],
         wanted: Selector<'_>,
@@ -210,7 +211,7 @@ impl<'a> Rounds<'a> {
         self.displaced_guard.is_due = false;
         self.files.stats.displaced = self.displaced_guard.displacer.displaced();
         if self.files.stats.left_out == 0
-            && let Some(journal) = &self.files.finished
+            && let Some(journal) = &self.files.journal
         {
             journal.end();
         }
@@ -244,7 +245,7 @@ impl<'a> Rounds<'a> {
         for link in std::mem::take(&mut self.deferred.links) {
             self.make_deferred(link).await?;
         }
-        self.places.finish(&mut self.files.stats.metadata_errors)?;
+        self.target.finish(&mut self.files.stats.metadata_errors)?;
         self.report_missing(&away)
     }
 
@@ -259,7 +260,7 @@ impl<'a> Rounds<'a> {
         let mut fewest = u64::MAX;
         let mut since = Instant::now();
         while let waiting @ 1.. = self.deferred.all_waiting() {
-            away = self.session.connection().nodes_away().await;
+            away = self.session.connection().unreachable_nodes().await;
             let has_progressed = waiting < fewest;
             if has_progressed {
                 fewest = waiting;
@@ -287,7 +288,7 @@ impl<'a> Rounds<'a> {
                 self.round(named, wanted).await?;
             } else {
                 for (job, _) in std::mem::take(&mut self.deferred.waiting) {
-                    match self.places.check(&job.local_path) {
+                    match self.target.check(&job.local_path) {
                         Ok(()) => self.create_or_queue(job).await?,
                         Err(error) => self.leave_out(&job.key, error)?,
                     }
@@ -326,16 +327,16 @@ impl<'a> Rounds<'a> {
         for (key, entry) in named.iter().filter(|(key, _)| !key.is_empty()) {
             self.expect_ancestors(key, entry).await?;
         }
-        self.places.begin()?;
+        self.target.begin()?;
         for (key, entry) in named {
-            if entry.kind != Kind::Dir {
-                self.take(key.clone(), entry.clone(), Wanted::Yes).await?;
+            if entry.kind != EntryKind::Dir {
+                self.process_entry(key.clone(), entry.clone(), Wanted::Yes).await?;
                 continue;
             }
             let mut scan = self.reader.scan_whole(key.clone());
-            while let Some((key, entry)) = self.deferred.unlisted.entry(&mut scan).await? {
+            while let Some((key, entry)) = self.deferred.unlisted.next_entry(&mut scan).await? {
                 let wanted = wanted(&key, &entry);
-                self.take(key, entry, wanted).await?;
+                self.process_entry(key, entry, wanted).await?;
             }
         }
         self.drain().await?;
@@ -350,42 +351,42 @@ impl<'a> Rounds<'a> {
             (0..key.len() - 1).filter(|at| self.options.preserve_all && key[*at] == b'/').map(|at| key.slice(..=at));
         for folder in above {
             match self.reader.get(&folder).await.map_err(FileError::from) {
-                Ok(Some(entry)) => self.places.expect(&folder, entry, false),
+                Ok(Some(entry)) => self.target.expect(&folder, entry, false),
                 Err(error) if error.is_fatal() => return Err(error),
                 // The folder gets default permissions.
                 Ok(None) | Err(_) => {}
             }
         }
-        if entry.kind == Kind::Dir {
-            self.places.expect(key, entry.clone(), false);
+        if entry.kind == EntryKind::Dir {
+            self.target.expect(key, entry.clone(), false);
         }
         Ok(())
     }
 
     /// Processes one entry of the scan.
-    async fn take(&mut self, key: Bytes, entry: Entry, wanted: Wanted) -> Result<(), FileError> {
+    async fn process_entry(&mut self, key: Bytes, entry: Entry, wanted: Wanted) -> Result<(), FileError> {
         // Yield now and then, so that a long run of files without network requests does not delay a signal.
         tokio::task::consume_budget().await;
-        if entry.kind == Kind::Dir {
-            self.places.expect(&key, entry.clone(), wanted == Wanted::Yes);
+        if entry.kind == EntryKind::Dir {
+            self.target.expect(&key, entry.clone(), wanted == Wanted::Yes);
         }
         self.files.stats.any_wanted |= wanted == Wanted::Yes;
         if self.companions.remove(&key) {
             return Ok(());
         }
-        match self.take_in_repository(&key, &entry, wanted).await {
+        match self.handle_repository_entry(&key, &entry, wanted).await {
             Ok(false) if wanted != Wanted::No => {}
             Ok(_) => return Ok(()),
             Err(error) => return self.leave_out(&key, error),
         }
 
-        let local_path = if (entry.kind == Kind::Dir) == key.ends_with(b"/") {
-            self.place_of(&key).await
+        let local_path = if (entry.kind == EntryKind::Dir) == key.ends_with(b"/") {
+            self.local_path_of(&key).await
         } else {
             Err(FileError::Unsupported("its path does not match its kind".into()))
         };
         let job = match local_path {
-            Ok(local_path) => Job { key, entry, local_path },
+            Ok(local_path) => RestoreItem { key, entry, local_path },
             Err(error) => return self.leave_out(&key, error),
         };
         if self.files.attributes(&job.entry).is_ok_and(|attributes| attributes.lacks_xattrs) {
@@ -393,7 +394,7 @@ impl<'a> Rounds<'a> {
             self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
         }
 
-        if job.entry.kind == Kind::File && self.is_verified(&job) && self.files.link_group(&job.entry).is_none() {
+        if job.entry.kind == EntryKind::File && self.is_verified(&job) && self.files.link_group(&job.entry).is_none() {
             let accepted = self.files.accept(&job).await;
             self.record_outcome(job, accepted)?;
             return self.collect(false).await;
@@ -408,9 +409,9 @@ impl<'a> Rounds<'a> {
     }
 
     /// Creates an entry now, or queues it.
-    async fn create_or_queue(&mut self, job: Job) -> Result<(), FileError> {
+    async fn create_or_queue(&mut self, job: RestoreItem) -> Result<(), FileError> {
         // Finish the earlier files first. Once this file exists, a resumed restore takes the folder for one in use.
-        if is_last_mark(&job.local_path) {
+        if is_last_marker(&job.local_path) {
             self.drain().await?;
         }
         // An error is ignored here, and recurs when the file is created.
@@ -419,15 +420,15 @@ impl<'a> Rounds<'a> {
         let stored = companions.into_iter().flatten().filter(|member| member.entry.is_some());
         self.companions.extend(stored.map(|member| member.key));
         match job.entry.kind {
-            Kind::Dir => {}
-            Kind::Symlink => self.deferred.links.push(job),
+            EntryKind::Dir => {}
+            EntryKind::Symlink => self.deferred.links.push(job),
             _ if self.files.link_group(&job.entry).is_some_and(|group| !self.link_groups.insert(group)) => {
                 self.queue.count(&job);
                 self.other_names.push(job);
             }
             _ if !is_plain => self.make(job).await?,
             _ => match self.files.prepare(&job).await {
-                Ok(Prepared::NeedsContent) => {
+                Ok(PrepareOutcome::NeedsContent) => {
                     if matches!(job.entry.content, Content::Inline(_)) || self.files.has_local_chunks(&job) {
                         self.write(job, None).await?;
                     } else {
@@ -451,7 +452,7 @@ impl<'a> Rounds<'a> {
         let mut ordered = std::mem::take(&mut self.queue).into_ordered(self.reader).await;
         while let Some(job) = ordered.next_file().await {
             tokio::task::consume_budget().await;
-            match self.places.check(&job.local_path) {
+            match self.target.check(&job.local_path) {
                 Ok(()) => self.write(job, Some(&mut ordered)).await?,
                 Err(error) => self.leave_out(&job.key, error)?,
             }
@@ -465,7 +466,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Downloads a file. On a full disk, it tries to free space and then retries.
-    async fn write(&mut self, job: Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
+    async fn write(&mut self, job: RestoreItem, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
         let mut written = self.files.write(&job, shared).await;
         // A replaced file frees its space only when the new one is renamed over it.
         if is_disk_full(&written) && !self.files.is_idle() {
@@ -475,24 +476,24 @@ impl<'a> Rounds<'a> {
         if is_disk_full(&written) && self.files.delete_to_make_space(&job.local_path, job.entry.size) {
             written = self.files.write(&job, None).await;
         }
-        self.record_outcome(job, written.map(|()| Prepared::Done))?;
+        self.record_outcome(job, written.map(|()| PrepareOutcome::Done))?;
         self.collect(false).await
     }
 
-    /// Records the outcomes of the files that the renamer has finished. With `all`, it waits for every file.
+    /// Records the outcomes of the files that the renamer has finished. With `restore_all`, it waits for every file.
     async fn collect(&mut self, all: bool) -> Result<(), FileError> {
         self.files.collect(all).await?.into_iter().try_for_each(|(job, result)| self.record_outcome(job, result))
     }
 
     /// Creates an entry on its own, after all earlier files are finished.
-    async fn make(&mut self, job: Job) -> Result<(), FileError> {
+    async fn make(&mut self, job: RestoreItem) -> Result<(), FileError> {
         self.collect(true).await?;
         let made = self.make_whole(&job).await;
         self.record_outcome(job, made)
     }
 
     /// Creates an entry together with its database journals. On a full disk, it tries to free space and then retries.
-    async fn make_whole(&mut self, job: &Job) -> Result<Prepared, FileError> {
+    async fn make_whole(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         let made = Box::pin(self.make_with_companions(job)).await;
         if is_disk_full(&made) {
             let companions = self.companions(job).await?;
@@ -505,23 +506,23 @@ impl<'a> Rounds<'a> {
     }
 
     /// Creates a deferred entry, after checking again that no link has appeared above it.
-    async fn make_deferred(&mut self, job: Job) -> Result<(), FileError> {
-        match self.places.check(&job.local_path) {
+    async fn make_deferred(&mut self, job: RestoreItem) -> Result<(), FileError> {
+        match self.target.check(&job.local_path) {
             Ok(()) => self.make(job).await,
             Err(error) => self.leave_out(&job.key, error),
         }
     }
 
     /// Records the outcome for an entry. One that needs offline nodes is kept for a retry.
-    fn record_outcome(&mut self, job: Job, made: Result<Prepared, FileError>) -> Result<(), FileError> {
+    fn record_outcome(&mut self, job: RestoreItem, made: Result<PrepareOutcome, FileError>) -> Result<(), FileError> {
         match made {
-            Ok(Prepared::Kept) => {
-                if let Some(taken) = self.taken {
+            Ok(PrepareOutcome::Kept) => {
+                if let Some(taken) = self.occupied {
                     taken.lock().insert(Bytes::copy_from_slice(&job.key));
                 }
             }
-            Ok(Prepared::Done | Prepared::NeedsContent) => {}
-            Err(FileError::Session(why)) if wants_nodes(&why) => match self.deferred.waiting.len() {
+            Ok(PrepareOutcome::Done | PrepareOutcome::NeedsContent) => {}
+            Err(FileError::Session(why)) if needs_offline_nodes(&why) => match self.deferred.waiting.len() {
                 ..MAX_WAITING_FILES => self.deferred.waiting.push((job, why)),
                 _ => self.deferred.overflow += 1,
             },
@@ -537,7 +538,7 @@ impl<'a> Rounds<'a> {
         loop {
             let pause = POLL_INTERVAL.mul_f64(simulated::jitter(0.8..1.2));
             tokio::time::sleep(pause.min(longest.saturating_sub(begun.elapsed()))).await;
-            let still = self.session.connection().nodes_away().await;
+            let still = self.session.connection().unreachable_nodes().await;
             if still.is_empty() || away.iter().any(|node| !still.contains(node)) || begun.elapsed() >= longest {
                 return self.reporter.report(Event::Phase(Phase::Transferring));
             }
@@ -551,7 +552,7 @@ impl<'a> Rounds<'a> {
         for (job, why) in deferred.waiting {
             self.leave_out(&job.key, why.into())?;
         }
-        if deferred.unlisted.why.is_some() {
+        if deferred.unlisted.last_error.is_some() {
             self.reporter.report(Event::Unlisted(&deferred.unlisted));
         }
         self.files.stats.left_out += deferred.overflow + deferred.unlisted.files;
@@ -567,7 +568,7 @@ impl<'a> Rounds<'a> {
         if error.is_fatal() {
             return Err(error);
         }
-        if let (FileError::InTheWay(..), Some(taken)) = (&error, self.taken) {
+        if let (FileError::InTheWay(..), Some(taken)) = (&error, self.occupied) {
             taken.lock().insert(key.clone());
         } else if self.named.contains(key) && self.failure.is_none() {
             self.failure = Some((key.clone(), error));
@@ -580,22 +581,22 @@ impl<'a> Rounds<'a> {
     }
 
     /// Returns the local path for a key, and creates the folders above it. A file that blocks a folder is replaced.
-    async fn place_of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
-        let mut local_path = self.places.of(key);
-        if let Some(FileInTheWay { key: folder, local_path: file }) = self.places.file_in_the_way.take() {
-            let existing = file.symlink_metadata().map_err(at(&file))?;
-            self.files.examine(&folder.slice(..folder.len() - 1), &file, &existing).await;
-            let moved_to = self.files.replacing().make_way(&file).map_err(at(&file))?;
+    async fn local_path_of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
+        let mut local_path = self.target.resolve(key);
+        if let Some(FileInTheWay { key: folder, local_path: file }) = self.target.file_in_the_way.take() {
+            let existing = file.symlink_metadata().map_err(write_error(&file))?;
+            self.files.check_replaceable(&folder.slice(..folder.len() - 1), &file, &existing).await;
+            let moved_to = self.files.replace_policy().displace_if_needed(&file).map_err(write_error(&file))?;
             if moved_to.is_none() || self.options.dry_run {
-                self.places.allow_removing(file.clone());
+                self.target.allow_removing(file.clone());
             }
-            local_path = self.places.of(key);
-            self.places.file_in_the_way = None;
+            local_path = self.target.resolve(key);
+            self.target.file_in_the_way = None;
             if local_path.is_ok() || moved_to.is_some() {
-                self.files.replaces(&file, moved_to.as_deref());
+                self.files.count_replaced(&file, moved_to.as_deref());
             }
         }
-        for Renamed { key, local_path } in std::mem::take(&mut self.places.renamed) {
+        for RenamedKey { key, local_path } in std::mem::take(&mut self.target.renamed) {
             self.files.stats.renamed += 1;
             self.reporter.report(Event::Renamed { key: &key, path: &local_path, nth: self.files.stats.renamed });
         }
@@ -616,7 +617,7 @@ struct DisplacedReportGuard<'a> {
 
 impl Drop for DisplacedReportGuard<'_> {
     fn drop(&mut self) {
-        let Displaced { files, folders, .. } = self.displacer.displaced();
+        let DisplacedFiles { files, folders, .. } = self.displacer.displaced();
         if self.is_due && files > 0 {
             self.reporter.report(Event::Displaced { files, folders: &folders });
         }

@@ -28,11 +28,11 @@ pub(super) struct SparseWriter {
 
 impl SparseWriter {
     pub(super) fn new(entry: &Entry, final_path: &Path) -> io::Result<Self> {
-        Ok(Self::after(entry, TempFile::new(final_path)?, 0))
+        Ok(Self::resume(entry, TempFile::new(final_path)?, 0))
     }
 
     /// Continues in a temporary file that contains exactly the first `position` bytes.
-    pub(super) fn after(entry: &Entry, temporary: TempFile, position: u64) -> Self {
+    pub(super) fn resume(entry: &Entry, temporary: TempFile, position: u64) -> Self {
         // Some files, such as swap files, must have no holes. Only a backup records that, and its entries have an
         // owner.
         let sparse = Attributes::of(entry).is_ok_and(|attributes| attributes.sparse || attributes.owner.is_none());

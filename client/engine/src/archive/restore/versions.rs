@@ -14,8 +14,8 @@ use crate::archive::local;
 use crate::os::metadata::stat;
 use crate::os::{FileIdentity, mount_table, names};
 use crate::session::{Freshness, Reader, Session};
-use crate::vault::content::References;
-use crate::vault::entry::Kind;
+use crate::vault::content::ContentRefs;
+use crate::vault::entry::EntryKind;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::{NodeStore, StoredObject, VaultError, path, tree};
 
@@ -59,7 +59,7 @@ impl<'a> StoredVersions<'a> {
         for reader in live.into_iter().chain(&trees.snapshots) {
             for key in &keys {
                 let Ok(Some(version)) = reader.get(key).await else { continue };
-                if version.kind != Kind::File || version.size != size {
+                if version.kind != EntryKind::File || version.size != size {
                     continue;
                 }
                 if !compared.insert(version.content_id(reader.keys())) {
@@ -113,7 +113,7 @@ fn backup_key(local_path: &Path) -> Option<Bytes> {
 async fn stripes_needed(reader: &Reader, key: &[u8]) -> Result<BTreeSet<StripeId>, VaultError> {
     let store = RecordingStore { reader, stripes: Mutex::default() };
     if let Some(entry) = tree::get(&store, reader.keys(), &reader.root, key).await? {
-        let mut references = References::of(&entry);
+        let mut references = ContentRefs::of(&entry);
         while let Some((item, _)) = references.next_new(reader, reader.keys(), |_, _| false).await? {
             store.record(&item.pointer);
         }
@@ -156,7 +156,7 @@ impl StripeAvailability {
         }
         let unknown = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.0.contains_key(stripe)));
         if !unknown.is_empty() {
-            let missing = session.cluster().auditor().missing_among_present(&unknown).await.stripes;
+            let missing = session.cluster().auditor().find_missing_on_reachable(&unknown).await.stripes;
             self.0.extend(unknown.iter().map(|stripe| (*stripe, !missing.contains_key(stripe))));
         }
         stripes.iter().all(|stripe| self.0.get(stripe) == Some(&true))

@@ -11,14 +11,14 @@ use potluck_proto::sync::Mutex;
 
 use super::Restore;
 use super::displaced::Displacer;
-use super::outdated::OutdatedFiles;
-use super::rounds::{Rounds, Wanted};
+use super::outdated::ReplaceableFiles;
+use super::rounds::{RestoreDriver, Wanted};
 use crate::archive::error::RestoreError;
 use crate::archive::report::Event;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// The description of one wave.
-pub(crate) struct Wave<'a> {
+pub(crate) struct RecoveryWave<'a> {
     /// The file or folder of the snapshot that is scanned.
     pub(crate) root: &'a (Bytes, Entry),
     /// Which folder of the snapshot is restored to which local folder. The former is or contains `root`. With `None`,
@@ -31,24 +31,24 @@ pub(crate) struct Wave<'a> {
     /// Returns whether a file is put aside even if its path is free.
     pub(crate) diverts: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// The only local files that may be replaced.
-    pub(crate) outdated: &'a OutdatedFiles,
+    pub(crate) outdated: &'a ReplaceableFiles,
 }
 
 /// The reasons for missing files that no event has reported.
 pub(crate) struct WaveOutcome {
     /// Some files need offline nodes.
-    pub(crate) waits: bool,
+    pub(crate) needs_offline_nodes: bool,
     /// Some files could not be put aside, because that path is occupied too.
-    pub(crate) lacks_places: bool,
+    pub(crate) lacks_free_paths: bool,
 }
 
 impl Restore<'_> {
     /// Restores one wave. The option `keep` must be set.
-    pub(crate) async fn wave(self, wave: Wave<'_>) -> Result<WaveOutcome, RestoreError> {
-        self.session.connection().outlast_silence(self.options.wait);
+    pub(crate) async fn wave(self, wave: RecoveryWave<'_>) -> Result<WaveOutcome, RestoreError> {
+        self.session.connection().retry_total_outages_for(self.options.wait);
         let roots = std::slice::from_ref(wave.root);
         let occupied = Mutex::new(HashSet::new());
-        let mut waits = false;
+        let mut needs_offline_nodes = false;
         // The displacer is never used, because a wave keeps the files that are in its way.
         let displacer = &Displacer::new(self.session, self.home, &[]);
 
@@ -57,23 +57,23 @@ impl Restore<'_> {
             let wanted = |key: &[u8], entry: &Entry| match entry.kind {
                 _ if !(wave.is_due)(key) => Wanted::No,
                 // The root may be the user's home folder, which keeps its owner and its mode.
-                Kind::Dir if key == above => Wanted::OnTheWay,
+                EntryKind::Dir if key == above => Wanted::Ancestor,
                 _ if (wave.diverts)(key) => {
                     occupied.lock().insert(Bytes::copy_from_slice(key));
                     Wanted::No
                 }
                 _ => Wanted::Yes,
             };
-            let rounds =
-                Rounds::new(Restore { ..self }, above.clone(), target, true, displacer).replacing_only(wave.outdated);
-            waits = rounds.noting_taken(&occupied).all(roots, &wanted).await?.waiting > 0;
+            let rounds = RestoreDriver::new(Restore { ..self }, above.clone(), target, true, displacer)
+                .replacing_only(wave.outdated);
+            needs_offline_nodes = rounds.collecting_occupied(&occupied).restore_all(roots, &wanted).await?.waiting > 0;
         }
 
         // Put the others aside.
         let occupied = std::mem::take(&mut *occupied.lock());
         let all_go_aside = wave.target.is_none();
         let Some((top, aside)) = wave.aside.filter(|_| all_go_aside || !occupied.is_empty()) else {
-            return Ok(WaveOutcome { waits, lacks_places: !occupied.is_empty() });
+            return Ok(WaveOutcome { needs_offline_nodes, lacks_free_paths: !occupied.is_empty() });
         };
         // The first step has already reported these bytes as progress.
         let reporter = &|event: Event<'_>| {
@@ -83,13 +83,16 @@ impl Restore<'_> {
         };
         let wanted = |key: &[u8], entry: &Entry| match entry.kind {
             _ if occupied.contains(key) => Wanted::Yes,
-            Kind::Dir => Wanted::No,
+            EntryKind::Dir => Wanted::No,
             _ if all_go_aside && (wave.is_due)(key) => Wanted::Yes,
             _ => Wanted::No,
         };
         let rounds =
-            Rounds::new(Restore { reporter, ..self }, top, aside, true, displacer).replacing_only(wave.outdated);
-        let stats = rounds.all(roots, &wanted).await?;
-        Ok(WaveOutcome { waits: waits || stats.waiting > 0, lacks_places: stats.kept > 0 })
+            RestoreDriver::new(Restore { reporter, ..self }, top, aside, true, displacer).replacing_only(wave.outdated);
+        let stats = rounds.restore_all(roots, &wanted).await?;
+        Ok(WaveOutcome {
+            needs_offline_nodes: needs_offline_nodes || stats.waiting > 0,
+            lacks_free_paths: stats.kept > 0,
+        })
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct LatencyEstimate(Option<(f64, f64)>);
 
 impl LatencyEstimate {
     /// Records a reply of `bytes` bytes that took `elapsed`.
-    pub(super) fn count(&mut self, elapsed: Duration, bytes: usize) {
+    pub(super) fn record(&mut self, elapsed: Duration, bytes: usize) {
         let seconds = elapsed.saturating_sub(transfer_time(bytes)).as_secs_f64();
         self.0 = Some(match self.0 {
             None => (seconds, seconds / 2.0),
@@ -57,7 +57,7 @@ mod tests {
     fn the_delay_follows_the_node_within_its_bounds() {
         let after = |millis: u64| {
             let mut latency = LatencyEstimate::default();
-            (0..50).for_each(|_| latency.count(Duration::from_millis(millis), 0));
+            (0..50).for_each(|_| latency.record(Duration::from_millis(millis), 0));
             latency.hedge_after(0)
         };
         assert_eq!(after(1), MIN_HEDGE_DELAY);
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn an_unsteady_node_is_given_more_time_than_a_steady_one() {
         let mut unsteady = LatencyEstimate::default();
-        (0..50).for_each(|turn| unsteady.count(Duration::from_millis(if turn % 2 == 0 { 20 } else { 180 }), 0));
+        (0..50).for_each(|turn| unsteady.record(Duration::from_millis(if turn % 2 == 0 { 20 } else { 180 }), 0));
         assert!(unsteady.hedge_after(0) > Duration::from_millis(200));
     }
 

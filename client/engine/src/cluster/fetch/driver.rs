@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 
 use super::ReadAttempt;
 use crate::cluster::schedule::{
-    CallId, ReadAction, ReadSchedule, SHORT_READ_BYTES, SearchScope, Segment, ShardRequest, StripeLayout, Ticket,
-    TooFewShards, WantedRange,
+    CallId, DataSegment, ReadAction, ReadSchedule, ReadTicket, SHORT_READ_BYTES, SearchScope, ShardRequest,
+    StripeLayout, TooFewShards, WantedRange,
 };
 use crate::cluster::{Cluster, ReadError, StripeReader};
 
@@ -33,14 +33,14 @@ pub(in crate::cluster) struct ReadScheduler {
 
 struct SchedulerState {
     schedule: ReadSchedule,
-    waiting: BTreeMap<Ticket, WaitingRead>,
+    waiting: BTreeMap<ReadTicket, WaitingRead>,
     has_driver: bool,
 }
 
 /// A caller that waits for a read.
 struct WaitingRead {
     header: SignedHeader,
-    result: oneshot::Sender<Result<Vec<Segment>, TooFewShards>>,
+    result: oneshot::Sender<Result<Vec<DataSegment>, TooFewShards>>,
 }
 
 impl ReadScheduler {
@@ -52,7 +52,7 @@ impl ReadScheduler {
     }
 
     /// Returns a read's position in the queue, for a caller that will consume `lead` other bytes first.
-    pub(super) fn ticket(&self, lead: u64) -> Ticket {
+    pub(super) fn ticket(&self, lead: u64) -> ReadTicket {
         self.state.lock().schedule.ticket(lead)
     }
 
@@ -74,7 +74,7 @@ impl ReadScheduler {
 }
 
 /// Withdraws a read if its caller is dropped.
-struct WithdrawOnDrop<'a>(&'a ReadScheduler, Ticket);
+struct WithdrawOnDrop<'a>(&'a ReadScheduler, ReadTicket);
 
 impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
@@ -90,11 +90,11 @@ impl StripeReader<'_> {
     /// Makes one attempt to fetch enough shard bytes to decode a range of a stripe's data.
     pub(super) async fn gather(
         self,
-        ticket: Ticket,
+        ticket: ReadTicket,
         header: &SignedHeader,
         range: Range<u64>,
         attempt: ReadAttempt,
-    ) -> Result<Vec<Segment>, ReadError> {
+    ) -> Result<Vec<DataSegment>, ReadError> {
         let stripe = header.id();
         let layout = StripeLayout::of(header);
         let is_long = range.end - range.start > SHORT_READ_BYTES;
@@ -110,10 +110,10 @@ impl StripeReader<'_> {
             }
             let holders = if may_search { self.likely_holders(header) } else { self.known_holders(&stripe) };
             if is_long {
-                self.approach_holders(&holders);
+                self.dial_holders(&holders);
             }
-            state.schedule.suggest(&stripe, holders);
-            state.schedule.suggest_damaged(&stripe, self.reachable(self.cluster.cache.damaged(&stripe)));
+            state.schedule.add_holders(&stripe, holders);
+            state.schedule.add_damaged_holders(&stripe, self.reachable(self.cluster.cache.damaged(&stripe)));
             state.waiting.insert(ticket, WaitingRead { header: header.clone(), result });
             !std::mem::replace(&mut state.has_driver, true)
         };
@@ -136,17 +136,17 @@ impl StripeReader<'_> {
 
 async fn run_request(cluster: Cluster, call: CallId, header: SignedHeader, request: ShardRequest) -> CallId {
     let answer = cluster.reader().fetch_shard(&header, &request).await;
-    cluster.scheduler.update(|schedule, now| schedule.answered(call, answer, now));
+    cluster.scheduler.update(|schedule, now| schedule.on_reply(call, answer, now));
     call
 }
 
 async fn run_search(cluster: Cluster, call: CallId, header: SignedHeader, circle: SearchScope) -> CallId {
-    let mut answers = cluster.reader().search(&header, circle);
+    let mut answers = cluster.reader().search_holders(&header, circle);
     while let Some(holders) = answers.next().await {
         let damaged = cluster.cache.damaged(&header.id());
         cluster.scheduler.update(|schedule, _| {
-            schedule.suggest_damaged(&header.id(), holders.iter().copied().filter(|it| damaged.contains(it)));
-            schedule.suggest(&header.id(), holders);
+            schedule.add_damaged_holders(&header.id(), holders.iter().copied().filter(|it| damaged.contains(it)));
+            schedule.add_holders(&header.id(), holders);
         });
     }
     cluster.scheduler.update(|schedule, _| schedule.search_ended(call));
@@ -185,7 +185,9 @@ impl ReadDriver {
     /// Makes one plan and carries out its actions.
     fn step(&mut self, state: &mut SchedulerState) {
         let cluster = &self.cluster;
-        for action in state.schedule.plan(cluster.scheduler.origin.elapsed(), &|node| cluster.calls.facts(node)) {
+        for action in
+            state.schedule.plan(cluster.scheduler.origin.elapsed(), &|node| cluster.calls.connection_info(node))
+        {
             match action {
                 ReadAction::Fetch(call, ticket, request) => {
                     tracing::trace!(call, ?request, "fetching");

@@ -12,8 +12,8 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::headers::MAX_CONCURRENT_SEARCHES;
-use crate::cluster::members::View;
-use crate::cluster::schedule::{Distance, Failure, SearchScope, ShardReply, ShardRequest};
+use crate::cluster::members::ClusterView;
+use crate::cluster::schedule::{Distance, FetchFailure, SearchScope, ShardReply, ShardRequest};
 use crate::cluster::{StripeReader, verify};
 
 /// Timeout for a shard range, excluding transfer time.
@@ -33,14 +33,14 @@ impl<'c> StripeReader<'c> {
     /// Returns the known holders and the homes of a stripe. Omits nodes that are unreachable or have sent the shard
     /// damaged.
     pub(super) fn likely_holders(self, header: &SignedHeader) -> Vec<(usize, NodeId)> {
-        let known = self.cluster.cache.known(&header.id());
+        let known = self.cluster.cache.get(&header.id());
         let view = self.cluster.members().view();
         let seen = known.holders.iter().flat_map(|(index, nodes)| nodes.iter().map(|node| (*index, *node)));
-        let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
+        let homes = view.ring.stripe_preference_list(&header.id(), header.scheme).take(header.scheme.n());
         // After the ring has changed, a home often has another shard than its position suggests.
         let is_unseen = |node: &NodeId| !known.holders.values().any(|nodes| nodes.contains(node));
         let guessed = homes.into_iter().enumerate().filter(|(_, node)| is_unseen(node));
-        let is_reachable = |node: &NodeId| view.up.contains(node) && !self.cluster.calls.is_unreached(node);
+        let is_reachable = |node: &NodeId| view.up.contains(node) && !self.cluster.calls.seems_unreachable(node);
         seen.chain(guessed).filter(|holder| is_reachable(&holder.1) && !known.damaged.contains(holder)).collect()
     }
 
@@ -54,27 +54,31 @@ impl<'c> StripeReader<'c> {
 
     /// Returns the reachable holders that earlier searches and reads have found.
     pub(super) fn known_holders(self, stripe: &StripeId) -> Vec<(usize, NodeId)> {
-        let holders = self.cluster.cache.known(stripe).holders.into_iter();
+        let holders = self.cluster.cache.get(stripe).holders.into_iter();
         self.reachable(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
     }
 
     /// Dials holders whose distance is unknown. The schedule would otherwise use only the connected ones.
-    pub(super) fn approach_holders(self, holders: &[(usize, NodeId)]) {
+    pub(super) fn dial_holders(self, holders: &[(usize, NodeId)]) {
         for (_, node) in holders.iter().filter(|(_, node)| self.cluster.calls.distance(node) == Distance::Unknown) {
             if let Some(peer) = self.cluster.members().peer(node) {
-                self.cluster.calls.approach(&peer);
+                self.cluster.calls.dial(&peer);
             }
         }
     }
 
     /// Asks the nodes within `scope` which shards they hold, in the order of the preference list. Each item has the
     /// shards of one node, including damaged ones.
-    pub(super) fn search(self, header: &'c SignedHeader, scope: SearchScope) -> BoxStream<'c, Vec<(usize, NodeId)>> {
+    pub(super) fn search_holders(
+        self,
+        header: &'c SignedHeader,
+        scope: SearchScope,
+    ) -> BoxStream<'c, Vec<(usize, NodeId)>> {
         let stripe = header.id();
         let ask = move |node| async move {
-            let holding = self.have(node, stripe).await.unwrap_or_default();
+            let holding = self.holding_of(node, stripe).await.unwrap_or_default();
             let mut found = Vec::new();
-            self.cluster.cache.note(&stripe, |known| {
+            self.cluster.cache.update(&stripe, |known| {
                 for index in 0..header.scheme.n() {
                     let number = index as u32;
                     if holding.damaged.contains(&number) {
@@ -100,7 +104,7 @@ impl<'c> StripeReader<'c> {
         self,
         header: &SignedHeader,
         request: &ShardRequest,
-    ) -> Result<ShardReply, Failure> {
+    ) -> Result<ShardReply, FetchFailure> {
         let ShardRequest { stripe, index, node, range, expected } = request.clone();
         let length = request.bytes();
         let id = Bytes::copy_from_slice(stripe.as_bytes());
@@ -116,38 +120,40 @@ impl<'c> StripeReader<'c> {
                     damaged_rows.map(|damaged_rows| ShardReply { bytes: payload, damaged_rows })
                 };
                 let checked =
-                    self.cluster.executor.run_on(length as usize, check).await.map_err(|_| Failure::Refused)?;
+                    self.cluster.executor.run_sized(length as usize, check).await.map_err(|_| FetchFailure::Refused)?;
                 checked.map_err(|mismatch| mismatch.to_string())
             }
             Ok(_) => Err("not an answer to a get".into()),
             Err(error) => {
                 tracing::debug!(stripe = %stripe.short(), index, node = %node.short(), %error, "no shard");
                 if !matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_)) {
-                    return Err(Failure::Away);
+                    return Err(FetchFailure::Away);
                 }
-                self.cluster.cache.note(&stripe, |known| {
+                self.cluster.cache.update(&stripe, |known| {
                     known.holders.entry(index).or_default().remove(&node);
                     known.damaged.remove(&(index, node));
                 });
-                return Err(Failure::Refused);
+                return Err(FetchFailure::Refused);
             }
         };
         match &checked {
             Ok(answer) if !answer.damaged_rows.is_empty() => {
-                self.damaged(stripe, index, node, &format!("{} blocks are wrong", answer.damaged_rows.len()));
+                self.record_damage(stripe, index, node, &format!("{} blocks are wrong", answer.damaged_rows.len()));
             }
-            Ok(_) => self.cluster.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node)),
-            Err(why) => self.damaged(stripe, index, node, why),
+            Ok(_) => {
+                self.cluster.cache.update(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node))
+            }
+            Err(why) => self.record_damage(stripe, index, node, why),
         }
-        checked.map_err(|_| Failure::Refused)
+        checked.map_err(|_| FetchFailure::Refused)
     }
 
     /// Records that a node sent a damaged shard, and notifies the node.
-    fn damaged(self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
+    fn record_damage(self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
         if !self.cluster.cache.damaged(&stripe).contains(&(index, node)) {
             tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
         }
-        self.cluster.cache.note(&stripe, |known| {
+        self.cluster.cache.update(&stripe, |known| {
             known.damaged.insert((index, node));
             if let Some(holders) = known.holders.get_mut(&index) {
                 holders.remove(&node);
@@ -159,17 +165,17 @@ impl<'c> StripeReader<'c> {
     /// Asks a node to check a shard that arrived damaged. Nodes serve clients without verifying the bytes.
     pub(in crate::cluster) fn report_damage(self, node: NodeId, stripe: StripeId, index: usize) {
         let check = wire::CheckShard { stripe: Bytes::copy_from_slice(stripe.as_bytes()), index: index as u32 };
-        self.cluster.calls.report(node, request::Kind::CheckShard(check), REPORT_TIMEOUT);
+        self.cluster.calls.send_in_background(node, request::Kind::CheckShard(check), REPORT_TIMEOUT);
     }
 }
 
 /// Returns the nodes that a search asks, in the order of the stripe's preference list.
-fn nodes_in_scope(view: &View, header: &SignedHeader, scope: SearchScope) -> Vec<NodeId> {
-    let walk = view.ring.walk_stripe(&header.id(), header.scheme);
+fn nodes_in_scope(view: &ClusterView, header: &SignedHeader, scope: SearchScope) -> Vec<NodeId> {
+    let walk = view.ring.stripe_preference_list(&header.id(), header.scheme);
     let near = 2 * header.scheme.n();
     let up = |node: &NodeId| view.up.contains(node);
     match scope {
-        SearchScope::Walk => walk.among(&view.ring.present(up)).take(near),
+        SearchScope::Preferred => walk.among(&view.ring.present(up)).take(near),
         SearchScope::Up | SearchScope::All => {
             let leaving = view.holders().into_iter().filter(|node| !view.ring.contains(node));
             walk.iter().chain(leaving).filter(|node| scope == SearchScope::All || up(node)).collect()

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::VaultId;
-use potluck_proto::member::FEWEST_VETTED;
-use potluck_proto::replica::dated;
+use potluck_proto::member::MIN_VETTED_NODES;
+use potluck_proto::replica::merge_histories;
 use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::HeadClient;
@@ -36,7 +36,7 @@ impl HeadClient<'_> {
         let id = Bytes::copy_from_slice(vault.as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault: id, history: true, ..Default::default() });
         let mut nodes = view.ring.head_replicas(&vault);
-        let walk = view.ring.walk(vault.as_bytes(), usize::MAX, usize::MAX);
+        let walk = view.ring.preference_list(vault.as_bytes(), usize::MAX, usize::MAX);
         nodes.extend(
             walk.iter()
                 .take(NODES_ASKED)
@@ -46,14 +46,16 @@ impl HeadClient<'_> {
         nodes.sort();
         nodes.dedup();
         let answers =
-            join_all(nodes.iter().map(|node| self.cluster.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
+            join_all(nodes.iter().map(|node| self.cluster.calls.call_unless_silent(*node, call.clone(), CALL_TIMEOUT)))
+                .await;
 
         let mut replies = Vec::from_iter(nodes.into_iter().zip(answers).filter_map(|(node, answer)| match answer {
             Ok((reply::Kind::Heads(reply), _)) => Some((self.cluster.members().is_vetted(&node), reply)),
             _ => None,
         }));
         // Ignore new nodes if enough vetted ones have a history.
-        if replies.iter().filter(|(is_vetted, reply)| *is_vetted && !reply.history.is_empty()).count() >= FEWEST_VETTED
+        if replies.iter().filter(|(is_vetted, reply)| *is_vetted && !reply.history.is_empty()).count()
+            >= MIN_VETTED_NODES
         {
             replies.retain(|(is_vetted, _)| *is_vetted);
         }
@@ -62,7 +64,7 @@ impl HeadClient<'_> {
         let histories =
             replies.into_iter().map(|(_, reply)| reply.history).filter(|history| !history.is_empty()).collect();
         (
-            dated(histories, |head| self.genuine(vault, &[head], 1).next()),
+            merge_histories(histories, |head| self.verified_heads(vault, &[head], 1).next()),
             second_or_only(delay_elapsed.into_iter().rev()).unwrap_or(0),
         )
     }

@@ -8,17 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::VaultId;
-use potluck_proto::vault_policy::{Promise, VaultPolicy};
+use potluck_proto::vault_policy::{RankPromise, VaultPolicy};
 use potluck_proto::wire::{self, reply, request};
 
-use crate::cluster::{HeadClient, Stale};
+use crate::cluster::{HeadClient, StaleReason};
 
 /// Timeout for one replica's reply.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The outcome of one round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Vote {
+pub(crate) enum PolicyVote {
     /// A quorum agrees.
     Carried,
     /// Some replicas have promised this rank to another issuer, or have another policy.
@@ -27,13 +27,13 @@ pub(crate) enum Vote {
 
 /// One step of changing a vault policy.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Round<'a> {
+pub(crate) enum PolicyRound<'a> {
     /// Exchanges member tables until a quorum has the policy that this client knows, or a newer one.
     Share,
     /// Asks a quorum to reserve the promise's rank. A replica refuses if it has promised the second value or more.
-    Reserve(&'a Promise, u64),
+    Reserve(&'a RankPromise, u64),
     /// Sends a quorum the policy of the promised rank. A replica refuses if it has promised a greater rank.
-    Publish(&'a Promise),
+    Publish(&'a RankPromise),
 }
 
 impl HeadClient<'_> {
@@ -43,7 +43,7 @@ impl HeadClient<'_> {
     }
 
     /// Merges the policy in a replica's reply, if there is one, into the member table.
-    pub(super) fn take_vault_policy(self, reply: &wire::HeadsReply) {
+    pub(super) fn merge_vault_policy(self, reply: &wire::HeadsReply) {
         if !reply.vault_policy.is_empty() {
             self.cluster
                 .members()
@@ -52,7 +52,11 @@ impl HeadClient<'_> {
     }
 
     /// Runs a round until its outcome is clear. A newer policy in any reply is merged into the member table.
-    pub(crate) async fn vote_on_vault_policy(self, vault: VaultId, round: Round<'_>) -> Result<Vote, Stale> {
+    pub(crate) async fn vote_on_vault_policy(
+        self,
+        vault: VaultId,
+        round: PolicyRound<'_>,
+    ) -> Result<PolicyVote, StaleReason> {
         let list = self.cluster.members().view().head_list(&vault);
         let rank = self.vault_policy_rank(vault);
         let mut call = wire::ReadHeads {
@@ -60,12 +64,12 @@ impl HeadClient<'_> {
             vault_policy: Some(rank),
             ..Default::default()
         };
-        if let Round::Reserve(promise, _) | Round::Publish(promise) = round {
+        if let PolicyRound::Reserve(promise, _) | PolicyRound::Publish(promise) = round {
             call.promise = promise.bytes.clone();
         }
         let ask = async |node| {
-            if !matches!(round, Round::Reserve(..)) {
-                self.cluster.exchange(node).await?;
+            if !matches!(round, PolicyRound::Reserve(..)) {
+                self.cluster.exchange_members(node).await?;
             }
             self.cluster.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT).await
         };
@@ -78,14 +82,15 @@ impl HeadClient<'_> {
         let mut greatest = 0;
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
-            self.take_vault_policy(&reply);
+            self.merge_vault_policy(&reply);
             // A replica may lie. So only what the words have signed counts, and only a quorum can say no.
-            let promised = Promise::decode(&reply.promised).ok().filter(|it| it.vault == vault).map_or(0, |it| it.rank);
+            let promised =
+                RankPromise::decode(&reply.promised).ok().filter(|it| it.vault == vault).map_or(0, |it| it.rank);
             let Some(theirs) = reply.vault_policy_rank else { continue };
             let agrees = match round {
-                Round::Share => theirs >= rank,
-                Round::Reserve(_, taken) => promised < taken && theirs <= rank,
-                Round::Publish(promise) => promised <= promise.rank && theirs == promise.rank,
+                PolicyRound::Share => theirs >= rank,
+                PolicyRound::Reserve(_, taken) => promised < taken && theirs <= rank,
+                PolicyRound::Publish(promise) => promised <= promise.rank && theirs == promise.rank,
             };
             if agrees {
                 agreed += 1;
@@ -95,7 +100,7 @@ impl HeadClient<'_> {
             }
 
             if agreed >= needed {
-                return Ok(Vote::Carried);
+                return Ok(PolicyVote::Carried);
             }
             let cannot_carry = refused + down > replicas - needed;
             if agreed + refused >= needed && cannot_carry {
@@ -103,10 +108,10 @@ impl HeadClient<'_> {
             }
         }
 
-        if agreed + refused >= needed && !matches!(round, Round::Share) {
-            Ok(Vote::Outbid(greatest))
+        if agreed + refused >= needed && !matches!(round, PolicyRound::Share) {
+            Ok(PolicyVote::Outbid(greatest))
         } else {
-            Err(Stale::TooFew { answered: agreed, needed, replicas, down })
+            Err(StaleReason::TooFew { answered: agreed, needed, replicas, down })
         }
     }
 }

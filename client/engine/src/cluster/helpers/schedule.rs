@@ -54,21 +54,21 @@ pub(super) struct StripeLoad {
     /// Bytes in each shard.
     pub(super) shard: usize,
     /// The number of shards for nodes outside the LAN.
-    pub(super) far: usize,
+    pub(super) remote_shards: usize,
     /// The writer has more stripes to send.
-    pub(super) is_followed: bool,
+    pub(super) has_more_stripes: bool,
 }
 
 impl StripeLoad {
     /// Returns the bytes that cross the uplink without a helper.
-    fn direct(&self) -> usize {
-        self.far * self.shard
+    fn direct_bytes(&self) -> usize {
+        self.remote_shards * self.shard
     }
 }
 
 /// A node that could help with a stripe.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Offer {
+pub(super) struct HelperOffer {
     pub(super) node: NodeId,
     /// The number of shards that the node would have to forward.
     pub(super) shards: usize,
@@ -110,7 +110,7 @@ struct HelperStats {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum UploadStage {
     Waiting,
     /// The stripe is on the uplink: to a helper if one is given, and otherwise to its holders.
     Uploading(Option<HelperAssignment>),
@@ -126,7 +126,7 @@ enum Stage {
 /// A stripe's helper, and the number of shards that it has to forward.
 type HelperAssignment = (NodeId, usize);
 
-impl Stage {
+impl UploadStage {
     fn uses_uplink(self) -> bool {
         matches!(self, Self::Uploading(_) | Self::Recalled(_) | Self::Resending)
     }
@@ -142,22 +142,22 @@ impl Stage {
 #[derive(Debug)]
 struct ScheduledStripe {
     load: StripeLoad,
-    stage: Stage,
+    stage: UploadStage,
     since: Instant,
     /// The uplink was idle when the stripe was added, so a helper would save no time.
     found_idle: bool,
 }
 
 /// Identifies a stripe from `WriteSchedule::add` until `WriteSchedule::remove`.
-pub(super) type Ticket = u64;
+pub(super) type UploadTicket = u64;
 
 /// The stripes that are being uploaded, and the measured rates of the uplink and the helpers.
 #[derive(Debug, Default)]
 pub(super) struct WriteSchedule {
-    stripes: BTreeMap<Ticket, ScheduledStripe>,
-    tickets: Ticket,
+    stripes: BTreeMap<UploadTicket, ScheduledStripe>,
+    tickets: UploadTicket,
     /// The newest stripe that has finished using the uplink.
-    newest_uploaded: Ticket,
+    newest_uploaded: UploadTicket,
     /// The member table's limit bounds this.
     helpers: BTreeMap<NodeId, HelperStats>,
     uplink: RateMeter,
@@ -169,21 +169,21 @@ pub(super) struct WriteSchedule {
 
 impl WriteSchedule {
     /// Adds a stripe at the end of the queue.
-    pub(super) fn arrive(&mut self, load: StripeLoad, now: Instant) -> Ticket {
-        let stripe = ScheduledStripe { load, stage: Stage::Waiting, since: now, found_idle: self.is_idle(now) };
+    pub(super) fn add(&mut self, load: StripeLoad, now: Instant) -> UploadTicket {
+        let stripe = ScheduledStripe { load, stage: UploadStage::Waiting, since: now, found_idle: self.is_idle(now) };
         self.tickets += 1;
         self.stripes.insert(self.tickets, stripe);
         self.tickets
     }
 
     /// Whether a stripe may start now. A stripe that no helper could speed up never waits.
-    pub(super) fn may_leave(&self, ticket: Ticket, offers: &[Offer], now: Instant) -> bool {
+    pub(super) fn may_start(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> bool {
         let Some(ScheduledStripe { load, .. }) = self.stripes.get(&ticket) else { return true };
-        let is_first = self.stripes.range(..ticket).all(|(_, it)| it.stage != Stage::Waiting);
+        let is_first = self.stripes.range(..ticket).all(|(_, it)| it.stage != UploadStage::Waiting);
         let is_free = match Vec::from_iter(self.stripes.values().filter(|it| it.stage.uses_uplink()))[..] {
             [] => true,
             [only] => {
-                let bytes = if only.stage.helper().is_some() { only.load.data } else { only.load.direct() };
+                let bytes = if only.stage.helper().is_some() { only.load.data } else { only.load.direct_bytes() };
                 self.uplink.time_for(bytes).is_some_and(|time| self.uplink_unchanged_for(now) >= time.mul_f64(OVERLAP))
             }
             _ => false,
@@ -192,10 +192,10 @@ impl WriteSchedule {
     }
 
     /// Starts a stripe, and returns its helper if it gets one. Call it again if that helper declines.
-    pub(super) fn route(&mut self, ticket: Ticket, offers: &[Offer], now: Instant) -> Option<NodeId> {
-        self.set_stage(ticket, Stage::Uploading(None), now);
-        let (due, Offer { node, shards, .. }) = self.best_offer(ticket, offers, now)?;
-        self.set_stage(ticket, Stage::Uploading(Some((node, shards))), now);
+    pub(super) fn start(&mut self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<NodeId> {
+        self.set_stage(ticket, UploadStage::Uploading(None), now);
+        let (due, HelperOffer { node, shards, .. }) = self.best_offer(ticket, offers, now)?;
+        self.set_stage(ticket, UploadStage::Uploading(Some((node, shards))), now);
         let helper = self.helpers.entry(node).or_default();
         if helper.due.is_some_and(|due| due + FAILURE_BACKOFF < now) {
             helper.meter = RateMeter::default();
@@ -205,65 +205,69 @@ impl WriteSchedule {
     }
 
     /// Records that a helper was not ready, and skips it for a while.
-    pub(super) fn declined(&mut self, ticket: Ticket, helper: NodeId, now: Instant) {
-        self.set_stage(ticket, Stage::Uploading(None), now);
+    pub(super) fn on_declined(&mut self, ticket: UploadTicket, helper: NodeId, now: Instant) {
+        self.set_stage(ticket, UploadStage::Uploading(None), now);
         self.helpers.entry(helper).or_default().backoff_until = Some(now + DECLINE_BACKOFF);
     }
 
     /// Records that most of a stripe's bytes have arrived: at its helper, or else at its holders.
-    pub(super) fn left(&mut self, ticket: Ticket, now: Instant) {
-        let Some(&ScheduledStripe { load, stage: Stage::Uploading(helper), since, .. }) = self.stripes.get(&ticket)
+    pub(super) fn on_uploaded(&mut self, ticket: UploadTicket, now: Instant) {
+        let Some(&ScheduledStripe { load, stage: UploadStage::Uploading(helper), since, .. }) =
+            self.stripes.get(&ticket)
         else {
             return;
         };
-        self.set_stage(ticket, helper.map_or(Stage::Done, Stage::AtHelper), now);
+        self.set_stage(ticket, helper.map_or(UploadStage::Done, UploadStage::AtHelper), now);
         // A helper's downlink may be slower than this uplink. But all stripes are slow while they share the uplink, or
         // if its rate was overestimated. So the limit is strict only if a later stripe has overtaken this one.
         self.newest_uploaded = self.newest_uploaded.max(ticket);
         let allowed = if ticket < self.newest_uploaded { 1.5 } else { MAX_HELPER_SLOWDOWN.into() };
-        let is_slow = self.uplink.time_for(load.direct()).is_some_and(|direct| now - since > direct.mul_f64(allowed));
+        let is_slow =
+            self.uplink.time_for(load.direct_bytes()).is_some_and(|direct| now - since > direct.mul_f64(allowed));
         if is_slow && let Some((node, _)) = helper {
             self.back_off(node, now);
         }
-        self.uplink.end(Some(if helper.is_some() { load.data } else { load.direct() }));
+        self.uplink.end(Some(if helper.is_some() { load.data } else { load.direct_bytes() }));
     }
 
     /// Returns the longest time that a helper gets for a stripe.
     pub(super) fn time_limit(&self, load: &StripeLoad) -> Duration {
-        HELPER_SLACK + self.uplink.time_for(load.direct()).unwrap_or_default() * MAX_HELPER_SLOWDOWN * 3 / 2
+        HELPER_SLACK + self.uplink.time_for(load.direct_bytes()).unwrap_or_default() * MAX_HELPER_SLOWDOWN * 3 / 2
     }
 
     /// Whether to stop waiting for a stripe's helper, because the uplink is idle and would finish sooner. A helper that
     /// is late is assumed to need as long again.
-    pub(super) fn recalls(&mut self, ticket: Ticket, now: Instant) -> bool {
-        let Some(&ScheduledStripe { load, stage: Stage::AtHelper(offered), .. }) = self.stripes.get(&ticket) else {
+    pub(super) fn should_recall(&mut self, ticket: UploadTicket, now: Instant) -> bool {
+        let Some(&ScheduledStripe { load, stage: UploadStage::AtHelper(offered), .. }) = self.stripes.get(&ticket)
+        else {
             return false;
         };
         let due = self.helpers.get(&offered.0).and_then(|helper| helper.due).unwrap_or(now);
         let remains = due.saturating_duration_since(now).max(now.saturating_duration_since(due));
-        let recalls = self.is_idle(now) && self.uplink.time_for(load.direct()).is_some_and(|direct| remains > direct);
+        let recalls =
+            self.is_idle(now) && self.uplink.time_for(load.direct_bytes()).is_some_and(|direct| remains > direct);
         if recalls && now < due {
-            self.set_stage(ticket, Stage::Recalled(offered), now);
+            self.set_stage(ticket, UploadStage::Recalled(offered), now);
         }
         recalls
     }
 
     /// Records that a helper has finished with a stripe, of which `missing` shards were not delivered.
-    pub(super) fn helped(&mut self, ticket: Ticket, missing: usize, now: Instant) {
+    pub(super) fn on_helper_finished(&mut self, ticket: UploadTicket, missing: usize, now: Instant) {
         let Some(&ScheduledStripe { load, stage, .. }) = self.stripes.get(&ticket) else { return };
-        let (Stage::Uploading(Some((node, shards)))
-        | Stage::AtHelper((node, shards))
-        | Stage::Recalled((node, shards))) = stage
+        let (UploadStage::Uploading(Some((node, shards)))
+        | UploadStage::AtHelper((node, shards))
+        | UploadStage::Recalled((node, shards))) = stage
         else {
             return;
         };
-        self.set_stage(ticket, if missing > 0 { Stage::Resending } else { Stage::Done }, now);
+        self.set_stage(ticket, if missing > 0 { UploadStage::Resending } else { UploadStage::Done }, now);
         let has_more = self.stripes_of(node) > 0;
         let helper = self.helpers.entry(node).or_default();
         helper.meter.end((missing == 0).then_some(shards * load.shard));
         helper.due = helper.due.filter(|_| has_more).or(Some(now));
         // If only one of several shards is missing, its holder is more likely at fault.
-        let is_excused = matches!(stage, Stage::Recalled(_)) || (missing == 1 && shards > 1);
+        let is_excused = matches!(stage, UploadStage::Recalled(_)) || (missing == 1 && shards > 1);
         if missing == 0 && helper.backoff_until.is_none_or(|until| until <= now) {
             helper.failures = 0;
         } else if missing > 0 && !is_excused {
@@ -271,13 +275,13 @@ impl WriteSchedule {
         }
     }
 
-    pub(super) fn forget(&mut self, ticket: Ticket, now: Instant) {
-        self.set_stage(ticket, Stage::Done, now);
+    pub(super) fn remove(&mut self, ticket: UploadTicket, now: Instant) {
+        self.set_stage(ticket, UploadStage::Done, now);
         self.stripes.remove(&ticket);
     }
 
     /// Returns the offer that would finish first and its finishing time, if it makes the whole job faster.
-    fn best_offer(&self, ticket: Ticket, offers: &[Offer], now: Instant) -> Option<(Instant, Offer)> {
+    fn best_offer(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<(Instant, HelperOffer)> {
         let ScheduledStripe { load, found_idle, .. } = self.stripes.get(&ticket)?;
         if *found_idle
             || self.stripes.values().filter(|it| it.stage.helper().is_some()).count() >= MAX_STRIPES_AT_HELPERS
@@ -285,19 +289,20 @@ impl WriteSchedule {
             return None;
         }
         let handed_over = now + self.uplink.time_for(load.data)?;
-        let direct = self.uplink.time_for(load.direct())?;
+        let direct = self.uplink.time_for(load.direct_bytes())?;
         let mut latest = handed_over + direct * MAX_HELPER_SLOWDOWN;
         // Near the end of the job, a helper must finish no later than the uplink alone would.
         let mut bytes = 0;
-        for (_, stripe) in self.stripes.range(ticket..).filter(|(at, it)| **at == ticket || it.stage == Stage::Waiting)
+        for (_, stripe) in
+            self.stripes.range(ticket..).filter(|(at, it)| **at == ticket || it.stage == UploadStage::Waiting)
         {
-            bytes += stripe.load.direct();
-            if !stripe.load.is_followed {
+            bytes += stripe.load.direct_bytes();
+            if !stripe.load.has_more_stripes {
                 latest = latest.min(now + self.uplink.time_for(bytes)?);
                 break;
             }
         }
-        let end = |offer: &Offer| {
+        let end = |offer: &HelperOffer| {
             let bytes = offer.shards * load.shard;
             let stripes = self.stripes_of(offer.node);
             let busy_until = self.helpers.get(&offer.node).and_then(|it| it.due).filter(|_| stripes > 0);
@@ -315,14 +320,14 @@ impl WriteSchedule {
     }
 
     /// Whether a helper could save time on such a stripe, once it is free. On a fast uplink, none can.
-    fn is_useful(&self, offer: &Offer, load: &StripeLoad, now: Instant) -> bool {
+    fn is_useful(&self, offer: &HelperOffer, load: &StripeLoad, now: Instant) -> bool {
         let is_backing_off =
             self.helpers.get(&offer.node).and_then(|it| it.backoff_until).is_some_and(|until| now < until);
-        let saved = self.uplink.time_for(load.direct().saturating_sub(load.data));
+        let saved = self.uplink.time_for(load.direct_bytes().saturating_sub(load.data));
         let takes = self.measured_time(offer.node, offer.shards * load.shard, now);
         let pays_for_detour =
             saved.is_none_or(|saved| saved >= offer.round_trip * HELPER_ROUND_TRIPS + HELPER_CODING_TIME);
-        let direct = self.uplink.time_for(load.direct());
+        let direct = self.uplink.time_for(load.direct_bytes());
         let is_fast_enough = takes.zip(direct).is_none_or(|(takes, direct)| takes <= direct * MAX_HELPER_SLOWDOWN);
         !is_backing_off && pays_for_detour && is_fast_enough
     }
@@ -351,19 +356,19 @@ impl WriteSchedule {
 
     fn is_idle(&self, now: Instant) -> bool {
         self.uplink_unchanged_for(now) >= IDLE_AFTER
-            && self.stripes.values().all(|it| !it.stage.uses_uplink() && it.stage != Stage::Waiting)
+            && self.stripes.values().all(|it| !it.stage.uses_uplink() && it.stage != UploadStage::Waiting)
     }
 
     /// Changes a stripe's stage, and charges the time since the last change to the links that were busy.
-    fn set_stage(&mut self, ticket: Ticket, stage: Stage, now: Instant) {
+    fn set_stage(&mut self, ticket: UploadTicket, stage: UploadStage, now: Instant) {
         let passed = now - self.changed.replace(now).unwrap_or(now);
-        let any = |holds: &dyn Fn(Stage) -> bool| self.stripes.values().any(|it| holds(it.stage));
+        let any = |holds: &dyn Fn(UploadStage) -> bool| self.stripes.values().any(|it| holds(it.stage));
         let run = |meter: &mut RateMeter, has_work| {
             meter.running = if has_work { meter.running + passed } else { Duration::ZERO };
         };
-        run(&mut self.uplink, any(&|stage| matches!(stage, Stage::Uploading(_))));
+        run(&mut self.uplink, any(&|stage| matches!(stage, UploadStage::Uploading(_))));
         for (node, helper) in &mut self.helpers {
-            run(&mut helper.meter, any(&|stage| matches!(stage, Stage::AtHelper((with, _)) if with == *node)));
+            run(&mut helper.meter, any(&|stage| matches!(stage, UploadStage::AtHelper((with, _)) if with == *node)));
         }
         let Some(stripe) = self.stripes.get_mut(&ticket) else { return };
         if stripe.stage.uses_uplink() != stage.uses_uplink() {

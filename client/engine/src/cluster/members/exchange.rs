@@ -9,14 +9,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use potluck_net::{CallError, LOOKUP_TIME};
+use potluck_net::{CallError, LOOKUP_TIMEOUT};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::TableSync;
 use potluck_proto::wire::{Code, reply, request};
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
-use super::{Disconnected, View};
+use super::{ClusterView, Disconnected};
 use crate::cluster::Cluster;
 
 /// How many nodes are asked for their members at the start.
@@ -42,12 +42,12 @@ const MAX_WAIT_FOR_OTHERS: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// Exchanges members with up to three nodes. Call it at the start, and when the view may be outdated.
-    pub fn connect(&self) -> BoxFuture<'_, Result<View, Disconnected>> {
+    pub fn connect(&self) -> BoxFuture<'_, Result<ClusterView, Disconnected>> {
         Box::pin(self.exchange_with_some())
     }
 
     /// Exchanges with a few nodes at first, and with ever more until one answers.
-    async fn exchange_with_some(&self) -> Result<View, Disconnected> {
+    async fn exchange_with_some(&self) -> Result<ClusterView, Disconnected> {
         let view = self.members().view();
         let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
         let known = nodes.len();
@@ -55,13 +55,17 @@ impl Cluster {
         // Prefer nodes that seem up, and among them those that need no rendezvous node.
         let has_extra_address = |node: &NodeId| self.members().state.lock().extra_addresses_of(*node).next().is_some();
         nodes.sort_by_cached_key(|node| {
-            (!view.up.contains(node), !has_extra_address(node), view.table.routes().way(node).is_hidden())
+            (!view.up.contains(node), !has_extra_address(node), view.table.routes().reachability(node).is_behind_nat())
         });
-        let mut voted_lost: Vec<NodeId> =
-            view.table.electors().filter(|node| !nodes.contains(node)).take(MAX_CONCURRENT_EXCHANGES).collect();
+        let mut voted_lost: Vec<NodeId> = view
+            .table
+            .members_ignoring_votes()
+            .filter(|node| !nodes.contains(node))
+            .take(MAX_CONCURRENT_EXCHANGES)
+            .collect();
         let mut nodes = nodes.into_iter();
         let mut pending = BTreeSet::new();
-        let exchange = |node| async move { (node, self.exchange(node).await) };
+        let exchange = |node| async move { (node, self.exchange_members(node).await) };
         let mut ask = |count: usize, exchanges: &mut FuturesUnordered<_>, pending: &mut BTreeSet<NodeId>| {
             for node in nodes.by_ref().take(count) {
                 pending.insert(node);
@@ -118,7 +122,7 @@ impl Cluster {
                     revoked = error.code() == Some(Code::Revoked);
                     if revoked && answers.is_empty() {
                         let why = Disconnected { known, tried, last: last.clone(), revoked };
-                        self.members().state.lock().cut_off = Some(why);
+                        self.members().state.lock().disconnection = Some(why);
                     }
                 }
             }
@@ -141,7 +145,7 @@ impl Cluster {
             let why = Disconnected { known, tried, last, revoked };
             let mut state = self.members().state.lock();
             state.is_offline = true;
-            state.cut_off = Some(why.clone());
+            state.disconnection = Some(why.clone());
             return Err(why);
         }
         for (number, (node, up)) in answers.iter().enumerate() {
@@ -151,8 +155,8 @@ impl Cluster {
     }
 
     /// Like [`Cluster::connect`], unless an exchange succeeded moments ago.
-    pub async fn refresh(&self) -> Result<View, Disconnected> {
-        if self.members().fresh() { Ok(self.members().view()) } else { self.connect().await }
+    pub async fn refresh(&self) -> Result<ClusterView, Disconnected> {
+        if self.members().is_fresh() { Ok(self.members().view()) } else { self.connect().await }
     }
 
     /// Like [`Cluster::refresh`], for a caller that goes on with the known members if no node answers.
@@ -163,15 +167,15 @@ impl Cluster {
     }
 
     /// Synchronises the member table with a node, and returns the nodes that it reports up.
-    pub(crate) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
+    pub(crate) async fn exchange_members(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
         let mut sync = TableSync::new(None);
         let mut paging_guard = None;
         loop {
             let view = self.members().view();
-            let call = request::Kind::Members(sync.call(view.digest, view.table.exchange().marks(&view.digest)));
-            let is_named = view.table.advertisement(&node).is_some_and(|signed| !signed.said.names.is_empty());
+            let call = request::Kind::Members(sync.call(view.digest, view.table.exchange().entry_hashes(&view.digest)));
+            let is_named = view.table.advertisement(&node).is_some_and(|signed| !signed.content.names.is_empty());
             let looks_up = is_named && !self.calls.is_connected(&node);
-            let deadline = if looks_up { EXCHANGE_TIMEOUT + LOOKUP_TIME } else { EXCHANGE_TIMEOUT };
+            let deadline = if looks_up { EXCHANGE_TIMEOUT + LOOKUP_TIMEOUT } else { EXCHANGE_TIMEOUT };
             let began = Instant::now();
             let (reply, _) = self.calls.call(node, call, Bytes::new(), deadline).await?;
             let reply::Kind::Members(reply) = reply else {

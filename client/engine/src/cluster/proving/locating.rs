@@ -6,15 +6,15 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SHARDS_LIMIT;
 
 use crate::cluster::StripeAuditor;
-use crate::cluster::missing::ASKED_AT_ONCE;
+use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
 
 /// Where the shards of some stripes are.
 #[derive(Debug, Default)]
-pub(crate) struct Locations {
+pub(crate) struct ShardLocations {
     /// How many of the shards each node holds.
     pub(crate) shards: BTreeMap<NodeId, u64>,
     /// How many more node failures the weakest stripe tolerates. `None` if it cannot be read now.
-    pub(crate) may_fail: Option<usize>,
+    pub(crate) failures_tolerated: Option<usize>,
     /// The members that did not answer.
     pub(crate) silent: BTreeSet<NodeId>,
 }
@@ -31,7 +31,7 @@ struct StripeHolders {
 impl StripeHolders {
     /// Returns how many holders may fail, assuming that those with the most shards fail first. The result is too low
     /// only while two nodes hold the same shard, which is temporary.
-    fn may_fail(&self) -> Option<usize> {
+    fn failures_tolerated(&self) -> Option<usize> {
         if self.needed == 0 {
             return None;
         }
@@ -52,11 +52,11 @@ impl StripeHolders {
 
 impl StripeAuditor<'_> {
     /// Asks all members that are not known to be away for their shards of these stripes.
-    pub(crate) async fn locate(self, stripes: &[StripeId]) -> Locations {
+    pub(crate) async fn locate(self, stripes: &[StripeId]) -> ShardLocations {
         let members = self.cluster.members().view().holders();
         let silent = members.iter().copied().filter(|node| self.cluster.is_away(node)).collect();
-        let mut found = Locations { silent, may_fail: Some(SHARDS_LIMIT), ..Locations::default() };
-        for batch in stripes.chunks(ASKED_AT_ONCE) {
+        let mut found = ShardLocations { silent, failures_tolerated: Some(SHARDS_LIMIT), ..ShardLocations::default() };
+        for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
             let mut holders = vec![StripeHolders::default(); batch.len()];
             for (node, holdings) in self.holdings_of_members(batch, &mut found.silent).await {
                 let held = holders.iter_mut().zip(holdings).filter(|(_, it)| !it.live.is_empty());
@@ -68,7 +68,8 @@ impl StripeAuditor<'_> {
                 }
             }
             // `None` is less than any number.
-            found.may_fail = holders.iter().map(StripeHolders::may_fail).fold(found.may_fail, Option::min);
+            found.failures_tolerated =
+                holders.iter().map(StripeHolders::failures_tolerated).fold(found.failures_tolerated, Option::min);
         }
         found
     }
@@ -81,7 +82,8 @@ mod tests {
     #[test]
     fn a_node_with_two_shards_counts_as_the_first_to_fail() {
         let may_fail = |needed, held: &[&[u32]]| {
-            StripeHolders { needed, indices: held.iter().map(|it| it.iter().copied().collect()).collect() }.may_fail()
+            StripeHolders { needed, indices: held.iter().map(|it| it.iter().copied().collect()).collect() }
+                .failures_tolerated()
         };
         assert_eq!(may_fail(2, &[&[0], &[1], &[2], &[3]]), Some(2));
         assert_eq!(may_fail(2, &[&[0], &[1, 2], &[3]]), Some(1));

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{LazyLock, Mutex, MutexGuard};
 
-use potluck_proto::replica::{PAST_LIMIT, Replica, Settling};
+use potluck_proto::replica::{PAST_LIMIT, Replica, SettleProgress};
 use stateright::{Checker, Model, Property};
 
 use super::tests::{head, node};
-use super::{Answer, Heard, QuorumTally, ReplicaList, SignedHead, WriteVerdict};
+use super::{QuorumTally, ReplicaAnswer, ReplicaList, ReplicaReply, SignedHead, WriteOutcome};
 
 /// Most nodes in a story.
 const NODES: usize = 6;
@@ -172,7 +172,7 @@ struct Interner {
     copy: u16,
     replicas: Vec<Replica>,
     facts: Vec<ReplicaFacts>,
-    answers: Vec<Heard>,
+    answers: Vec<ReplicaAnswer>,
     /// Memoised transitions, by replica.
     changed: Vec<Vec<(Transition, u16)>>,
     told: HashMap<u16, u16>,
@@ -221,17 +221,17 @@ impl Interner {
             Transition::Follow { me, view } => {
                 let list = self.list(view);
                 if view > 0 && *replica.list() == self.lists[0] {
-                    self.churn.iter().for_each(|passing| _ = replica.follow(passing, None));
+                    self.churn.iter().for_each(|passing| _ = replica.switch_list(passing, None));
                 }
                 let before = ReplicaList::new(list.members().filter(|member| *member != node(me as u8)));
                 let before = replica.list().is_empty().then_some(&before);
-                replica.follow(&list, before);
+                replica.switch_list(&list, before);
             }
             Transition::Learn => _ = replica.learn([HEAD.clone()]),
             Transition::Write => _ = replica.write(HEAD.clone()),
             Transition::Settle { view, behind } => _ = replica.settle(&self.list(view), behind),
             Transition::Unsettle => replica.unsettle(),
-            Transition::Forget { me } => replica.has_forgotten(node(me as u8)),
+            Transition::Forget { me } => replica.mark_forgotten(node(me as u8)),
         }
         let changed = self.number(replica);
         self.changed[usize::from(number)].push((change, changed));
@@ -247,13 +247,13 @@ impl Interner {
         let list = replica.list().id();
         let settled = replica.settled();
         let past = replica.past().to_vec();
-        let heard = Heard { list, settled, past, loss: replica.loss(), forgotten: replica.forgotten() };
-        let told = number_of(&mut self.answers, heard, Heard::eq);
+        let heard = ReplicaAnswer { list, settled, past, loss: replica.loss(), forgotten: replica.forgotten() };
+        let told = number_of(&mut self.answers, heard, ReplicaAnswer::eq);
         self.told.insert(number, told);
         told
     }
 
-    fn heard(&self, answers: &Answers) -> BTreeMap<usize, Heard> {
+    fn heard(&self, answers: &Answers) -> BTreeMap<usize, ReplicaAnswer> {
         let told = answers.iter().enumerate().filter_map(|(from, told)| Some((from, (*told)?)));
         told.map(|(from, told)| (from, self.answers[usize::from(told)].clone())).collect()
     }
@@ -266,9 +266,9 @@ impl Interner {
         let answers = self.heard(&slow.answers).into_iter().map(|(from, heard)| (node(from as u8), heard)).collect();
         let is_gone = |id: &super::NodeId| gone[usize::from(id.0[0])];
         let settled = match self.replica(slow.before).settling(node(slow.me as u8), &answers, is_gone, unheard) {
-            Settling::Done => Some(false),
-            Settling::Behind => Some(true),
-            Settling::Missing { .. } => None,
+            SettleProgress::Done => Some(false),
+            SettleProgress::Behind => Some(true),
+            SettleProgress::Missing { .. } => None,
         };
         self.settled.insert((slow, unheard, gone), settled);
         settled
@@ -282,10 +282,10 @@ impl Interner {
         let mut tally = QuorumTally::new(self.list(writer.list));
         for (from, heard) in self.heard(&writer.took) {
             let heads = vec![HEAD.clone()];
-            let told = Answer::Told { heard, heads, revoked: Vec::new(), accepted: true };
-            tally.take(node(from as u8), told);
+            let told = ReplicaReply::Heads { heard, heads, revoked: Vec::new(), accepted: true };
+            tally.record(node(from as u8), told);
         }
-        let written = matches!(tally.written(&HEAD), WriteVerdict::Acknowledged { .. });
+        let written = matches!(tally.write_outcome(&HEAD), WriteOutcome::Acknowledged { .. });
         self.written.insert(writer, written);
         written
     }

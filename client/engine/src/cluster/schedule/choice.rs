@@ -33,7 +33,7 @@ pub(in crate::cluster) enum Distance {
 
 /// A holder that could be asked for one shard of the column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Offer {
+pub(super) struct ShardOffer {
     pub(super) index: usize,
     pub(super) node: NodeId,
     pub(super) distance: Distance,
@@ -41,7 +41,7 @@ pub(super) struct Offer {
     pub(super) delay: Duration,
 }
 
-impl Offer {
+impl ShardOffer {
     /// Returns the delay with the preference for the LAN applied. The lowest rank is the best.
     pub(super) fn rank(&self) -> Duration {
         if self.distance == Distance::Lan { self.delay } else { self.delay + LAN_PREFERENCE }
@@ -74,7 +74,7 @@ impl ColumnNeed {
         self.missing() == 0 || self.lacking() == 0
     }
 
-    pub(super) fn is_met_by(self, chosen: &[Offer]) -> bool {
+    pub(super) fn is_met_by(self, chosen: &[ShardOffer]) -> bool {
         let covered = chosen.iter().fold(self.covered, |set, offer| set | 1 << offer.index);
         Self { covered, ..self }.is_met()
     }
@@ -82,8 +82,8 @@ impl ColumnNeed {
     /// Chooses among one offer for each shard that is not covered. Takes all if they are too few.
     ///
     /// With `awaits_search`, no extra bytes are fetched to replace a shard whose holder may be found in a moment.
-    pub(super) fn choose(self, mut offers: Vec<Offer>, awaits_search: bool) -> Vec<Offer> {
-        offers.sort_by_key(Offer::rank);
+    pub(super) fn choose(self, mut offers: Vec<ShardOffer>, awaits_search: bool) -> Vec<ShardOffer> {
+        offers.sort_by_key(ShardOffer::rank);
         let direct = Vec::from_iter(offers.iter().copied().filter(|offer| self.missing() >> offer.index & 1 == 1));
         let Some(fastest) = offers.get(..self.lacking()) else {
             return if self.is_met_by(&direct) { direct } else { offers };
@@ -97,8 +97,8 @@ impl ColumnNeed {
         let has_remote_nodes =
             offers.iter().any(|offer| matches!(offer.distance, Distance::Internet | Distance::Relayed));
         let remote_count =
-            |offers: &[Offer]| offers.iter().filter(|it| has_remote_nodes && it.distance != Distance::Lan).count();
-        let delay = |offers: &[Offer]| offers.iter().map(|offer| offer.delay).max().unwrap_or_default();
+            |offers: &[ShardOffer]| offers.iter().filter(|it| has_remote_nodes && it.distance != Distance::Lan).count();
+        let delay = |offers: &[ShardOffer]| offers.iter().map(|offer| offer.delay).max().unwrap_or_default();
         let costs_no_more = remote_count(&direct) > 0 && remote_count(fastest) <= remote_count(&direct);
         let is_much_sooner = delay(&direct) > 2 * delay(fastest) + MIN_SAVING_FOR_EXTRA_BYTES;
         if fastest.len() < direct.len() || costs_no_more || is_much_sooner { fastest.to_vec() } else { direct }

@@ -11,7 +11,7 @@ const SEARCH_WAIT: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cluster) enum SearchScope {
     /// The first nodes of the stripe's preference list.
-    Walk,
+    Preferred,
     /// All nodes that are up.
     Up,
     /// All members, including those that seem to be away.
@@ -65,7 +65,7 @@ impl HolderSearch {
     }
 
     /// Records that a node has answered, but not with this shard.
-    pub(super) fn refused(&mut self, index: usize, node: NodeId) {
+    pub(super) fn on_refused(&mut self, index: usize, node: NodeId) {
         self.guessed_wrong = true;
         for holder in &mut self.all {
             holder.has_failed |= holder.index == index && holder.node == node;
@@ -73,7 +73,7 @@ impl HolderSearch {
     }
 
     /// Records that a node is unreachable.
-    pub(super) fn went_away(&mut self, node: NodeId) {
+    pub(super) fn on_unreachable(&mut self, node: NodeId) {
         for holder in &mut self.all {
             holder.has_failed |= holder.node == node;
         }
@@ -95,8 +95,8 @@ impl HolderSearch {
     pub(super) fn widen(&mut self, may_succeed: bool, now: Duration) -> Option<SearchScope> {
         let scope = match self.searched {
             _ if self.is_searching() => return None,
-            None => SearchScope::Walk,
-            Some(SearchScope::Walk) => SearchScope::Up,
+            None => SearchScope::Preferred,
+            Some(SearchScope::Preferred) => SearchScope::Up,
             Some(SearchScope::Up) if self.asks_absent && !may_succeed => SearchScope::All,
             Some(_) => return None,
         };

@@ -10,11 +10,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::schedule::{HOME_RATE, LineEstimate};
+use potluck_proto::schedule::{ASSUMED_UPLINK_RATE, LinkEstimate};
 
-use super::choice::{ColumnNeed, Distance, Offer};
+use super::choice::{ColumnNeed, Distance, ShardOffer};
 use super::rows::{ROW_LEN, overlap, rows_of};
-use super::{ConnectionInfo, ReadAction, ReadSchedule, SentRequest, ShardRequest, Ticket, TooFewShards};
+use super::{ConnectionInfo, ReadAction, ReadSchedule, ReadTicket, SentRequest, ShardRequest, TooFewShards};
 
 /// A link gets requests until it has work for this long beyond its round trip. An urgent read waits about as long.
 const LINK_QUEUE_TIME: Duration = Duration::from_millis(300);
@@ -55,7 +55,7 @@ const BYTES_PER_OVERHEAD_BYTE: u64 = 25;
 /// A node's link during one planning pass.
 struct PlannedLink {
     facts: ConnectionInfo,
-    estimate: LineEstimate,
+    estimate: LinkEstimate,
     requests: usize,
     /// The node is silent, or one of its requests is late.
     is_stalled: bool,
@@ -70,7 +70,7 @@ impl PlannedLink {
             Distance::Relayed => RELAYED_PENALTY,
             _ => Duration::ZERO,
         };
-        self.estimate.delivers_in(self.queued + bytes, now) + penalty
+        self.estimate.delivery_time(self.queued + bytes, now) + penalty
     }
 
     fn has_capacity(&self, now: Duration) -> bool {
@@ -94,7 +94,7 @@ struct Planner<'a> {
     facts: &'a dyn Fn(&NodeId) -> ConnectionInfo,
     now: Duration,
     number: u64,
-    lines: BTreeMap<NodeId, PlannedLink>,
+    links: BTreeMap<NodeId, PlannedLink>,
     late: Vec<ShardRequest>,
     /// The bytes that this plan has covered so far.
     bytes: u64,
@@ -114,7 +114,7 @@ impl ReadSchedule {
         let number = self.next_number();
         let tickets = Vec::from_iter(self.reads.keys().copied());
         let mut planner =
-            Planner { schedule: self, facts, now, number, lines: BTreeMap::new(), late: Vec::new(), bytes: 0 };
+            Planner { schedule: self, facts, now, number, links: BTreeMap::new(), late: Vec::new(), bytes: 0 };
         planner.review_requests();
         for ticket in tickets {
             if planner.bytes >= MAX_PLANNED_BYTES {
@@ -125,8 +125,8 @@ impl ReadSchedule {
                 planner.schedule.withdraw(ticket);
             }
         }
-        let lines = planner.lines;
-        self.lines.extend(lines.into_iter().map(|(node, link)| (node, link.estimate)));
+        let lines = planner.links;
+        self.links.extend(lines.into_iter().map(|(node, link)| (node, link.estimate)));
         if self.reads.is_empty() {
             self.cancel_unneeded(now);
         }
@@ -163,11 +163,11 @@ impl ReadSchedule {
 
 impl Planner<'_> {
     fn link(&mut self, node: NodeId) -> &mut PlannedLink {
-        self.lines.entry(node).or_insert_with(|| {
+        self.links.entry(node).or_insert_with(|| {
             let facts = (self.facts)(&node);
-            let mut estimate = self.schedule.lines.get(&node).copied().unwrap_or_default();
-            let rate = if facts.distance == Distance::Lan { LAN_RATE } else { HOME_RATE };
-            estimate.assume(facts.round_trip.unwrap_or(DEFAULT_ROUND_TRIP), rate);
+            let mut estimate = self.schedule.links.get(&node).copied().unwrap_or_default();
+            let rate = if facts.distance == Distance::Lan { LAN_RATE } else { ASSUMED_UPLINK_RATE };
+            estimate.set_baseline(facts.round_trip.unwrap_or(DEFAULT_ROUND_TRIP), rate);
             PlannedLink { facts, estimate, requests: 0, is_stalled: facts.is_silent, queued: 0 }
         })
     }
@@ -191,7 +191,7 @@ impl Planner<'_> {
         self.schedule.requests = requests;
     }
 
-    fn plan_read(&mut self, ticket: Ticket) -> Result<(), TooFewShards> {
+    fn plan_read(&mut self, ticket: ReadTicket) -> Result<(), TooFewShards> {
         let read = &self.schedule.reads[&ticket];
         let stripe = read.stripe;
         let parts = read.parts.clone();
@@ -271,8 +271,8 @@ impl Planner<'_> {
     }
 
     /// The best holder of each shard that a column lacks.
-    fn offers(&self, column: &Column) -> Vec<Offer> {
-        let mut offers: Vec<Offer> = Vec::new();
+    fn offers(&self, column: &Column) -> Vec<ShardOffer> {
+        let mut offers: Vec<ShardOffer> = Vec::new();
         let stripe = &self.schedule.stripes[&column.stripe];
         let damaged = &stripe.rows[&column.rows.start].damaged;
         for (index, node) in stripe.holders.usable().filter(|holder| !damaged.contains(holder)) {
@@ -280,14 +280,14 @@ impl Planner<'_> {
             if is_covered || self.late_requests(column).any(|late| late.index == index && late.node == node) {
                 continue;
             }
-            let link = &self.lines[&node];
+            let link = &self.links[&node];
             let mut delay = link.delay(column.span.end - column.span.start, self.now);
             if stripe.holders.is_damaged(index, node) {
                 delay += DAMAGED_PENALTY;
             }
-            let offer = Offer { index, node, distance: link.facts.distance, delay };
+            let offer = ShardOffer { index, node, distance: link.facts.distance, delay };
             match offers.iter_mut().find(|other| other.index == index) {
-                Some(other) => *other = std::cmp::min_by_key(*other, offer, Offer::rank),
+                Some(other) => *other = std::cmp::min_by_key(*other, offer, ShardOffer::rank),
                 None => offers.push(offer),
             }
         }
@@ -295,7 +295,7 @@ impl Planner<'_> {
     }
 
     /// Plans a column for a read that wants its shard `index`.
-    fn plan_column(&mut self, ticket: Ticket, index: usize, column: &Column) -> Result<(), TooFewShards> {
+    fn plan_column(&mut self, ticket: ReadTicket, index: usize, column: &Column) -> Result<(), TooFewShards> {
         let awaits_search = self.schedule.stripes[&column.stripe].holders.is_worth_waiting(self.now);
         let chosen = column.need.choose(self.offers(column), awaits_search);
         let shards = u64::from(column.need.covered.count_ones()) + chosen.len() as u64;
@@ -310,8 +310,8 @@ impl Planner<'_> {
         let mut may_succeed = !chosen.is_empty() || self.late_requests(column).next().is_some();
         let Some(stripe) = self.schedule.stripes.get_mut(&column.stripe) else { return Ok(()) };
         for (_, row) in stripe.rows.range_mut(column.rows.clone()) {
-            row.coming |= sent;
-            may_succeed |= row.coming != 0;
+            row.in_flight |= sent;
+            may_succeed |= row.in_flight != 0;
             // Each read has to find out for itself that a row has no holder left to ask.
             row.planned = if may_succeed { self.number } else { 0 };
         }
@@ -328,7 +328,7 @@ impl Planner<'_> {
     }
 
     /// Assigns one shard of a column to a link. Returns whether its request is sent now.
-    fn assign(&mut self, ticket: Ticket, column: &Column, &Offer { index, node, .. }: &Offer) -> bool {
+    fn assign(&mut self, ticket: ReadTicket, column: &Column, &ShardOffer { index, node, .. }: &ShardOffer) -> bool {
         let now = self.now;
         let bytes = column.span.end - column.span.start;
         if !self.link(node).has_capacity(now) || !self.schedule.spend(bytes, now) {
@@ -336,10 +336,10 @@ impl Planner<'_> {
             return false;
         }
         let link = self.link(node);
-        let expected = link.estimate.delivers_in(bytes, now);
+        let expected = link.estimate.delivery_time(bytes, now);
         let allowed = (LATE_FACTOR * expected).max(Duration::from_secs_f64(bytes as f64 / NEVER_LATE_RATE));
-        let late_at = Some(now + link.facts.patience + allowed);
-        link.estimate.asked(bytes, now);
+        let late_at = Some(now + link.facts.usual_latency + allowed);
+        link.estimate.on_request(bytes, now);
         link.requests += 1;
         let request = ShardRequest { stripe: column.stripe, index, node, range: column.span.clone(), expected };
         let call = self.schedule.next_number();
@@ -349,7 +349,7 @@ impl Planner<'_> {
     }
 
     /// Widens the search for a stripe's holders if it can. Returns whether a search is running.
-    fn search(&mut self, ticket: Ticket, id: StripeId, may_succeed: bool) -> bool {
+    fn search(&mut self, ticket: ReadTicket, id: StripeId, may_succeed: bool) -> bool {
         let call = self.schedule.next_number();
         let Some(stripe) = self.schedule.stripes.get_mut(&id) else { return false };
         if self.schedule.reads[&ticket].may_search

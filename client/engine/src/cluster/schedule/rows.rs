@@ -84,7 +84,7 @@ impl ShardSlice {
 
 /// A range of a data shard, or the means to rebuild it.
 #[derive(Debug)]
-pub(in crate::cluster) enum Segment {
+pub(in crate::cluster) enum DataSegment {
     Fetched(Bytes),
     /// The same range of k other shards, each with its index.
     Coded {
@@ -98,9 +98,9 @@ pub(in crate::cluster) enum Segment {
 pub(super) struct Row {
     slices: Vec<ShardSlice>,
     /// The shards whose block has arrived.
-    pub(super) here: ShardSet,
+    pub(super) received: ShardSet,
     /// The shards that are in flight, and not late.
-    pub(super) coming: ShardSet,
+    pub(super) in_flight: ShardSet,
     /// The holders whose block in this row is damaged, each with the index of its shard.
     pub(super) damaged: BTreeSet<(usize, NodeId)>,
     /// A shard's index for each read that waits for it.
@@ -114,37 +114,37 @@ pub(super) struct Row {
 impl Row {
     pub(super) fn need(&self, k: usize) -> ColumnNeed {
         let wanted = self.wanted.iter().fold(0, |set, index| set | 1 << index);
-        ColumnNeed { k, wanted, covered: self.here | self.coming }
+        ColumnNeed { k, wanted, covered: self.received | self.in_flight }
     }
 
     /// Whether a read waits for a block that can be neither served nor decoded yet.
     pub(super) fn is_awaited(&self, k: usize) -> bool {
-        self.wanted.iter().any(|index| !self.gives(*index, k))
+        self.wanted.iter().any(|index| !self.can_serve(*index, k))
     }
 
     /// Whether the block of shard `index` has arrived or can be decoded.
-    pub(super) fn gives(&self, index: usize, k: usize) -> bool {
-        self.here >> index & 1 == 1 || self.slices.len() >= k
+    pub(super) fn can_serve(&self, index: usize, k: usize) -> bool {
+        self.received >> index & 1 == 1 || self.slices.len() >= k
     }
 
     /// Adds a shard's bytes, unless they are no longer needed.
     pub(super) fn put(&mut self, slice: ShardSlice, k: usize) {
-        if !self.gives(slice.index, k) {
-            self.here |= 1 << slice.index;
+        if !self.can_serve(slice.index, k) {
+            self.received |= 1 << slice.index;
             self.slices.push(slice);
         }
     }
 
     /// Returns the longest prefix of `range` that this row's slices cover, and its end. `can_serve` must hold for
     /// `index`.
-    pub(super) fn segment(&self, index: usize, range: Range<u64>) -> (Segment, u64) {
+    pub(super) fn segment(&self, index: usize, range: Range<u64>) -> (DataSegment, u64) {
         if let Some(slice) = self.slices.iter().find(|slice| slice.index == index) {
             let end = range.end.min(slice.end());
-            return (Segment::Fetched(slice.slice(&(range.start..end))), end);
+            return (DataSegment::Fetched(slice.slice(&(range.start..end))), end);
         }
         let end = self.slices.iter().map(ShardSlice::end).fold(range.end, u64::min);
         let siblings = self.slices.iter().map(|slice| (slice.index, slice.slice(&(range.start..end)))).collect();
-        (Segment::Coded { index, siblings }, end)
+        (DataSegment::Coded { index, siblings }, end)
     }
 
     /// Copies the row's bytes out of the larger replies that hold them, so that those can be freed. Returns their size.

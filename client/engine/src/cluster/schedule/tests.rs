@@ -67,7 +67,7 @@ impl Model {
                 .add(ticket, &WantedRange { stripe: STRIPE, layout: self.layout, range, may_search: true })
                 .is_none()
             {
-                self.schedule.suggest(&STRIPE, (0..self.homes.len()).map(|index| (index, node(index))));
+                self.schedule.add_holders(&STRIPE, (0..self.homes.len()).map(|index| (index, node(index))));
                 waiting.insert(ticket, number);
             }
         }
@@ -88,12 +88,12 @@ impl Model {
     }
 
     /// Every byte of a shard is that shard's index.
-    fn assert_covers(&self, range: &Range<u64>, segments: &[Segment]) {
+    fn assert_covers(&self, range: &Range<u64>, segments: &[DataSegment]) {
         let mut at = range.start;
         for segment in segments {
             let (index, len) = match segment {
-                Segment::Fetched(bytes) => (usize::from(bytes[0]), bytes.len()),
-                Segment::Coded { index, siblings } => {
+                DataSegment::Fetched(bytes) => (usize::from(bytes[0]), bytes.len()),
+                DataSegment::Coded { index, siblings } => {
                     let distinct = BTreeMap::from_iter(siblings.iter().map(|(_, bytes)| (bytes[0], bytes.len())));
                     assert_eq!(
                         Vec::from_iter(distinct.into_values()),
@@ -108,11 +108,11 @@ impl Model {
         assert_eq!(at, range.end);
     }
 
-    fn step(&mut self) -> Vec<(Ticket, Result<Vec<Segment>, TooFewShards>)> {
+    fn step(&mut self) -> Vec<(ReadTicket, Result<Vec<DataSegment>, TooFewShards>)> {
         let facts = |node: &NodeId| ConnectionInfo {
             distance: if let Home::Serves(it, _) = Self::home(&self.homes, node) { it } else { Distance::Internet },
             round_trip: Some(Duration::ZERO),
-            patience: Duration::from_millis(100),
+            usual_latency: Duration::from_millis(100),
             is_silent: false,
         };
         let mut finished = Vec::new();
@@ -148,7 +148,7 @@ impl Model {
     fn answer(&mut self, call: CallId, request: Option<ShardRequest>) {
         let Some(request) = request else {
             let moved = (0..self.homes.len()).filter(|index| self.homes[*index] == Home::HasMovedIt);
-            self.schedule.suggest(&STRIPE, moved.map(|index| (index, node(MOVED + index))));
+            self.schedule.add_holders(&STRIPE, moved.map(|index| (index, node(MOVED + index))));
             return self.schedule.search_ended(call);
         };
         let answer = match Self::home(&self.homes, &request.node) {
@@ -156,10 +156,10 @@ impl Model {
                 bytes: vec![request.index as u8; request.bytes() as usize].into(),
                 damaged_rows: Vec::new(),
             }),
-            Home::Away | Home::Hangs => Err(Failure::Away),
-            Home::HasMovedIt => Err(Failure::Refused),
+            Home::Away | Home::Hangs => Err(FetchFailure::Away),
+            Home::HasMovedIt => Err(FetchFailure::Refused),
         };
-        self.schedule.answered(call, answer, self.now);
+        self.schedule.on_reply(call, answer, self.now);
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use potluck_net::{Answer, Caller, Endpoint, Gate, Limits, Role, Service};
-use potluck_proto::blocks::{chaining_values, widen};
+use potluck_net::{Caller, Endpoint, EndpointLimits, Gate, PeerRole, Service, ServiceResponse};
+use potluck_proto::blocks::{chaining_values, widen_to_blocks};
 use potluck_proto::cert::{DeviceCert, MemberCert, Rights, VaultCert};
 use potluck_proto::codec::Codec;
 use potluck_proto::id::{Digest, NodeId, StripeId, VaultId};
@@ -23,7 +23,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::cluster::gate::ClientGate;
-use crate::cluster::{Cluster, Parts};
+use crate::cluster::{Cluster, ClusterOptions};
 
 /// How a fake node misbehaves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -86,20 +86,21 @@ impl Fake {
         self.table.lock().unwrap().clone().unwrap()
     }
 
-    fn answer(&self, request: request::Kind, payload: Bytes) -> Result<Answer, wire::Error> {
+    fn answer(&self, request: request::Kind, payload: Bytes) -> Result<ServiceResponse, wire::Error> {
         match request {
             request::Kind::Members(call) => {
                 let table = self.table();
                 let digest = Bytes::copy_from_slice(table.digest().as_bytes());
-                let news = (call.digest != digest).then(|| table.exchange().news_to(&call.digest, &call.marks));
+                let news = (call.digest != digest)
+                    .then(|| table.exchange().entries_missing_from(&call.digest, &call.entry_hashes));
                 let reply = wire::MembersReply {
                     table: news,
                     digest,
                     up: self.state().up.clone(),
-                    marks: table.exchange().marks(&table.digest()),
+                    entry_hashes: table.exchange().entry_hashes(&table.digest()),
                     ..Default::default()
                 };
-                Ok(Answer::of(reply::Kind::Members(reply)))
+                Ok(ServiceResponse::without_payload(reply::Kind::Members(reply)))
             }
             request::Kind::PutShard(call) => {
                 let header = SignedHeader::decode(call.header)?;
@@ -114,7 +115,7 @@ impl Fake {
                 }
                 assert_eq!(Digest::of(&payload), header.shards[index]);
                 state.shards.insert((header.id(), index), (header, payload));
-                Ok(Answer::of(reply::Kind::PutShard(wire::PutShardReply { already: false })))
+                Ok(ServiceResponse::without_payload(reply::Kind::PutShard(wire::PutShardReply { already: false })))
             }
             request::Kind::GetShard(call) => {
                 self.state().gets += 1;
@@ -133,7 +134,10 @@ impl Fake {
                     wire::Holding { live, needed, ..wire::Holding::default() }
                 };
                 let holdings = call.stripes.iter().map(holding).collect();
-                Ok(Answer::of(reply::Kind::HaveShards(wire::HaveShardsReply { holdings, ..Default::default() })))
+                Ok(ServiceResponse::without_payload(reply::Kind::HaveShards(wire::HaveShardsReply {
+                    holdings,
+                    ..Default::default()
+                })))
             }
             request::Kind::ProveShard(call) => {
                 let key = (StripeId::from_slice(&call.stripe).unwrap(), call.index as usize);
@@ -141,13 +145,17 @@ impl Fake {
                 let (_, shard) = state.shards.get(&key).ok_or(wire::Error::new(Code::NotFound, "no such shard"))?;
                 let part = |range: Range<u64>| shard.slice(range.start as usize..range.end as usize);
                 let len = shard.len() as u64;
-                let siblings = prove(&chaining_values(shard), &part(widen(call.offset, 1, len)), call.offset).unwrap();
+                let siblings =
+                    prove(&chaining_values(shard), &part(widen_to_blocks(call.offset, 1, len)), call.offset).unwrap();
                 let chunk = part(chunk_around(call.offset, len));
-                Ok(Answer::of(reply::Kind::ProveShard(wire::ProveShardReply { chunk, siblings: siblings.into() })))
+                Ok(ServiceResponse::without_payload(reply::Kind::ProveShard(wire::ProveShardReply {
+                    chunk,
+                    siblings: siblings.into(),
+                })))
             }
             request::Kind::CheckShard(_) => {
                 self.state().checks += 1;
-                Ok(Answer::of(reply::Kind::CheckShard(wire::CheckShardReply { sound: false })))
+                Ok(ServiceResponse::without_payload(reply::Kind::CheckShard(wire::CheckShardReply { sound: false })))
             }
             request::Kind::ReadHeads(_) | request::Kind::WriteHead(_) if self.state().fault == Fault::HeadsAway => {
                 Err(wire::Error::new(Code::Overloaded, "not now"))
@@ -166,21 +174,27 @@ impl Fake {
                     (live_set, Bytes::copy_from_slice(list.as_bytes()))
                 });
                 let reply = wire::FollowLiveSetReply { live_set, list, done: true, ..Default::default() };
-                Ok(Answer::of(reply::Kind::FollowLiveSet(reply)))
+                Ok(ServiceResponse::without_payload(reply::Kind::FollowLiveSet(reply)))
             }
             request::Kind::VaultUse(_) => {
                 let bytes = self.state().shards.values().map(|(_, shard)| shard.len() as u64).sum();
-                Ok(Answer::of(reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: None })))
+                Ok(ServiceResponse::without_payload(reply::Kind::VaultUse(wire::VaultUseReply {
+                    bytes,
+                    usage_report: None,
+                })))
             }
             request::Kind::Status(_) => {
                 let node = Bytes::copy_from_slice(self.cert.node().as_bytes());
-                Ok(Answer::of(reply::Kind::Status(wire::StatusReply { node, ..wire::StatusReply::default() })))
+                Ok(ServiceResponse::without_payload(reply::Kind::Status(wire::StatusReply {
+                    node,
+                    ..wire::StatusReply::default()
+                })))
             }
             _ => Err(wire::Error::new(Code::BadRequest, "not in this fake")),
         }
     }
 
-    fn get(&self, call: &wire::GetShard) -> Result<Answer, wire::Error> {
+    fn get(&self, call: &wire::GetShard) -> Result<ServiceResponse, wire::Error> {
         let stripe = StripeId::from_slice(&call.stripe).unwrap();
         let state = self.state();
         let found = state
@@ -190,7 +204,7 @@ impl Fake {
         let Some(((_, index), (header, shard))) = found.filter(|_| state.fault != Fault::NotFound) else {
             return Err(wire::Error::new(Code::NotFound, "no such shard"));
         };
-        let range = widen(call.offset, call.length, shard.len() as u64);
+        let range = widen_to_blocks(call.offset, call.length, shard.len() as u64);
         let mut payload = shard[range.start as usize..range.end as usize].to_vec();
         if state.fault == Fault::WrongBytes {
             payload[7] ^= 1;
@@ -210,15 +224,15 @@ impl Fake {
         let chaining_values = Bytes::copy_from_slice(chaining_values(shard).as_bytes());
         let header = header.bytes().clone();
         let reply = wire::GetShardReply { header, index: *index as u32, offset: range.start, chaining_values };
-        Ok(Answer { reply: reply::Kind::GetShard(reply), payload: vec![payload.into()] })
+        Ok(ServiceResponse { reply: reply::Kind::GetShard(reply), payload: vec![payload.into()] })
     }
 
-    fn heads(&self, vault: &[u8], head: Option<Bytes>) -> Result<Answer, wire::Error> {
+    fn heads(&self, vault: &[u8], head: Option<Bytes>) -> Result<ServiceResponse, wire::Error> {
         let vault = VaultId::from_slice(vault).unwrap();
         let list = ReplicaList::new(self.ring.get_or_init(|| self.table().ring()).head_replicas(&vault));
         let mut state = self.state();
         let replica = state.replicas.entry(vault).or_default();
-        if replica.follow(&list, None) {
+        if replica.switch_list(&list, None) {
             replica.settle(&list, false);
         }
         let accepted = match head.map(potluck_proto::head::SignedHead::decode).transpose()? {
@@ -226,7 +240,7 @@ impl Fake {
             Some(head) => {
                 let before = replica.clone();
                 let written = replica.write(head);
-                replica.remember(&before, 0);
+                replica.keep_superseded(&before, 0);
                 match written {
                     Ok(_) => true,
                     Err(RefusedHead::Dominated) => false,
@@ -234,12 +248,12 @@ impl Fake {
                 }
             }
         };
-        Ok(Answer::of(reply::Kind::Heads(wire::HeadsReply {
+        Ok(ServiceResponse::without_payload(reply::Kind::Heads(wire::HeadsReply {
             heads: replica.heads().iter().map(|head| head.bytes().clone()).collect(),
             list: Bytes::copy_from_slice(replica.list().id().as_bytes()),
             settled: replica.settled(),
             accepted,
-            former: replica.former().map(|head| head.bytes().clone()).collect(),
+            former: replica.superseded().map(|head| head.bytes().clone()).collect(),
             ..wire::HeadsReply::default()
         })))
     }
@@ -256,8 +270,8 @@ impl Gate for FakeGate {
         }
     }
 
-    fn admit(&self, _key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
-        Ok(Role::Device(DeviceCert::decode(&hello.device_cert)?))
+    fn admit(&self, _key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
+        Ok(PeerRole::Device(DeviceCert::decode(&hello.device_cert)?))
     }
 }
 
@@ -267,7 +281,7 @@ impl Service for Fake {
         _caller: Caller,
         request: request::Kind,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, wire::Error>> {
+    ) -> BoxFuture<'static, Result<ServiceResponse, wire::Error>> {
         Box::pin(async move {
             if self.state().fault == Fault::Silent && !matches!(request, request::Kind::Members(_)) {
                 std::future::pending::<()>().await;
@@ -308,11 +322,11 @@ impl World {
             let cert = MemberCert::issue(&founder, key.public().into(), "", 0, 0);
             let gate = Arc::new(FakeGate(cert.clone()));
             let address = "127.0.0.1:0".parse().unwrap();
-            let endpoint = Endpoint::bind(address, &key, gate, Limits::node()).unwrap();
+            let endpoint = Endpoint::bind(address, &key, gate, EndpointLimits::node()).unwrap();
             let record = MemberRecord {
                 cert: cert.clone(),
                 generation: 1,
-                life: 0,
+                start_count: 0,
                 addresses: vec![endpoint.local_address()],
                 capacity: 1 << 40,
                 left: false,
@@ -366,14 +380,14 @@ impl World {
         let vault = self.vault_cert();
         let gate = Arc::new(ClientGate::device(cluster, self.device_cert(), vault));
         let address = "127.0.0.1:0".parse().unwrap();
-        let endpoint = Endpoint::bind(address, &self.device, gate, Limits::client()).unwrap();
-        let client = Cluster::new(Parts {
+        let endpoint = Endpoint::bind(address, &self.device, gate, EndpointLimits::client()).unwrap();
+        let client = Cluster::new(ClusterOptions {
             endpoint,
             executor: Executor::inline(),
             cluster,
             table: self.table.to_wire(),
             rng: StdRng::seed_from_u64(7),
-            download: None,
+            download_limit: None,
         });
         client.connect().await.unwrap();
         client
@@ -402,7 +416,7 @@ impl World {
 
     /// The homes of a stripe.
     pub(crate) fn homes(&self, header: &SignedHeader) -> Vec<NodeId> {
-        self.table.ring().walk_stripe(&header.id(), header.scheme).iter().collect()
+        self.table.ring().stripe_preference_list(&header.id(), header.scheme).iter().collect()
     }
 
     /// A coded stripe of some data.

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use potluck_proto::head::{Head, SignedHead, VersionVector};
 use potluck_proto::id::{Digest, VaultId};
-
 use tokio::time::Instant;
 
 use super::fake::{Fault, World};
-use crate::cluster::{Stale, WriteHeadError};
+use crate::cluster::{StaleReason, WriteHeadError};
 
 fn head(world: &World, counter: u64) -> SignedHead {
     let mut vector = VersionVector::default();
@@ -74,7 +73,7 @@ async fn without_a_quorum_a_read_says_that_it_may_be_stale() {
     assert_eq!(client.heads().read_heads(vault(&world)).await.stale, None, "two of three are a quorum");
     world.kill(nodes[1]);
     let read = client.heads().read_heads(vault(&world)).await;
-    assert_eq!(read.stale, Some(Stale::TooFew { answered: 1, needed: 2, replicas: 3, down: 1 }));
+    assert_eq!(read.stale, Some(StaleReason::TooFew { answered: 1, needed: 2, replicas: 3, down: 1 }));
     assert_eq!(read.heads, [head(&world, 1)]);
 }
 
@@ -104,14 +103,14 @@ async fn nobody_waits_for_a_quorum_that_is_known_to_be_down() {
     let client = world.client().await;
     let begun = Instant::now();
     let read = client.heads().read_heads(vault(&world)).await;
-    assert_eq!(read.stale, Some(Stale::TooFew { answered: 2, needed: 3, replicas: 5, down: 3 }));
+    assert_eq!(read.stale, Some(StaleReason::TooFew { answered: 2, needed: 3, replicas: 5, down: 3 }));
     assert_eq!(read.heads, [head(&world, 1)]);
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     // All nodes are down, and this client finds out only when its connections fall silent.
     nodes[3..].iter().for_each(|node| world.kill(*node));
     let begun = Instant::now();
     let read = before.heads().read_heads(vault(&world)).await;
-    assert!(matches!(read.stale, Some(Stale::TooFew { answered: 0, .. })), "{:?}", read.stale);
+    assert!(matches!(read.stale, Some(StaleReason::TooFew { answered: 0, .. })), "{:?}", read.stale);
     assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
     let begun = Instant::now();
     let error = client.connect().await.unwrap_err();

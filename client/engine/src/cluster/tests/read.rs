@@ -5,7 +5,7 @@ use futures_util::stream::{self, StreamExt};
 use potluck_proto::stripe::SignedHeader;
 
 use super::fake::{Fault, World};
-use crate::cluster::{Cluster, Proof, ReadError};
+use crate::cluster::{Cluster, ReadError, VerifyWhen};
 
 /// Bytes of a stripe whose shards have four blocks, the last one short.
 const LEN: usize = 2 * 200_000 - 77;
@@ -66,7 +66,7 @@ async fn a_caller_that_verifies_later_gets_no_wrong_bytes_either() {
     let homes = world.homes(&header);
     world.set(homes[0], Fault::WrongBytes);
     world.kill(homes[1]);
-    let read = world.client().await.reader().read_pieces(header.id(), 0..data.len() as u64, Proof::Later).await;
+    let read = world.client().await.reader().read_segments(header.id(), 0..data.len() as u64, VerifyWhen::Later).await;
     assert_eq!(read.unwrap().join(), data);
 }
 

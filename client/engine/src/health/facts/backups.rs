@@ -13,7 +13,7 @@ const RETENTION_COMMAND: &str = "potluck forget --keep-daily 7 --keep-weekly 4 -
 const PRUNE_ADVICE_THRESHOLD: usize = 60;
 
 /// Returns advice if too many snapshots have accumulated from a device that cannot delete, or in a locked vault.
-pub(super) fn time_to_prune(listed: &[ListedSnapshot], is_locked: bool) -> Option<String> {
+pub(super) fn prune_advice(listed: &[ListedSnapshot], is_locked: bool) -> Option<String> {
     let mut counts = BTreeMap::<_, usize>::new();
     for listed in listed.iter().filter(|listed| is_locked || listed.by.is_some()) {
         *counts.entry((listed.by, &listed.snapshot.host, &listed.snapshot.paths)).or_default() += 1;
@@ -26,7 +26,7 @@ pub(super) fn time_to_prune(listed: &[ListedSnapshot], is_locked: bool) -> Optio
 
 /// The latest backups in a vault.
 #[derive(Debug, Default)]
-pub struct Backups {
+pub struct LatestBackups {
     /// The snapshot that "latest" refers to.
     pub last: Option<ListedSnapshot>,
     /// The latest snapshot of each other computer. The oldest comes first, as it is the most likely to be overdue.
@@ -35,7 +35,7 @@ pub struct Backups {
     interrupted: Option<ListedSnapshot>,
 }
 
-impl Backups {
+impl LatestBackups {
     /// Selects the latest backups from snapshots that are sorted by time.
     pub(super) fn among(listed: &[ListedSnapshot], is_trusted: impl Fn(&ListedSnapshot) -> bool, now_ms: u64) -> Self {
         // A guest may claim any host name, so its snapshots are grouped separately from that host's own.
@@ -43,7 +43,7 @@ impl Backups {
         let last = latest(listed, &is_trusted, now_ms).cloned();
         let mut groups: BTreeMap<_, Vec<ListedSnapshot>> = BTreeMap::new();
         for other in listed.iter().filter(|listed| {
-            !listed.snapshot.is_of_present_files() && Some(computer(listed)) != last.as_ref().map(computer)
+            !listed.snapshot.is_of_live_files() && Some(computer(listed)) != last.as_ref().map(computer)
         }) {
             groups.entry(computer(other)).or_default().push(other.clone());
         }
@@ -65,8 +65,8 @@ impl Backups {
 mod tests {
     use super::*;
 
-    fn time_to_prune(listed: &[ListedSnapshot]) -> Option<String> {
-        super::time_to_prune(listed, false)
+    fn prune_advice(listed: &[ListedSnapshot]) -> Option<String> {
+        super::prune_advice(listed, false)
     }
     use crate::vault::snapshot::Snapshot;
 
@@ -80,7 +80,7 @@ mod tests {
             ]
         };
         assert_eq!(
-            time_to_prune(
+            prune_advice(
                 &[
                     by(None, PRUNE_ADVICE_THRESHOLD),
                     by(Some(1), PRUNE_ADVICE_THRESHOLD - 1),
@@ -90,7 +90,7 @@ mod tests {
             ),
             None
         );
-        assert!(time_to_prune(&by(Some(1), PRUNE_ADVICE_THRESHOLD)).unwrap().contains("60 snapshots"));
+        assert!(prune_advice(&by(Some(1), PRUNE_ADVICE_THRESHOLD)).unwrap().contains("60 snapshots"));
     }
 
     #[test]
@@ -101,9 +101,9 @@ mod tests {
                 ListedSnapshot { id: time_ms.to_string(), key: bytes::Bytes::new(), snapshot, by: None }
             },
         );
-        let backups = Backups::among(&all, |_| true, 5);
+        let backups = LatestBackups::among(&all, |_| true, 5);
         assert!(backups.last.iter().chain(&backups.others).map(|listed| &listed.id).eq(["2", "1"]));
         assert!(backups.unfinished().is_some());
-        assert_eq!(Backups::among(&all[..2], |_| true, 5).unfinished(), None);
+        assert_eq!(LatestBackups::among(&all[..2], |_| true, 5).unfinished(), None);
     }
 }

@@ -1,11 +1,11 @@
 //! Lists the cluster's members (the people), each with the time of their last backup and the state of their nodes.
-//! The list is the field `club` of `potluck status --json`, which the web UI shows.
+//! The list is the field `cluster_plan` of `potluck status --json`, which the web UI shows.
 
 use std::collections::BTreeMap;
 
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::time_units::HOUR_MS;
-use potluck_proto::verdict::Overview;
+use potluck_proto::verdict::ClusterOverview;
 use potluck_proto::wire;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use crate::session::Session;
 
 /// One person in the cluster.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct Member {
+pub(crate) struct MemberOverview {
     pub(crate) name: String,
     /// This is the member who runs the check.
     pub(crate) own: bool,
@@ -25,13 +25,13 @@ pub(crate) struct Member {
     /// The label and state of each of the member's nodes.
     pub(crate) machines: Vec<(String, &'static str)>,
     /// The details of the same nodes.
-    pub(crate) nodes: Vec<MemberMachine>,
+    pub(crate) nodes: Vec<MemberNode>,
     /// The IDs of the member's vaults.
     pub(crate) vaults: Vec<String>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct MemberMachine {
+pub(crate) struct MemberNode {
     id: String,
     name: Option<String>,
     state: &'static str,
@@ -53,7 +53,7 @@ impl StateFile for LastSeen {
 }
 
 /// Records which nodes are up now, and returns when each node was last seen up.
-fn record_last_seen(session: &Session, overview: &Overview) -> BTreeMap<String, u64> {
+fn record_last_seen(session: &Session, overview: &ClusterOverview) -> BTreeMap<String, u64> {
     let LastSeen(old) = session.folder().read_state().unwrap_or_default();
     let up = session.cluster().members().view().up;
     let hour_ms = session.now_ms() / HOUR_MS * HOUR_MS;
@@ -69,9 +69,13 @@ fn record_last_seen(session: &Session, overview: &Overview) -> BTreeMap<String, 
 }
 
 /// Lists the members, sorted by zone. A vault without a known owner, or a zone without a vault, counts as a member.
-pub(super) fn members(session: &Session, overview: &Overview, mut last_backups: Vec<wire::LastBackup>) -> Vec<Member> {
+pub(super) fn members(
+    session: &Session,
+    overview: &ClusterOverview,
+    mut last_backups: Vec<wire::LastBackup>,
+) -> Vec<MemberOverview> {
     let table = session.cluster().members().table();
-    let mut members = BTreeMap::<String, Member>::new();
+    let mut members = BTreeMap::<String, MemberOverview>::new();
     last_backups.sort_by_key(|last| last.told_ms);
     let mut known = BTreeMap::<Option<VaultId>, (u64, bool)>::new();
     for last in last_backups {
@@ -86,7 +90,7 @@ pub(super) fn members(session: &Session, overview: &Overview, mut last_backups: 
             && table.admin_records().owner(vault).is_some_and(|owner| !is_listed(&owner.zone))
     };
     let is_member =
-        |vault: &VaultId| !table.vault_states().ends(vault) && (*vault == session.vault_id() || !has_left(vault));
+        |vault: &VaultId| !table.vault_states().has_ended(vault) && (*vault == session.vault_id() || !has_left(vault));
     for vault in table.vaults().map(|cert| cert.vault()).filter(is_member) {
         let zone = table.admin_records().owner(&vault).map_or_else(|| vault.short(), |owner| owner.zone.clone());
         let member = members.entry(zone).or_default();
@@ -100,12 +104,12 @@ pub(super) fn members(session: &Session, overview: &Overview, mut last_backups: 
     }
 
     let seen_ms = record_last_seen(session, overview);
-    let club = session.cluster().members().club();
+    let club = session.cluster().members().cluster_plan();
     for machine in &overview.members {
-        let new = || Member { name: machine.zone.clone(), ..Member::default() };
+        let new = || MemberOverview { name: machine.zone.clone(), ..MemberOverview::default() };
         let member = members.entry(machine.zone.clone()).or_insert_with(new);
         member.machines.push((machine.label.clone(), machine.state.name()));
-        member.nodes.push(MemberMachine {
+        member.nodes.push(MemberNode {
             id: machine.id.short(),
             name: machine.name.clone(),
             state: machine.state.name(),

@@ -10,33 +10,33 @@ use crate::archive::hosts;
 use crate::archive::paths::as_stored;
 use crate::computers::facts::BackupFacts;
 use crate::health::policy::OVERDUE_MS;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::local::recovery;
 use crate::nightly::{Profile, SelectionLog};
 use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 /// How long a manual backup counts as recent, in milliseconds.
-pub(crate) const BY_HAND_MS: u64 = 8 * DAY_MS;
+pub(crate) const MANUAL_BACKUP_VALIDITY_MS: u64 = 8 * DAY_MS;
 
 /// The state of this computer's own backups.
 #[derive(Debug, Clone, Default)]
-pub struct Computer {
+pub struct ComputerBackups {
     /// When its last complete backup ended, in milliseconds since 1970.
     pub backed_up_ms: Option<u64>,
     /// The gaps of its recent backups. If several backups include a path, the newest one counts.
     pub gaps: Gaps,
     /// The member has declared that this computer needs no backup.
-    pub restores_only: bool,
+    pub(crate) restores_only: bool,
     /// The newly selected folders that no backup has yet.
     pub(crate) unsaved_folders: Vec<PathBuf>,
 }
 
 /// Returns the folders that were selected after the last nightly backup, unless a recent manual backup has them.
 fn unsaved_folders(session: &Session, own: &[&ListedSnapshot]) -> Vec<PathBuf> {
-    let vault = session.folder().owners_or_own();
+    let vault = session.folder().shared_folder();
     let log = SelectionLog::of(&vault);
-    let since_ms = log.saved_ms.max(session.now_ms().saturating_sub(BY_HAND_MS));
+    let since_ms = log.saved_ms.max(session.now_ms().saturating_sub(MANUAL_BACKUP_VALIDITY_MS));
     let manual = own.iter().filter(|listed| listed.snapshot.time_ms > since_ms);
     let covered =
         Vec::from_iter(manual.flat_map(|listed| &listed.snapshot.paths).map(|path| String::from_utf8_lossy(path)));
@@ -53,7 +53,7 @@ async fn has_superseded_paths(
     own: &[&ListedSnapshot],
 ) -> bool {
     let has_one_list =
-        Profile::nightly(&session.folder().owners_or_own()).is_ok_and(|profile| profile.backup().is_ok());
+        Profile::nightly(&session.folder().shared_folder()).is_ok_and(|profile| profile.backup().is_ok());
     if !has_one_list || !is_nightly(session, state, listed).await {
         return false;
     }
@@ -71,22 +71,22 @@ async fn is_nightly(session: &Session, state: &State, listed: &ListedSnapshot) -
     matches!(Box::pin(BackupFacts::read(session, state, listed)).await, Ok(Some(_)))
 }
 
-impl Computer {
+impl ComputerBackups {
     /// Derives the facts from the vault's snapshots, which are sorted by time.
     pub async fn among(session: &Session, state: &State, listed: &[ListedSnapshot]) -> Self {
         let folder = session.folder();
         let now_ms = session.now_ms();
-        let choices = Choices::of(session.folder());
+        let choices = UserChoices::of(session.folder());
         let devices = [Some(session.device()), folder.nightly_device().and_then(|nightly| nightly.device().ok())];
         // A backup with `--host` has no device ID. Otherwise names are ignored, as a new computer may reuse a lost
         // one's.
         let is_own = |listed: &&ListedSnapshot| match listed.by.or(listed.snapshot.device) {
-            None => hosts::is_noted(session, &listed.snapshot.host),
+            None => hosts::has_used_host_name(session, &listed.snapshot.host),
             device => devices.contains(&device),
         };
         let mut own = Vec::from_iter(listed.iter().filter(is_own));
         own.retain(|listed| {
-            listed.snapshot.complete && !listed.snapshot.is_of_present_files() && !listed.snapshot.is_ahead(now_ms)
+            listed.snapshot.complete && !listed.snapshot.is_of_live_files() && !listed.snapshot.is_ahead(now_ms)
         });
         let ended_ms =
             |listed: &ListedSnapshot| listed.snapshot.made_ms(now_ms).saturating_add(listed.snapshot.took_ms);
@@ -95,7 +95,10 @@ impl Computer {
         // Go from the newest backup to the oldest, and collect the gaps in paths that no newer backup covers.
         let mut covered = Vec::<String>::new();
         let mut gaps = Vec::new();
-        for listed in own.iter().rev().filter(|listed| Some(ended_ms(listed).saturating_add(BY_HAND_MS)) > backed_up_ms)
+        for listed in own
+            .iter()
+            .rev()
+            .filter(|listed| Some(ended_ms(listed).saturating_add(MANUAL_BACKUP_VALIDITY_MS)) > backed_up_ms)
         {
             let paths =
                 Vec::from_iter(listed.snapshot.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
@@ -111,7 +114,7 @@ impl Computer {
             // `left_out` omits accepted gaps, and a nightly backup accepts skipped mounts automatically.
             if listed.snapshot.left_out > 0
                 || !choices.accepted.is_empty()
-                || folder.owners_or_own().nightly_profile().exists()
+                || folder.shared_folder().nightly_profile().exists()
             {
                 let recorded = session.snapshot_list().gaps(state, &listed.snapshot).await;
                 gaps.extend(recorded.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());

@@ -14,11 +14,11 @@ use crate::session::{Session, SessionError, State};
 use crate::tasks::deletions::LargeDeletion;
 
 /// The timeout of the search while a user is waiting.
-pub(super) const DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A vault's protection against theft, and the signs of theft that were found.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Guarded {
+pub struct TheftProtection {
     /// This computer does not have the vault's secret.
     pub locked: bool,
     /// The number of key rotations.
@@ -28,9 +28,9 @@ pub struct Guarded {
     /// Always empty, since every supported node keeps to the grace period. It remains as a field of the JSON output.
     pub outdated: Vec<String>,
     /// Bytes of shards that are only kept because of the grace period, on the reachable nodes.
-    pub waiting_bytes: u64,
+    pub(crate) waiting_bytes: u64,
     /// When the last of those shards is freed, in milliseconds since 1970.
-    pub waiting_until_ms: Option<u64>,
+    pub(crate) waiting_until_ms: Option<u64>,
     /// Large deletions and rewrites that can be undone.
     pub large_deletions: Vec<LargeDeletion>,
     /// A prune after this time, in milliseconds since 1970, has published a live set that omits data in use.
@@ -41,13 +41,13 @@ pub struct Guarded {
     pub unchecked: Vec<&'static str>,
 }
 
-impl Guarded {
+impl TheftProtection {
     /// Returns the facts that need no network.
     #[must_use]
     pub fn of(session: &Session) -> Self {
-        let guard = session.access().guard();
+        let guard = session.access().lock_status();
         let locked = !guard.has_secret;
-        let delay_seconds = guard.delay.as_secs();
+        let delay_seconds = guard.grace_period.as_secs();
         Self { locked, epoch: guard.epoch, delay_seconds, ..Self::default() }
     }
 
@@ -66,7 +66,7 @@ impl Guarded {
                 let left_s = keeping.map(|reply| reply.waits_s).max();
                 self.waiting_until_ms = left_s.map(|left_s| session.now_ms() + 1000 * left_s.min(self.delay_seconds));
             }
-            if session.maintenance().endangered(state).await? > 0 {
+            if session.maintenance().endangered_parts(state).await? > 0 {
                 // Set first in case of a timeout. With 0, the advice is to undo everything that the nodes still keep.
                 self.misled_since_ms = Some(0);
                 self.misled_since_ms = past().await.before_prunes_ms().or(Some(0));

@@ -8,15 +8,15 @@ use potluck_proto::id::DeviceId;
 
 use crate::health::dismissals::Dismissals;
 use crate::health::policy::ProblemKind;
-use crate::local::choices::Choices;
-use crate::local::copies::Copies;
+use crate::local::choices::UserChoices;
+use crate::local::copies::RegisteredCopies;
 use crate::local::erasures::Erasures;
 use crate::local::home::VaultFolder;
-use crate::local::lineage::Lineage;
+use crate::local::lineage::ComputerLineage;
 use crate::local::omissions::Omissions;
 use crate::local::recovery;
-use crate::local::recovery::RecoveryStanding;
-use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
+use crate::local::recovery::RecoveryStatus;
+use crate::nightly::{AgentFile, AgentJournal, AgentSettings, HoldReason, ProfileRecord, waits_for_first_friend};
 use crate::session::access::phrase_check;
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
@@ -24,9 +24,9 @@ use crate::vault::gaps::{Gap, GapKind, Gaps};
 #[derive(Default)]
 pub struct LocalFacts {
     /// The agent's journal of runs, if the agent is enabled for this vault.
-    pub journal: Option<Journal>,
+    pub(crate) journal: Option<AgentJournal>,
     /// Why the agent is currently not starting any work.
-    pub hold: Option<Hold>,
+    pub hold: Option<HoldReason>,
     /// The agent is currently working on this vault.
     pub is_working: bool,
     /// The agent cannot write its own files.
@@ -39,18 +39,18 @@ pub struct LocalFacts {
     pub first_seen_ms: BTreeMap<ProblemKind, u64>,
     pub(crate) nightly_profile: PathBuf,
     /// Why the agent's settings cannot be read.
-    pub(crate) settings_flaw: Option<String>,
+    pub(crate) settings_error: Option<String>,
     /// The unreadable files that held the member's choices, each with a description of its content.
     pub(crate) lost_decisions: Vec<(PathBuf, &'static str)>,
-    pub(crate) recovery: Option<RecoveryStanding>,
+    pub(crate) recovery: Option<RecoveryStatus>,
     /// The revocation of a lost computer has begun and is not finished.
-    pub(crate) is_shutting_out: bool,
+    pub(crate) is_revoking_lost_computer: bool,
     pub(crate) waits_for_first_friend: bool,
-    pub(crate) lineage: Lineage,
+    pub(crate) lineage: ComputerLineage,
     /// When the member last verified the recovery phrase.
-    pub(crate) words_checked_ms: Option<u64>,
+    pub(crate) phrase_checked_ms: Option<u64>,
     pub(crate) dismissals: Dismissals,
-    pub(crate) copies: Copies,
+    pub(crate) copies: RegisteredCopies,
     /// The mounted file systems that the last run has skipped, unless the member has accepted that.
     pub(crate) omitted_mounts: Vec<String>,
     /// The folders that the nightly backup excludes by their kind, each with that kind's name.
@@ -59,45 +59,45 @@ pub struct LocalFacts {
     pub(crate) remarks: Gaps,
     /// This program's version, and the version that each node reports.
     pub(crate) version: String,
-    pub(crate) members_versions: Vec<String>,
+    pub(crate) node_versions: Vec<String>,
 }
 
 impl LocalFacts {
     /// Reads the facts from a vault's folder.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
-        let settings = Settings::read(vault);
+        let settings = AgentSettings::read(vault);
         // An error in the settings does not stop the agent.
         let has_agent = settings.as_ref().map_or(true, |read| read.as_ref().is_some_and(|settings| settings.enabled));
-        let mut journal = Journal::read(vault);
-        let choices = Choices::of(vault);
+        let mut journal = AgentJournal::read(vault);
+        let choices = UserChoices::of(vault);
         journal.gaps = choices.apply(&journal.gaps);
         let mounts = journal.gaps.all().iter().filter(|gap| has_agent && gap.kind == GapKind::Mount);
-        let judged = mounts.map(|gap| choices.judge(Gap { accepted: false, ..gap.clone() }));
+        let judged = mounts.map(|gap| choices.apply_to_gap(Gap { accepted: false, ..gap.clone() }));
         let omitted_mounts = judged.filter(|gap| !gap.accepted).map(|gap| gap.path).collect();
         let table = vault.known_members();
         let decisions = [
-            (vault.unreadable_state::<Copies>(), "which copies it should update"),
-            (vault.unreadable_state::<Choices>(), "which gaps you have accepted, and whether to keep all backups"),
+            (vault.unreadable_state::<RegisteredCopies>(), "which copies it should update"),
+            (vault.unreadable_state::<UserChoices>(), "which gaps you have accepted, and whether to keep all backups"),
             (vault.unreadable_state::<Erasures>(), "what is left to do of an erasure"),
         ];
         Self {
-            remarks: if has_agent { choices.apply(&journal.gaps.remarks()) } else { Gaps::default() },
+            remarks: if has_agent { choices.apply(&journal.gaps.auto_accepted()) } else { Gaps::default() },
             journal: has_agent.then_some(journal),
             nightly_profile: vault.nightly_profile(),
-            settings_flaw: settings.err().map(|why| why.to_string()),
+            settings_error: settings.err().map(|why| why.to_string()),
             lost_decisions: decisions.into_iter().filter_map(|(path, held)| Some((path?, held))).collect(),
-            recovery: recovery::recovery_standing(vault),
-            is_shutting_out: recovery::shut_out_file(vault).exists(),
+            recovery: recovery::recovery_status(vault),
+            is_revoking_lost_computer: recovery::shut_out_file(vault).exists(),
             waits_for_first_friend: waits_for_first_friend(vault),
-            lineage: Lineage::of(vault),
-            words_checked_ms: phrase_check::words_checked_ms(vault),
+            lineage: ComputerLineage::of(vault),
+            phrase_checked_ms: phrase_check::phrase_checked_ms(vault),
             dismissals: Dismissals::of(vault),
-            copies: Copies::of(vault),
+            copies: RegisteredCopies::of(vault),
             omitted_mounts,
             omitted_folders: vault.read_state::<Omissions>().unwrap_or_default().0,
             version: env!("CARGO_PKG_VERSION").into(),
-            members_versions: table
+            node_versions: table
                 .iter()
                 .flat_map(|table| table.members().map(|record| record.software.clone()))
                 .collect(),
@@ -122,9 +122,9 @@ pub struct ScheduledBackup {
     /// That device is the nightly one, and the vault has revoked it.
     pub is_revoked: bool,
     /// The results of its runs; `None` until it has run.
-    pub record: Option<Record>,
+    pub record: Option<ProfileRecord>,
     /// Why the profile cannot be run.
-    pub flaw: Option<String>,
+    pub profile_error: Option<String>,
     /// The name of its systemd timer, if that is installed but not active.
     pub dead_timer: Option<String>,
     /// The agent should run this profile, but is not running.

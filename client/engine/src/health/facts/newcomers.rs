@@ -2,7 +2,7 @@
 //!
 //! A new node is *vetted* after 30 days, or when the founder confirms it.
 
-use potluck_proto::member::VETTING;
+use potluck_proto::member::VETTING_PERIOD;
 use serde::Serialize;
 
 use crate::human;
@@ -14,7 +14,7 @@ const MAX_NAMED_NODES: usize = 5;
 
 /// A node that this device has first seen within the last 30 days.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct Newcomer {
+pub(crate) struct NewNode {
     pub(crate) name: String,
     /// The node's name and owner, for the web UI.
     #[serde(skip)]
@@ -29,19 +29,19 @@ pub(crate) struct Newcomer {
     pub(crate) is_here: bool,
 }
 
-impl Newcomer {
+impl NewNode {
     /// Lists the new nodes, newest first.
     pub(super) fn all(session: &Session) -> Vec<Self> {
         let members = session.cluster().members();
         let arrivals = session.connection().arrivals();
         let table = members.table();
-        let since_ms = session.now_ms().saturating_sub(VETTING.as_millis() as u64);
+        let since_ms = session.now_ms().saturating_sub(VETTING_PERIOD.as_millis() as u64);
         let mut recent = Vec::from_iter(table.members().filter_map(|record| {
             Some((record, arrivals.joined_ms(&record.node()).filter(|seen_ms| *seen_ms > since_ms)?))
         }));
         recent.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
         let own = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
-        let here = shortcuts::node_here(session.folder());
+        let here = shortcuts::local_node(session.folder());
         let name = |node| table.names().name(&node).map_or_else(|| node.short(), String::from);
         Vec::from_iter(recent.into_iter().map(|(record, seen_ms)| Self {
             name: name(record.node()),
@@ -78,7 +78,7 @@ impl Newcomer {
     }
 
     /// Names the first few nodes, for the web UI.
-    pub(crate) fn plain_names(all: &[&Self]) -> String {
+    pub(crate) fn ui_names(all: &[&Self]) -> String {
         let mut named = Vec::from_iter(all.iter().take(MAX_NAMED_NODES).map(|newcomer| newcomer.plain_name.clone()));
         if all.len() > MAX_NAMED_NODES {
             named.push(format!("and {} more", all.len() - MAX_NAMED_NODES));

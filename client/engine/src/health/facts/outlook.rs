@@ -3,39 +3,39 @@
 //!
 //! In the structs here, `label` names a node for the terminal, and `name` for the web UI.
 
-use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
+use potluck_proto::club::{CapacityModel, ClusterChange, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::member::{MemberTable, SignedRecord, Standing};
+use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::time_units::DAY_MS;
-use potluck_proto::verdict::State;
+use potluck_proto::verdict::MemberState;
 use potluck_proto::wire::StatusReply;
 
-use super::reports::Reports;
+use super::reports::NodeReports;
 
 /// For this long after a member has reported a node lost, nobody is offered to end that member's vault.
 const RECOVERING_MS: u64 = 30 * DAY_MS;
 
 /// The cluster's condition, from one member's point of view.
 #[derive(Debug, Default)]
-pub(crate) struct ClubOutlook {
+pub(crate) struct ClusterOutlook {
     /// One of this member's nodes can invite, so the member probably has the cluster key.
-    pub(crate) governs: bool,
+    pub(crate) is_operator: bool,
     /// The cluster has three or more nodes, but tolerates only one failure.
     pub(crate) misses_goal: bool,
     /// A scheme that tolerates more failures, if one is possible.
-    pub(crate) safer: Option<SchemeOffer>,
+    pub(crate) safer_scheme: Option<SchemeOffer>,
     /// The disks that the cluster needs in order to tolerate one more failure.
     pub(crate) needed_disks: Option<NeededDisks>,
     /// A larger disk would not raise this member's share.
     pub(crate) is_limited_by_others: bool,
     /// A scheme that would give this member more capacity.
-    pub(crate) roomier: Option<SchemeOffer>,
+    pub(crate) higher_capacity_scheme: Option<SchemeOffer>,
     /// The labels of the nodes that run an unsupported version.
     pub(crate) outdated: Vec<String>,
     pub(crate) lacks_inviter: bool,
     /// This member has had a node, and has none now.
-    pub(crate) gives_nothing: bool,
+    pub(crate) has_no_node: bool,
     /// The other members who no longer have a node, but whose backups still use space.
     pub(crate) departed: Vec<DepartedMember>,
     pub(crate) failing_disks: Vec<FailingDisk>,
@@ -44,15 +44,15 @@ pub(crate) struct ClubOutlook {
     pub(crate) on_dht: Vec<String>,
     pub(crate) dht_choices: Vec<DhtChoice>,
     /// The nodes that are down. It is only filled if this member can declare them lost.
-    pub(crate) absent: Vec<AbsentMachine>,
+    pub(crate) offline: Vec<OfflineNode>,
     /// The stolen nodes that this member can evict, and the member's own while they are still on the ring.
-    pub(crate) stolen: Vec<StolenMachine>,
+    pub(crate) stolen: Vec<StolenNode>,
     /// This member's nodes that have been evicted.
     pub(crate) evicted: Vec<NodeId>,
 }
 
 #[derive(Debug)]
-pub(crate) struct StolenMachine {
+pub(crate) struct StolenNode {
     pub(crate) node: NodeId,
     pub(crate) label: String,
     pub(crate) name: String,
@@ -76,7 +76,7 @@ pub(crate) struct SmallDisk {
 }
 
 #[derive(Debug)]
-pub(crate) struct AbsentMachine {
+pub(crate) struct OfflineNode {
     pub(crate) node: NodeId,
     pub(crate) label: String,
     pub(crate) name: String,
@@ -84,16 +84,16 @@ pub(crate) struct AbsentMachine {
     pub(crate) away_ms: u64,
 }
 
-impl AbsentMachine {
-    fn all(reports: &Reports) -> Vec<Self> {
-        let away = reports.overview.members.iter().filter(|member| member.state == State::Away);
+impl OfflineNode {
+    fn all(reports: &NodeReports) -> Vec<Self> {
+        let away = reports.overview.members.iter().filter(|member| member.state == MemberState::Away);
         Vec::from_iter(away.map(|member| {
             let absences = reports.replies().flat_map(|(_, status)| &status.absences);
             let times = absences.filter(|absence| absence.node == member.id.as_bytes()[..]).map(|absence| absence.ms);
             Self {
                 node: member.id,
                 label: reports.label(member.id),
-                name: reports.plain_label(member.id),
+                name: reports.ui_label(member.id),
                 away_ms: times.min().unwrap_or(0),
             }
         }))
@@ -131,21 +131,21 @@ pub(crate) struct DepartedMember {
 }
 
 impl SchemeOffer {
-    fn of(club: &Club, own: &VaultId, scheme: Scheme) -> Option<Self> {
-        let members = club.foresee(&[Change::Choose(scheme)]).members;
-        Some(Self { scheme, price: members.iter().find(|member| member.vaults.contains(own))?.price() })
+    fn of(club: &CapacityModel, own: &VaultId, scheme: Scheme) -> Option<Self> {
+        let members = club.preview(&[ClusterChange::Choose(scheme)]).members;
+        Some(Self { scheme, price: members.iter().find(|member| member.vaults.contains(own))?.describe_change() })
     }
 }
 
-impl ClubOutlook {
-    pub(super) fn of(reports: &Reports, table: &MemberTable, own: VaultId, now_ms: u64) -> Self {
+impl ClusterOutlook {
+    pub(super) fn of(reports: &NodeReports, table: &MemberTable, own: VaultId, now_ms: u64) -> Self {
         let club = &reports.club;
         let offer = |scheme| SchemeOffer::of(club, &own, scheme);
         let misses_goal = club.misses_goal();
         let has_departed = |vault: &VaultId| {
             table.admin_records().has_departed(vault)
                 && table.admin_records().has_share(vault)
-                && !table.vault_states().ends(vault)
+                && !table.vault_states().has_ended(vault)
         };
         let others = reports.shares.accounts().iter().filter(|account| !account.vaults.contains(&own));
         let is_recovering = |vault: &VaultId| {
@@ -169,13 +169,13 @@ impl ClubOutlook {
         let failing_disks = reports.replies().filter(|(_, status)| has_failing_disk(status));
         let failing_disks = failing_disks.map(|(node, _)| FailingDisk {
             label: reports.label(node),
-            name: reports.plain_label(node),
+            name: reports.ui_label(node),
             is_own: is_own(&node),
         });
         let small_disks = reports.replies().filter(|(node, _)| is_own(node)).filter_map(|(node, status)| {
             Some(SmallDisk {
                 label: reports.label(node),
-                name: reports.plain_label(node),
+                name: reports.ui_label(node),
                 holds_bytes: status.disk_holds?,
             })
         });
@@ -187,42 +187,42 @@ impl ClubOutlook {
             .filter(|(node, reach)| is_own(node) && reach.is_dht_undecided && (reach.is_on_dht || !is_findable))
             .map(|(node, reach)| DhtChoice {
                 label: reports.label(node),
-                name: reports.plain_label(node),
+                name: reports.ui_label(node),
                 publishes: reach.is_on_dht,
             });
 
-        let governs = reports.inviters.iter().any(is_own);
-        let should_report = |node: &NodeId| match table.standing(node) {
-            Some(Standing::Member) => governs || is_own(node),
+        let is_operator = reports.inviters.iter().any(is_own);
+        let should_report = |node: &NodeId| match table.status(node) {
+            Some(MemberStatus::Member) => is_operator || is_own(node),
             // The thief can switch a lost node on, and it then counts as a member again.
-            Some(Standing::Lost) => governs,
+            Some(MemberStatus::Lost) => is_operator,
             _ => false,
         };
         let stolen = table
             .records()
             .map(SignedRecord::node)
             .filter(|node| table.losses().is_stolen(node) && should_report(node));
-        let is_evicted = |node: &NodeId| is_own(node) && table.standing(node) == Some(Standing::Evicted);
+        let is_evicted = |node: &NodeId| is_own(node) && table.status(node) == Some(MemberStatus::Evicted);
         Self {
-            governs,
+            is_operator,
             evicted: table.records().map(SignedRecord::node).filter(is_evicted).collect(),
             misses_goal,
-            safer: club.safer().and_then(offer),
-            needed_disks: misses_goal.then(|| club.disks_for_next_loss()).flatten(),
+            safer_scheme: club.safer_scheme().and_then(offer),
+            needed_disks: misses_goal.then(|| club.disks_for_more_parity()).flatten(),
             is_limited_by_others: !club.gains_by_giving(&own),
-            roomier: club.roomier(&own).and_then(offer),
+            higher_capacity_scheme: club.scheme_with_more_capacity(&own).and_then(offer),
             outdated: outdated_nodes(table).map(|node| reports.label(node)).collect(),
             // A machine that does not answer may have the cluster's key.
             lacks_inviter: reports.inviters.is_empty() && reports.overview.stripes.silent == 0,
-            gives_nothing: has_departed(&own),
+            has_no_node: has_departed(&own),
             departed: departed.collect(),
             failing_disks: failing_disks.collect(),
             small_disks: small_disks.collect(),
             on_dht: on_dht.map(|(node, _)| reports.label(node)).collect(),
             dht_choices: dht_choices.collect(),
-            absent: if governs { AbsentMachine::all(reports) } else { Vec::new() },
+            offline: if is_operator { OfflineNode::all(reports) } else { Vec::new() },
             stolen: stolen
-                .map(|node| StolenMachine { node, label: reports.label(node), name: reports.plain_label(node) })
+                .map(|node| StolenNode { node, label: reports.label(node), name: reports.ui_label(node) })
                 .collect(),
         }
     }

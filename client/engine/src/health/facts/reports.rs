@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use potluck_proto::club::Club;
+use potluck_proto::club::CapacityModel;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::member::{Aged, MemberTable};
-use potluck_proto::planner::{Odds, Planner, Room};
+use potluck_proto::member::{AgedNodes, MemberTable};
+use potluck_proto::planner::{DurabilityEstimate, FreeCapacity, SchemePlanner};
 use potluck_proto::ring::Ring;
 use potluck_proto::shares::Shares;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::{Member, MemberVerdict, MissingQuorum, Overview, State, Verdict};
+use potluck_proto::verdict::{ClusterOverview, MemberState, MemberSummary, MemberVerdict, MissingQuorum, Verdict};
 use potluck_proto::wire::StatusReply;
 
 use crate::cluster::NodeStatus;
@@ -19,11 +19,11 @@ use crate::session::{Session, SessionError};
 use crate::tasks::{Observer, waiting};
 
 /// The nodes' status replies, and the figures that are derived from them.
-pub struct Reports {
+pub struct NodeReports {
     /// The cluster's ID.
     pub cluster: ClusterId,
     /// The verdict, and the figures behind it.
-    pub overview: Overview,
+    pub overview: ClusterOverview,
     /// The current and former nodes, sorted by zone and ID.
     pub nodes: Vec<NodeStatus>,
     /// The scheme for new data. Without a vault, it is the cluster's scheme.
@@ -31,9 +31,9 @@ pub struct Reports {
     /// There are so few zones that one zone may hold more shards of a stripe than the scheme can lose.
     pub few_zones: bool,
     /// The availability and durability of the vault's least protected data or, without a vault, of new data.
-    pub odds: Odds,
+    pub odds: DurabilityEstimate,
     /// The publicly reachable nodes, each with its best address.
-    pub open: Vec<(NodeId, Address)>,
+    pub public_nodes: Vec<(NodeId, Address)>,
     /// The nodes that may invite.
     pub inviters: Vec<NodeId>,
     /// The space that each member contributes and uses.
@@ -45,14 +45,14 @@ pub struct Reports {
     /// The verdict for this member, worded for the terminal and the web UI.
     pub(super) worded: Option<MemberVerdict>,
     /// Set if too few of this vault's head replicas are up to commit a backup.
-    pub missing_quorum: Option<MissingQuorum>,
-    pub(crate) room: Room,
-    pub(super) club: Club,
+    pub(crate) missing_quorum: Option<MissingQuorum>,
+    pub(crate) room: FreeCapacity,
+    pub(super) club: CapacityModel,
     labels: BTreeMap<NodeId, String>,
-    plain_labels: BTreeMap<NodeId, String>,
+    ui_labels: BTreeMap<NodeId, String>,
 }
 
-impl Reports {
+impl NodeReports {
     /// Evaluates the nodes' replies. `narrowest` is the smallest number of shards in any stripe of the vault.
     #[must_use]
     pub fn new(
@@ -63,19 +63,19 @@ impl Reports {
         narrowest: Option<usize>,
     ) -> Self {
         nodes.sort_by(|left, right| (left.record.cert.zone(), left.node).cmp(&(right.record.cert.zone(), right.node)));
-        let overview = Overview::of(table, replies(&nodes), narrowest);
+        let overview = ClusterOverview::of(table, replies(&nodes), narrowest);
         let few_zones = ring.has_few_zones(scheme);
         let by_node: BTreeMap<_, _> = replies(&nodes).collect();
-        let room = Room::of(table, scheme, |node| by_node.get(node).copied());
-        let odds = Planner::odds_in(table, by_node.values().copied(), scheme);
-        let club = Club::of(table, &Aged::default()).with_reports(table, replies(&nodes));
+        let room = FreeCapacity::of(table, scheme, |node| by_node.get(node).copied());
+        let odds = SchemePlanner::estimate_for_cluster(table, by_node.values().copied(), scheme);
+        let club = CapacityModel::of(table, &AgedNodes::default()).with_status_replies(table, replies(&nodes));
         let shares = shares(table, &club, &nodes).without_departed(table, None);
         let inviters = club.inviters().collect();
-        let open = table.routes().open_doors();
+        let public_nodes = table.routes().public_addresses();
         Self {
             cluster: table.cluster(),
             shares,
-            open,
+            public_nodes,
             inviters,
             overview,
             nodes,
@@ -88,7 +88,7 @@ impl Reports {
             missing_quorum: None,
             room,
             club,
-            plain_labels: table
+            ui_labels: table
                 .names()
                 .labels()
                 .into_keys()
@@ -99,17 +99,18 @@ impl Reports {
     }
 
     /// Queries all nodes through a vault's session, and adds the figures for that vault.
-    pub async fn through_vault(observer: &dyn Observer, session: &Session) -> Result<Self, SessionError> {
+    pub async fn query(observer: &dyn Observer, session: &Session) -> Result<Self, SessionError> {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().reports().status_for_verdict()).await;
         let mut reports =
             Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.scheme_choice().fewest_shards()));
 
         // Use the session's view of the cluster, which includes the nodes that this device has vetted.
-        reports.club = Club::clone(&session.cluster().members().club()).with_reports(&view.table, reports.replies());
+        reports.club = CapacityModel::clone(&session.cluster().members().cluster_plan())
+            .with_status_replies(&view.table, reports.replies());
         reports.shares =
             shares(&view.table, &reports.club, &reports.nodes).without_departed(&view.table, Some(session.vault_id()));
-        reports.own = Overview::for_owner(
+        reports.own = ClusterOverview::for_owner(
             &view.table,
             reports.replies(),
             Some(session.scheme_choice().fewest_shards()),
@@ -127,7 +128,11 @@ impl Reports {
 
         // Report the worse of the figures for new data and for the weakest old data.
         reports.weakest = session.scheme_choice().weakest_known();
-        let weakest_odds = Planner::odds_in(&view.table, reports.replies().map(|(_, reply)| reply), reports.weakest);
+        let weakest_odds = SchemePlanner::estimate_for_cluster(
+            &view.table,
+            reports.replies().map(|(_, reply)| reply),
+            reports.weakest,
+        );
         reports.odds.readable = reports.odds.readable.min(weakest_odds.readable);
         reports.odds.yearly_loss = reports.odds.yearly_loss.max(weakest_odds.yearly_loss);
         reports.odds.rebuild_ms = reports.odds.rebuild_ms.max(weakest_odds.rebuild_ms);
@@ -140,7 +145,7 @@ impl Reports {
         replies(&self.nodes)
     }
 
-    pub(in crate::health) fn club_scheme(&self) -> Scheme {
+    pub(in crate::health) fn cluster_scheme(&self) -> Scheme {
         self.club.scheme()
     }
 
@@ -150,7 +155,7 @@ impl Reports {
     }
 
     /// Returns the overview's entry for a node, unless the node has left or was evicted.
-    pub fn member(&self, node: NodeId) -> Option<&Member> {
+    pub fn member(&self, node: NodeId) -> Option<&MemberSummary> {
         self.overview.members.iter().find(|member| member.id == node)
     }
 
@@ -160,8 +165,8 @@ impl Reports {
     }
 
     /// Returns a node's name for the web UI.
-    pub(in crate::health) fn plain_label(&self, node: NodeId) -> String {
-        self.plain_labels.get(&node).map_or("a machine", String::as_str).into()
+    pub(in crate::health) fn ui_label(&self, node: NodeId) -> String {
+        self.ui_labels.get(&node).map_or("a machine", String::as_str).into()
     }
 
     /// Estimates how many more bytes of files the nodes can store.
@@ -178,7 +183,15 @@ impl Reports {
 
     /// Returns the number of nodes in each state.
     pub fn machines(&self) -> impl Iterator<Item = (&'static str, usize)> {
-        let states = [State::Up, State::Full, State::Leaving, State::Away, State::Excluded, State::Lost].into_iter();
+        let states = [
+            MemberState::Up,
+            MemberState::Full,
+            MemberState::Leaving,
+            MemberState::Away,
+            MemberState::Excluded,
+            MemberState::Lost,
+        ]
+        .into_iter();
         states.map(|state| (state.name(), self.overview.members.iter().filter(|member| member.state == state).count()))
     }
 }
@@ -187,7 +200,7 @@ fn replies(nodes: &[NodeStatus]) -> impl Iterator<Item = (NodeId, &StatusReply)>
     nodes.iter().filter_map(|node| Some((node.node, node.reply()?)))
 }
 
-fn shares(table: &MemberTable, club: &Club, nodes: &[NodeStatus]) -> Shares {
-    let books = replies(nodes).filter_map(|(node, status)| Some((node, status.books.as_ref()?)));
+fn shares(table: &MemberTable, club: &CapacityModel, nodes: &[NodeStatus]) -> Shares {
+    let books = replies(nodes).filter_map(|(node, status)| Some((node, status.usage_report.as_ref()?)));
     Shares::of(table, &club.disks(), books)
 }

@@ -5,7 +5,7 @@
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
 
-use super::reports::Reports;
+use super::reports::NodeReports;
 use crate::local::state_file::StateFile;
 use crate::session::Session;
 
@@ -56,15 +56,15 @@ impl StateFile for CapacityBaseline {
 
 /// A drop in the share's capacity, in bytes of files.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RoomLoss {
+pub(crate) struct CapacityDrop {
     pub(crate) before: u64,
     pub(crate) now: u64,
     pub(crate) since_ms: u64,
-    pub(crate) cause: RoomLossCause,
+    pub(crate) cause: CapacityDropCause,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum RoomLossCause {
+pub(crate) enum CapacityDropCause {
     /// The cluster has switched from this scheme to another.
     Scheme(String),
     /// The member contributes less space.
@@ -77,7 +77,7 @@ pub(crate) enum RoomLossCause {
 
 impl CapacityBaseline {
     /// Updates the baseline with the current capacity, and returns the drop that should be reported.
-    fn update(&mut self, now: ShareCapacity, now_ms: u64) -> Option<RoomLoss> {
+    fn update(&mut self, now: ShareCapacity, now_ms: u64) -> Option<CapacityDrop> {
         if let Some(rise) = self.rise.take_if(|rise| now_ms.abs_diff(rise.since_ms) >= SETTLE_TIME_MS) {
             self.room = rise.room;
         }
@@ -95,15 +95,15 @@ impl CapacityBaseline {
         self.fell_ms = has_fallen.then(|| self.fell_ms.unwrap_or(now_ms));
         if let Some(since_ms) = self.fell_ms.filter(|ms| now_ms.abs_diff(*ms) < REPORT_PERIOD_MS) {
             let cause = if now.scheme != baseline.scheme {
-                RoomLossCause::Scheme(baseline.scheme.clone())
+                CapacityDropCause::Scheme(baseline.scheme.clone())
             } else if now.given < baseline.given {
-                RoomLossCause::OwnOffer
+                CapacityDropCause::OwnOffer
             } else if now.disks < baseline.disks {
-                RoomLossCause::Disks
+                CapacityDropCause::Disks
             } else {
-                RoomLossCause::Service
+                CapacityDropCause::Service
             };
-            return Some(RoomLoss { before: baseline.files, now: now.files, since_ms, cause });
+            return Some(CapacityDrop { before: baseline.files, now: now.files, since_ms, cause });
         }
         // Small decreases leave the baseline unchanged, so that a slow decline adds up.
         let files = if has_fallen { now.files } else { now.files.max(baseline.files) };
@@ -112,8 +112,8 @@ impl CapacityBaseline {
     }
 }
 
-impl RoomLoss {
-    pub(super) fn find(session: &Session, reports: &Reports) -> Option<Self> {
+impl CapacityDrop {
+    pub(super) fn find(session: &Session, reports: &NodeReports) -> Option<Self> {
         let account = reports.shares.of_vault(&session.vault_id())?;
         let share = account.share_bytes?;
         let scheme = reports.club.scheme();
@@ -121,7 +121,7 @@ impl RoomLoss {
         let now = ShareCapacity {
             files,
             scheme: scheme.to_string(),
-            disks: reports.club.disks().room(),
+            disks: reports.club.disks().total(),
             given: account.given_bytes,
         };
         let found =
@@ -145,13 +145,13 @@ mod tests {
             loss.map(|loss| (loss.before, loss.cause))
         };
         assert_eq!(see(0, 900, "1+1", 100), None);
-        assert_eq!(see(1, 600, "2+2", 80), Some((900, RoomLossCause::Scheme("1+1".into()))));
+        assert_eq!(see(1, 600, "2+2", 80), Some((900, CapacityDropCause::Scheme("1+1".into()))));
         assert_eq!(see(15, 600, "2+2", 80), None);
-        assert_eq!(see(16, 400, "2+2", 60), Some((600, RoomLossCause::Disks)));
+        assert_eq!(see(16, 400, "2+2", 60), Some((600, CapacityDropCause::Disks)));
         assert_eq!([see(17, 600, "2+2", 80), see(18, 580, "2+2", 80)], [None, None]);
-        assert_eq!(see(19, 560, "2+2", 80), Some((600, RoomLossCause::Service)));
+        assert_eq!(see(19, 560, "2+2", 80), Some((600, CapacityDropCause::Service)));
         assert_eq!(see(35, 560, "2+2", 80), None);
-        assert_eq!(see(40, 300, "2+2", 60), Some((560, RoomLossCause::OwnOffer)));
+        assert_eq!(see(40, 300, "2+2", 60), Some((560, CapacityDropCause::OwnOffer)));
     }
 
     #[test]

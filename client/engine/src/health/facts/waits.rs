@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use potluck_proto::advertisement::Way;
+use potluck_proto::advertisement::Reachability;
 use potluck_proto::short::Reason;
-use potluck_proto::verdict::{Answer, CUT_OFF, Overview, State, Stripes};
+use potluck_proto::verdict::{CUT_OFF_ADVICE, ClusterOverview, MemberState, SafetyAnswer, StripeTotals};
 
 use crate::human;
 
 /// Returns how to declare a node lost, if nodes that are down put the data at risk.
-pub(super) fn of_absence(overview: &Overview) -> Option<String> {
-    let away: Vec<_> = overview.members.iter().filter(|member| member.state == State::Away).collect();
-    if overview.verdict.answer == Answer::Yes || overview.verdict.counting {
+pub(super) fn offline_node_advice(overview: &ClusterOverview) -> Option<String> {
+    let away: Vec<_> = overview.members.iter().filter(|member| member.state == MemberState::Away).collect();
+    if overview.verdict.answer == SafetyAnswer::Yes || overview.verdict.counting {
         return None;
     }
     let (which, id) = match &away[..] {
@@ -23,16 +23,16 @@ pub(super) fn of_absence(overview: &Overview) -> Option<String> {
 }
 
 /// Returns advice if the network seems partitioned: no publicly reachable node answers, or only a minority does.
-pub(super) fn of_split(overview: &Overview) -> Option<String> {
-    let mut routes = overview.members.iter().filter_map(|member| member.reached.as_deref());
-    let is_split = !overview.majority || routes.any(|way| way == Way::Nobody.name());
-    (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF}"))
+pub(super) fn partition_advice(overview: &ClusterOverview) -> Option<String> {
+    let mut routes = overview.members.iter().filter_map(|member| member.reachability.as_deref());
+    let is_split = !overview.majority || routes.any(|way| way == Reachability::Nobody.name());
+    (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF_ADVICE}"))
 }
 
 /// Describes the repairs and shard moves that are pending, for all vaults.
-pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
+pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
     let span = |ms| human::span(Duration::from_millis(ms));
-    let repairs = stripes.short.iter().map(|short| {
+    let repairs = stripes.shortfalls.iter().map(|short| {
         let how = match short.reason() {
             Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
@@ -62,16 +62,16 @@ pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use potluck_proto::wire::Short;
+    use potluck_proto::wire::Shortfall;
 
     use super::*;
 
     #[test]
     fn only_a_running_repair_is_under_way() {
-        assert!(of_cluster(&Stripes::default()).is_empty());
+        assert!(cluster_work(&StripeTotals::default()).is_empty());
         for reason in Reason::ALL {
-            let short = vec![Short { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
-            let text = of_cluster(&Stripes { short, repairing_ms: 1, ..Stripes::default() }).concat();
+            let shortfalls = vec![Shortfall { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
+            let text = cluster_work(&StripeTotals { shortfalls, repairing_ms: 1, ..StripeTotals::default() }).concat();
             assert_eq!(text.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{text}");
             assert!(!text.contains("are away") && !text.contains("come back"), "all machines answer: {text}");
         }

@@ -4,21 +4,21 @@
 use potluck_proto::time_units::HOUR_MS;
 
 use super::{ProblemList, days, overdue};
-use crate::health::facts::{ScheduledBackup, Status};
+use crate::health::facts::{HealthStatus, ScheduledBackup};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
-use crate::health::problem::Witness;
+use crate::health::problem::FactSource;
 use crate::human;
 use crate::message::Remedy;
-use crate::nightly::{Cause, Outcome};
+use crate::nightly::{NotificationCause, RunOutcome};
 use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::merge::ConflictKind;
-use crate::volume::conflicts::NotedConflict;
+use crate::volume::conflicts::SavedConflict;
 
 /// The maximum number of paths that a problem names.
 const MAX_NAMED_PATHS: usize = 5;
 
 /// Returns the remedy that runs a scheduled backup now.
-pub(super) fn run(job: &ScheduledBackup) -> Remedy {
+pub(super) fn run_remedy(job: &ScheduledBackup) -> Remedy {
     if job.is_nightly {
         Remedy::BackUp { nightly: job.profile.clone() }
     } else {
@@ -27,18 +27,18 @@ pub(super) fn run(job: &ScheduledBackup) -> Remedy {
 }
 
 /// Reports scheduled backups that cannot run or have failed, and local faults that stop the agent.
-pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn scheduled(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     // The agent's runs may all have failed before one could leave a record.
     let last_run = facts.local.journal.as_ref().and_then(|journal| journal.runs.last());
     let has_nightly_job = facts.scheduled.iter().any(|job| job.is_nightly);
-    let is_unrecorded = !has_nightly_job && last_run.is_some_and(|run| run.outcome != Outcome::Nothing);
+    let is_unrecorded = !has_nightly_job && last_run.is_some_and(|run| run.outcome != RunOutcome::Nothing);
     let nightly =
         ScheduledBackup { profile: facts.local.nightly_profile.clone(), is_nightly: true, ..Default::default() };
     for job in facts.scheduled.iter().chain(is_unrecorded.then_some(&nightly)) {
         if job.is_revoked {
             list.add(ProblemKind::Failed, "the nightly backup cannot run, as its device is revoked")
-                .plainly("The nightly backup cannot run, as this computer was shut out.")
-                .then("Set it up again with your 24 words.")
+                .ui_headline("The nightly backup cannot run, as this computer was shut out.")
+                .ui_advice("Set it up again with your 24 words.")
                 .advise("If this computer is to back up no more, 'potluck join --no-folders' ends that backup.")
                 .offer(Remedy::SetUp);
             continue;
@@ -56,8 +56,8 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
 
     if facts.local.is_disk_full {
         list.add(ProblemKind::Failed, "the disk of this machine is full or read-only")
-            .plainly("This computer's disk is full or read-only.")
-            .then("Make room on it.")
+            .ui_headline("This computer's disk is full or read-only.")
+            .ui_advice("Make room on it.")
             .advise("Make room on it.");
     }
     for (path, held) in &facts.local.lost_decisions {
@@ -65,17 +65,17 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
         list.add(ProblemKind::Choices, format!("{name} cannot be read, so Potluck does not know {held}"))
             .about(name)
             .advise("Make those choices again, or delete the file. Have this computer's disk checked.")
-            .discreetly(format!("A file is damaged, so Potluck does not know {held}."));
+            .notification_text(format!("A file is damaged, so Potluck does not know {held}."));
     }
-    if let Some(why) = &facts.local.settings_flaw {
+    if let Some(why) = &facts.local.settings_error {
         list.add(ProblemKind::Settings, format!("the agent's settings cannot be read: {why}"))
             .advise("Correct that file. Until then, no old backup is thinned out.")
-            .discreetly("The agent's settings cannot be read.");
+            .notification_text("The agent's settings cannot be read.");
     }
 }
 
 /// Checks one profile's runs, from its record and from the agent's journal, which also has the runs that crashed.
-fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
+fn runs(facts: &HealthStatus, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     let record = job.record.as_ref();
     let journal = if job.is_nightly { facts.local.journal.as_ref() } else { None };
     let runs = journal.map_or(&[][..], |journal| &journal.runs);
@@ -84,7 +84,7 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     // Ignore times in the future, which come from a wrong clock, and idle runs of a profile that should back up.
     let is_past = |ms: &u64| (1..=facts.now_ms.saturating_add(HOUR_MS)).contains(ms);
     let good_runs =
-        runs.iter().filter(|run| run.outcome.is_good() && (run.outcome != Outcome::Nothing || record.is_none()));
+        runs.iter().filter(|run| run.outcome.is_good() && (run.outcome != RunOutcome::Nothing || record.is_none()));
     let success_times = good_runs.map(|run| run.ended_ms).chain(record.and_then(|record| record.succeeded_ms));
     let setup_times = record.map(|record| record.since_ms).into_iter().chain(journal.map(|journal| journal.since_ms));
     // Without any success, the time counts from when the profile was set up.
@@ -94,12 +94,13 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     // The unsuccessful runs since then, newest first.
     let past_runs = || runs.iter().rev().filter(|run| is_past(&run.ended_ms));
     let bad_runs = || past_runs().take_while(|run| run.ended_ms >= last_success_ms && !run.outcome.is_good());
-    let failed_run = bad_runs().find(|run| matches!(run.outcome, Outcome::Failed | Outcome::Partial));
+    let failed_run = bad_runs().find(|run| matches!(run.outcome, RunOutcome::Failed | RunOutcome::Partial));
     let cause = failed_run.map(|run| run.cause.as_deref().unwrap_or(run.outcome.text()));
     let recorded_failure = record.and_then(|record| record.failure.as_ref());
-    let has_failed =
-        job.flaw.is_some() || cause.is_some() || recorded_failure.is_some_and(|failure| !failure.is_transient());
-    let text = if let Some(flaw) = &job.flaw {
+    let has_failed = job.profile_error.is_some()
+        || cause.is_some()
+        || recorded_failure.is_some_and(|failure| !failure.is_transient());
+    let text = if let Some(flaw) = &job.profile_error {
         Some(format!("a scheduled backup cannot start: {flaw}"))
     } else if let Some(failure) = recorded_failure {
         Some(format!("the backup of {} failed: {}", human::date(failure.ended_ms), failure.why))
@@ -121,31 +122,31 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
         let kind = if has_failed { ProblemKind::Failing } else { ProblemKind::Overdue };
         let problem = list.add(kind, format!("no backup by {name} has succeeded for {age}"));
         if facts.local.is_working && job.is_nightly {
-            problem.then("A backup runs now. Leave this computer on until it has ended.");
+            problem.ui_advice("A backup runs now. Leave this computer on until it has ended.");
         } else if job.is_nightly
             && let Some(hold) = facts.local.hold
         {
-            problem.then(format!("Potluck waits for {}.", hold.text()));
+            problem.ui_advice(format!("Potluck waits for {}.", hold.text()));
         }
         problem
-            .plainly(format!("No backup has succeeded for {}.", days(facts.now_ms.saturating_sub(due_ms))))
+            .ui_headline(format!("No backup has succeeded for {}.", days(facts.now_ms.saturating_sub(due_ms))))
             .about(&name)
             .since(due_ms + OVERDUE_MS)
-            .discreetly(format!("No backup has succeeded for {age}. {why}"))
+            .notification_text(format!("No backup has succeeded for {age}. {why}"))
             .advise(why)
-            .offer(run(job));
+            .offer(run_remedy(job));
     }
     if let Some(text) = text {
         list.add(if has_failed { ProblemKind::Failed } else { ProblemKind::Postponed }, text)
             .about(name)
             .advise(if has_failed { "Correct that first." } else { "" })
-            .discreetly(cause.unwrap_or("A scheduled backup has not succeeded."))
-            .offer(run(job));
+            .notification_text(cause.unwrap_or("A scheduled backup has not succeeded."))
+            .offer(run_remedy(job));
     }
 }
 
 /// Reports newly selected folders that no backup has yet.
-pub(super) fn new_folders(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn new_folders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(folders) = facts.computer.as_ref().map(|computer| &computer.unsaved_folders) else { return };
     let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly) else { return };
     if folders.is_empty() || list.has(&[ProblemKind::Unsaved]) {
@@ -158,21 +159,21 @@ pub(super) fn new_folders(facts: &Status, list: &mut ProblemList<'_>) {
     let what = if folders.len() == 1 { "newly selected folder has" } else { "newly selected folders have" };
     let problem = list
         .add(ProblemKind::Unsaved, format!("the {what} no backup yet: {names}"))
-        .plainly(format!("The {what} no backup yet: {names}."))
-        .discreetly(format!("The {what} no backup yet."));
+        .ui_headline(format!("The {what} no backup yet: {names}."))
+        .notification_text(format!("The {what} no backup yet."));
     let advice = match facts.local.hold {
         _ if facts.local.is_working => "A backup is running.".into(),
         Some(hold) => format!("Potluck waits for {}.", hold.text()),
         None => "The next backup includes the new selection.".into(),
     };
-    problem.then(&advice).advise(advice);
+    problem.ui_advice(&advice).advise(advice);
     if !facts.local.is_working {
-        problem.offer(run(job));
+        problem.offer(run_remedy(job));
     }
 }
 
 /// Reports gaps. The vault has those of all backups. The journal has those of the agent's last run, and when they grew.
-pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let journal = facts.local.journal.as_ref();
     let Some(gaps) = facts.computer.as_ref().map(|computer| &computer.gaps).or(journal.map(|journal| &journal.gaps))
     else {
@@ -180,21 +181,21 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
     };
     for kind in [ProblemKind::Disk, ProblemKind::Full, ProblemKind::Rotten, ProblemKind::LeftOut] {
         let cause = kind.policy().cause;
-        let describe = |gaps: &Gaps| gaps.text(|gap| Cause::of_gap(gap) == cause);
+        let describe = |gaps: &Gaps| gaps.text(|gap| NotificationCause::of_gap(gap) == cause);
         let Some(text) = describe(gaps) else { continue };
         let is_in_journal = journal.is_some_and(|journal| describe(&journal.gaps).is_some());
-        list.witness = if is_in_journal { Witness::Computer } else { Witness::Vault };
-        let advice = match facts.room() {
+        list.witness = if is_in_journal { FactSource::Computer } else { FactSource::Vault };
+        let advice = match facts.free_space() {
             Some(room) if kind == ProblemKind::Full => {
                 let free = human::size(room);
-                format!("The next backup tries again, and about {free} are free now. {}", facts.ways_to_room())
+                format!("The next backup tries again, and about {free} are free now. {}", facts.space_advice())
             }
             _ if kind == ProblemKind::Rotten => "Put the sound version back, and have the disk checked.".into(),
             _ => "You can mend each gap, or accept it.".into(),
         };
         let problem = list.add(kind, format!("this computer's last backup has a gap: {text}"));
         if kind == ProblemKind::Full {
-            problem.then(facts.plain_ways_to_room());
+            problem.ui_advice(facts.ui_space_advice());
         }
         problem
             .event(journal.and_then(|journal| journal.grown_ms.get(&cause).copied()).unwrap_or(0))
@@ -210,7 +211,7 @@ const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
     (GapKind::Cache, ProblemKind::Cache, "It is left out. To back it up, run 'potluck gaps --keep PATH'."),
 ];
 
-pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn remarks(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let remarks = &facts.local.remarks;
     for &(remark, kind, advice) in REMARKS {
         let Some(text) = remarks.text(|gap_kind| gap_kind == remark) else { continue };
@@ -218,30 +219,30 @@ pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
         let names = remarks.open().filter(|gap| gap.kind == remark).map(|gap| human::name(gap.path.as_bytes()));
         let names = Vec::from_iter(names.take(MAX_NAMED_PATHS)).join(", ");
         list.add(kind, format!("this computer has {text}: {names}"))
-            .plainly(format!("This computer has {text}: {names}."))
+            .ui_headline(format!("This computer has {text}: {names}."))
             .event(event.unwrap_or(0))
             .advise(advice)
-            .discreetly(format!("This computer has {text}."));
+            .notification_text(format!("This computer has {text}."));
     }
 }
 
 /// Reports mounted file systems that the backup has skipped.
-pub(super) fn mounts(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn mounts(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     for path in &facts.local.omitted_mounts {
         let name = human::name(path.as_bytes());
         list.add(
             ProblemKind::Mount,
             format!("{name} is left out, as it is a mounted cloud or an open encrypted folder"),
         )
-        .plainly(format!("{name} is left out, as it is a mounted cloud or an open encrypted folder."))
+        .ui_headline(format!("{name} is left out, as it is a mounted cloud or an open encrypted folder."))
         .about(path)
         .advise("'potluck gaps --keep PATH' backs it up too, and 'potluck gaps --accept PATH' ends this note.")
-        .discreetly("A mounted cloud or an open encrypted folder is left out. 'potluck status' names it.");
+        .notification_text("A mounted cloud or an open encrypted folder is left out. 'potluck status' names it.");
     }
 }
 
 /// Reports a mount that cannot upload, and a gateway that is down.
-pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn other_writers(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     if facts.is_staging_stuck {
         list.add(ProblemKind::Staged, "changes made in a mount do not reach the cluster").offer(Remedy::ReviewMount);
     }
@@ -252,21 +253,21 @@ pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 /// Reports the conflict copies that a mount has detected.
-pub(super) fn conflicts(facts: &Status, list: &mut ProblemList<'_>) {
-    for NotedConflict { path, copy, found_ms, .. } in &facts.conflicts {
+pub(super) fn conflicts(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    for SavedConflict { path, copy, found_ms, .. } in &facts.conflicts {
         let problem = match ConflictKind::of(path.as_bytes(), copy.as_bytes()) {
             ConflictKind::BothChanged => list
                 .add(ProblemKind::Conflict, format!("two computers changed {path}, and one version is kept as {copy}"))
-                .plainly(format!("Two computers changed {path}. One of the versions is kept as {copy}.")),
+                .ui_headline(format!("Two computers changed {path}. One of the versions is kept as {copy}.")),
             ConflictKind::Renamed => {
                 let what = format!("renamed {copy} to {path} while another changed it");
                 list.add(ProblemKind::Conflict, format!("one computer {what}, and the change is only in {copy}"))
-                    .plainly(format!("One computer {what}. The change is only in {copy}."))
+                    .ui_headline(format!("One computer {what}. The change is only in {copy}."))
             }
             ConflictKind::Unfinished => {
                 let what = format!("mount ended while {path} was being written");
                 list.add(ProblemKind::Conflict, format!("a {what}, and what was written so far is kept as {copy}"))
-                    .plainly(format!("A {what}. What was written so far is kept as {copy}."))
+                    .ui_headline(format!("A {what}. What was written so far is kept as {copy}."))
             }
         };
         problem
@@ -274,6 +275,6 @@ pub(super) fn conflicts(facts: &Status, list: &mut ProblemList<'_>) {
             .since(*found_ms)
             .event(*found_ms)
             .advise("Compare the two files, and then remove or rename that copy.")
-            .discreetly("Two computers changed the same file in a mount, and both versions are kept.");
+            .notification_text("Two computers changed the same file in a mount, and both versions are kept.");
     }
 }

@@ -3,11 +3,11 @@
 
 use potluck_proto::time_units::DAY_MS;
 
-use super::backups::run;
+use super::backups::run_remedy;
 use super::upkeep::add_losses;
 use super::{ProblemList, days, overdue};
-use crate::computers::Consent;
-use crate::health::facts::{BY_HAND_MS, Status};
+use crate::computers::RetentionConsent;
+use crate::health::facts::{HealthStatus, MANUAL_BACKUP_VALIDITY_MS};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::human;
 use crate::message::Remedy;
@@ -18,9 +18,10 @@ const OVERDUE_KINDS: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Fail
 const RECOVERY_REPORT_PERIOD_MS: u64 = 14 * DAY_MS;
 
 /// Reports the decisions that an unattended recovery has made without asking.
-pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn recovered(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(recovery) = &facts.local.recovery else { return };
-    let Some(ended_ms) = recovery.ended_ms.filter(|ms| facts.true_ms().abs_diff(*ms) < RECOVERY_REPORT_PERIOD_MS)
+    let Some(ended_ms) =
+        recovery.ended_ms.filter(|ms| facts.corrected_now_ms().abs_diff(*ms) < RECOVERY_REPORT_PERIOD_MS)
     else {
         return;
     };
@@ -28,8 +29,8 @@ pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
     if let Some(loss) = &recovery.plan.unasked_loss {
         let files = human::count(loss.files, "file");
         list.add(ProblemKind::Recovered, format!("{host:?} had lost {files} before the backup that came back"))
-            .plainly(format!("{} had lost {files} before the backup that came back.", human::name(host.as_bytes())))
-            .then("If that was not on purpose, an earlier backup has them.")
+            .ui_headline(format!("{} had lost {files} before the backup that came back.", human::name(host.as_bytes())))
+            .ui_advice("If that was not on purpose, an earlier backup has them.")
             .about(host)
             .since(ended_ms)
             .advise("If that was not on purpose, an earlier backup has them.")
@@ -39,55 +40,55 @@ pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
         let files = human::count(recovery.late_conflicts, "file");
         list.add(ProblemKind::Recovered, format!("the last backup of {host:?} has another version of {files}"))
             .since(ended_ms)
-            .plainly(format!("The old computer's last backup has another version of {files}."))
-            .then("Nothing was overwritten: those versions are put aside.")
+            .ui_headline(format!("The old computer's last backup has another version of {files}."))
+            .ui_advice("Nothing was overwritten: those versions are put aside.")
             .event(recovery.late_conflicts)
             .advise("Nothing was overwritten: 'potluck recover --yes' names the folder with those versions.");
     }
 }
 
 /// Reports an unfinished recovery or revocation, backups that wait for a second node, and a duplicated device key.
-pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn succession(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let local = &facts.local;
     if local.is_recovering() {
         list.add(ProblemKind::Unsaved, "your files are still coming back")
-            .plainly("Your files are still coming back.")
-            .then("Backups begin after that.")
+            .ui_headline("Your files are still coming back.")
+            .ui_advice("Backups begin after that.")
             .advise("Backups begin after that.")
             .offer(Remedy::Recover);
     }
     if local.waits_for_first_friend {
         list.add(ProblemKind::Unsaved, "your backups wait for the first friend, as you have chosen")
-            .plainly("Your backups wait for the first friend, as you have chosen.")
-            .then("They begin by themselves once a friend has joined.")
+            .ui_headline("Your backups wait for the first friend, as you have chosen.")
+            .ui_advice("They begin by themselves once a friend has joined.")
             .advise("With 'potluck join --disk FOLDER' they begin at once, on another disk.")
             .offer(Remedy::Invite);
     }
     if local.recovery.as_ref().is_some_and(|recovery| recovery.handover.is_some()) {
         list.add(ProblemKind::Recovery, "the old computer has not made its last backup yet")
-            .plainly("Your old computer has not made its last backup yet.")
-            .then("Switch it on, and press “Back up now” there.")
+            .ui_headline("Your old computer has not made its last backup yet.")
+            .ui_advice("Switch it on, and press “Back up now” there.")
             .advise("Switch it on, and run 'potluck agent now' there.")
-            .by_absence(true)
+            .delay_if_nodes_down(true)
             .offer(Remedy::Recover);
     } else if local.recovery.as_ref().is_some_and(|recovery| recovery.provisional_ms.is_some()) {
         list.add(ProblemKind::Recovery, "the lost computer may have a newer backup than the one that came back")
-            .plainly("The lost computer may have a newer backup than the one that came back.")
-            .then("Its files follow once enough machines are on.")
+            .ui_headline("The lost computer may have a newer backup than the one that came back.")
+            .ui_advice("Its files follow once enough machines are on.")
             .advise("Its files follow once enough machines are on.")
-            .by_absence(true)
+            .delay_if_nodes_down(true)
             .offer(Remedy::Recover);
     }
-    if local.is_shutting_out {
+    if local.is_revoking_lost_computer {
         list.add(ProblemKind::Recovery, "shutting the lost computer out is not finished")
-            .plainly("The lost computer is not shut out yet.")
-            .then("Potluck keeps trying. If this stays, shut it out under Settings.")
+            .ui_headline("The lost computer is not shut out yet.")
+            .ui_advice("Potluck keeps trying. If this stays, shut it out under Settings.")
             .advise("If 'potluck agent log' says that it needs your words, run 'potluck device revoke NAME'.")
             .offer(Remedy::RunAgent);
     }
     if let Some(twin) = local.lineage.twin(facts.now_ms) {
         list.add(ProblemKind::Twin, format!("another computer, {:?}, backs up with this one's key", twin.host))
-            .plainly(format!("Another computer, {}, uses this one's key.", human::name(twin.host.as_bytes())))
+            .ui_headline(format!("Another computer, {}, uses this one's key.", human::name(twin.host.as_bytes())))
             .about(&twin.host)
             .since(twin.since_ms)
             .advise("That happens when a home folder is copied, and it mixes the backups of both.")
@@ -96,22 +97,22 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 /// Reports computers whose backups have stopped, and old backups to which no computer applies retention.
-pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn all(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     for computer in facts.computers.iter().filter(|computer| computer.is_active()) {
         let name = &computer.name;
         if !computer.is_this {
             add_losses(&computer.losses, Some(name), list);
         }
         let Some(last_ms) = computer.expected_since_ms() else { continue };
-        let Some(age) = overdue(last_ms, 0, facts.true_ms()) else { continue };
+        let Some(age) = overdue(last_ms, 0, facts.corrected_now_ms()) else { continue };
         let text = match computer.backed_up_ms {
             Some(_) => format!("the last nightly backup of {name:?} was {age} ago"),
             None => format!("the vault has no backup by {name:?}, set up {age} ago"),
         };
-        let time = days(facts.true_ms().saturating_sub(last_ms));
+        let time = days(facts.corrected_now_ms().saturating_sub(last_ms));
         if !computer.is_this {
             list.add(ProblemKind::Stopped, text)
-                .plainly(format!("Your computer {} has made no backup for {time}.", human::name(name.as_bytes())))
+                .ui_headline(format!("Your computer {} has made no backup for {time}.", human::name(name.as_bytes())))
                 .about(name)
                 .since(last_ms + OVERDUE_MS)
                 .advise("Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.")
@@ -122,15 +123,15 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
         {
             // The local runs seem to succeed, but the vault has no backup, which is stronger evidence.
             list.add(ProblemKind::Stopped, text)
-                .plainly(format!("The club has got no backup from this computer for {time}."))
-                .then("Back up now, and look whether that ends well.")
+                .ui_headline(format!("The club has got no backup from this computer for {time}."))
+                .ui_advice("Back up now, and look whether that ends well.")
                 .since(last_ms + OVERDUE_MS)
-                .offer(run(job));
+                .offer(run_remedy(job));
         }
     }
 
     let active = || facts.computers.iter().filter(|computer| computer.is_active());
-    if active().any(|computer| computer.is_scheduled && computer.wish.thinning != Consent::Refused)
+    if active().any(|computer| computer.is_scheduled && computer.retention.consent != RetentionConsent::Refused)
         && !active().any(|computer| computer.may_prune)
     {
         list.add(ProblemKind::Unpruned, "none of your computers may delete by itself, so all old backups stay").advise(
@@ -138,9 +139,10 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
              now and then. 'potluck agent set --thin off' ends this note.",
         );
     } else if let Some(requester) =
-        active().find(|computer| computer.wish.thinning == Consent::Given && !computer.may_prune)
-        && !active()
-            .any(|computer| if computer.is_this { computer.may_prune && facts.is_thinned } else { computer.thins() })
+        active().find(|computer| computer.retention.consent == RetentionConsent::Given && !computer.may_prune)
+        && !active().any(|computer| {
+            if computer.is_this { computer.may_prune && facts.applies_retention } else { computer.applies_retention() }
+        })
     {
         list.add(ProblemKind::Unpruned, format!("no computer thins out the backups of {:?}", requester.name))
             .about(&requester.name)
@@ -149,31 +151,31 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 /// Reports that this computer has no recent backup, unless another problem already explains why.
-pub(super) fn unsaved(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn unsaved(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(computer) = &facts.computer else { return };
     let job = facts.scheduled.first();
     if (computer.restores_only && job.is_none()) || list.has(&[ProblemKind::Unsaved]) || list.has(&OVERDUE_KINDS) {
         return;
     }
-    let text = match computer.backed_up_ms.map(|ms| overdue(ms, BY_HAND_MS - OVERDUE_MS, facts.now_ms)) {
+    let text = match computer.backed_up_ms.map(|ms| overdue(ms, MANUAL_BACKUP_VALIDITY_MS - OVERDUE_MS, facts.now_ms)) {
         None => "this computer has no backup yet".into(),
         Some(Some(age)) if job.is_none() => format!("this computer's last backup was {age} ago"),
         Some(_) => return,
     };
     let problem = list.add(ProblemKind::Unsaved, text);
     if computer.backed_up_ms.is_none() {
-        problem.plainly("This computer has no backup yet.");
+        problem.ui_headline("This computer has no backup yet.");
     }
     match job {
         Some(job) if job.is_nightly && facts.local.is_working => problem
-            .then("Its first backup is under way.")
+            .ui_advice("Its first backup is under way.")
             .advise("Its first backup has not finished. It runs now: let it work.")
-            .discreetly("This computer's first backup has not finished."),
+            .notification_text("This computer's first backup has not finished."),
         Some(job) => problem
-            .then("Its first backup has not finished.")
+            .ui_advice("Its first backup has not finished.")
             .advise("Its first backup has not finished. If that runs now, let it work.")
-            .discreetly("This computer's first backup has not finished.")
-            .offer(run(job)),
+            .notification_text("This computer's first backup has not finished.")
+            .offer(run_remedy(job)),
         None => problem
             .advise("If it only restores or mounts, say so with 'potluck gaps --restores-only on'.")
             .offer(Remedy::SetUp),

@@ -4,7 +4,7 @@
 use potluck_proto::time_units::DAY_MS;
 
 use super::{ProblemList, overdue};
-use crate::health::facts::{Newcomer, Status};
+use crate::health::facts::{HealthStatus, NewNode};
 use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
@@ -16,10 +16,10 @@ const SHEET_CHECK_INTERVAL_MS: u64 = 365 * DAY_MS;
 const NEW_NODE_REPORT_PERIOD_MS: u64 = 7 * DAY_MS;
 
 /// Reminds the member to check the recovery sheet, to update copies on external disks, and to upgrade.
-pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
+pub(super) fn own_reminders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let local = &facts.local;
     if let Some(checked_ms) =
-        local.words_checked_ms.filter(|ms| facts.true_ms().saturating_sub(*ms) >= SHEET_CHECK_INTERVAL_MS)
+        local.phrase_checked_ms.filter(|ms| facts.corrected_now_ms().saturating_sub(*ms) >= SHEET_CHECK_INTERVAL_MS)
     {
         list.add(ProblemKind::Words, "you have not checked your recovery sheet for a year")
             .since(checked_ms + SHEET_CHECK_INTERVAL_MS)
@@ -30,7 +30,8 @@ pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
             .offer(Remedy::CheckSheet);
     }
     for (folder, copy) in &local.copies.all {
-        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|disk| disk.is_old(facts.true_ms())) else {
+        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|disk| disk.is_old(facts.corrected_now_ms()))
+        else {
             continue;
         };
         let advice = match copy.failure {
@@ -38,12 +39,12 @@ pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
             None => "Plug its disk in for a while.",
         };
         list.add(ProblemKind::Copy, "a copy of your backups has not been updated for a month")
-            .plainly(format!("The copy in {} has not been updated for a month.", human::path(folder)))
-            .then(if copy.failure.is_some() { "The last try has failed." } else { advice })
+            .ui_headline(format!("The copy in {} has not been updated for a month.", human::path(folder)))
+            .ui_advice(if copy.failure.is_some() { "The last try has failed." } else { advice })
             .about(human::path(folder))
             .advise(advice);
     }
-    let mut versions = Vec::from_iter(local.members_versions.iter().filter_map(|text| version(text)));
+    let mut versions = Vec::from_iter(local.node_versions.iter().filter_map(|text| version(text)));
     versions.sort_unstable();
     // Use the second highest version, since a single node may be lying.
     if let [.., newer @ [major, minor, patch], _] = versions[..]
@@ -62,46 +63,48 @@ fn version(text: &str) -> Option<[u16; 3]> {
 }
 
 /// Reports an outdated recovery sheet, friends whose backups have stopped, and new nodes.
-pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
-    if let Some(text) = &facts.sheet_doubt {
+pub(super) fn cluster_news(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    if let Some(text) = &facts.outdated_sheet {
         list.add(ProblemKind::Sheet, text)
             .advise("If none of them is up, you must know another's address.")
             .offer(Remedy::PrintSheet);
     }
-    for member in facts.club.iter().filter(|member| !member.own && member.tells_club) {
+    for member in facts.members.iter().filter(|member| !member.own && member.tells_club) {
         // Wait one more day, so that the member's own agent notifies them first.
-        if let Some(last_ms) = member.last_backup_ms.filter(|ms| overdue(*ms, DAY_MS, facts.true_ms()).is_some()) {
+        if let Some(last_ms) =
+            member.last_backup_ms.filter(|ms| overdue(*ms, DAY_MS, facts.corrected_now_ms()).is_some())
+        {
             let name = human::name(member.name.as_bytes());
             list.add(ProblemKind::Friend, format!("no backup has been made for more than three days by: {name}"))
-                .plainly(format!("{name} has made no backup for more than three days."))
+                .ui_headline(format!("{name} has made no backup for more than three days."))
                 .about(name)
                 .event(last_ms)
                 .advise("They have asked that you are told.");
         }
     }
-    let is_news = |node: &&Newcomer| node.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !node.is_here;
+    let is_news = |node: &&NewNode| node.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !node.is_here;
     let joined = Vec::from_iter(facts.newcomers.iter().filter(is_news));
     if let Some(newest) = joined.first() {
         let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|node| !node.vetted));
-        let needs_confirmation = facts.outlook.governs && !unconfirmed.is_empty();
+        let needs_confirmation = facts.outlook.is_operator && !unconfirmed.is_empty();
         let (plain, plain_advice) = if needs_confirmation {
             (
-                format!("New in the club, and not confirmed yet: {}.", Newcomer::plain_names(&unconfirmed)),
+                format!("New in the club, and not confirmed yet: {}.", NewNode::ui_names(&unconfirmed)),
                 "Under Club, confirm each machine that you know, and remove any other.",
             )
-        } else if facts.outlook.governs {
+        } else if facts.outlook.is_operator {
             (
-                format!("All machines that joined in the last week are confirmed: {}.", Newcomer::plain_names(&joined)),
+                format!("All machines that joined in the last week are confirmed: {}.", NewNode::ui_names(&joined)),
                 "Under Club, you can still remove one.",
             )
         } else {
-            (format!("New in the club: {}.", Newcomer::plain_names(&joined)), "If that surprises you, ask the founder.")
+            (format!("New in the club: {}.", NewNode::ui_names(&joined)), "If that surprises you, ask the founder.")
         };
-        list.add(ProblemKind::Joined, format!("new in your cluster: {}", Newcomer::names(&joined)))
-            .plainly(plain)
-            .then(plain_advice)
+        list.add(ProblemKind::Joined, format!("new in your cluster: {}", NewNode::names(&joined)))
+            .ui_headline(plain)
+            .ui_advice(plain_advice)
             .since(newest.seen_ms)
             .event(newest.seen_ms)
-            .advise(Newcomer::advice(&joined));
+            .advise(NewNode::advice(&joined));
     }
 }

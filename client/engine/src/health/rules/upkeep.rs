@@ -7,8 +7,8 @@ use potluck_proto::time_units::DAY_MS;
 
 use super::ProblemList;
 use crate::computers::LargeLoss;
-use crate::computers::losses::LossNews;
-use crate::health::facts::Status;
+use crate::computers::losses::LossDescription;
+use crate::health::facts::HealthStatus;
 use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
@@ -20,14 +20,14 @@ const LOSS_REMINDER_MS: u64 = 7 * DAY_MS;
 
 const SEE_LOG: &str = "'potluck agent log' says why. Correct that first.";
 
-pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
-    let chores = &facts.chores;
-    if chores.damaged.is_some() {
+pub(super) fn maintenance_steps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let chores = &facts.maintenance;
+    if chores.damaged_sample_seed.is_some() {
         list.add(ProblemKind::Damaged, "some data came back damaged")
             .advise("No old backup is thinned out until that sample is sound.")
             .offer(Remedy::CheckData);
     }
-    if chores.true_ms.is_some() {
+    if chores.corrected_time_ms.is_some() {
         list.add(ProblemKind::Clock, "this computer's clock differs from the other machines' by more than a day")
             .advise("Set the clock. Until then, no old backup is thinned out.")
             .offer(Remedy::RunAgent);
@@ -51,31 +51,31 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
             .advise(SEE_LOG)
             .offer(Remedy::RunAgent);
     }
-    if let Some(ms) = chores.stalled_ms(facts.true_ms()) {
+    if let Some(ms) = chores.stalled_ms(facts.corrected_now_ms()) {
         let time = human::span(Duration::from_millis(ms));
         list.add(ProblemKind::Stalled, format!("checking or pruning the backups has made no progress for {time}"))
             .advise(SEE_LOG)
             .offer(Remedy::RunAgent);
     }
 
-    add_losses(&chores.shrunk, None, list);
-    if let Some(since_ms) = chores.crowded_ms {
+    add_losses(&chores.large_losses, None, list);
+    if let Some(since_ms) = chores.low_space_since_ms {
         list.add(ProblemKind::Thinning, "room is short, so deleted files will be kept for less than 90 days")
             .since(since_ms)
             .event(since_ms)
             .advise(format!(
                 "The oldest go {WARNING_DAYS} days after the first such notice. Put back what you still need. {}",
-                facts.ways_to_room()
+                facts.space_advice()
             ))
-            .offer(facts.more_room());
+            .offer(facts.space_remedy());
     }
-    for adoption in chores.adoptions() {
+    for adoption in chores.pending_retentions() {
         let date = human::date(adoption.begins_ms(facts.now_ms));
         list.add(
             ProblemKind::Adopted,
             format!("the old backups of {:?} will be thinned out from {date}", adoption.name),
         )
-        .plainly(format!(
+        .ui_headline(format!(
             "The old backups of {} will be thinned out from {date}.",
             human::name(adoption.name.as_bytes())
         ))
@@ -91,14 +91,16 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
 
 /// Reports recent large losses of files on this computer, or on the computer named `other`.
 pub(super) fn add_losses(losses: &[LargeLoss], other: Option<&str>, list: &mut ProblemList<'_>) {
-    let now_ms = list.facts.true_ms();
-    let Some(LossNews { found_ms, text, advice }) = LargeLoss::describe(losses, LOSS_DAYS, now_ms) else { return };
+    let now_ms = list.facts.corrected_now_ms();
+    let Some(LossDescription { found_ms, text, advice }) = LargeLoss::describe(losses, LOSS_DAYS, now_ms) else {
+        return;
+    };
     // The remedy compares with "latest", which only refers to this computer's backups.
     let before =
         losses.iter().find(|loss| loss.found_ms == found_ms && other.is_none()).and_then(|loss| loss.before.clone());
     let reminder_ms = found_ms.saturating_add(LOSS_REMINDER_MS);
     list.add(ProblemKind::Shrunk, other.map_or(text.clone(), |name| format!("on {name:?}, {text}")))
-        .plainly(format!(
+        .ui_headline(format!(
             "Many files have disappeared from {}: {text}.",
             other.map_or("this computer".into(), |name| human::name(name.as_bytes()))
         ))

@@ -1,10 +1,10 @@
 //! Renders every kind of problem for the terminal and the web UI, and compares the result with `wording.txt`.
 
 use super::{Kind, NOW, Quota, healthy, json, shown, troubled};
-use crate::health::Status;
+use crate::health::HealthStatus;
 use crate::human;
 
-fn render(facts: &Status, kind: Kind) -> String {
+fn render(facts: &HealthStatus, kind: Kind) -> String {
     let problems = facts.problems();
     let problem = problems.iter().find(|problem| problem.kind == kind).unwrap();
     let page = problem.summary.join(" ");
@@ -23,7 +23,7 @@ fn every_kind_is_worded_as_the_file_has_it() {
     for kind in Kind::ALL.iter().copied().filter(|kind| !matches!(kind, Kind::No | Kind::Careful)) {
         let mut facts = troubled(kind);
         let for_member = render(&facts, kind);
-        facts.outlook.governs = true;
+        facts.outlook.is_operator = true;
         let for_founder = render(&facts, kind);
         all += &format!("{}\n{for_member}", kind.policy().name);
         if for_founder != for_member {
@@ -51,18 +51,18 @@ fn the_page_names_whom_a_problem_is_about() {
 
 #[test]
 fn a_first_backup_takes_the_headline_but_hides_no_loss() {
-    let under_way = |mut facts: Status| {
+    let under_way = |mut facts: HealthStatus| {
         facts.computer.as_mut().unwrap().backed_up_ms = None;
-        json!(facts.for_page())["under_way"].clone()
+        json!(facts.for_web_ui())["under_way"].clone()
     };
     assert_eq!(under_way(healthy()), "first-backup");
     assert_eq!(under_way(troubled(Kind::Careful)), "first-backup");
     assert!(under_way(troubled(Kind::No)).is_null());
-    assert!(json!(healthy().for_page())["under_way"].is_null());
+    assert!(json!(healthy().for_web_ui())["under_way"].is_null());
 }
 
 #[test]
 fn room_counts_files_and_not_their_spare_copies() {
-    let room = Status { quota: Some(Quota { limit: 1000, used: 200 }), ..healthy() }.file_room().unwrap();
+    let room = HealthStatus { quota: Some(Quota { limit: 1000, used: 200 }), ..healthy() }.space_usage().unwrap();
     assert_eq!((room.used, room.sure, room.borrowed), (Some(100), 400, 0));
 }

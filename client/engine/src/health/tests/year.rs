@@ -1,28 +1,30 @@
 //! Simulates years of the agent's scheduling and notifications, on a laptop whose friends' nodes are often off.
 
 use jiff::tz::TimeZone;
-use potluck_proto::notice::Channel;
+use potluck_proto::notice::NotificationChannel;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS, MINUTE_MS};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::healthy;
-use crate::health::{Findings, Letter, LocalFacts, ScheduledBackup, Status, Told};
-use crate::nightly::{Circumstances, Hold, Journal, Next, Outcome, Record, Settings};
+use crate::health::{
+    HealthFindings, HealthStatus, LocalFacts, NotificationState, PendingNotification, ScheduledBackup,
+};
+use crate::nightly::{AgentJournal, AgentSettings, HoldReason, NextRun, ProfileRecord, RunConditions, RunOutcome};
 
 /// A midnight in UTC.
 const START_MS: u64 = 20_000 * DAY_MS;
 const STEP_MS: u64 = 10 * MINUTE_MS;
 
-fn next(now_ms: u64, settings: &str, journal: &Journal, how: Circumstances) -> Next {
-    Next::at(now_ms, &TimeZone::UTC, &settings.parse().unwrap(), journal, how)
+fn next(now_ms: u64, settings: &str, journal: &AgentJournal, how: RunConditions) -> NextRun {
+    NextRun::at(now_ms, &TimeZone::UTC, &settings.parse().unwrap(), journal, how)
 }
 
 #[test]
 fn backups_keep_to_their_times_and_survive_a_clock_that_is_set_back() {
     let due = |settings, last_minute: u64, now_ms| {
-        let journal = Journal { since_ms: START_MS + last_minute * MINUTE_MS, ..Journal::default() };
-        (next(now_ms, settings, &journal, Circumstances::default()).due_ms - START_MS) / MINUTE_MS
+        let journal = AgentJournal { since_ms: START_MS + last_minute * MINUTE_MS, ..AgentJournal::default() };
+        (next(now_ms, settings, &journal, RunConditions::default()).due_ms - START_MS) / MINUTE_MS
     };
     let later = START_MS + 9 * DAY_MS;
     assert_eq!([0, 170, 181, 1400].map(|last| due("", last, later)), [180, 1620, 1620, 1620]);
@@ -32,30 +34,30 @@ fn backups_keep_to_their_times_and_survive_a_clock_that_is_set_back() {
 
 #[test]
 fn hours_metering_battery_and_pauses_hold_the_work() {
-    let hold = |settings, hour, how| next(START_MS + hour * HOUR_MS, settings, &Journal::default(), how).hold;
-    let calm = Circumstances::default();
+    let hold = |settings, hour, how| next(START_MS + hour * HOUR_MS, settings, &AgentJournal::default(), how).hold;
+    let calm = RunConditions::default();
     assert_eq!(
         [21, 22, 5, 6].map(|hour| hold("hours = '22:00-06:00'", hour, calm).is_some()),
         [true, false, false, true]
     );
-    let journal = Journal { since_ms: START_MS, ..Journal::default() };
+    let journal = AgentJournal { since_ms: START_MS, ..AgentJournal::default() };
     assert_eq!(next(START_MS, "hours = '9:00-17:00'", &journal, calm).start_ms, START_MS + 9 * HOUR_MS);
-    let metered = Circumstances { is_metered: true, ..calm };
-    assert_eq!([hold("", 0, metered), hold("metered = true", 0, metered)], [Some(Hold::Metered), None]);
-    assert_eq!(hold("", 0, Circumstances { is_battery_low: true, ..calm }), Some(Hold::Battery));
-    let paused = Circumstances { paused_until_ms: START_MS + HOUR_MS, ..calm };
-    assert_eq!([hold("", 0, paused), hold("", 1, paused)], [Some(Hold::Paused), None]);
+    let metered = RunConditions { is_metered: true, ..calm };
+    assert_eq!([hold("", 0, metered), hold("metered = true", 0, metered)], [Some(HoldReason::Metered), None]);
+    assert_eq!(hold("", 0, RunConditions { is_battery_low: true, ..calm }), Some(HoldReason::Battery));
+    let paused = RunConditions { paused_until_ms: START_MS + HOUR_MS, ..calm };
+    assert_eq!([hold("", 0, paused), hold("", 1, paused)], [Some(HoldReason::Paused), None]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
-    let settings = Settings::default();
+    let settings = AgentSettings::default();
     let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
     for seed in 0..10 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut state = Told::default();
-        let mut journal = Journal { since_ms: START_MS, ..Journal::default() };
+        let mut state = NotificationState::default();
+        let mut journal = AgentJournal { since_ms: START_MS, ..AgentJournal::default() };
         let mut trouble = None;
         let mut good_ms = START_MS;
         let mut late_for = 0;
@@ -64,35 +66,43 @@ fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
         let mut has_failed = false;
         for day in 0..365 {
             if rng.random_ratio(1, 8) {
-                trouble = [Outcome::Unreached, Outcome::Failed, Outcome::Unfinished, Outcome::PutOff]
-                    .get(rng.random_range(0..9))
-                    .copied();
+                trouble =
+                    [RunOutcome::NodesUnavailable, RunOutcome::Failed, RunOutcome::Unfinished, RunOutcome::Postponed]
+                        .get(rng.random_range(0..9))
+                        .copied();
             }
             let wakes = rng.random_range(0..18);
             let friends_wake = rng.random_range(0..20);
             let awake = if day % 50 > 42 { 0..0 } else { wakes * HOUR_MS..22 * HOUR_MS };
             for time in awake.step_by(STEP_MS as usize) {
                 let now = START_MS + day * DAY_MS + time;
-                let how = Circumstances { is_metered: trouble == Some(Outcome::PutOff), ..Circumstances::default() };
-                let Next { due_ms, hold, .. } = Next::at(now, &zone, &settings, &journal, how);
+                let how =
+                    RunConditions { is_metered: trouble == Some(RunOutcome::Postponed), ..RunConditions::default() };
+                let NextRun { due_ms, hold, .. } = NextRun::at(now, &zone, &settings, &journal, how);
                 if due_ms <= now && hold.is_none() {
-                    let usual = if time < friends_wake * HOUR_MS { Outcome::Unreached } else { Outcome::Done };
+                    let usual =
+                        if time < friends_wake * HOUR_MS { RunOutcome::NodesUnavailable } else { RunOutcome::Done };
                     let outcome = trouble.unwrap_or(usual);
                     journal.begin(now);
                     journal.end(outcome, 0, now);
-                    has_failed |= outcome == Outcome::Failed;
-                    if outcome == Outcome::Done {
+                    has_failed |= outcome == RunOutcome::Failed;
+                    if outcome == RunOutcome::Done {
                         (good_ms, has_failed) = (now, false);
                     }
                 }
-                if state.is_look_due(&journal, now) {
+                if state.is_check_due(&journal, now) {
                     if state.is_survey_due(&journal, now) {
-                        state.surveyed(&Findings::of(&healthy()), now);
+                        state.record_survey(&HealthFindings::of(&healthy()), now);
                     }
-                    state.judge(findings_for_runs(&journal, hold, now), &[Channel::Mail], "desk", now);
+                    state.process_check(
+                        findings_for_runs(&journal, hold, now),
+                        &[NotificationChannel::Mail],
+                        "desk",
+                        now,
+                    );
                 }
                 late_for = if now - good_ms > 2 * DAY_MS { late_for + STEP_MS } else { 0 };
-                for Letter { notice, .. } in state.outbox.drain(..) {
+                for PendingNotification { notice, .. } in state.outbox.drain(..) {
                     let has_cause = match &notice.cause[..] {
                         "well" => good_ms == now && !std::mem::take(&mut sent).is_empty(),
                         "failed" => has_failed,
@@ -118,10 +128,10 @@ fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
 }
 
 /// Returns the agent's findings from its journal alone, without a survey.
-fn findings_for_runs(journal: &Journal, hold: Option<Hold>, now_ms: u64) -> Findings {
-    let record = Record { profile: "nightly.toml".into(), since_ms: 0, succeeded_ms: None, failure: None };
+fn findings_for_runs(journal: &AgentJournal, hold: Option<HoldReason>, now_ms: u64) -> HealthFindings {
+    let record = ProfileRecord { profile: "nightly.toml".into(), since_ms: 0, succeeded_ms: None, failure: None };
     let facts = LocalFacts { journal: Some(journal.clone()), hold, ..LocalFacts::default() };
-    let mut status = Status::at_home(facts, now_ms);
+    let mut status = HealthStatus::from_local_facts(facts, now_ms);
     status.scheduled.push(ScheduledBackup { is_nightly: true, record: Some(record), ..ScheduledBackup::default() });
-    Findings::of(&status)
+    HealthFindings::of(&status)
 }

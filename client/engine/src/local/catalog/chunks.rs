@@ -16,8 +16,8 @@ use potluck_proto::sync::Mutex;
 use rusqlite::{Connection, params};
 
 use super::Catalog;
-use super::sealing::Sealing;
-use super::stripes::{enter, short};
+use super::sealing::RecordCipher;
+use super::stripes::{stripe_key, upsert_stripe};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::{PendingPointer, Pointer};
 
@@ -38,7 +38,7 @@ const LOOKAHEAD_PACKS: i64 = 2048;
 
 /// Why a stripe was known to be alive when its chunks were indexed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Basis {
+pub(crate) enum LivenessBasis {
     /// This device stored the stripe while the live set with this number was the newest.
     Born(u64),
     /// The stripe is needed by a state that follows the live set with this hash.
@@ -48,7 +48,7 @@ pub(crate) enum Basis {
 }
 
 /// Identifies a device's index. The devices of one computer trust different snapshots, so each has its own.
-pub(crate) struct Owner {
+pub(crate) struct IndexOwner {
     pub(crate) device: DeviceId,
     pub(crate) is_nightly: bool,
     /// Changing this makes all earlier records unreadable.
@@ -56,27 +56,27 @@ pub(crate) struct Owner {
 }
 
 /// The live set that a writer follows: its number and hash, and its contents if they can be read.
-pub(crate) struct Followed(pub(crate) (u64, Digest), pub(crate) Option<LiveSet>);
+pub(crate) struct FollowedLiveSet(pub(crate) (u64, Digest), pub(crate) Option<LiveSet>);
 
-impl Followed {
+impl FollowedLiveSet {
     /// Returns whether a stripe that was indexed on this basis is still alive under the live set.
-    fn keeps(&self, stripe: &StripeId, basis: Basis) -> bool {
+    fn keeps(&self, stripe: &StripeId, basis: LivenessBasis) -> bool {
         let Self((number, list), live_set) = self;
-        let is_younger = matches!(basis, Basis::Born(born) if born >= *number);
+        let is_younger = matches!(basis, LivenessBasis::Born(born) if born >= *number);
         *number == 0
             || is_younger
-            || basis == Basis::Needed(*list)
-            || live_set.as_ref().is_some_and(|live_set| live_set.lists(stripe))
+            || basis == LivenessBasis::Needed(*list)
+            || live_set.as_ref().is_some_and(|live_set| live_set.contains(stripe))
     }
 }
 
 /// One writer's view of its device's index.
-pub(crate) struct Index {
+pub(crate) struct ChunkIndex {
     catalog: Arc<Catalog>,
-    sealing: Sealing,
+    sealing: RecordCipher,
     role: i64,
     generation: i64,
-    followed: Followed,
+    followed: FollowedLiveSet,
     /// Maps the names of chunks that may not be in the lookup table yet to their packs.
     recent: Mutex<HashMap<i64, i64>>,
     is_table_empty: AtomicBool,
@@ -86,17 +86,17 @@ pub(crate) struct Index {
 
 struct Pack {
     stripe: StripeId,
-    basis: Basis,
+    basis: LivenessBasis,
     chunks: Vec<ChunkRef>,
 }
 
 impl Pack {
-    fn encode(stripe: &StripeId, basis: Basis, chunks: &[(ChunkRef, Pointer)]) -> Vec<u8> {
+    fn encode(stripe: &StripeId, basis: LivenessBasis, chunks: &[(ChunkRef, Pointer)]) -> Vec<u8> {
         let mut encoder = Encoder::new();
         match basis {
-            Basis::Unknown => encoder.u8(0),
-            Basis::Born(live_set) => encoder.u8(1).varint(live_set),
-            Basis::Needed(list) => encoder.u8(2).raw(list.as_bytes()),
+            LivenessBasis::Unknown => encoder.u8(0),
+            LivenessBasis::Born(live_set) => encoder.u8(1).varint(live_set),
+            LivenessBasis::Needed(list) => encoder.u8(2).raw(list.as_bytes()),
         };
         encoder.raw(stripe.as_bytes());
         for (chunk, at) in chunks {
@@ -108,9 +108,9 @@ impl Pack {
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         let basis = match decoder.u8("basis")? {
-            1 => Basis::Born(decoder.varint("sweep")?),
-            2 => Basis::Needed(decoder.id("list")?),
-            _ => Basis::Unknown,
+            1 => LivenessBasis::Born(decoder.varint("sweep")?),
+            2 => LivenessBasis::Needed(decoder.id("list")?),
+            _ => LivenessBasis::Unknown,
         };
         let stripe = decoder.id("stripe")?;
         let mut chunks = Vec::new();
@@ -127,9 +127,9 @@ impl Pack {
 }
 
 /// Lookups.
-impl Index {
+impl ChunkIndex {
     /// Opens a device's index. Returns `None` if the catalog cannot be written.
-    pub(crate) fn open(catalog: Arc<Catalog>, owner: &Owner, followed: Followed) -> Option<Self> {
+    pub(crate) fn open(catalog: Arc<Catalog>, owner: &IndexOwner, followed: FollowedLiveSet) -> Option<Self> {
         let sealing = catalog.sealing.within(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
         let role = i64::from(owner.is_nightly);
         let generation = sealing.name(&[]);
@@ -146,7 +146,7 @@ impl Index {
         if index.catalog.read(|connection| index.last_indexed_pack(connection)).is_none() {
             index.start_generation()?;
         }
-        index.settle();
+        index.flush_lookup_table();
         index
             .is_table_empty
             .store(index.catalog.read(|connection| index.last_indexed_pack(connection))? == 0, Ordering::Relaxed);
@@ -162,7 +162,7 @@ impl Index {
             connection.execute("DELETE FROM packs WHERE role = ?", [self.role])
         })?;
         if had_packs > 0 {
-            self.catalog.tidy_chunks();
+            self.catalog.remove_orphaned_chunks();
         }
         Some(())
     }
@@ -245,7 +245,7 @@ impl Index {
             ) JOIN stripes USING (stripe) GROUP BY stripe ORDER BY min(pack)";
         let found = self.catalog.read(|connection| {
             let mut query = connection.prepare_cached(sql)?;
-            query.query_map([self.role, short(stripe), LOOKAHEAD_PACKS], |row| row.get(0).map(StripeId))?.collect()
+            query.query_map([self.role, stripe_key(stripe), LOOKAHEAD_PACKS], |row| row.get(0).map(StripeId))?.collect()
         });
         found.unwrap_or_default()
     }
@@ -265,10 +265,10 @@ impl Index {
 }
 
 /// Updates.
-impl Index {
+impl ChunkIndex {
     /// Indexes chunks that the vault has, and marks the `covered` objects as completely indexed. Returns whether that
     /// succeeded.
-    pub(crate) fn add(&self, basis: Basis, chunks: &mut [(ChunkRef, Pointer)], covered: &[Pointer]) -> bool {
+    pub(crate) fn add(&self, basis: LivenessBasis, chunks: &mut [(ChunkRef, Pointer)], covered: &[Pointer]) -> bool {
         chunks.sort_unstable_by_key(|(_, at)| (at.stripe, at.offset));
         self.catalog.add(|connection| self.insert(connection, basis, chunks, covered)).is_some()
     }
@@ -279,9 +279,9 @@ impl Index {
         let packs = self.catalog.add(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO uncommitted VALUES (?, ?)")?;
             if let Some(stripe) = &stripe {
-                insert.execute([short(stripe), self.role])?;
+                insert.execute([stripe_key(stripe), self.role])?;
             }
-            self.insert(connection, Basis::Born(born), chunks, covered)
+            self.insert(connection, LivenessBasis::Born(born), chunks, covered)
         });
         self.own.lock().extend(stripe);
         let names = chunks
@@ -295,7 +295,7 @@ impl Index {
             recent.len() >= MAX_RECENT_CHUNKS
         };
         if is_full {
-            self.settle();
+            self.flush_lookup_table();
         }
     }
 
@@ -303,7 +303,7 @@ impl Index {
     fn insert(
         &self,
         connection: &Connection,
-        basis: Basis,
+        basis: LivenessBasis,
         chunks: &[(ChunkRef, Pointer)],
         covered: &[Pointer],
     ) -> rusqlite::Result<Vec<i64>> {
@@ -313,21 +313,21 @@ impl Index {
         let mut packs = Vec::new();
         for same_stripe in chunks.chunk_by(|(_, left), (_, right)| left.stripe == right.stripe) {
             let stripe = same_stripe[0].1.stripe;
-            enter(connection, &stripe, 0, None)?;
+            upsert_stripe(connection, &stripe, 0, None)?;
             for batch in same_stripe.chunks(PACK_SIZE) {
                 let sealed = self.sealing.seal(b"pack", &Pack::encode(&stripe, basis, batch));
-                packs.push(insert.insert(params![self.role, short(&stripe), sealed])?);
+                packs.push(insert.insert(params![self.role, stripe_key(&stripe), sealed])?);
             }
         }
         let mut cover = connection.prepare_cached("INSERT OR IGNORE INTO covered VALUES (?, ?, ?)")?;
         for at in covered {
-            cover.execute([self.name_of_location(at), self.role, short(&at.stripe)])?;
+            cover.execute([self.name_of_location(at), self.role, stripe_key(&at.stripe)])?;
         }
         Ok(packs)
     }
 
     /// Brings the lookup table up to date with all packs, including those of a process that was killed.
-    pub(crate) fn settle(&self) {
+    pub(crate) fn flush_lookup_table(&self) {
         let last = self.recent.lock().values().copied().max().unwrap_or(0);
         while let Some((mut rows, through)) = self
             .catalog
@@ -397,7 +397,7 @@ impl Index {
                 all.remove(stripe);
             }
         }
-        self.settle();
+        self.flush_lookup_table();
     }
 
     fn delete(&self, stripes: &[StripeId], statements: &[&str]) -> Option<()> {
@@ -406,7 +406,7 @@ impl Index {
         }
         self.catalog.write(|connection| {
             let mut all = statements.iter().flat_map(|sql| stripes.iter().map(move |stripe| (sql, stripe)));
-            all.try_for_each(|(sql, stripe)| connection.prepare_cached(sql)?.execute([short(stripe)]).map(drop))
+            all.try_for_each(|(sql, stripe)| connection.prepare_cached(sql)?.execute([stripe_key(stripe)]).map(drop))
         })
     }
 }
@@ -414,7 +414,7 @@ impl Index {
 impl Catalog {
     /// Removes the lookup table's rows whose packs are gone. It takes sixteen transactions, so that other processes can
     /// write in between.
-    pub(crate) fn tidy_chunks(&self) {
+    pub(crate) fn remove_orphaned_chunks(&self) {
         let live: Option<Vec<i64>> = self.read(|connection| {
             connection
                 .prepare("SELECT pack FROM packs INDEXED BY packs_by_stripe")?

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 /// Why the local catalog cannot store new records. Jobs still work, but may upload data that the vault already has.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CatalogFault {
+pub(crate) enum CatalogFault {
     /// Its disk is full, or nearly so.
     DiskFull {
         /// The catalog's folder.
@@ -23,7 +23,7 @@ pub enum CatalogFault {
 impl CatalogFault {
     /// Returns advice for the user, as a sentence.
     #[must_use]
-    pub fn advice(&self) -> &'static str {
+    pub(crate) fn advice(&self) -> &'static str {
         match self {
             Self::DiskFull { .. } => "Make room on that disk.",
             Self::Unusable { .. } => {

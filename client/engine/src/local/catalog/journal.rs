@@ -13,7 +13,7 @@ use rusqlite::{Connection, params};
 use tokio::time::Instant;
 
 use super::Catalog;
-use super::sealing::Sealing;
+use super::sealing::RecordCipher;
 use crate::cluster::WallClock;
 
 /// The time between two saves.
@@ -26,9 +26,9 @@ const MAX_UNSAVED_NOTES: usize = 50_000;
 const EXPIRY_MS: u64 = 14 * DAY_MS;
 
 /// The notes of one job.
-pub(crate) struct Journal {
+pub(crate) struct JobJournal {
     catalog: Arc<Catalog>,
-    sealing: Sealing,
+    sealing: RecordCipher,
     job: i64,
     clock: WallClock,
     state: Mutex<JournalState>,
@@ -47,7 +47,7 @@ fn remove(connection: &Connection, job: i64) -> rusqlite::Result<()> {
     connection.execute("DELETE FROM notes WHERE job = ?", [job]).map(drop)
 }
 
-impl Journal {
+impl JobJournal {
     /// Opens the journal of the job that `job` identifies, and deletes all expired journals.
     pub(crate) fn open(catalog: Arc<Catalog>, clock: WallClock, job: &[&[u8]]) -> Self {
         let sealing = catalog.sealing.within(&[&[&b"journal"[..]], job].concat());
@@ -144,7 +144,7 @@ impl Journal {
     }
 
     /// Deletes all notes, so that the job's next run starts over.
-    pub(crate) fn end(&self) {
+    pub(crate) fn clear(&self) {
         let mut state = self.state.lock();
         state.notes.clear();
         if std::mem::take(&mut state.has_saved) {

@@ -8,28 +8,28 @@ use potluck_proto::id::StripeId;
 use rusqlite::{Connection, params};
 
 use super::Catalog;
-use super::stripes::{Facts, enter, short};
+use super::stripes::{StripeFacts, stripe_key, upsert_stripe};
 use crate::vault::pointer::Pointer;
 
 /// A stripe that this computer has uploaded, with the objects in it.
-pub(crate) struct Written {
+pub(crate) struct WrittenStripe {
     pub(crate) stripe: StripeId,
-    pub(crate) facts: Facts,
+    pub(crate) facts: StripeFacts,
     pub(crate) objects: Vec<(Pointer, Bytes)>,
 }
 
 fn insert(connection: &Connection, objects: &[(Pointer, Bytes)]) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO objects VALUES (?, ?, ?)")?;
     for (at, stored) in objects {
-        insert.execute(params![short(&at.stripe), at.offset, &stored[..]])?;
+        insert.execute(params![stripe_key(&at.stripe), at.offset, &stored[..]])?;
     }
     Ok(())
 }
 
 impl Catalog {
-    pub(crate) fn keep_written(&self, written: &Written) {
+    pub(crate) fn store_written(&self, written: &WrittenStripe) {
         self.add(|connection| {
-            self.enter_with(connection, &written.stripe, &written.facts)?;
+            self.upsert_with_facts(connection, &written.stripe, &written.facts)?;
             insert(connection, &written.objects)
         });
     }
@@ -38,24 +38,24 @@ impl Catalog {
     pub(crate) fn object(&self, at: &Pointer) -> Option<Bytes> {
         self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT stored FROM objects WHERE stripe = ? AND start = ?")?;
-            query.query_row(params![short(&at.stripe), at.offset], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from))
+            query.query_row(params![stripe_key(&at.stripe), at.offset], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from))
         })
     }
 
     pub(crate) fn has_object(&self, at: &Pointer) -> bool {
         let found = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT 1 FROM objects WHERE stripe = ? AND start = ?")?;
-            query.exists(params![short(&at.stripe), at.offset])
+            query.exists(params![stripe_key(&at.stripe), at.offset])
         });
         found == Some(true)
     }
 
     /// Stores objects that were fetched from the cluster and verified. Returns whether that succeeded.
-    pub(crate) fn keep_objects(&self, objects: &[(Pointer, Bytes)]) -> bool {
+    pub(crate) fn store_objects(&self, objects: &[(Pointer, Bytes)]) -> bool {
         let kept = self.add(|connection| {
             for same_stripe in objects.chunk_by(|(left, _), (right, _)| left.stripe == right.stripe) {
                 let (at, _) = &same_stripe[0];
-                enter(connection, &at.stripe, 0, None)?;
+                upsert_stripe(connection, &at.stripe, 0, None)?;
             }
             insert(connection, objects)
         });
@@ -92,13 +92,13 @@ impl Catalog {
     }
 
     /// Stores a footprint. It is deleted together with `stripe`, which holds the subtree's top node.
-    pub(crate) fn keep_footprint(&self, fingerprint: u128, stripe: &StripeId, footprint: &[u8]) {
+    pub(crate) fn store_footprint(&self, fingerprint: u128, stripe: &StripeId, footprint: &[u8]) {
         let subject = fingerprint.to_le_bytes();
         let name = self.sealing.name(&[&subject]);
         let sealed = self.sealing.seal(&subject, footprint);
         self.add(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO footprints VALUES (?, ?, ?)")?;
-            insert.execute(params![name, short(stripe), sealed])
+            insert.execute(params![name, stripe_key(stripe), sealed])
         });
     }
 }

@@ -8,7 +8,7 @@ use crate::vault::keys::{KEY_LEN, Key};
 
 /// The keys of one family of records.
 #[derive(Clone)]
-pub(crate) struct Sealing {
+pub(crate) struct RecordCipher {
     names: Key,
     cipher: Key,
 }
@@ -22,7 +22,7 @@ fn hash(key: &[u8; KEY_LEN], parts: &[&[u8]]) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-impl Sealing {
+impl RecordCipher {
     pub(crate) fn new(key: &[u8; KEY_LEN], family: &[&[u8]]) -> Self {
         let root = Zeroizing::new(hash(key, &[&[&b"catalog"[..]], family].concat()));
         let [names, cipher] = [&b"names"[..], b"cipher"].map(|purpose| Zeroizing::new(hash(&root, &[purpose])));

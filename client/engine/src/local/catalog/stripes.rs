@@ -22,7 +22,7 @@ const REMOVE_ORPHANS: &str = "
 
 /// The fields of a stripe's header that prune and recode need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct StripeFacts {
     pub(crate) scheme: Scheme,
     pub(crate) data_len: u32,
     pub(crate) shard_len: u32,
@@ -30,7 +30,7 @@ pub(crate) struct Facts {
     pub(crate) born: u64,
 }
 
-impl Facts {
+impl StripeFacts {
     pub(crate) fn of(header: &StripeHeader) -> Self {
         Self { scheme: header.scheme, data_len: header.data_len, shard_len: header.shard_len, born: header.born }
     }
@@ -52,13 +52,13 @@ impl Facts {
 }
 
 /// Returns a stripe's key in the tables.
-pub(crate) fn short(stripe: &StripeId) -> i64 {
+pub(crate) fn stripe_key(stripe: &StripeId) -> i64 {
     i64::from_be_bytes(stripe.0.as_chunks().0[0])
 }
 
 /// Inserts or updates a stripe's row. The row stays until it is omitted by a live set that is newer than both
 /// `live_set` and the one that the catalog follows.
-pub(crate) fn enter(
+pub(crate) fn upsert_stripe(
     connection: &Connection,
     id: &StripeId,
     live_set: u64,
@@ -68,24 +68,31 @@ pub(crate) fn enter(
         "INSERT INTO stripes VALUES (?, ?, max(?, coalesce((SELECT number FROM sweep), 0)), ?) ON CONFLICT DO
          UPDATE SET sweep = max(sweep, excluded.sweep), facts = coalesce(excluded.facts, facts)",
     )?;
-    insert.execute(params![short(id), id.0, live_set.cast_signed(), facts]).map(drop)
+    insert.execute(params![stripe_key(id), id.0, live_set.cast_signed(), facts]).map(drop)
 }
 
 impl Catalog {
-    pub(crate) fn facts(&self, stripe: &StripeId) -> Option<Facts> {
+    pub(crate) fn facts(&self, stripe: &StripeId) -> Option<StripeFacts> {
         let sealed: Option<Vec<u8>> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT facts FROM stripes WHERE stripe = ?")?;
-            query.query_row([short(stripe)], |row| row.get(0))
+            query.query_row([stripe_key(stripe)], |row| row.get(0))
         })?;
-        Facts::decode(&self.sealing.open(&stripe.0, &sealed?)?)
+        StripeFacts::decode(&self.sealing.open(&stripe.0, &sealed?)?)
     }
 
-    pub(crate) fn enter_with(&self, connection: &Connection, stripe: &StripeId, facts: &Facts) -> rusqlite::Result<()> {
-        enter(connection, stripe, facts.born, Some(&self.sealing.seal(&stripe.0, &facts.encode())))
+    pub(crate) fn upsert_with_facts(
+        &self,
+        connection: &Connection,
+        stripe: &StripeId,
+        facts: &StripeFacts,
+    ) -> rusqlite::Result<()> {
+        upsert_stripe(connection, stripe, facts.born, Some(&self.sealing.seal(&stripe.0, &facts.encode())))
     }
 
-    pub(crate) fn keep_facts(&self, all: &[(StripeId, Facts)]) {
-        self.add(|connection| all.iter().try_for_each(|(stripe, facts)| self.enter_with(connection, stripe, facts)));
+    pub(crate) fn store_facts(&self, all: &[(StripeId, StripeFacts)]) {
+        self.add(|connection| {
+            all.iter().try_for_each(|(stripe, facts)| self.upsert_with_facts(connection, stripe, facts))
+        });
     }
 
     /// Returns the live set with this hash, if it is the one that the catalog follows.
@@ -97,7 +104,7 @@ impl Catalog {
 
     /// Stores a live set that a head names, and deletes the records of the stripes that it omits. The objects of the
     /// `spared` stripes stay. They do not imply that the cluster has those stripes: only the table of stripes does.
-    pub(crate) fn follow(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
+    pub(crate) fn follow_live_set(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
         let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &live_set.encode());
         let deleted_packs = self.write(|connection| {
@@ -106,8 +113,8 @@ impl Catalog {
                 connection.prepare("SELECT id FROM stripes WHERE sweep < ?")?.query_map([number], |row| row.get(0))?
             {
                 let id = StripeId(id?);
-                if !live_set.lists(&id) {
-                    dead.push(short(&id));
+                if !live_set.contains(&id) {
+                    dead.push(stripe_key(&id));
                 }
             }
             let mut delete = connection.prepare("DELETE FROM stripes WHERE stripe = ?")?;
@@ -118,13 +125,13 @@ impl Catalog {
             connection.execute_batch("CREATE TEMP TABLE IF NOT EXISTS spared (stripe INTEGER); DELETE FROM spared")?;
             let mut insert = connection.prepare("INSERT INTO spared VALUES (?)")?;
             for stripe in spared {
-                insert.execute([short(stripe)])?;
+                insert.execute([stripe_key(stripe)])?;
             }
             connection.execute_batch(REMOVE_ORPHANS)?;
             Ok(connection.changes())
         });
         if deleted_packs > Some(0) {
-            self.tidy_chunks();
+            self.remove_orphaned_chunks();
         }
         self.write(|connection| {
             connection.prepare("PRAGMA incremental_vacuum")?.query_map([], |_| Ok(()))?.try_for_each(|it| it)

@@ -8,22 +8,22 @@ use potluck_proto::live_set::LiveSet;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::chunks::{Basis, Followed, Index, Owner};
-use super::journal::Journal;
+use super::chunks::{ChunkIndex, FollowedLiveSet, IndexOwner, LivenessBasis};
+use super::journal::JobJournal;
 use super::*;
 use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultSecret;
 use crate::vault::pointer::Pointer;
 
-const NO_LIVE_SET: Followed = Followed((0, Digest([0; 32])), None);
+const NO_LIVE_SET: FollowedLiveSet = FollowedLiveSet((0, Digest([0; 32])), None);
 
 fn open(folder: &Path) -> Arc<Catalog> {
     Arc::new(Catalog::new(folder.join("catalog"), &VaultSecret::from_bytes([3; 32]).keys()))
 }
 
-fn index(catalog: &Arc<Catalog>, generation: u8, followed: Followed) -> Index {
-    let owner = Owner { device: DeviceId([1; 32]), is_nightly: false, generation: [generation; 32] };
-    Index::open(catalog.clone(), &owner, followed).unwrap()
+fn index(catalog: &Arc<Catalog>, generation: u8, followed: FollowedLiveSet) -> ChunkIndex {
+    let owner = IndexOwner { device: DeviceId([1; 32]), is_nightly: false, generation: [generation; 32] };
+    ChunkIndex::open(catalog.clone(), &owner, followed).unwrap()
 }
 
 fn stripe(number: u8) -> StripeId {
@@ -35,7 +35,7 @@ fn chunk(number: u8, in_stripe: u8) -> (ChunkRef, Pointer) {
     (ChunkRef { id: ChunkId([number; 32]), size: 70_000, pointer: at.into() }, at)
 }
 
-fn found<const N: usize>(index: &Index, numbers: [u8; N]) -> [bool; N] {
+fn found<const N: usize>(index: &ChunkIndex, numbers: [u8; N]) -> [bool; N] {
     numbers.map(|number| index.find(&ChunkId([number; 32]), &|_| true).is_some())
 }
 
@@ -67,14 +67,20 @@ fn records_that_the_live_set_omits_are_not_used() {
     let folder = tempfile::tempdir().unwrap();
     let [older, newer] = [Digest([1; 32]), Digest([2; 32])];
     let catalog = open(folder.path());
-    let bases =
-        [Basis::Born(1), Basis::Born(2), Basis::Needed(older), Basis::Needed(newer), Basis::Unknown, Basis::Unknown];
+    let bases = [
+        LivenessBasis::Born(1),
+        LivenessBasis::Born(2),
+        LivenessBasis::Needed(older),
+        LivenessBasis::Needed(newer),
+        LivenessBasis::Unknown,
+        LivenessBasis::Unknown,
+    ];
     for (number, basis) in (1..).zip(bases) {
         index(&catalog, 1, NO_LIVE_SET).add(basis, &mut [chunk(number, number)], &[]);
     }
-    let listed = index(&catalog, 1, Followed((2, newer), Some(LiveSet::new(2, &[stripe(6)]))));
+    let listed = index(&catalog, 1, FollowedLiveSet((2, newer), Some(LiveSet::new(2, &[stripe(6)]))));
     assert_eq!(found(&listed, [1, 2, 3, 4, 5, 6]), [false, true, false, true, false, true]);
-    assert_eq!(found(&index(&catalog, 1, Followed((2, newer), None)), [2, 4, 6]), [true, true, false]);
+    assert_eq!(found(&index(&catalog, 1, FollowedLiveSet((2, newer), None)), [2, 4, 6]), [true, true, false]);
 }
 
 #[test]
@@ -83,12 +89,12 @@ fn following_a_live_set_deletes_only_the_records_of_dead_stripes() {
     let list = Digest([1; 32]);
     let catalog = open(folder.path());
     let [(_, dead), (_, live)] = [chunk(1, 7), chunk(1, 8)];
-    catalog.keep_objects(&[(dead, Bytes::from("dead")), (live, Bytes::from("live"))]);
-    catalog.keep_footprint(1, &dead.stripe, b"of the dead");
-    index(&catalog, 1, NO_LIVE_SET).add(Basis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
-    index(&catalog, 1, NO_LIVE_SET).add(Basis::Unknown, &mut [chunk(1, 7)], &[dead]);
-    catalog.follow(&list, &LiveSet::new(1, &[stripe(8)]), &Default::default());
-    let index = index(&catalog, 1, Followed((1, list), catalog.live_set(&list)));
+    catalog.store_objects(&[(dead, Bytes::from("dead")), (live, Bytes::from("live"))]);
+    catalog.store_footprint(1, &dead.stripe, b"of the dead");
+    index(&catalog, 1, NO_LIVE_SET).add(LivenessBasis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
+    index(&catalog, 1, NO_LIVE_SET).add(LivenessBasis::Unknown, &mut [chunk(1, 7)], &[dead]);
+    catalog.follow_live_set(&list, &LiveSet::new(1, &[stripe(8)]), &Default::default());
+    let index = index(&catalog, 1, FollowedLiveSet((1, list), catalog.live_set(&list)));
     assert_eq!((index.find(&ChunkId([1; 32]), &|_| true), found(&index, [2])), (Some(chunk(1, 8).0), [false]));
     assert_eq!(
         [dead, live].map(|at| (catalog.has_object(&at), index.covers(&at.into()))),
@@ -104,18 +110,21 @@ fn a_new_generation_starts_empty_and_rejects_old_writers() {
     let catalog = open(folder.path());
     let (_, object) = chunk(9, 7);
     let old = index(&catalog, 1, NO_LIVE_SET);
-    assert!(old.add(Basis::Unknown, &mut [chunk(1, 7)], &[object]));
+    assert!(old.add(LivenessBasis::Unknown, &mut [chunk(1, 7)], &[object]));
     let new = index(&catalog, 2, NO_LIVE_SET);
-    assert!(!old.add(Basis::Unknown, &mut [chunk(2, 7)], &[]) && new.add(Basis::Unknown, &mut [chunk(3, 7)], &[]));
-    old.settle();
-    new.settle();
+    assert!(
+        !old.add(LivenessBasis::Unknown, &mut [chunk(2, 7)], &[])
+            && new.add(LivenessBasis::Unknown, &mut [chunk(3, 7)], &[])
+    );
+    old.flush_lookup_table();
+    new.flush_lookup_table();
     assert_eq!((found(&new, [1, 2, 3]), new.covers(&object.into())), ([false, false, true], false));
 }
 
 #[tokio::test]
 async fn a_journal_keeps_what_was_saved_until_it_ends_or_expires() {
     let folder = tempfile::tempdir().unwrap();
-    let at = |day: u64, job: &[u8]| Journal::open(open(folder.path()), Arc::new(move || day * 86_400_000), &[job]);
+    let at = |day: u64, job: &[u8]| JobJournal::open(open(folder.path()), Arc::new(move || day * 86_400_000), &[job]);
     for job in [b"a", b"b"] {
         let journal = at(0, job);
         journal.set(1, b"saved");
@@ -124,7 +133,7 @@ async fn a_journal_keeps_what_was_saved_until_it_ends_or_expires() {
         assert!(journal.has(2));
     }
     assert_eq!([1, 2].map(|name| at(14, b"a").note(name)), [Some(b"saved".to_vec()), None]);
-    at(14, b"a").end();
+    at(14, b"a").clear();
     assert_eq!(
         [at(14, b"a"), at(14, b"b"), at(14, b"c"), at(15, b"b")].map(|it| it.has_saved()),
         [false, true, false, false]
@@ -136,8 +145,8 @@ fn damage_gives_misses_and_never_a_wrong_record() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("catalog").join(FILE);
     let mut chunks = Vec::from_iter((0..=255).map(|it| chunk(it, it / 4)));
-    index(&open(folder.path()), 1, NO_LIVE_SET).add(Basis::Unknown, &mut chunks, &[]);
-    open(folder.path()).keep_footprint(1, &stripe(1), b"a secret footprint");
+    index(&open(folder.path()), 1, NO_LIVE_SET).add(LivenessBasis::Unknown, &mut chunks, &[]);
+    open(folder.path()).store_footprint(1, &stripe(1), b"a secret footprint");
     assert_eq!(found(&index(&open(folder.path()), 1, NO_LIVE_SET), [0, 255]), [true; 2]);
     let sound = std::fs::read(&path).unwrap();
     assert!(!sound.windows(8).any(|bytes| bytes == b"a secret" || bytes == [200; 8]), "it is not encrypted");
@@ -154,8 +163,8 @@ fn damage_gives_misses_and_never_a_wrong_record() {
         }
         std::fs::write(&path, bytes).unwrap();
         let catalog = open(folder.path());
-        let owner = Owner { device: DeviceId([1; 32]), is_nightly: false, generation: [1; 32] };
-        let index = Index::open(catalog.clone(), &owner, NO_LIVE_SET);
+        let owner = IndexOwner { device: DeviceId([1; 32]), is_nightly: false, generation: [1; 32] };
+        let index = ChunkIndex::open(catalog.clone(), &owner, NO_LIVE_SET);
         for (chunk, _) in &chunks {
             let found = index.as_ref().and_then(|index| index.find(&chunk.id, &|_| true));
             misses += usize::from(found.is_none());
@@ -166,7 +175,7 @@ fn damage_gives_misses_and_never_a_wrong_record() {
         // The next job has a catalog again.
         let catalog = open(folder.path());
         let keeps =
-            || catalog.keep_objects(&[(chunk(1, 99).1, Bytes::from("new"))]) && catalog.has_object(&chunk(1, 99).1);
+            || catalog.store_objects(&[(chunk(1, 99).1, Bytes::from("new"))]) && catalog.has_object(&chunk(1, 99).1);
         assert!(keeps() || keeps(), "seed {seed}");
     }
     assert!(misses > 0);

@@ -8,30 +8,30 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use super::files::{Files, Wait};
+use super::files::{CacheFiles, WaitMode};
 use super::read;
-use crate::vault::pages::Pages;
+use crate::vault::pages::PageCipher;
 
 /// An eviction in progress. It locks out all writers of the cache, and all its methods block.
 pub(crate) struct Eviction {
-    files: Files,
+    files: CacheFiles,
     kept: Vec<Range<u64>>,
 }
 
 impl Eviction {
     /// Locks the cache in this folder. Returns `None` if the cache is empty.
     pub(crate) fn begin(folder: &Path) -> io::Result<Option<Self>> {
-        Ok(Files::lock_existing(folder)?.map(|files| Self { files, kept: Vec::new() }))
+        Ok(CacheFiles::lock_existing(folder)?.map(|files| Self { files, kept: Vec::new() }))
     }
 
     /// Keeps this plaintext, if the cache has it.
-    pub(crate) fn keep(&mut self, pages: &Pages) {
+    pub(crate) fn keep(&mut self, pages: &PageCipher) {
         // The index still lists plaintexts that have been overwritten. Reading the first page detects that, because it
         // is overwritten first.
-        if let Ok(Some((offset, len))) = self.files.find(pages.label, Wait::Yes)
-            && let Ok(Some(_)) = read(&self.files, pages, &(0..1), Wait::Yes)
+        if let Ok(Some((offset, len))) = self.files.find(pages.label, WaitMode::Yes)
+            && let Ok(Some(_)) = read(&self.files, pages, &(0..1), WaitMode::Yes)
         {
-            self.kept.push(offset..offset + Pages::sealed_len(len) as u64);
+            self.kept.push(offset..offset + PageCipher::sealed_len(len) as u64);
         }
     }
 

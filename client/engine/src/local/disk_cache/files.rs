@@ -48,7 +48,7 @@ const ZERO_BATCH: u64 = 1 << 20;
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wait {
+pub(crate) enum WaitMode {
     /// The read may wait.
     Yes,
     /// The read may wait, and the rest of its plaintext is loaded too.
@@ -59,7 +59,7 @@ pub(crate) enum Wait {
 
 /// How written bytes reach the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Route {
+pub(crate) enum WriteMode {
     /// Through the kernel's page cache, where the next read finds them.
     Buffered,
     /// Bypassing the page cache, if the file system allows it. This saves a copy, and leaves the memory to other
@@ -68,7 +68,7 @@ pub(crate) enum Route {
 }
 
 /// A plaintext among the bytes of one write.
-pub(crate) struct Item {
+pub(crate) struct BatchItem {
     pub(crate) label: u64,
     /// Bytes of plaintext.
     pub(crate) len: u32,
@@ -77,7 +77,7 @@ pub(crate) struct Item {
 }
 
 /// The open `index` and `data` files.
-pub(crate) struct Files {
+pub(crate) struct CacheFiles {
     index: File,
     data: File,
     /// `data` again, opened for direct I/O.
@@ -87,7 +87,7 @@ pub(crate) struct Files {
     limit: u64,
 }
 
-impl Files {
+impl CacheFiles {
     /// Opens or makes the files, for at most `bytes` in both together.
     pub(crate) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
         durable::make_inner_folder(folder)?;
@@ -109,7 +109,7 @@ impl Files {
             buckets,
             limit: bytes.saturating_sub((buckets + 1) * BUCKET_LEN as u64),
         };
-        files.fit()?;
+        files.shrink_to_fit()?;
         // A cache on a full disk must stay readable.
         if let Err(error) = files.index.write_all_at(&bytes.to_le_bytes(), LIMIT_OFFSET) {
             tracing::debug!(%error, "cannot note the limit of the cache");
@@ -152,7 +152,7 @@ impl Files {
     }
 
     /// Returns the offset and the length that were last added with this label.
-    pub(crate) fn find(&self, label: u64, wait: Wait) -> io::Result<Option<(u64, usize)>> {
+    pub(crate) fn find(&self, label: u64, wait: WaitMode) -> io::Result<Option<(u64, usize)>> {
         let (at, tag) = self.bucket_of(label);
         let mut bucket = [0; BUCKET_LEN];
         read(&self.index, &mut bucket, at, wait)?;
@@ -160,7 +160,7 @@ impl Files {
         Ok(slot.map(|slot| u128::from_le_bytes(*slot)).map(|slot| ((slot >> 64) as u64, (slot >> 32) as u32 as usize)))
     }
 
-    pub(crate) fn read(&self, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
+    pub(crate) fn read(&self, into: &mut [u8], offset: u64, wait: WaitMode) -> io::Result<()> {
         read(&self.data, into, offset, wait)
     }
 
@@ -169,18 +169,18 @@ impl Files {
         prefetch(&self.data, offset, len);
     }
 
-    /// Writes the pages of `items` over the oldest ones, if they fit at all. For [`Route::Direct`], the address and the
-    /// length of `sealed` must be multiples of [`PAGE`].
-    pub(crate) fn add(&self, items: &[Item], sealed: &[u8], route: Route) -> io::Result<()> {
+    /// Writes the pages of `items` over the oldest ones, if they fit at all. For [`WriteMode::Direct`], the address and
+    /// the length of `sealed` must be multiples of [`PAGE`].
+    pub(crate) fn add(&self, items: &[BatchItem], sealed: &[u8], route: WriteMode) -> io::Result<()> {
         self.index.lock()?;
         let added = self.add_locked(items, sealed, route);
         self.index.unlock().and(added)
     }
 
-    fn add_locked(&self, items: &[Item], sealed: &[u8], route: Route) -> io::Result<()> {
-        let (filled, capacity) = self.fit()?;
+    fn add_locked(&self, items: &[BatchItem], sealed: &[u8], route: WriteMode) -> io::Result<()> {
+        let (filled, capacity) = self.shrink_to_fit()?;
         let Some(last) = capacity.checked_sub(sealed.len() as u64) else { return Ok(()) };
-        let direct = if route == Route::Direct { self.direct.as_ref() } else { None };
+        let direct = if route == WriteMode::Direct { self.direct.as_ref() } else { None };
 
         // The index starts with the ring buffer's write position.
         let mut next = [0; 8];
@@ -210,10 +210,10 @@ impl Files {
 
     /// Truncates `data` if the limit or the free space requires it. Returns its length, and the length that it may
     /// reach.
-    pub(crate) fn fit(&self) -> io::Result<(u64, u64)> {
+    pub(crate) fn shrink_to_fit(&self) -> io::Result<(u64, u64)> {
         let filled = self.data.metadata()?.len();
         let (size, free) = space(&self.data)?;
-        let capacity = self.limit.min(room_on_disk(filled, size, free));
+        let capacity = self.limit.min(allowed_size(filled, size, free));
         if filled > capacity {
             self.data.set_len(capacity)?;
         }
@@ -245,10 +245,10 @@ pub(crate) fn mark_as_cache(folder: &Path) -> io::Result<File> {
 }
 
 /// Returns the bytes that a cache may use on a disk of this `size`, if it uses `filled` bytes now.
-pub(crate) fn room_on_disk(filled: u64, size: u64, free: u64) -> u64 {
+pub(crate) fn allowed_size(filled: u64, size: u64, free: u64) -> u64 {
     filled.saturating_add(free).saturating_sub((size / 10).clamp(MIN_RESERVE, MAX_RESERVE))
 }
 
-fn read(file: &File, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
-    if wait == Wait::No { read_cached(file, into, offset) } else { file.read_exact_at(into, offset) }
+fn read(file: &File, into: &mut [u8], offset: u64, wait: WaitMode) -> io::Result<()> {
+    if wait == WaitMode::No { read_cached(file, into, offset) } else { file.read_exact_at(into, offset) }
 }

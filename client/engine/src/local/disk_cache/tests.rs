@@ -11,8 +11,8 @@ use crate::vault::keys::VaultSecret;
 
 const MIB: u64 = 1 << 20;
 
-fn pages(number: u8) -> Pages {
-    Pages::of_chunk(&VaultSecret::from_bytes([7; 32]).keys(), &ChunkId([number; 32]))
+fn pages(number: u8) -> PageCipher {
+    PageCipher::of_chunk(&VaultSecret::from_bytes([7; 32]).keys(), &ChunkId([number; 32]))
 }
 
 fn plain(number: u8) -> Bytes {
@@ -20,12 +20,12 @@ fn plain(number: u8) -> Bytes {
 }
 
 async fn fill(cache: &DiskCache, numbers: Range<u8>) {
-    numbers.for_each(|number| cache.keep([(pages(number), plain(number))], Route::Buffered));
+    numbers.for_each(|number| cache.keep([(pages(number), plain(number))], WriteMode::Buffered));
     until_written(cache).await;
 }
 
 async fn until_written(cache: &DiskCache) {
-    drop(timeout(Duration::from_secs(60), cache.room.acquire_many(QUEUE_BYTES)).await.unwrap());
+    drop(timeout(Duration::from_secs(60), cache.queue_capacity.acquire_many(QUEUE_BYTES)).await.unwrap());
 }
 
 /// The plaintexts that can be read. Wrong bytes fail the test.
@@ -71,7 +71,7 @@ async fn direct_and_buffered_writes_replace_each_other() {
     let folder = tempfile::tempdir().unwrap();
     let cache = DiskCache::open(folder.path(), MIB).unwrap();
     for first in (0..40).step_by(4) {
-        cache.keep((first..first + 3).map(|number| (pages(number), plain(number))), Route::Direct);
+        cache.keep((first..first + 3).map(|number| (pages(number), plain(number))), WriteMode::Direct);
         fill(&cache, first + 3..first + 4).await;
         // Reading brings pages into the kernel's cache, where a later write must not leave them.
         assert!(cached(&cache).await.ends_with(&Vec::from_iter(first.saturating_sub(4)..first + 4)), "{first}");
@@ -83,7 +83,7 @@ async fn direct_and_buffered_writes_replace_each_other() {
 async fn more_than_a_batch_leaves_its_end_in_a_small_cache() {
     let folder = tempfile::tempdir().unwrap();
     let cache = DiskCache::open(folder.path(), 16 * MIB).unwrap();
-    cache.keep((0..200).rev().map(|number| (pages(number), plain(number))), Route::Direct);
+    cache.keep((0..200).rev().map(|number| (pages(number), plain(number))), WriteMode::Direct);
     until_written(&cache).await;
     assert_eq!(cached(&cache).await.len(), 40);
 }
@@ -118,8 +118,9 @@ async fn a_blocked_writer_does_not_block_reads() {
     other.lock().unwrap();
     let key = pages(1);
     let bytes = plain(1);
-    (0..QUEUE_BYTES as usize / bytes.len()).for_each(|_| cache.keep([(key.clone(), bytes.clone())], Route::Buffered));
-    cache.keep([(pages(2), plain(2))], Route::Buffered);
+    (0..QUEUE_BYTES as usize / bytes.len())
+        .for_each(|_| cache.keep([(key.clone(), bytes.clone())], WriteMode::Buffered));
+    cache.keep([(pages(2), plain(2))], WriteMode::Buffered);
     assert_eq!(cached(&cache).await, [0]);
     other.unlock().unwrap();
     fill(&cache, 0..0).await;
@@ -128,10 +129,10 @@ async fn a_blocked_writer_does_not_block_reads() {
 
 #[test]
 fn a_filling_disk_gets_its_space_back() {
-    let in_mib = |size: u64, free: u64| files::room_on_disk(500 << 20, size << 20, free << 20) >> 20;
+    let in_mib = |size: u64, free: u64| files::allowed_size(500 << 20, size << 20, free << 20) >> 20;
     assert_eq!([5000, 1000, 600, 0].map(|free| in_mib(10_000, free)), [4500, 500, 100, 0]);
     assert_eq!(in_mib(600, 100), 472);
-    assert_eq!(files::room_on_disk(0, 1 << 40, 5 << 30), 1 << 30);
+    assert_eq!(files::allowed_size(0, 1 << 40, 5 << 30), 1 << 30);
 }
 
 #[tokio::test(start_paused = true)]

@@ -45,12 +45,12 @@ fn state_is_kept_and_damage_is_noticed() {
     let vault = Home::at(folder.path().into()).vault("v").unwrap();
     vault.make().unwrap();
     let seat = vault.seat(1).unwrap();
-    assert_eq!((seat.counter().unwrap(), vault.seen().unwrap()), (None, Seen::default()));
-    let counter = Counter { number: 7, counter: 9, clean: true };
+    assert_eq!((seat.counter().unwrap(), vault.seen().unwrap()), (None, SeenState::default()));
+    let counter = WriterCounter { number: 7, counter: 9, clean: true };
     assert!(!vault.has_written());
     seat.set_counter(&counter).unwrap();
     assert_eq!((seat.counter().unwrap(), vault.has_written()), (Some(counter), true));
-    let mut seen = Seen { committed_ms: 5, ..Seen::default() };
+    let mut seen = SeenState { committed_ms: 5, ..SeenState::default() };
     seen.vector.set(7, 9);
     vault.set_seen(&seen).unwrap();
     assert_eq!(vault.seen().unwrap(), seen);
@@ -72,7 +72,7 @@ fn each_writer_has_a_seat_of_its_own() {
     let first = vault.seat(1).unwrap();
     assert!(matches!(vault.seat(1), Err(HomeError::Busy(_))));
     let second = vault.seat(2).unwrap();
-    let counter = Counter { number: 7, counter: 9, clean: true };
+    let counter = WriterCounter { number: 7, counter: 9, clean: true };
     second.set_counter(&counter).unwrap();
     assert_eq!((first.counter().unwrap(), second.counter().unwrap()), (None, Some(counter)));
     drop(first);

@@ -9,8 +9,8 @@ use potluck_proto::text::Text;
 use super::{FILE_LIMIT, Profile, ProfileError};
 use crate::archive::paths::as_stored;
 use crate::disks::MountedDisks;
-use crate::local::choices::Choices;
-use crate::local::copies::Copies;
+use crate::local::choices::UserChoices;
+use crate::local::copies::RegisteredCopies;
 use crate::local::disks;
 use crate::local::home::VaultFolder;
 use crate::vault::gaps::{GapKind, Gaps, is_within};
@@ -28,12 +28,12 @@ impl Profile {
         let record_failed = |why: std::io::Error| ProfileError::File("the disks cannot be noted".into(), why.into());
         let mounted = MountedDisks::now();
         let known = disks::known_disks(vault);
-        let gaps = Choices::of(vault).apply(last_gaps);
+        let gaps = UserChoices::of(vault).apply(last_gaps);
         let mut moves = Vec::new();
         for old in folders {
             let name = as_stored(&old).to_string_lossy().into_owned();
             let is_displaced = gaps.open().any(|gap| gap.kind == GapKind::Exchanged && is_within(&name, &gap.path));
-            let Some(new) = known.moved(&old, is_displaced, &mounted) else { continue };
+            let Some(new) = known.find_moved(&old, is_displaced, &mounted) else { continue };
             if self.may_move(&old, &new)? {
                 self.move_folder(&old, &new)?;
                 self.save()?;
@@ -42,14 +42,14 @@ impl Profile {
         }
 
         let folders = self.paths("paths")?;
-        let copies = Copies::of(vault).all;
+        let copies = RegisteredCopies::of(vault).all;
         let own = potluck_sys::os::canonical(vault.path()).map_err(record_failed)?;
         let noted = disks::change_known_disks(vault, |known| {
             known.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));
             for folder in &folders {
                 // Only the backup can decide whether a different disk may replace the known one.
                 if !known.is_on_other_disk(folder, &own, &mounted) {
-                    known.note(folder, &own, false, &mounted);
+                    known.record(folder, &own, false, &mounted);
                 }
             }
         });

@@ -8,7 +8,7 @@ use potluck_proto::text::toml::set;
 use potluck_sys::durable;
 use toml::{Table, Value};
 
-use super::{Profile, ProfileError, Section, items};
+use super::{Profile, ProfileError, ProfileSection, items};
 use crate::human;
 use crate::local::home::{DEFAULT_VAULT, VaultFolder, expanded};
 use crate::nightly::{StepId, StepKind};
@@ -32,9 +32,9 @@ impl Profile {
     }
 
     /// Returns the `[backup]` section, which `join` and the web UI manage. Fails unless there is exactly one.
-    pub fn backup(&self) -> Result<Section<'_>, ProfileError> {
+    pub fn backup(&self) -> Result<ProfileSection<'_>, ProfileError> {
         let by_hand = || self.invalid(None, "it has no single [backup], so it is changed by hand");
-        Ok(Section::new(self, BACKUP, self.table.get("backup").and_then(Value::as_table).ok_or_else(by_hand)?))
+        Ok(ProfileSection::new(self, BACKUP, self.table.get("backup").and_then(Value::as_table).ok_or_else(by_hand)?))
     }
 
     /// Whether the profile has no single `[backup]` section, and so can only be edited manually.
@@ -50,7 +50,7 @@ impl Profile {
         }
         let mut folders = Vec::new();
         for section in self.sections()?.iter().filter(|section| section.step.kind == StepKind::Backup) {
-            folders.extend(section.all("paths", Section::path)?);
+            folders.extend(section.all("paths", ProfileSection::path)?);
         }
         let mut seen = BTreeSet::new();
         folders.retain(|folder| seen.insert(folder.clone()));
@@ -59,7 +59,7 @@ impl Profile {
 
     /// Returns a list of paths from the `[backup]` section.
     pub fn paths(&self, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
-        self.backup()?.all(key, Section::path)
+        self.backup()?.all(key, ProfileSection::path)
     }
 
     /// Replaces a list of paths in the `[backup]` section. An unchanged path keeps its spelling, such as `~/Photos`.
@@ -76,7 +76,7 @@ impl Profile {
             return Ok(());
         }
         // A list may have one part above the sections, and one in the section.
-        if self.written(Some(BACKUP), key).is_some() {
+        if self.find_key(Some(BACKUP), key).is_some() {
             self.remove(None, key)?;
         }
         self.set((!self.table.contains_key(key)).then_some(BACKUP), key, &list.into())
@@ -89,18 +89,18 @@ impl Profile {
         if sections.any(|section| section.contains_key(key)) {
             self.backup()?;
         }
-        let step = self.written(Some(BACKUP), key).map(|_| BACKUP);
+        let step = self.find_key(Some(BACKUP), key).map(|_| BACKUP);
         if text.is_empty() { self.remove(step, key) } else { self.set(step, key, &text.into()) }
     }
 
     /// Makes the profile back up with the device whose local folder is `device`.
-    pub fn point_at(&mut self, device: &VaultFolder) -> Result<(), ProfileError> {
+    pub fn use_device(&mut self, device: &VaultFolder) -> Result<(), ProfileError> {
         self.set_option("home", &absolute(device.path().parent().unwrap_or(device.path()))?)?;
         self.set_option("vault", device.name())
     }
 
     /// Excludes those `unwanted` paths that are inside `folders`. Each is spelled as the backup will encounter it.
-    pub fn leave_out(&mut self, unwanted: &[PathBuf], folders: &[PathBuf]) -> Result<(), ProfileError> {
+    pub fn exclude(&mut self, unwanted: &[PathBuf], folders: &[PathBuf]) -> Result<(), ProfileError> {
         let mut inside = Vec::new();
         for path in unwanted.iter().filter_map(|path| resolve_links(path)) {
             inside.extend(folders.iter().filter_map(|folder| {
@@ -145,15 +145,15 @@ impl Profile {
     }
 
     fn set(&mut self, step: Option<StepId>, key: &str, value: &Value) -> Result<(), ProfileError> {
-        let heading = step.and_then(|step| self.written(None, step.kind.name())).map(|written| written.spelling);
-        let key = self.written(step, key).map_or(key.into(), |written| written.spelling);
+        let heading = step.and_then(|step| self.find_key(None, step.kind.name())).map(|written| written.spelling);
+        let key = self.find_key(step, key).map_or(key.into(), |written| written.spelling);
         let text = set(&self.text, heading.as_deref(), &key, &value.to_string());
         *self = Self::parse(&self.path, &text.map_err(|why| self.invalid(None, &why.to_string()))?)?;
         Ok(())
     }
 
     fn remove(&mut self, step: Option<StepId>, key: &str) -> Result<(), ProfileError> {
-        let Some(written) = self.written(step, key) else { return Ok(()) };
+        let Some(written) = self.find_key(step, key) else { return Ok(()) };
         let rest = &self.text[written.span.end..];
         let text = [&self.text[..written.span.start], rest.strip_prefix('\n').unwrap_or(rest)].concat();
         *self = Self::parse(&self.path, &text)?;

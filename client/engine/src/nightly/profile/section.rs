@@ -12,7 +12,7 @@ use crate::local::home::expanded;
 use crate::nightly::{StepId, StepKind};
 
 /// The options of one step: the keys in its section, and those above all sections.
-pub struct Section<'a> {
+pub struct ProfileSection<'a> {
     /// The step that it describes.
     pub step: StepId,
     profile: &'a Profile,
@@ -21,7 +21,7 @@ pub struct Section<'a> {
     read_keys: RefCell<Vec<&'static str>>,
 }
 
-impl<'a> Section<'a> {
+impl<'a> ProfileSection<'a> {
     pub(super) fn new(profile: &'a Profile, step: StepId, own: &'a Table) -> Self {
         Self { step, profile, own, read_keys: RefCell::default() }
     }
@@ -60,7 +60,7 @@ impl<'a> Section<'a> {
     pub fn switch(&self, key: &'static str) -> Result<bool, ProfileError> {
         self.read_keys.borrow_mut().push(key);
         let is_switch = self.values(key).iter().all(|value| value.is_bool());
-        if is_switch { Ok(self.has(key)) } else { Err(self.mistake(key, "is true or false, without quotes")) }
+        if is_switch { Ok(self.has(key)) } else { Err(self.key_error(key, "is true or false, without quotes")) }
     }
 
     /// Reads a key that may have a list. Numbers and dates need no quotes.
@@ -76,9 +76,9 @@ impl<'a> Section<'a> {
                 Value::Integer(number) => number.to_string(),
                 Value::Float(number) => number.to_string(),
                 Value::Datetime(time) => time.to_string(),
-                _ => return Err(self.mistake(key, &format!("cannot have a value of the type {}", value.type_str()))),
+                _ => return Err(self.key_error(key, &format!("cannot have a value of the type {}", value.type_str()))),
             };
-            parse(&text).map_err(|why| self.mistake(key, &format!("has an invalid value: {why}")))
+            parse(&text).map_err(|why| self.key_error(key, &format!("has an invalid value: {why}")))
         };
         self.values(key).into_iter().map(read).collect()
     }
@@ -90,7 +90,7 @@ impl<'a> Section<'a> {
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Result<Option<T>, ProfileError> {
         let mut all = self.all(key, parse)?;
-        if all.len() > 1 { Err(self.mistake(key, "is given twice, but takes one value")) } else { Ok(all.pop()) }
+        if all.len() > 1 { Err(self.key_error(key, "is given twice, but takes one value")) } else { Ok(all.pop()) }
     }
 
     /// Parses a path, which may begin with `~`.
@@ -101,14 +101,14 @@ impl<'a> Section<'a> {
     /// Fails if `key` is given together with one of `others`.
     pub fn refuse_together(&self, key: &str, others: &[&str]) -> Result<(), ProfileError> {
         match others.iter().find(|other| self.has(key) && self.has(other)) {
-            Some(other) => Err(self.mistake(key, &format!("cannot be used with {other}"))),
+            Some(other) => Err(self.key_error(key, &format!("cannot be used with {other}"))),
             None => Ok(()),
         }
     }
 
     /// Returns an error that names a key and its line. `why` continues a sentence that begins with the key.
-    pub fn mistake(&self, key: &str, why: &str) -> ProfileError {
-        self.profile.mistake(Some(self.step), key, why)
+    pub fn key_error(&self, key: &str, why: &str) -> ProfileError {
+        self.profile.key_error(Some(self.step), key, why)
     }
 
     /// Returns the keys that have been read. Fails if the section has any other key, and suggests a similar one.
@@ -122,7 +122,7 @@ impl<'a> Section<'a> {
             Some(known) if distance(known, key) <= 2 => format!("is not an option. Did you mean {known}?"),
             _ => format!("is not an option: see 'potluck {} --help'", self.step.kind.name()),
         };
-        Err(self.mistake(key, &why))
+        Err(self.key_error(key, &why))
     }
 }
 

@@ -13,7 +13,7 @@ use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
 
 use crate::os::FileAt;
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 use crate::vault::path::PATH_LIMIT;
 
 /// Whether [`make_special`] works on this system.
@@ -206,13 +206,13 @@ pub(crate) fn is_system_file(_: &Path, _: &OsStr) -> bool {
 
 /// Creates a pipe, a socket or a device file, accessible only to its owner.
 #[cfg(target_os = "linux")]
-pub(crate) fn make_special(path: &Path, kind: Kind, device: u64) -> io::Result<()> {
+pub(crate) fn make_special(path: &Path, kind: EntryKind, device: u64) -> io::Result<()> {
     use rustix::fs::{CWD, FileType, Mode};
 
     let kind = match kind {
-        Kind::Fifo => FileType::Fifo,
-        Kind::Socket => FileType::Socket,
-        Kind::CharDevice => FileType::CharacterDevice,
+        EntryKind::Fifo => FileType::Fifo,
+        EntryKind::Socket => FileType::Socket,
+        EntryKind::CharDevice => FileType::CharacterDevice,
         _ => FileType::BlockDevice,
     };
     Ok(rustix::fs::mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, device)?)

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 use crate::os::{FileIdentity, FileMetadata, simulated};
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -90,22 +90,22 @@ impl FileMetadata for Metadata {
     }
 }
 
-pub(crate) fn kind(metadata: &Metadata) -> Kind {
+pub(crate) fn kind(metadata: &Metadata) -> EntryKind {
     let kind = metadata.file_type();
     if kind.is_dir() {
-        Kind::Dir
+        EntryKind::Dir
     } else if kind.is_symlink() {
-        Kind::Symlink
+        EntryKind::Symlink
     } else if kind.is_fifo() {
-        Kind::Fifo
+        EntryKind::Fifo
     } else if kind.is_socket() {
-        Kind::Socket
+        EntryKind::Socket
     } else if kind.is_char_device() {
-        Kind::CharDevice
+        EntryKind::CharDevice
     } else if kind.is_block_device() {
-        Kind::BlockDevice
+        EntryKind::BlockDevice
     } else {
-        Kind::File
+        EntryKind::File
     }
 }
 

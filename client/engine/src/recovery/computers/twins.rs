@@ -3,7 +3,7 @@
 //! Each scheduled backup records a *trail*, the times of that computer's recent backups. The trails of twins diverge.
 
 use super::LostComputer;
-use crate::computers::facts::{Stranger, strangers};
+use crate::computers::facts::{DivergedBackup, diverged_backups};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 
 /// The maximum number of computers with one key.
@@ -12,9 +12,10 @@ const MAX_TWINS: usize = 4;
 /// Splits a computer into its twins. The result is the computer itself if it has none.
 async fn split(session: &Session, state: &State, shared: LostComputer) -> Result<Vec<LostComputer>, SessionError> {
     // The last backup of each twin.
-    let mut last_backups = vec![Stranger { listed: shared.main(), trail: shared.trail.clone() }];
-    for stranger in strangers(session, state, &shared.backups, &shared.devices, &shared.trail).await {
-        if last_backups.len() < MAX_TWINS && last_backups.iter().all(|last| last.trail.has_parted_from(&stranger.trail))
+    let mut last_backups = vec![DivergedBackup { listed: shared.main_backup(), trail: shared.trail.clone() }];
+    for stranger in diverged_backups(session, state, &shared.backups, &shared.devices, &shared.trail).await {
+        if last_backups.len() < MAX_TWINS
+            && last_backups.iter().all(|last| last.trail.has_diverged_from(&stranger.trail))
         {
             last_backups.push(stranger);
         }
@@ -24,7 +25,7 @@ async fn split(session: &Session, state: &State, shared: LostComputer) -> Result
     }
 
     let mut twins = Vec::new();
-    for Stranger { listed: last, trail } in &last_backups {
+    for DivergedBackup { listed: last, trail } in &last_backups {
         let is_of_twin = |backup: &&ListedSnapshot| {
             // A manual backup is in no trail, so only its host name can assign it to a twin.
             let is_manual = last_backups.iter().all(|last| last.trail.lacks(backup.snapshot.time_ms));
@@ -32,14 +33,14 @@ async fn split(session: &Session, state: &State, shared: LostComputer) -> Result
             backup == last || !trail.lacks(backup.snapshot.time_ms) || (is_manual && has_same_host)
         };
         let backups = shared.backups.iter().filter(is_of_twin).collect();
-        let twin = shared.with(session, state, backups).await?;
+        let twin = shared.with_backups(session, state, backups).await?;
         twins.push(LostComputer { trail: trail.clone(), ..twin });
     }
     Ok(twins)
 }
 
 /// Lists each twin separately. A twin that has since got a key of its own is listed only under that key.
-pub(super) async fn told_apart(
+pub(super) async fn separate_twins(
     session: &Session,
     state: &State,
     computers: Vec<LostComputer>,

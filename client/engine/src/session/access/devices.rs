@@ -20,8 +20,8 @@ use rand::RngExt;
 use crate::cluster::Members;
 use crate::local::home::{DEFAULT_VAULT, VaultFolder, valid_name};
 use crate::session::write::snapshots::SnapshotList;
-use crate::session::{ListedSnapshot, Session, SessionError, State, Unlisted};
-use crate::vault::entry::{Content, Entry, Kind};
+use crate::session::{ListedSnapshot, Session, SessionError, State, UnreadableRecords};
+use crate::vault::entry::{Content, Entry, EntryKind};
 use crate::vault::token::DeviceToken;
 use crate::vault::unwritable;
 
@@ -73,7 +73,7 @@ pub struct Device {
 impl Device {
     /// Returns whether the device runs the scheduled backups on one of the owner's computers.
     #[must_use]
-    pub fn is_nightly(&self) -> bool {
+    pub(crate) fn is_nightly(&self) -> bool {
         (0..MAX_NIGHTLY_DEVICES).any(|number| nightly_name(number) == self.name)
     }
 }
@@ -87,7 +87,7 @@ fn name_from_key(key: &[u8]) -> String {
     String::from_utf8_lossy(key.strip_prefix(DEVICE_PREFIX.as_bytes()).unwrap_or(key)).into_owned()
 }
 
-impl Unlisted {
+impl UnreadableRecords {
     /// Returns the names of the devices whose entries cannot be read.
     pub fn devices(&self) -> impl Iterator<Item = String> {
         self.unreadable.iter().map(|key| name_from_key(key))
@@ -135,21 +135,21 @@ impl<'a> Devices<'a> {
     }
 
     /// Like `list`, but also reports the unreadable part of the list.
-    pub async fn list_readable(self, state: &State) -> Result<(Vec<Device>, Unlisted), SessionError> {
+    pub async fn list_readable(self, state: &State) -> Result<(Vec<Device>, UnreadableRecords), SessionError> {
         let table = self.session.inner.cluster.members().view().table;
-        if let Some(roster) = self.session.inner.keyring.follow()? {
+        if let Some(roster) = self.session.inner.keyring.load_roster()? {
             let devices = roster
                 .devices
                 .clone()
                 .into_iter()
-                .map(|(name, cert)| Device { name, revoked: table.vault_states().revoked(&cert), cert })
+                .map(|(name, cert)| Device { name, revoked: table.vault_states().is_revoked(&cert), cert })
                 .collect();
-            return Ok((devices, Unlisted::default()));
+            return Ok((devices, UnreadableRecords::default()));
         }
         let read = |key: &Bytes, entry: &Entry| {
             let Content::Inline(cert) = &entry.content else { return Ok(None) };
             let cert = DeviceCert::decode(cert)?;
-            Ok(Some(Device { name: name_from_key(key), revoked: table.vault_states().revoked(&cert), cert }))
+            Ok(Some(Device { name: name_from_key(key), revoked: table.vault_states().is_revoked(&cert), cert }))
         };
         self.session.snapshot_list().list_records(state, DEVICE_PREFIX, true, read).await
     }
@@ -174,18 +174,18 @@ impl<'a> Devices<'a> {
         self.session.secret()?;
         let all_taken =
             SessionError::DeviceName { name: nightly_name(MAX_NIGHTLY_DEVICES), why: "this vault has no number left" };
-        let (number, _) = self.nightlies().iter().enumerate().find(is_free).ok_or(all_taken)?;
-        self.admit_device(&nightly_name(number), Rights::READ.and(Rights::WRITE), 0).await
+        let (number, _) = self.nightly_ids().iter().enumerate().find(is_free).ok_or(all_taken)?;
+        self.admit_device(&nightly_name(number), Rights::READ.union(Rights::WRITE), 0).await
     }
 
     /// Stores a sealed token on up to two nodes, and returns the short token that fetches it. Returns `None` if no node
     /// accepts it.
-    pub async fn shorten(self, token: &DeviceToken) -> Option<ShortToken> {
+    pub async fn create_short_token(self, token: &DeviceToken) -> Option<ShortToken> {
         let view = self.session.inner.cluster.members().view();
         let sealed = token.seal(self.session.inner.with_rng(|rng| rng.random()))?.into();
-        let key_bundle = wire::KeyBundle { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
+        let key_bundle = wire::KeyBundle { name: token.short(Vec::new()).public_key().0.to_vec().into(), sealed };
         let mut doors = Vec::new();
-        for (node, door) in view.table.routes().doors(None, |node| view.up.contains(node)) {
+        for (node, door) in view.table.routes().bootstrap_addresses(None, |node| view.up.contains(node)) {
             let peer = view.table.routes().peer(&node)?;
             let call = wire::request::Kind::KeyBundle(key_bundle.clone());
             match self.session.inner.endpoint.call(&peer, call, Vec::new(), KEY_BUNDLE_TIMEOUT).await {
@@ -211,14 +211,14 @@ impl<'a> Devices<'a> {
 
     /// Returns false, and retires nothing, if the device's last writes cannot be merged now.
     pub(crate) async fn publish_retirement(self, retirement: Revocation) -> Result<bool, SessionError> {
-        self.session.writer().await?.begin().await?;
+        self.session.writer().await?.force_commit().await?;
         let heads = self.session.history().read_heads().await?.heads;
         if heads.iter().any(|head| head.device.device() == retirement.device()) {
             return Ok(false);
         }
-        if self.session.inner.keyring.follow()?.is_some() {
+        if self.session.inner.keyring.load_roster()?.is_some() {
             // Rebuild the chunk index, so that it includes the chunks that this computer inherits from the device.
-            self.session.inner.folder.forget_chunks()?;
+            self.session.inner.folder.reset_chunk_index()?;
         }
         self.publish(&[retirement]).await.map(|()| true)
     }
@@ -226,29 +226,29 @@ impl<'a> Devices<'a> {
     /// Returns the name of a revoked device that still has the newest keys. Nothing is written while there is one.
     pub(crate) fn revoked_key_holder(self) -> Result<Option<String>, SessionError> {
         let keyring = &self.session.inner.keyring;
-        Ok(keyring.follow()?.and_then(|roster| keyring.leak(&roster).cloned()))
+        Ok(keyring.load_roster()?.and_then(|roster| keyring.revoked_key_holder(&roster).cloned()))
     }
 
     /// Returns whether `device` is one of the vault's nightly devices.
     pub(crate) fn is_nightly(self, device: DeviceId) -> bool {
-        match self.session.inner.keyring.follow() {
+        match self.session.inner.keyring.load_roster() {
             Ok(Some(roster)) => {
                 roster.devices.iter().any(|(name, cert)| cert.device() == device && name.starts_with(NIGHTLY_PREFIX))
             }
-            _ => self.session.is_owner() && self.nightlies().contains(&device),
+            _ => self.session.is_owner() && self.nightly_ids().contains(&device),
         }
     }
 
     /// Returns this computer's nightly device. After a data loss, the vault may no longer list it.
     pub(crate) fn own_nightly(self) -> Option<Device> {
         let (cert, _) = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).ok()?.certs().ok()?;
-        let name = nightly_name(self.nightlies().iter().position(|id| *id == cert.device())?);
-        Some(Device { name, revoked: self.session.cluster().members().table().vault_states().revoked(&cert), cert })
+        let name = nightly_name(self.nightly_ids().iter().position(|id| *id == cert.device())?);
+        Some(Device { name, revoked: self.session.cluster().members().table().vault_states().is_revoked(&cert), cert })
     }
 
     /// Returns the ids that nightly devices can have. Empty without the vault's secret, from which they are derived.
-    fn nightlies(self) -> &'a [DeviceId] {
-        self.session.inner.nightlies.get_or_init(|| {
+    fn nightly_ids(self) -> &'a [DeviceId] {
+        self.session.inner.nightly_ids.get_or_init(|| {
             let Ok(secret) = self.session.secret() else { return Vec::new() };
             (0..MAX_NIGHTLY_DEVICES).map(|number| secret.device(&nightly_name(number)).public().into()).collect()
         })
@@ -266,7 +266,7 @@ impl<'a> Devices<'a> {
             self.session.now_ms(),
             expires_ms,
         );
-        if self.session.inner.cluster.members().view().table.vault_states().revoked(&cert) {
+        if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&cert) {
             return Err(refused("a device with this name was revoked permanently"));
         }
 
@@ -275,23 +275,26 @@ impl<'a> Devices<'a> {
         let cert = match known {
             Some(known) if known.cert.rights() == rights && known.cert.expires_ms() == expires_ms => known.cert,
             Some(_) => return Err(refused("a device with this name has different rights or a different expiry")),
-            None if self.session.inner.keyring.follow()?.is_some() => cert,
+            None if self.session.inner.keyring.load_roster()?.is_some() => cert,
             None => {
                 DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
-                let entry = Entry::inline(Kind::File, cert.as_bytes().clone());
+                let entry = Entry::inline(EntryKind::File, cert.as_bytes().clone());
                 writer.change_snapshots(vec![(entry_key(name), Some(entry))]).await?;
                 writer.commit().await?;
                 cert
             }
         };
-        if self.session.inner.keyring.follow()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device())) {
-            Box::pin(self.session.access().amend(&[], |_, roster| roster.admit(secret, name, &device, cert.clone())))
-                .await?;
+        if self.session.inner.keyring.load_roster()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device()))
+        {
+            Box::pin(
+                self.session.access().amend_policy(&[], |_, roster| roster.admit(secret, name, &device, cert.clone())),
+            )
+            .await?;
         }
 
         let keys = self.session.inner.keys.clone();
         let vault_cert = self.session.inner.folder.certs()?.1;
-        Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.session.access().contacts() })
+        Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.session.access().bootstrap_nodes() })
     }
 
     /// Adds revocations to the member table and sends them to the cluster.
@@ -300,7 +303,7 @@ impl<'a> Devices<'a> {
         let members = self.session.inner.cluster.members();
         members.merge(&wire::Table { revocations, ..wire::Table::default() });
         self.session.inner.cluster.connect().await?;
-        self.session.connection().keep_members();
+        self.session.connection().save_members();
         Ok(())
     }
 }
@@ -329,7 +332,7 @@ impl SnapshotList<'_> {
 async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), SessionError> {
     let secret = session.secret()?;
     // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
-    let committed = async { session.writer().await?.begin().await };
+    let committed = async { session.writer().await?.force_commit().await };
     // The merge has a timeout, because a thief can use the device until it is revoked.
     match tokio::time::timeout(LAST_MERGE_TIMEOUT, committed).await {
         Ok(Ok(_)) => {}
@@ -341,7 +344,7 @@ async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), S
         }
     }
 
-    let roster = session.inner.keyring.follow()?;
+    let roster = session.inner.keyring.load_roster()?;
     let listed = |name: &str| Some(roster.as_ref()?.devices.get(name)?.device());
     let devices =
         Vec::from_iter(names.iter().map(|name| listed(name).unwrap_or_else(|| secret.device(name).public().into())));
@@ -353,8 +356,8 @@ async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), S
     if rekey == Rekey::IfVaultHasPolicy && roster.is_none() {
         return session.devices().publish(&revocations).await;
     }
-    match session.access().amend(&revocations, |_, _| ()).await {
-        Ok(()) => session.access().turn_older_programs_away().await,
+    match session.access().amend_policy(&revocations, |_, _| ()).await {
+        Ok(()) => session.access().lock_out_older_programs().await,
         // Publish the revocations anyway, so that at least the nodes that are up refuse the device.
         Err(why) => session.devices().publish(&revocations).await.and(Err(SessionError::KeysUnchanged(Box::new(why)))),
     }

@@ -15,7 +15,7 @@ impl VaultAccess<'_> {
     /// Returns the recovery sheet. It contains the vault's secret, so show it only to the owner.
     pub fn recovery_sheet(self) -> Result<RecoverySheet, SessionError> {
         let secret = self.session.secret()?.clone();
-        let nodes = self.contacts();
+        let nodes = self.bootstrap_nodes();
         if let Err(error) = self.remember_sheet(&nodes) {
             // Only the later warning about an outdated sheet depends on this.
             tracing::warn!(%error, "cannot save the recovery sheet's list of nodes");
@@ -26,7 +26,7 @@ impl VaultAccess<'_> {
     /// Returns a warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the
     /// cluster, or fewer than two still have the printed address.
     #[must_use]
-    pub fn sheet_doubt(self) -> Option<String> {
+    pub fn sheet_warning(self) -> Option<String> {
         let advice =
             "If none of them is up, you must know another's address: print a new one with 'potluck vault sheet'";
         outdated_sheet(self.session).map(|why| format!("{why}. {advice}"))
@@ -34,7 +34,7 @@ impl VaultAccess<'_> {
 
     /// Picks bootstrap nodes for another computer, preferring nodes that are up and in different zones. The pick is
     /// random, so an operator cannot arrange to own them all. Each node comes with a local and a public address.
-    pub(crate) fn contacts(self) -> Vec<SheetNode> {
+    pub(crate) fn bootstrap_nodes(self) -> Vec<SheetNode> {
         let view = self.session.inner.cluster.members().view();
         let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
         self.session.inner.with_rng(|rng| records.shuffle(rng));
@@ -47,9 +47,9 @@ impl VaultAccess<'_> {
         // preferred to those that have just joined and whose reachability is still unknown.
         records.sort_by_cached_key(|record| {
             (
-                view.table.routes().way(&record.node()).is_hidden(),
+                view.table.routes().reachability(&record.node()).is_behind_nat(),
                 !view.up.contains(&record.node()),
-                !view.table.routes().way(&record.node()).is_open(),
+                !view.table.routes().reachability(&record.node()).is_public(),
                 !zones.insert(record.cert.zone()),
             )
         });
@@ -95,7 +95,7 @@ pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
     let found = current.len();
 
     // From another LAN, only a publicly reachable node is of any use.
-    let is_public = |node: &_| table.routes().way(node).is_open();
+    let is_public = |node: &_| table.routes().reachability(node).is_public();
     let is_outdated = match table.members().filter(|record| is_public(&record.node())).count() {
         0 => in_ring.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),
         public_nodes => current.iter().filter(|named| is_public(&named.node)).count() < public_nodes.min(2),

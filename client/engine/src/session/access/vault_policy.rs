@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
-use potluck_proto::vault_policy::{DEFAULT_DELAY, Terms};
+use potluck_proto::vault_policy::{DEFAULT_DELAY, PolicyTerms};
 use potluck_proto::wire;
 use rand::RngExt;
 
-use crate::cluster::{Round, Vote};
+use crate::cluster::{PolicyRound, PolicyVote};
 use crate::local::home::VaultFolder;
 use crate::session::error::unless_lost;
-use crate::session::write::footing::QUORUM_WAIT;
+use crate::session::write::footing::QUORUM_TIMEOUT;
 use crate::session::write::writer;
 use crate::session::{Session, SessionError};
 use crate::vault::commit::RootPointer;
@@ -51,7 +51,7 @@ impl Session {
 
 /// How well a vault is protected against its own devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Guard {
+pub struct LockStatus {
     /// Whether this computer's key file contains the vault's secret.
     pub has_secret: bool,
     /// Whether any computer of this vault has been locked.
@@ -59,13 +59,13 @@ pub struct Guard {
     /// The number of times that the keys have changed.
     pub epoch: u16,
     /// The deletion grace period: how long nodes keep data that a device has deleted.
-    pub delay: Duration,
+    pub grace_period: Duration,
 }
 
 impl VaultFolder {
     /// Returns whether this is a locked computer whose key has no passphrase, so that the same key can run scheduled
     /// backups. Contacts no node.
-    pub fn has_one_key(&self) -> Result<bool, SessionError> {
+    pub fn is_locked_without_passphrase(&self) -> Result<bool, SessionError> {
         let Some(cert) = unattended_cert(self)? else { return Ok(false) };
         Ok(cert.rights() == Rights::ALL && self.known_members()?.vault_states().vault_policy(&cert.vault()).is_some())
     }
@@ -77,8 +77,8 @@ impl VaultFolder {
     }
 
     /// Returns whether this device may prune and needs no passphrase for that.
-    pub fn prunes_unasked(&self) -> Result<bool, SessionError> {
-        let may = unattended_cert(self)?.is_none_or(|cert| cert.rights().contains(Rights::LIVE_SET));
+    pub fn can_prune_unattended(&self) -> Result<bool, SessionError> {
+        let may = unattended_cert(self)?.is_none_or(|cert| cert.rights().contains(Rights::PRUNE));
         Ok(may && self.needs_passphrase()? == Some(false))
     }
 }
@@ -108,36 +108,41 @@ impl VaultAccess<'_> {
     }
 
     /// Sets the deletion grace period. This needs the recovery phrase, and locks out programs that predate key changes.
-    pub async fn set_delay(self, delay: Duration) -> Result<(), SessionError> {
+    pub async fn set_grace_period(self, delay: Duration) -> Result<(), SessionError> {
         Box::pin(set_delay(self.session, delay)).await
     }
 
     /// Ends the grace period of all live sets up to `live_set`. If the vault has a grace period, this needs the
     /// recovery phrase.
-    pub async fn free(self, live_set: u64) -> Result<(), SessionError> {
+    pub async fn end_grace_period(self, live_set: u64) -> Result<(), SessionError> {
         Box::pin(free(self.session, live_set)).await
     }
 
     /// Returns whether this computer is locked, and which grace period applies.
     #[must_use]
-    pub fn guard(self) -> Guard {
+    pub fn lock_status(self) -> LockStatus {
         let table = self.session.cluster().members().table();
-        let (epoch, delay) = table
+        let (epoch, grace_period) = table
             .vault_states()
             .vault_policy(&self.session.vault_id())
             .map(|it| (it.epoch, it.delay))
             .unwrap_or_default();
         let was_locked =
-            self.session.inner.keyring.follow().ok().flatten().is_some_and(|roster| has_locked_computer(&roster));
-        Guard { was_locked, has_secret: self.session.inner.stored_secrets().vault.secret().is_some(), epoch, delay }
+            self.session.inner.keyring.load_roster().ok().flatten().is_some_and(|roster| has_locked_computer(&roster));
+        LockStatus {
+            was_locked,
+            has_secret: self.session.inner.stored_secrets().vault.secret().is_some(),
+            epoch,
+            grace_period,
+        }
     }
 
     /// Gives this session the recovery phrase. It is kept in memory only.
     pub fn unlock(self, words: VaultSecret) -> Result<(), SessionError> {
         if self.session.vault_id() != words.signing().public().into() {
-            return Err(SessionError::OtherWords);
+            return Err(SessionError::WrongPhrase);
         }
-        self.session.inner.keyring.words.get_or_init(|| words);
+        self.session.inner.keyring.secret.get_or_init(|| words);
         Ok(())
     }
 
@@ -146,33 +151,33 @@ impl VaultAccess<'_> {
     ///
     /// Each attempt reserves a rank with a quorum of the head replicas and then publishes the policy. If another issuer
     /// outbids it, the next attempt starts from the newest policy.
-    pub(crate) async fn amend(
+    pub(crate) async fn amend_policy(
         self,
         revocations: &[Revocation],
-        change: impl Fn(&mut Terms, &mut Roster),
+        change: impl Fn(&mut PolicyTerms, &mut Roster),
     ) -> Result<(), SessionError> {
         let words = self.session.secret()?;
         let members = self.session.cluster().members();
         let vault = self.session.vault_id();
-        self.vote(Round::Share).await?;
+        self.vote(PolicyRound::Share).await?;
 
         let mut promised = 0;
         for attempt in 0..MAX_ATTEMPTS {
             let jitter = self.session.inner.with_rng(|rng| rng.random::<f64>());
             tokio::time::sleep(RETRY_PAUSE.mul_f64(jitter * f64::from(attempt))).await;
             let base = members.table().vault_states().vault_policy(&vault).cloned();
-            let (mut terms, mut roster) = match base.as_ref().zip(self.session.inner.keyring.follow()?) {
-                Some((vault_policy, roster)) => (Terms::clone(vault_policy), Roster::clone(&roster)),
+            let (mut terms, mut roster) = match base.as_ref().zip(self.session.inner.keyring.load_roster()?) {
+                Some((vault_policy, roster)) => (PolicyTerms::clone(vault_policy), Roster::clone(&roster)),
                 None => Box::pin(self.first_vault_policy()).await?,
             };
             change(&mut terms, &mut roster);
             // Heads can name a later epoch whose vault policy is lost. It is then unknown who has that epoch's keys.
-            let known = self.session.inner.keys.newest().epoch;
+            let known = self.session.inner.keys.newest_epoch().epoch;
             let is_new_epoch = terms.epoch < known.max(1)
                 || !revocations.is_empty()
-                || self.session.inner.keyring.leak(&roster).is_some();
+                || self.session.inner.keyring.revoked_key_holder(&roster).is_some();
             terms.epoch = terms.epoch.max(known);
-            terms.succeed(promised, is_new_epoch);
+            terms.advance_past(promised, is_new_epoch);
             if terms.epoch > LAST_EPOCH {
                 return Err(SessionError::NoEpochLeft);
             }
@@ -180,9 +185,9 @@ impl VaultAccess<'_> {
             let promise = terms.promise(&words.signing());
             // A new epoch is reserved as a whole, so that two attempts never hand out the same new keys.
             let taken = if is_new_epoch { u64::from(terms.epoch) << 32 } else { promise.rank };
-            let outbid = self.vote(Round::Reserve(&promise, taken)).await?;
+            let outbid = self.vote(PolicyRound::Reserve(&promise, taken)).await?;
             promised = promise.rank.max(outbid.unwrap_or(0));
-            let is_leaked = !is_new_epoch && self.session.inner.keyring.leak(&roster).is_some();
+            let is_leaked = !is_new_epoch && self.session.inner.keyring.revoked_key_holder(&roster).is_some();
             if outbid.is_some() || is_leaked || members.table().vault_states().vault_policy(&vault) != base.as_ref() {
                 continue;
             }
@@ -190,19 +195,19 @@ impl VaultAccess<'_> {
             let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
             members.merge(&wire::Table { revocations: signed, ..Default::default() });
             let table = members.table();
-            let now_ms = self.session.now_ms().min(self.session.inner.clock.own_ms());
+            let now_ms = self.session.now_ms().min(self.session.inner.clock.local_ms());
             for invalid in
-                roster.devices.values().filter(|cert| table.vault_states().revoked(cert) || cert.expired(now_ms))
+                roster.devices.values().filter(|cert| table.vault_states().is_revoked(cert) || cert.is_expired(now_ms))
             {
                 roster.holders.remove(&invalid.device());
             }
             terms.keys = roster.seal(words, terms.epoch);
             let vault_policy = terms.sign(&words.signing()).map_err(unwritable("the list of devices"))?;
             members.merge(&wire::Table { vault_policies: vec![vault_policy.as_bytes().clone()], ..Default::default() });
-            self.session.connection().keep_members();
-            match self.vote(Round::Publish(&promise)).await? {
+            self.session.connection().save_members();
+            match self.vote(PolicyRound::Publish(&promise)).await? {
                 None if members.table().vault_states().vault_policy(&vault) == Some(&vault_policy) => {
-                    return self.session.inner.keyring.follow().map(drop);
+                    return self.session.inner.keyring.load_roster().map(drop);
                 }
                 outbid => promised = promised.max(outbid.unwrap_or(0)),
             }
@@ -211,7 +216,7 @@ impl VaultAccess<'_> {
     }
 
     /// Runs one voting round. Returns the rank with which another issuer has outbid this one, if any.
-    async fn vote(self, round: Round<'_>) -> Result<Option<u64>, SessionError> {
+    async fn vote(self, round: PolicyRound<'_>) -> Result<Option<u64>, SessionError> {
         match self
             .session
             .cluster()
@@ -220,16 +225,16 @@ impl VaultAccess<'_> {
             .await
             .map_err(SessionError::NoQuorum)?
         {
-            Vote::Carried => Ok(None),
-            Vote::Outbid(rank) => Ok(Some(rank)),
+            PolicyVote::Carried => Ok(None),
+            PolicyVote::Outbid(rank) => Ok(Some(rank)),
         }
     }
 
     /// Returns the terms and the roster that describe a vault without a policy. Earlier prunes get no grace period,
     /// unless a lost vault policy may have given them one.
-    async fn first_vault_policy(self) -> Result<(Terms, Roster), SessionError> {
+    async fn first_vault_policy(self) -> Result<(PolicyTerms, Roster), SessionError> {
         let words = self.session.secret()?;
-        let heads = writer::quorum(self.session, QUORUM_WAIT).await?;
+        let heads = writer::read_quorum_heads(self.session, QUORUM_TIMEOUT).await?;
         let mut roster = Roster::default();
         if let Some(rollback) = &heads.rollback {
             // The older state may lack devices, which would get no keys.
@@ -245,20 +250,21 @@ impl VaultAccess<'_> {
                 roster.admit(words, &device.name, &key, device.cert);
             }
         }
-        let live_set = heads.heads.iter().filter(|head| !head.is_guests()).map(|head| head.live_set).max().unwrap_or(0);
-        let freed = if self.session.inner.keys.newest().epoch == 0 { live_set } else { 0 };
-        Ok((Terms { freed, number: Terms::number_for(live_set), ..Terms::default() }, roster))
+        let live_set =
+            heads.heads.iter().filter(|head| !head.is_from_guest()).map(|head| head.live_set).max().unwrap_or(0);
+        let exempt_up_to = if self.session.inner.keys.newest_epoch().epoch == 0 { live_set } else { 0 };
+        Ok((PolicyTerms { exempt_up_to, number: PolicyTerms::number_for(live_set), ..PolicyTerms::default() }, roster))
     }
 
     /// Commits a head with the new keys, unless an owner's head uses them already. A program that predates key changes
     /// cannot open that head, so it neither writes with the initial keys nor prunes what a guest has written with the
     /// new ones.
-    pub(crate) async fn turn_older_programs_away(self) -> Result<(), SessionError> {
+    pub(crate) async fn lock_out_older_programs(self) -> Result<(), SessionError> {
         let first = self.session.secret()?.keys();
         let heads = self.session.history().read_heads().await?.heads;
-        let mut owners = heads.iter().filter(|head| !head.is_guests());
+        let mut owners = heads.iter().filter(|head| !head.is_from_guest());
         if owners.all(|head| RootPointer::open(&first, &head.root).is_ok()) {
-            unless_lost(async { self.session.writer().await?.begin().await }.await)?;
+            unless_lost(async { self.session.writer().await?.force_commit().await }.await)?;
         }
         Ok(())
     }
@@ -274,7 +280,7 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
         String::from_iter(letters.take(MAX_HOST_CHARS)),
         session.device().short()
     );
-    let list = |terms: &mut Terms, roster: &mut Roster| {
+    let list = |terms: &mut PolicyTerms, roster: &mut Roster| {
         if terms.delay.is_zero() && !has_locked_computer(roster) {
             terms.delay = DEFAULT_DELAY;
         }
@@ -282,8 +288,8 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
             roster.admit(words, &name, &inner.secrets.device, inner.cert.clone());
         }
     };
-    session.access().amend(&[], list).await?;
-    session.access().turn_older_programs_away().await?;
+    session.access().amend_policy(&[], list).await?;
+    session.access().lock_out_older_programs().await?;
     // The secret is removed last, and atomically. Until then, the lock can be repeated without the recovery sheet.
     inner.folder.set_members(&inner.cluster.members().table_bytes())?;
     inner.locked.get_or_init(|| ());
@@ -291,13 +297,13 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
 }
 
 async fn set_delay(session: &Session, delay: Duration) -> Result<(), SessionError> {
-    session.access().amend(&[], |terms, _| terms.delay = delay).await?;
-    session.access().turn_older_programs_away().await
+    session.access().amend_policy(&[], |terms, _| terms.delay = delay).await?;
+    session.access().lock_out_older_programs().await
 }
 
 async fn free(session: &Session, live_set: u64) -> Result<(), SessionError> {
-    if session.access().guard().delay.is_zero() {
+    if session.access().lock_status().grace_period.is_zero() {
         return Ok(());
     }
-    session.access().amend(&[], |terms, _| terms.freed = terms.freed.max(live_set)).await
+    session.access().amend_policy(&[], |terms, _| terms.exempt_up_to = terms.exempt_up_to.max(live_set)).await
 }

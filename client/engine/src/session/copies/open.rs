@@ -9,34 +9,38 @@ use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use zeroize::Zeroizing;
 
-use crate::copy::{CopyError, Sources};
+use crate::copy::{CopyError, FolderSources};
 use crate::local::home::{Home, HomeError, VaultFolder, VaultSettings};
-use crate::session::copies::update::UpdateError;
-use crate::session::setup::{assemble, unwrap};
+use crate::session::copies::update::CopyUpdateError;
+use crate::session::setup::{assemble, decrypt_keyfile};
 use crate::session::{Environment, Session, SessionError};
-use crate::vault::keyfile::{Access, DeviceSecrets};
+use crate::vault::keyfile::{DeviceSecrets, KeyAccess};
 use crate::vault::keys::VaultSecret;
 
 /// The credentials that decrypt a vault's folders.
-pub enum Opener<'a> {
+pub enum FolderCredentials<'a> {
     /// The vault's recovery phrase.
-    Words(VaultSecret),
+    Phrase(VaultSecret),
     /// A device that is set up on this computer, with its passphrase.
     Device(&'a VaultFolder, Option<&'a str>),
 }
 
 /// Implements `Session::from_folders`.
-pub(crate) async fn open(env: &Environment, sources: Sources, opener: Opener<'_>) -> Result<Session, UpdateError> {
+pub(crate) async fn open(
+    env: &Environment,
+    sources: FolderSources,
+    opener: FolderCredentials<'_>,
+) -> Result<Session, CopyUpdateError> {
     let (secrets, cert) = match opener {
-        Opener::Words(words) => {
+        FolderCredentials::Phrase(words) => {
             let device = SecretKey::generate(&mut env.rng()?);
             let cert = DeviceCert::issue(&words.signing(), device.public().into(), Rights::ALL, (env.clock)(), 0);
-            (DeviceSecrets { device, vault: Access::Owner(words) }, cert)
+            (DeviceSecrets { device, vault: KeyAccess::Owner(words) }, cert)
         }
-        Opener::Device(folder, passphrase) => {
+        FolderCredentials::Device(folder, passphrase) => {
             let keyfile = folder.keyfile().map_err(SessionError::from)?;
             let keyfile = keyfile.ok_or(SessionError::Mismatch("the key file is missing"))?;
-            let secrets = unwrap(env, keyfile, passphrase.map(|it| Zeroizing::new(it.into()))).await?;
+            let secrets = decrypt_keyfile(env, keyfile, passphrase.map(|it| Zeroizing::new(it.into()))).await?;
             (secrets, folder.certs().map_err(SessionError::from)?.0)
         }
     };
@@ -52,16 +56,16 @@ pub(crate) async fn open(env: &Environment, sources: Sources, opener: Opener<'_>
     folder.make().map_err(SessionError::from)?;
 
     let session = assemble(env, folder, secrets, (cert, vault_cert), table, profile)?;
-    session.inner.fetcher.catalog().do_without();
+    session.inner.fetcher.catalog().disable();
     *session.inner.scratch.lock() = Some(scratch);
     let sources = Arc::new(sources);
-    session.cluster().read_only_from(sources.clone());
+    session.cluster().use_only_local_sources(sources.clone());
     if session.history().read_heads().await?.heads.is_empty() {
         session.close().await;
         return Err(CopyError::NoState.into());
     }
     if let Some(warning) = fallback::choose_state(&session, &sources).await? {
-        session.inner.fallback.get_or_init(|| warning);
+        session.inner.fallback_warning.get_or_init(|| warning);
     }
     Ok(session)
 }

@@ -18,19 +18,19 @@ use std::time::Duration;
 
 use futures_util::stream;
 use futures_util::stream::StreamExt;
-use potluck_proto::head::{GIVEN_UP, SignedHead};
+use potluck_proto::head::{ABANDONED_DATA_SLOT, SignedHead};
 use potluck_proto::id::StripeId;
 use rand::seq::IteratorRandom;
 use serde::Serialize;
 
-use crate::copy::{CopyError, CopyFolder, Saved, Sources, of_vault};
+use crate::copy::{CopyError, CopyFolder, CopyState, FolderSources, vault_entries};
 use crate::exit::ExitCode;
 use crate::human;
 use crate::session::history::state::Heads;
-use crate::session::read::fetch::Source;
+use crate::session::read::fetch::MetadataSource;
 use crate::session::read::footprint::Footprint;
-use crate::session::read::traversal::{Whose, all_trees};
-use crate::session::{Freshness, OwnClock, Progress, Session, SessionError, is_loss};
+use crate::session::read::traversal::{TreeLabel, all_trees};
+use crate::session::{ClockStatus, Freshness, Progress, Session, SessionError, is_loss};
 use crate::vault::commit::{Commit, RootPointer};
 
 /// The number of stripes that are fetched concurrently.
@@ -46,22 +46,22 @@ const MAX_CONSECUTIVE_FAILURES: u64 = 64;
 const MIN_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 
 /// How long the disk may take for one stripe.
-const STRIPE_DEADLINE: Duration = Duration::from_secs(300);
+const STRIPE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long the disk may take for a pass over all files of the copy.
-const PASS_DEADLINE: Duration = Duration::from_secs(4 * 3600);
+const PASS_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// Why an operation on a copy has failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the variants only wrap")]
-pub enum UpdateError {
+pub enum CopyUpdateError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     #[error(transparent)]
     Session(#[from] SessionError),
 }
 
-impl UpdateError {
+impl CopyUpdateError {
     /// Returns the exit code of a command that fails with this error.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
@@ -74,28 +74,29 @@ impl UpdateError {
 
 /// Optional steps of an update.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct UpdateOptions {
+pub struct CopyUpdateOptions {
     /// Read back all stripes instead of a sample.
-    pub verifies_all: bool,
+    pub verify_all: bool,
     /// Update the copy even if the vault has dropped lost data, which the copy may still have.
-    pub accepts_loss: bool,
+    pub accept_loss: bool,
     /// First delete all leftovers, however recent they are.
-    pub frees: bool,
+    pub free_space: bool,
 }
 
 /// What an update has done. The numbers count stripes unless stated otherwise.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Updated {
+pub struct CopyUpdateReport {
     /// Stripes that the newest state needs.
     pub blocks: u64,
     /// Stripes fetched from the cluster.
-    pub fetched: u64,
+    pub(crate) fetched: u64,
     /// The bytes in the fetched stripes.
     pub fetched_bytes: u64,
     /// Stripes that were read back and verified.
     pub verified: u64,
     /// Stripes that were damaged in the copy and were fetched again.
-    pub mended: u64,
+    #[serde(rename = "mended")]
+    pub repaired: u64,
     /// Needed stripes that neither the copy nor the cluster has any more.
     pub lost: u64,
     /// Stripes deleted from the copy.
@@ -103,17 +104,19 @@ pub struct Updated {
     /// Stripes that only earlier states need.
     pub leftovers: u64,
     /// Stripes that the cluster had lost and that were restored from the copy.
-    pub given_back: u64,
+    #[serde(rename = "given_back")]
+    pub restored_to_cluster: u64,
     /// The stored bytes of lost data that were repaired from other sources, such as the copy's earlier states.
     pub salvaged_bytes: u64,
     /// Stripes that the cluster has lost and did not accept back.
-    pub not_taken: u64,
+    #[serde(rename = "not_taken")]
+    pub rejected: u64,
     /// Why the cluster rejected the last of those stripes.
     pub refusal: Option<String>,
 }
 
 /// The state that an update brings the copy to, with everything that is needed to read it.
-struct Target {
+struct UpdateTarget {
     heads: Vec<SignedHead>,
     /// The heads that only the copy has.
     lost_heads: Vec<SignedHead>,
@@ -122,7 +125,7 @@ struct Target {
 }
 
 /// One run of an update.
-struct Update<'a> {
+struct CopyUpdate<'a> {
     session: &'a Session,
     copy: &'a CopyFolder,
     progress: &'a Progress,
@@ -133,113 +136,116 @@ struct Update<'a> {
 pub(crate) async fn update(
     session: &Session,
     copy: &CopyFolder,
-    options: UpdateOptions,
+    options: CopyUpdateOptions,
     progress: &Progress,
-) -> Result<Updated, UpdateError> {
-    let update = Update { session, copy, progress };
+) -> Result<CopyUpdateReport, CopyUpdateError> {
+    let update = CopyUpdate { session, copy, progress };
     let first = Box::pin(update_once(&update, options)).await;
     let may_repair_vault = match &first {
         // The nodes do not accept a stripe back whose device is revoked, so its chunks need new stripes.
-        Ok(report) => (report.lost > 0 && report.leftovers > 0) || report.not_taken > 0,
-        Err(why) => matches!(why, UpdateError::Session(why) if is_loss(why)),
+        Ok(report) => (report.lost > 0 && report.leftovers > 0) || report.rejected > 0,
+        Err(why) => matches!(why, CopyUpdateError::Session(why) if is_loss(why)),
     };
-    if !may_repair_vault || session.cluster().is_folders() || session.may_remove().is_err() {
+    if !may_repair_vault || session.cluster().is_local_only() || session.may_remove().is_err() {
         return first;
     }
 
-    let mended = Box::pin(update.mend_vault()).await;
+    let mended = Box::pin(update.repair_vault()).await;
     let Ok(salvaged_bytes @ 1..) = mended.inspect_err(|error| tracing::warn!(%error, "a copy cannot mend its vault"))
     else {
         return first;
     };
     let first = first.unwrap_or_default();
-    let second = Box::pin(update_once(&update, UpdateOptions { verifies_all: false, ..options })).await?;
-    Ok(Updated {
+    let second = Box::pin(update_once(&update, CopyUpdateOptions { verify_all: false, ..options })).await?;
+    Ok(CopyUpdateReport {
         salvaged_bytes,
         fetched: first.fetched + second.fetched,
         fetched_bytes: first.fetched_bytes + second.fetched_bytes,
         verified: first.verified.max(second.verified),
-        mended: first.mended + second.mended,
-        given_back: first.given_back + second.given_back,
+        repaired: first.repaired + second.repaired,
+        restored_to_cluster: first.restored_to_cluster + second.restored_to_cluster,
         ..second
     })
 }
 
 /// Brings the copy to the vault's newest state.
-async fn update_once(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, UpdateError> {
-    let UpdateOptions { verifies_all, accepts_loss, frees } = options;
-    let Update { session, copy, .. } = *update;
+async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Result<CopyUpdateReport, CopyUpdateError> {
+    let CopyUpdateOptions { verify_all, accept_loss, free_space } = options;
+    let CopyUpdate { session, copy, .. } = *update;
     let vault = session.vault_id();
-    let mut report = Updated::default();
+    let mut report = CopyUpdateReport::default();
     let (_lock, last, mut present, sources) = update
-        .on_disk(PASS_DEADLINE, move |copy| {
-            let mut sources = Sources::new(vault);
+        .on_disk(PASS_TIMEOUT, move |copy| {
+            let mut sources = FolderSources::new(vault);
             sources.add_copy(copy.clone())?;
-            Ok((copy.take()?, copy.last_state(u64::MAX)?.unwrap_or_default(), copy.stripes()?, sources))
+            Ok((copy.lock_for_update()?, copy.last_state(u64::MAX)?.unwrap_or_default(), copy.stripes()?, sources))
         })
         .await?;
-    session.cluster().read_from(sources);
-    let has_nodes = !session.cluster().is_folders();
+    session.cluster().add_local_sources(sources);
+    let has_nodes = !session.cluster().is_local_only();
     // The new state's time decides when its leftovers are deleted, so the clock must be right.
-    if has_nodes && session.connection().check_clock().await == OwnClock::InDoubt {
+    if has_nodes && session.connection().check_clock().await == ClockStatus::Uncertain {
         return Err(CopyError::Uncertain("this computer's clock differs from the nodes' clocks".into()).into());
     }
 
-    let Target { heads, lost_heads, footprint, mut stripes } = match update.target(&last).await {
-        Err(why @ UpdateError::Session(_)) if has_nodes => {
+    let UpdateTarget { heads, lost_heads, footprint, mut stripes } = match update.target(&last).await {
+        Err(why @ CopyUpdateError::Session(_)) if has_nodes => {
             // The copy cannot be updated, but it can still restore older stripes to the cluster.
             let live_set = newest_live_set(&session.history().read_heads().await?.heads);
             present.retain(|stripe| !last.is_leftover(stripe));
-            return update.give_back(present, (&[], live_set), &mut report).await.and(Err(why));
+            return update.restore_to_cluster(present, (&[], live_set), &mut report).await.and(Err(why));
         }
         target => target?,
     };
-    if !accepts_loss && !last.heads.is_empty() && dropped_loss_count(&heads) > dropped_loss_count(&last.heads) {
-        return Err(CopyError::GivenUp(human::shell_word(copy.path())).into());
+    if !accept_loss && !last.heads.is_empty() && dropped_loss_count(&heads) > dropped_loss_count(&last.heads) {
+        return Err(CopyError::LossAccepted(human::shell_word(copy.path())).into());
     }
 
     report.blocks = stripes.len() as u64;
     let kept = &present & &stripes;
-    let partial = &update.on_disk(PASS_DEADLINE, CopyFolder::partial_stripes).await? & &kept;
-    let damaged = &update.find_damaged(&(&kept - &partial), verifies_all, &footprint, &mut report).await? | &partial;
+    let partial = &update.on_disk(PASS_TIMEOUT, CopyFolder::partial_stripes).await? & &kept;
+    let damaged = &update.find_damaged(&(&kept - &partial), verify_all, &footprint, &mut report).await? | &partial;
     let wanted = &(&stripes - &kept) | &damaged;
     let unneeded = &present - &stripes;
 
     // Delete first, because that may free the space for the new stripes.
     if lost_heads.is_empty() && has_nodes && (unneeded.is_empty() || update.can_fetch(&wanted).await) {
-        let until_ms =
-            session.now_ms().saturating_sub(session.access().guard().delay.max(MIN_RETENTION).as_millis() as u64);
-        let expired = if frees {
-            update.free(&stripes - &present, unneeded).await?
+        let until_ms = session
+            .now_ms()
+            .saturating_sub(session.access().lock_status().grace_period.max(MIN_RETENTION).as_millis() as u64);
+        let expired = if free_space {
+            update.free_space(&stripes - &present, unneeded).await?
         } else {
-            update.on_disk(PASS_DEADLINE, move |copy| copy.expire(until_ms, &unneeded)).await?
+            update.on_disk(PASS_TIMEOUT, move |copy| copy.expire(until_ms, &unneeded)).await?
         };
         report.deleted = expired.iter().filter(|stripe| present.remove(stripe)).count() as u64;
     }
     if has_nodes {
-        update.give_back(&kept - &damaged, (&lost_heads, newest_live_set(&heads)), &mut report).await?;
+        update.restore_to_cluster(&kept - &damaged, (&lost_heads, newest_live_set(&heads)), &mut report).await?;
     }
 
     let lost = match update.fetch(wanted, &footprint, &mut report).await {
-        Err(UpdateError::Copy(why)) if frees && report.deleted > 0 => return Err(CopyError::Freed(why.cause()).into()),
-        Err(why) if frees && report.deleted > 0 => return Err(CopyError::Freed(why.to_string()).into()),
+        Err(CopyUpdateError::Copy(why)) if free_space && report.deleted > 0 => {
+            return Err(CopyError::Freed(why.cause()).into());
+        }
+        Err(why) if free_space && report.deleted > 0 => return Err(CopyError::Freed(why.to_string()).into()),
         lost => lost?,
     };
     report.lost = lost.len() as u64;
-    report.mended = damaged.difference(&lost).count() as u64;
+    report.repaired = damaged.difference(&lost).count() as u64;
 
     // A damaged stripe file that cannot be replaced stays, because most of its chunks may be intact.
     stripes.retain(|stripe| present.contains(stripe) || !lost.contains(stripe));
-    let table = of_vault(&session.cluster().members().table().to_wire(), vault);
+    let table = vault_entries(&session.cluster().members().table().to_wire(), vault);
     report.leftovers = present.difference(&stripes).count() as u64;
     let next = last.next((heads, table), present.difference(&stripes), lost.is_empty(), session.now_ms());
     update
-        .on_disk(PASS_DEADLINE, move |copy| {
-            copy.write_guides()?;
+        .on_disk(PASS_TIMEOUT, move |copy| {
+            copy.write_help_files()?;
             // The disk may have been swapped, or someone may have deleted files in the meantime.
-            match stripes.difference(&CopyFolder::of(copy.path(), vault)?.stripes()?).count() {
+            match stripes.difference(&CopyFolder::open_for(copy.path(), vault)?.stripes()?).count() {
                 0 => next.map_or(Ok(()), |next| copy.commit(&next)),
-                lacking => Err(CopyError::Lacking(lacking as u64)),
+                lacking => Err(CopyError::StripesUnavailable(lacking as u64)),
             }
         })
         .await?;
@@ -252,37 +258,42 @@ fn newest_live_set(heads: &[SignedHead]) -> u64 {
 
 /// Returns the counter that increases whenever the vault drops lost data.
 fn dropped_loss_count(heads: &[SignedHead]) -> u64 {
-    heads.iter().filter(|head| !head.is_guests()).map(|head| head.vector.get(GIVEN_UP)).max().unwrap_or(0)
+    heads
+        .iter()
+        .filter(|head| !head.is_from_guest())
+        .map(|head| head.vector.get(ABANDONED_DATA_SLOT))
+        .max()
+        .unwrap_or(0)
 }
 
-impl Update<'_> {
+impl CopyUpdate<'_> {
     /// Runs blocking work on the copy's disk, with a timeout in case the disk hangs.
     async fn on_disk<T: Send + 'static>(
         &self,
         deadline: Duration,
         work: impl FnOnce(&CopyFolder) -> Result<T, CopyError> + Send + 'static,
-    ) -> Result<T, UpdateError> {
+    ) -> Result<T, CopyUpdateError> {
         let copy = self.copy.clone();
         let report = tokio::time::timeout(deadline, self.session.blocking(move || work(&copy))).await;
-        Ok(report.map_err(|_| CopyError::Hangs(self.copy.path().into()))???)
+        Ok(report.map_err(|_| CopyError::DiskUnresponsive(self.copy.path().into()))???)
     }
 
     /// Returns the cluster's newest state, merged with any heads that only the copy's `last` state has.
-    async fn target(&self, last: &Saved) -> Result<Target, UpdateError> {
+    async fn target(&self, last: &CopyState) -> Result<UpdateTarget, CopyUpdateError> {
         let session = self.session;
         let read = session.history().read_heads().await?;
         if let Some(stale) = &read.stale {
             return Err(CopyError::Uncertain(stale.to_string()).into());
         }
-        let (all, lost_heads) = self.with_heads_of(&read.heads, last)?;
-        session.inner.keyring.reach(&lost_heads);
+        let (all, lost_heads) = self.merge_copy_heads(&read.heads, last)?;
+        session.inner.keyring.derive_keys_for(&lost_heads);
         let seen = session.inner.folder.seen().map_err(SessionError::from)?;
         let heads = Heads { heads: all.iter().cloned().collect(), rollback: None, ..read };
-        if let Some(rollback) = read.rollback.filter(|_| heads.lack(&seen)) {
+        if let Some(rollback) = read.rollback.filter(|_| heads.lacks(&seen)) {
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }.into());
         }
 
-        let (state, origin) = session.history().state_and_origin(&heads, Source::Cluster).await?;
+        let (state, origin) = session.history().state_and_origin(&heads, MetadataSource::Cluster).await?;
         if let Freshness::PossiblyStale(why) = &state.freshness {
             return Err(CopyError::Uncertain(why.clone()).into());
         }
@@ -291,15 +302,15 @@ impl Update<'_> {
         let keys = &session.inner.keys;
         let mut trees = all_trees(&state.root, &state.snapshots);
         // With concurrent heads, a reader that cannot merge them needs the files of each.
-        let owners = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_guests()));
+        let owners = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_from_guest()));
         let newest = owners.iter().map(|head| head.live_set).max();
         for head in owners.iter().filter(|head| owners.len() > 1 && Some(head.live_set) == newest) {
             let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
-            trees.push((Whose::Files, commit.await.map_err(SessionError::from)?.files));
+            trees.push((TreeLabel::Files, commit.await.map_err(SessionError::from)?.files));
         }
         let survey = reader.survey(trees).await;
         if let Some(broken) = survey.broken.into_iter().next() {
-            return Err(broken.why.into());
+            return Err(broken.error.into());
         }
         let mut stripes = origin.stripes;
         stripes.extend(survey.footprint.stripes());
@@ -309,18 +320,18 @@ impl Update<'_> {
                 stripes.insert(list);
             }
         }
-        Ok(Target { heads: origin.heads, lost_heads, footprint: survey.footprint, stripes })
+        Ok(UpdateTarget { heads: origin.heads, lost_heads, footprint: survey.footprint, stripes })
     }
 
-    /// Returns the damaged stripes among `kept`. Reads a sample back, and all of them if `verifies_all` is set or the
+    /// Returns the damaged stripes among `kept`. Reads a sample back, and all of them if `verify_all` is set or the
     /// sample shows damage.
     async fn find_damaged(
         &self,
         kept: &BTreeSet<StripeId>,
         verifies_all: bool,
         footprint: &Footprint,
-        report: &mut Updated,
-    ) -> Result<BTreeSet<StripeId>, UpdateError> {
+        report: &mut CopyUpdateReport,
+    ) -> Result<BTreeSet<StripeId>, CopyUpdateError> {
         let sample =
             BTreeSet::from_iter(self.session.inner.with_rng(|rng| kept.iter().copied().sample(rng, VERIFY_SAMPLE)));
         let mut damaged = BTreeSet::new();
@@ -330,7 +341,7 @@ impl Update<'_> {
             }
             self.progress.total.fetch_add(stripes.iter().map(|it| footprint.bytes_in(it)).sum(), Ordering::Relaxed);
             for stripe in stripes {
-                let is_sound = self.on_disk(STRIPE_DEADLINE, move |copy| Ok(copy.load(&stripe).is_some())).await?;
+                let is_sound = self.on_disk(STRIPE_TIMEOUT, move |copy| Ok(copy.load(&stripe).is_some())).await?;
                 if !is_sound {
                     damaged.insert(stripe);
                 }
@@ -347,8 +358,8 @@ impl Update<'_> {
         &self,
         wanted: BTreeSet<StripeId>,
         footprint: &Footprint,
-        report: &mut Updated,
-    ) -> Result<BTreeSet<StripeId>, UpdateError> {
+        report: &mut CopyUpdateReport,
+    ) -> Result<BTreeSet<StripeId>, CopyUpdateError> {
         self.progress.total.fetch_add(wanted.iter().map(|it| footprint.bytes_in(it)).sum(), Ordering::Relaxed);
         let mut wanted = Vec::from_iter(wanted);
         let mut failed = 0;
@@ -379,7 +390,7 @@ impl Update<'_> {
         }
         match all - report.fetched - lost.len() as u64 {
             0 => Ok(lost),
-            lacking => Err(CopyError::Lacking(lacking).into()),
+            lacking => Err(CopyError::StripesUnavailable(lacking).into()),
         }
     }
 
@@ -388,7 +399,7 @@ impl Update<'_> {
         self.session
             .cluster()
             .auditor()
-            .missing_among_present(&Vec::from_iter(stripes.iter().copied()))
+            .find_missing_on_reachable(&Vec::from_iter(stripes.iter().copied()))
             .await
             .stripes
             .is_empty()
@@ -397,30 +408,30 @@ impl Update<'_> {
     /// Returns whether an unreadable stripe would stay unreadable even if all offline nodes came back.
     async fn is_lost(&self, stripe: StripeId) -> bool {
         let cluster = self.session.cluster();
-        if cluster.is_folders() {
+        if cluster.is_local_only() {
             return true;
         }
-        let missing = cluster.auditor().missing_among_present(&[stripe]).await;
+        let missing = cluster.auditor().find_missing_on_reachable(&[stripe]).await;
         missing.stripes.get(&stripe).is_some_and(|lacking| lacking.unwrap_or(1) > missing.silent.len())
     }
 
     /// Copies the blocks of a lost stripe that can still be decoded.
-    async fn fetch_partial(&self, stripe: StripeId) -> Result<(), UpdateError> {
-        let blocks = self.session.cluster().reader().read_remains(stripe).await;
+    async fn fetch_partial(&self, stripe: StripeId) -> Result<(), CopyUpdateError> {
+        let blocks = self.session.cluster().reader().salvage_blocks(stripe).await;
         let Some((header, blocks)) = blocks.filter(|(_, blocks)| !blocks.is_empty()) else { return Ok(()) };
-        self.on_disk(STRIPE_DEADLINE, move |copy| copy.store_partial(&header, &blocks)).await
+        self.on_disk(STRIPE_TIMEOUT, move |copy| copy.store_partial(&header, &blocks)).await
     }
 
     /// Fetches one stripe into the copy. Returns its size in bytes, or `None` if it is currently unavailable.
-    async fn fetch_one(&self, stripe: StripeId) -> Result<Option<u64>, UpdateError> {
+    async fn fetch_one(&self, stripe: StripeId) -> Result<Option<u64>, CopyUpdateError> {
         let cluster = self.session.cluster();
         let Ok(header) = cluster.reader().header(stripe).await else { return Ok(None) };
         let Ok(data) = cluster.reader().read(stripe, 0..u64::from(header.data_len)).await else { return Ok(None) };
-        self.on_disk(STRIPE_DEADLINE, move |copy| {
+        self.on_disk(STRIPE_TIMEOUT, move |copy| {
             let bytes = data.len() as u64;
             let mut shards = Vec::from(data);
             shards.resize(header.scheme.k() * header.shard_len as usize, 0);
-            if CopyFolder::is_sound(&header, &shards) {
+            if CopyFolder::is_intact(&header, &shards) {
                 copy.store(&header, &[shards.into()]).map(|()| Some(bytes))
             } else {
                 Ok(None)

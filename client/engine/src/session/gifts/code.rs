@@ -22,7 +22,7 @@ use crate::vault::seal::SealError;
 const PREFIX: &str = "potgift";
 
 /// How long a gift lasts.
-pub(super) const LIFE_MS: u64 = 30 * DAY_MS;
+pub(super) const GIFT_LIFETIME_MS: u64 = 30 * DAY_MS;
 
 /// Everything that a recipient needs to open a gift. It is parsed from and displayed as `potgift1…`.
 #[derive(Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(super) struct ListKey {
 
 impl ListKey {
     pub(super) fn new(secret: [u8; 16], now_ms: u64) -> Self {
-        let until_minute = now_ms.saturating_add(LIFE_MS).div_ceil(MINUTE_MS).try_into().unwrap_or(u32::MAX);
+        let until_minute = now_ms.saturating_add(GIFT_LIFETIME_MS).div_ceil(MINUTE_MS).try_into().unwrap_or(u32::MAX);
         Self { secret: secret.into(), until_minute }
     }
 

@@ -13,8 +13,8 @@ use super::list::{CHUNK_LIMIT, GiftChunk, GiftItem, GiftList, ITEM_LIMIT, LIST_L
 use super::record::GiftRecord;
 use crate::human;
 use crate::session::{Reader, Session, Writer};
-use crate::vault::content::{Piece, Pieces};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::content::{FilePart, FileParts};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::seal::ChunkKey;
 use crate::vault::{VaultError, path};
 
@@ -54,7 +54,7 @@ impl Recipient {
 }
 
 /// A gift that has been created.
-pub struct Given {
+pub struct CreatedGift {
     /// The code to send to the recipient.
     pub code: GiftCode,
     /// The number of files in the gift.
@@ -74,10 +74,10 @@ pub async fn give(
     reader: &Reader,
     (key, entry): (Bytes, Entry),
     to: &Recipient,
-) -> Result<Given, GiftError> {
+) -> Result<CreatedGift, GiftError> {
     let session = writer.session.clone();
     session.may_remove().map_err(|_| GiftError::NoRight)?;
-    if key.is_empty() || !matches!(entry.kind, Kind::File | Kind::Dir) {
+    if key.is_empty() || !matches!(entry.kind, EntryKind::File | EntryKind::Dir) {
         return Err(GiftError::NotGivable);
     }
 
@@ -88,7 +88,7 @@ pub async fn give(
     let parent_len = path::parent(&key).len();
     builder.add(&key[parent_len..], &entry).await?;
     let mut scan = reader.scan_whole(key.clone());
-    while entry.kind == Kind::Dir
+    while entry.kind == EntryKind::Dir
         && let Some((key, entry)) = scan.next().await?
     {
         builder.add(&key[parent_len..], &entry).await?;
@@ -107,7 +107,7 @@ pub async fn give(
     let record = GiftRecord { code: code.clone(), given: key, to: to.name.clone() };
     writer.change_snapshots(vec![record.to_change()]).await?;
     writer.commit().await?;
-    Ok(Given { code, files: list.files(), bytes: list.bytes(), left_out, list_bytes })
+    Ok(CreatedGift { code, files: list.files(), bytes: list.bytes(), left_out, list_bytes })
 }
 
 /// Collects the entries of a gift, and enforces the list's limits along the way.
@@ -124,7 +124,7 @@ struct ListBuilder<'a> {
 
 impl ListBuilder<'_> {
     async fn add(&mut self, key: &[u8], entry: &Entry) -> Result<(), GiftError> {
-        let kind_of_key = if key.ends_with(b"/") { Kind::Dir } else { Kind::File };
+        let kind_of_key = if key.ends_with(b"/") { EntryKind::Dir } else { EntryKind::File };
         if entry.kind != kind_of_key || !is_plain(key) {
             self.left_out += 1;
             return Ok(());
@@ -135,17 +135,17 @@ impl ListBuilder<'_> {
                 self.push(GiftItem { key: Bytes::copy_from_slice(folder), ..GiftItem::default() })?;
             }
         }
-        if entry.kind == Kind::Dir {
+        if entry.kind == EntryKind::Dir {
             return Ok(());
         }
         let mtime_ns = entry.modified_ns().filter(|ns| *ns != 0).unwrap_or(self.now_ns);
         let mut item = GiftItem { key: Bytes::copy_from_slice(key), mtime_ns, ..GiftItem::default() };
-        let mut pieces = Pieces::whole(entry);
+        let mut pieces = FileParts::whole(entry);
         while let Some(piece) = pieces.next(self.reader, self.reader.keys()).await? {
             match piece {
-                Piece::Inline(bytes) => item.inline = Bytes::copy_from_slice(&bytes),
-                Piece::Chunk { .. } if self.chunks == CHUNK_LIMIT => return Err(GiftError::TooLarge),
-                Piece::Chunk { chunk, .. } => {
+                FilePart::Inline(bytes) => item.inline = Bytes::copy_from_slice(&bytes),
+                FilePart::Chunk { .. } if self.chunks == CHUNK_LIMIT => return Err(GiftError::TooLarge),
+                FilePart::Chunk { chunk, .. } => {
                     let at = chunk.pointer.sealed().map_err(VaultError::from)?;
                     let key = ChunkKey::of(self.reader.keys(), &at.hash, chunk.size).map_err(VaultError::from)?;
                     item.chunks.push(GiftChunk { stripe: at.stripe, offset: at.offset, len: at.len, key });

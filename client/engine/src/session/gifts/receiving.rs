@@ -15,14 +15,14 @@ use crate::human;
 use crate::session::history::state::store_in_memory;
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::content::ContentBuilder;
-use crate::vault::entry::{ChunkRef, Entry, Kind};
+use crate::vault::entry::{ChunkRef, Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::{PendingPointer, StripeRef};
 use crate::vault::seal::ChunkKey;
 use crate::vault::{NodeStore, StoredObject, VaultError, path, tree};
 
 /// An opened gift for this member.
-pub struct Gift {
+pub struct ReceivedGift {
     /// The name of the member who gave it, escaped for display.
     pub from: String,
     /// The name of its one file or folder.
@@ -34,7 +34,7 @@ pub struct Gift {
     pub(crate) reader: Reader,
 }
 
-impl Gift {
+impl ReceivedGift {
     /// Fetches and decrypts a gift's list. This switches the session to reading gifts, so it is of no use for anything
     /// else afterwards.
     pub async fn open(session: &Session, code: &GiftCode) -> Result<Self, GiftError> {
@@ -43,7 +43,7 @@ impl Gift {
         if session.now_ms() > code.until_ms() {
             return Err(GiftError::Expired(code.until_ms()));
         }
-        session.cluster().read_gifts();
+        session.cluster().enable_gift_reads();
         let list = match fetch_list(session, code).await {
             Err(GiftError::Session(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. }))) => {
                 return Err(Self::obstacle(session).await.map_or(GiftError::Gone, GiftError::OutOfReach));
@@ -73,7 +73,7 @@ impl Gift {
 
     /// Returns what must happen before all nodes can serve gifts, such as "nas is on", or `None` if they all can.
     pub async fn obstacle(session: &Session) -> Option<String> {
-        let away = session.connection().nodes_away().await;
+        let away = session.connection().unreachable_nodes().await;
         let table = session.cluster().members().table();
         let needs = |(node, label): (NodeId, String)| match table.advertisement(&node) {
             _ if !session.cluster().members().ring().contains(&node) => None,
@@ -106,7 +106,7 @@ impl MemoryTree {
     }
 
     async fn entry(&mut self, item: GiftItem) -> Result<Entry, VaultError> {
-        let kind = if item.is_folder() { Kind::Dir } else { Kind::File };
+        let kind = if item.is_folder() { EntryKind::Dir } else { EntryKind::File };
         let mut entry = Entry { mtime_ns: item.mtime_ns, ..Entry::inline(kind, item.inline) };
         let mut content = ContentBuilder::new();
         for GiftChunk { stripe, offset, len, key } in item.chunks {

@@ -8,14 +8,14 @@ use potluck_proto::encoding::Decoder;
 use potluck_proto::id::StripeId;
 use potluck_proto::text::same_name;
 
-use super::code::{GiftCode, LIFE_MS};
+use super::code::{GIFT_LIFETIME_MS, GiftCode};
 use super::error::GiftError;
 use super::list::GiftList;
 use crate::cluster::ReadError;
 use crate::human;
 use crate::session::{Session, SessionError, State, Writer};
-use crate::vault::entry::{Content, Entry, INLINE_LIMIT, Kind};
-use crate::vault::tree::{Change, Root, Scan};
+use crate::vault::entry::{Content, Entry, EntryKind, INLINE_LIMIT};
+use crate::vault::tree::{Root, Scan, TreeChange};
 use crate::vault::{NodeStore, path};
 
 /// The key prefix of gift records in the snapshot tree.
@@ -39,10 +39,10 @@ impl GiftRecord {
         self.key() == other.key()
     }
 
-    pub(super) fn to_change(&self) -> Change {
+    pub(super) fn to_change(&self) -> TreeChange {
         let mut encoder = self.code.encode();
         encoder.bytes(self.to.as_bytes());
-        (self.key(), Some(Entry::inline(Kind::File, encoder.into_bytes())))
+        (self.key(), Some(Entry::inline(EntryKind::File, encoder.into_bytes())))
     }
 
     fn decode(key: &Bytes, entry: &Entry) -> Option<Self> {
@@ -68,7 +68,7 @@ impl GiftRecord {
     }
 
     /// Returns the open gifts of a state.
-    pub(crate) async fn open(session: &Session, state: &State) -> Result<Vec<Self>, SessionError> {
+    pub(crate) async fn list_open(session: &Session, state: &State) -> Result<Vec<Self>, SessionError> {
         let all = Self::all(session, &session.reader(state).with_catalog(), &state.snapshots).await?;
         Ok(all.into_iter().filter(|gift| gift.is_open(session.now_ms())).collect())
     }
@@ -76,7 +76,7 @@ impl GiftRecord {
     /// Returns whether the gift is still open. An expiry too far in the future comes from a wrong clock or a thief, and
     /// must not tie up the vault's space.
     fn is_open(&self, now_ms: u64) -> bool {
-        (now_ms..now_ms.saturating_add(2 * LIFE_MS)).contains(&self.code.until_ms())
+        (now_ms..now_ms.saturating_add(2 * GIFT_LIFETIME_MS)).contains(&self.code.until_ms())
     }
 
     /// Returns whether `key` is the path that was given, or lies above or below it.
@@ -115,7 +115,7 @@ pub(crate) struct PinnedGifts {
 
 impl PinnedGifts {
     /// Fetches the lists of the open gifts among `records`.
-    pub(in crate::session) async fn by(session: &Session, mut records: Vec<GiftRecord>) -> Self {
+    pub(in crate::session) async fn load(session: &Session, mut records: Vec<GiftRecord>) -> Self {
         let mut pinned = Self::default();
         records.retain(|record| record.is_open(session.now_ms()));
         for record in records {
@@ -136,7 +136,7 @@ impl PinnedGifts {
 impl Writer {
     /// Returns the gift records that the next commit will have.
     pub(in crate::session) async fn gifts(&self) -> Result<Vec<GiftRecord>, SessionError> {
-        GiftRecord::all(&self.session, &self.upload, &self.joined.snapshots).await
+        GiftRecord::all(&self.session, &self.upload, &self.working.snapshots).await
     }
 }
 
@@ -144,18 +144,18 @@ impl Writer {
 pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<PinnedGifts, SessionError> {
     let now_ms = writer.session.now_ms();
     let (open, ended): (Vec<_>, Vec<_>) = writer.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
-    let mut pinned = PinnedGifts::by(&writer.session, open).await;
+    let mut pinned = PinnedGifts::load(&writer.session, open).await;
     for (_, why) in &pinned.unreadable {
         // The missing shards of the list may be on a node that is only offline, so do not drop the gift.
         if let GiftError::Session(SessionError::Read(why @ ReadError::Unreadable { .. })) = why
-            && !writer.session.connection().nodes_away().await.is_empty()
+            && !writer.session.connection().unreachable_nodes().await.is_empty()
         {
             return Err(why.clone().into());
         }
     }
 
     // The nodes would report a lost stripe for as long as a live set lists it, even after the vault has been repaired.
-    let missing = writer.session.cluster().auditor().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
+    let missing = writer.session.cluster().auditor().find_missing_on_reachable(&Vec::from_iter(pinned.stripes())).await;
     for lost in missing.lost(writer.upload.scheme().k()) {
         for (_, stripes) in &mut pinned.readable {
             stripes.remove(&lost);
@@ -183,7 +183,7 @@ pub async fn end_gifts(session: &Session, keys: &[&[u8]], to: &str) -> Result<Ve
     let mut writer = session.writer().await?;
     let is_selected = |gift: &GiftRecord| same_name(&gift.to, to) && keys.iter().any(|key| gift.touches(key));
     let (selected, others): (Vec<_>, Vec<_>) =
-        GiftRecord::open(session, writer.base()).await?.into_iter().partition(is_selected);
+        GiftRecord::list_open(session, writer.base()).await?.into_iter().partition(is_selected);
     if selected.is_empty() {
         return Err(GiftError::UnknownGift(others.iter().map(GiftRecord::label).collect()));
     }

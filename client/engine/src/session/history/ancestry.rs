@@ -12,23 +12,23 @@ use crate::session::error::{SessionError, is_loss, unless_lost};
 use crate::vault::NodeStore;
 use crate::vault::commit::Commit;
 use crate::vault::keys::VaultKeys;
-use crate::vault::merge::Base;
+use crate::vault::merge::MergeBase;
 
 /// Most commits searched for a common ancestor. If it is older or pruned, the states are merged without one: differing
 /// paths become conflict copies, and nothing is lost.
-pub(in crate::session) const ANCESTORS: usize = 256;
+pub(in crate::session) const MAX_ANCESTORS: usize = 256;
 
 /// Limits the recursion over bases of bases: six levels for two devices, three for four. Deeper merges have no base, so
 /// the later version of a file wins. That matters only for a file which changed at every level.
 const RECURSION_BUDGET: usize = 64;
 
 /// The bases of the files and of the snapshots.
-type Bases = [Base; 2];
+type Bases = [MergeBase; 2];
 
-pub(super) const NONE: Bases = [Base::Tree(None), Base::Tree(None)];
+pub(super) const NO_BASES: Bases = [MergeBase::Tree(None), MergeBase::Tree(None)];
 
 /// Returns the merge bases between our state, given by its version vector, and their commit.
-pub(super) async fn bases<S: NodeStore>(
+pub(super) async fn merge_bases<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     ours: &VersionVector,
@@ -46,15 +46,15 @@ fn bases_within<'a, S: NodeStore>(
 ) -> BoxFuture<'a, Result<Bases, SessionError>> {
     Box::pin(async move {
         let common = if budget == 0 { Vec::new() } else { newest_common(store, keys, ours, theirs).await? };
-        let Some((first, others)) = common.split_first() else { return Ok(NONE) };
-        let mut files = Base::from(&first.files);
-        let mut snapshots = Base::from(&first.snapshots);
+        let Some((first, others)) = common.split_first() else { return Ok(NO_BASES) };
+        let mut files = MergeBase::from(&first.files);
+        let mut snapshots = MergeBase::from(&first.snapshots);
         let mut vector = first.vector.clone();
         for other in others {
             let below = bases_within(budget / common.len(), store, keys, &vector, other).await;
-            let [old_files, old_snapshots] = unless_lost(below)?.unwrap_or(NONE);
-            files = Base::Merged(Box::new([files, (&other.files).into(), old_files]));
-            snapshots = Base::Merged(Box::new([snapshots, (&other.snapshots).into(), old_snapshots]));
+            let [old_files, old_snapshots] = unless_lost(below)?.unwrap_or(NO_BASES);
+            files = MergeBase::Merged(Box::new([files, (&other.files).into(), old_files]));
+            snapshots = MergeBase::Merged(Box::new([snapshots, (&other.snapshots).into(), old_snapshots]));
             vector.join(&other.vector);
         }
         Ok([files, snapshots])
@@ -84,7 +84,7 @@ async fn newest_common<S: NodeStore>(
     let mut parents = theirs.parents.clone();
     loop {
         for parent in std::mem::take(&mut parents) {
-            if visited.len() < ANCESTORS && visited.insert(parent.commit.id) {
+            if visited.len() < MAX_ANCESTORS && visited.insert(parent.commit.id) {
                 match Commit::load(store, keys, &parent.commit).await.map_err(SessionError::from) {
                     Ok(commit) => _ = queue.insert((weight(&commit.vector), parent.commit.id), commit),
                     Err(error) if is_loss(&error) && !common.is_empty() => {}

@@ -8,10 +8,10 @@ use std::collections::HashMap;
 
 use potluck_proto::head::SignedHead;
 
-use crate::cluster::{ReadError, Stale};
+use crate::cluster::{ReadError, StaleReason};
 use crate::session::SessionError;
-use crate::session::history::History;
-use crate::session::history::merging::Joined;
+use crate::session::history::VaultHistory;
+use crate::session::history::merging::MergedState;
 use crate::session::history::state::Heads;
 use crate::vault::commit::{Commit, RootPointer};
 
@@ -21,26 +21,26 @@ pub struct LostState {
     /// When the last of them was committed, milliseconds since 1970, by its writer's clock.
     pub committed_ms: u64,
     /// The number of nodes that may have the data: those that do not answer, and those that were declared lost.
-    pub away: usize,
+    pub absent_nodes: usize,
     heads: Vec<SignedHead>,
     /// A loss keeps the other heads from being merged.
     blocks_merge: bool,
 }
 
-impl History<'_> {
+impl VaultHistory<'_> {
     /// Looks for owners' heads whose commits cannot be fetched. Without a quorum it finds none. A commit that can be
     /// fetched but not decoded is not lost: a newer program may have written it.
     pub async fn lost_state(self) -> Result<Option<LostState>, SessionError> {
         let read = self.read_heads().await?;
         let keys = &self.session.inner.keys;
-        if matches!(read.stale, Some(Stale::TooFew { .. })) {
+        if matches!(read.stale, Some(StaleReason::TooFew { .. })) {
             return Ok(None);
         }
-        let store = self.scratch();
+        let store = self.merge_store();
         let mut heads = Vec::new();
         let mut commits = HashMap::new();
         let mut others = Vec::new();
-        for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
+        for head in read.heads.into_iter().filter(|head| !head.is_from_guest()) {
             let root = RootPointer::open(keys, &head.root)?;
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
@@ -58,29 +58,29 @@ impl History<'_> {
         }
 
         // Check whether the readable heads can be merged.
-        let mut joined = Joined::default();
+        let mut joined = MergedState::default();
         if others.len() > 1 {
-            self.join(&mut self.scratch(), &mut joined, &others).await?;
+            self.merge(&mut self.merge_store(), &mut joined, &others).await?;
         }
-        let blocks_merge = !joined.lacking.is_empty();
-        let lacking = joined.lacking;
+        let blocks_merge = !joined.missing_stripes.is_empty();
+        let lacking = joined.missing_stripes;
         let blocked = if blocks_merge { &others[..] } else { &[] };
         let affected = heads.iter().chain(blocked);
         let Some(committed_ms) = affected.map(|head| head.created_ms).max() else { return Ok(None) };
 
         // Report no loss if the nodes turn out to have the data after all.
-        let (away, is_transient) = self.session.maintenance().who_may_have(&commits).await;
-        let missing = self.session.cluster().auditor().missing_among(&lacking).await;
+        let (absent_nodes, is_transient) = self.session.maintenance().probe_lost_objects(&commits).await;
+        let missing = self.session.cluster().auditor().find_missing(&lacking).await;
         let is_transient = is_transient || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
-        let away = away.max(self.session.maintenance().with_those_called_lost(missing.silent).len());
-        Ok((!is_transient).then_some(LostState { committed_ms, away, heads, blocks_merge }))
+        let absent_nodes = absent_nodes.max(self.session.maintenance().with_lost_nodes(missing.silent).len());
+        Ok((!is_transient).then_some(LostState { committed_ms, absent_nodes, heads, blocks_merge }))
     }
 }
 
 impl LostState {
     /// Treats these heads as lost, whatever they reference.
     pub(crate) fn of(heads: Vec<SignedHead>) -> Self {
-        Self { committed_ms: 0, away: 0, heads, blocks_merge: false }
+        Self { committed_ms: 0, absent_nodes: 0, heads, blocks_merge: false }
     }
 
     /// Whether the loss only keeps states from being merged, so that accepting it keeps all that can be read.
@@ -90,20 +90,20 @@ impl LostState {
     }
 
     /// Removes the lost heads from those to be merged.
-    pub(crate) fn leave_out(&self, read: &mut Heads) {
+    pub(crate) fn remove_lost_heads(&self, read: &mut Heads) {
         read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
-        read.salvages = self.blocks_merge;
+        read.drops_unreadable = self.blocks_merge;
     }
 
     /// Makes the next commit supersede the lost heads. This must follow all merges: a state that includes a head but
     /// lacks its files looks as if it had removed them.
-    pub(crate) fn supersede(&self, joined: &mut Joined) {
+    pub(crate) fn supersede(&self, joined: &mut MergedState) {
         for head in &self.heads {
             joined.vector.join(&head.vector);
-            joined.left_out.insert(head.id());
+            joined.skipped_heads.insert(head.id());
             joined.live_set = joined.live_set.max((head.live_set, head.live_set_hash));
         }
-        joined.mixed = true;
-        joined.salvages = false;
+        joined.has_mixed_live_sets = true;
+        joined.drops_unreadable = false;
     }
 }

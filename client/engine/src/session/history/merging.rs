@@ -20,79 +20,79 @@ use potluck_proto::time_units::DAY_MS;
 use potluck_proto::wire;
 
 pub(in crate::session) use self::guests::{FormerHeads, refuse_newer};
-pub(in crate::session) use self::offer::{Cause, GUEST_LIMIT, Link, Unheard};
+pub(in crate::session) use self::offer::{CommitLink, GUEST_LIMIT, UnmergedCause, UnmergedCommit};
 use super::ancestry;
 use crate::cluster::ReadError;
 use crate::session::error::is_loss;
-use crate::session::history::History;
+use crate::session::history::VaultHistory;
 use crate::session::read::traversal::all_trees;
 use crate::session::{Session, SessionError};
-use crate::vault::commit::{Commit, Parent, RootPointer};
+use crate::vault::commit::{Commit, CommitParent, RootPointer};
 use crate::vault::keys::VaultKeys;
-use crate::vault::merge::{self, Base, Conflict, Side};
+use crate::vault::merge::{self, Conflict, MergeBase, MergeSide};
 use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
 
 /// How long a pruned commit may stay readable, in milliseconds: the nodes' default trash time plus a day.
-pub(in crate::session) const FORGOTTEN_MS: u64 = 8 * DAY_MS;
+pub(in crate::session) const PRUNED_READABLE_MS: u64 = 8 * DAY_MS;
 /// Key prefix of guests' snapshots in the snapshot tree.
-const GUESTS: &str = "by/";
+const GUEST_PREFIX: &str = "by/";
 
 /// The merged state of several heads. The default is an empty vault.
 #[derive(Debug, Clone, Default)]
-pub(in crate::session) struct Joined {
+pub(in crate::session) struct MergedState {
     pub(in crate::session) files: Root,
     pub(in crate::session) snapshots: Root,
     pub(in crate::session) vector: VersionVector,
     /// The merged commits, each with its vector.
-    pub(in crate::session) parents: Vec<(Parent, VersionVector)>,
+    pub(in crate::session) parents: Vec<(CommitParent, VersionVector)>,
     pub(in crate::session) time_ms: u64,
     pub(in crate::session) host: String,
     /// The number of the live set that this state follows, and the id of the stripe that holds its list.
     pub(in crate::session) live_set: (u64, Digest),
     /// Some parts come from states that follow another live set, so `live_set` may not list their stripes.
-    pub(in crate::session) mixed: bool,
+    pub(in crate::session) has_mixed_live_sets: bool,
     /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
-    pub(in crate::session) is_base: bool,
+    pub(in crate::session) is_for_writer: bool,
     /// Heads that were skipped because too little of their data is left.
-    pub(in crate::session) left_out: BTreeSet<HeadId>,
+    pub(in crate::session) skipped_heads: BTreeSet<HeadId>,
     /// Why a reader could not merge the head of an owner's device.
-    pub(in crate::session) unread: Option<String>,
+    pub(in crate::session) owner_merge_error: Option<String>,
     /// The stripes that those failed merges could not read.
-    pub(in crate::session) lacking: Vec<StripeId>,
+    pub(in crate::session) missing_stripes: Vec<StripeId>,
     /// The user has accepted the loss: merges drop what they cannot read, and use no common ancestor.
-    pub(in crate::session) salvages: bool,
+    pub(in crate::session) drops_unreadable: bool,
     /// The commits of guests that could not be merged.
-    pub(in crate::session) unheard: Vec<Unheard>,
+    pub(in crate::session) unmerged_guests: Vec<UnmergedCommit>,
     pub(in crate::session) conflicts: Vec<Conflict>,
 }
 
 /// The ids of a commit's two trees.
-pub(super) type Trees = [Option<ChunkId>; 2];
+pub(super) type TreeIds = [Option<ChunkId>; 2];
 
-pub(in crate::session) fn ids(files: &Root, snapshots: &Root) -> Trees {
+pub(in crate::session) fn tree_ids(files: &Root, snapshots: &Root) -> TreeIds {
     [files, snapshots].map(|root| root.as_ref().map(|root| root.id))
 }
 
-impl<'a> History<'a> {
+impl<'a> VaultHistory<'a> {
     /// Merges these heads into `joined`: first those that follow the newest live set, and guests' additions last.
     /// Returns the trees of the last owner's head.
-    pub(in crate::session) fn join<S: NodeStore + Send>(
+    pub(in crate::session) fn merge<S: NodeStore + Send>(
         self,
         store: &'a mut S,
-        joined: &'a mut Joined,
+        joined: &'a mut MergedState,
         heads: &'a [SignedHead],
-    ) -> BoxFuture<'a, Result<Trees, SessionError>> {
-        Box::pin(self.join_each(store, joined, heads))
+    ) -> BoxFuture<'a, Result<TreeIds, SessionError>> {
+        Box::pin(self.merge_unboxed(store, joined, heads))
     }
 
-    async fn join_each<S: NodeStore + Send>(
+    async fn merge_unboxed<S: NodeStore + Send>(
         self,
         store: &mut S,
-        joined: &mut Joined,
+        joined: &mut MergedState,
         heads: &[SignedHead],
-    ) -> Result<Trees, SessionError> {
-        let (mut guests, mut heads): (Vec<_>, Vec<_>) = heads.iter().partition(|head| head.is_guests());
+    ) -> Result<TreeIds, SessionError> {
+        let (mut guests, mut heads): (Vec<_>, Vec<_>) = heads.iter().partition(|head| head.is_from_guest());
         // Keep each guest's heads in the order written.
         guests.sort_by_key(|head| (head.device.device(), head.vector.clone(), head.id()));
         heads.sort_by_key(|head| (Reverse(head.live_set), head.id()));
@@ -107,10 +107,10 @@ impl<'a> History<'a> {
         let (late, timely): (Vec<_>, Vec<_>) =
             heads.into_iter().partition(|head| LiveSetPosition::of(head).is_late(&states, &followed));
 
-        let mut last = Trees::default();
+        let mut last = TreeIds::default();
         let mut unread = None;
         for head in timely {
-            let before = if joined.is_base { None } else { Some(joined.clone()) };
+            let before = if joined.is_for_writer { None } else { Some(joined.clone()) };
             match (joined.include(store, self.session, head).await, before) {
                 (Ok(trees), _) => last = trees,
                 // A reader continues with the other heads.
@@ -120,7 +120,7 @@ impl<'a> History<'a> {
                         ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. },
                     ) = error
                     {
-                        joined.lacking.push(stripe);
+                        joined.missing_stripes.push(stripe);
                     }
                     unread.get_or_insert(error);
                 }
@@ -136,30 +136,30 @@ impl<'a> History<'a> {
             last = self.include_late(store, joined, head, newest).await?.unwrap_or(last);
         }
         joined.live_set = newest;
-        joined.unread = unread.map(|error| error.to_string());
+        joined.owner_merge_error = unread.map(|error| error.to_string());
 
         // Adopt the guests' snapshots.
-        joined.unheard.clear();
+        joined.unmerged_guests.clear();
         for heads in guests.chunk_by(|left, right| left.device.device() == right.device.device()) {
-            self.welcome(store, joined, heads).await?;
+            self.merge_guest(store, joined, heads).await?;
         }
         Ok(last)
     }
 
     /// Returns the heads that this device's next head supersedes. A guest supersedes only its own.
-    pub(in crate::session) fn own_lane(self, heads: &[SignedHead]) -> Vec<SignedHead> {
+    pub(in crate::session) fn superseded_heads(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let own = |head: &&SignedHead| !self.session.is_guest() || head.device.device() == self.session.device();
         heads.iter().filter(own).cloned().collect()
     }
 
     /// Moves a guest's state to the owner's newest live set, which may not list the guest's stripes.
-    pub(in crate::session) async fn follow_owners(self, joined: &mut Joined, heads: &[SignedHead]) {
+    pub(in crate::session) async fn follow_owners(self, joined: &mut MergedState, heads: &[SignedHead]) {
         let owners: Vec<LiveSetPosition<'_>> =
-            heads.iter().filter(|head| !head.is_guests()).map(LiveSetPosition::of).collect();
+            heads.iter().filter(|head| !head.is_from_guest()).map(LiveSetPosition::of).collect();
         let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.live_set);
         if newest != joined.live_set && newest.0 >= joined.live_set.0 {
             joined.live_set = newest;
-            joined.mixed = true;
+            joined.has_mixed_live_sets = true;
         }
     }
 
@@ -184,26 +184,26 @@ impl<'a> History<'a> {
     async fn include_late<S: NodeStore + Send>(
         self,
         store: &mut S,
-        joined: &mut Joined,
+        joined: &mut MergedState,
         head: &SignedHead,
         newest: (u64, Digest),
-    ) -> Result<Option<Trees>, SessionError> {
+    ) -> Result<Option<TreeIds>, SessionError> {
         let keys = &self.session.inner.keys;
         let before = joined.clone();
         let included = async {
-            if joined.is_base {
+            if joined.is_for_writer {
                 // The next commit must not reference deleted stripes.
                 let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
                 let reader = self.session.catalog_reader();
                 let mut needed =
                     self.session.liveness().needed_by(&reader, all_trees(&commit.files, &commit.snapshots)).await;
                 if !needed.broken.is_empty() {
-                    return Err(needed.broken.swap_remove(0).why);
+                    return Err(needed.broken.swap_remove(0).error);
                 }
                 let live_set = self.session.liveness().live_set_of(newest).await?;
                 self.session
                     .liveness()
-                    .hold(needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)), newest.0)
+                    .hold(needed.footprint.stripes().filter(|stripe| !live_set.contains(stripe)), newest.0)
                     .await?;
             }
             joined.include(store, self.session, head).await
@@ -214,18 +214,18 @@ impl<'a> History<'a> {
             // exists, so the error is temporary.
             Err(error)
                 if head.live_set == newest.0
-                    && self.session.now_ms() < head.created_ms.saturating_add(FORGOTTEN_MS) =>
+                    && self.session.now_ms() < head.created_ms.saturating_add(PRUNED_READABLE_MS) =>
             {
                 Err(error)
             }
             Err(
-                SessionError::Swept { .. }
+                SessionError::PrunedConcurrently { .. }
                 | SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. }),
             ) => {
                 tracing::warn!(head = %head.id(), "skipping an unacknowledged commit that has been pruned");
                 *joined = before;
                 joined.vector.join(&head.vector);
-                joined.left_out.insert(head.id());
+                joined.skipped_heads.insert(head.id());
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -283,34 +283,34 @@ impl<'a> LiveSetPosition<'a> {
 
 /// The key prefix of one guest's snapshots.
 pub(in crate::session) fn guest_folder(device: &DeviceId) -> Bytes {
-    format!("{GUESTS}{device}/").into()
+    format!("{GUEST_PREFIX}{device}/").into()
 }
 
 /// The guest whose snapshot has this key; `None` for the owner's.
 pub(in crate::session) fn guest_of(key: &[u8]) -> Option<DeviceId> {
-    let rest = key.strip_prefix(GUESTS.as_bytes())?;
+    let rest = key.strip_prefix(GUEST_PREFIX.as_bytes())?;
     std::str::from_utf8(rest.split(|&byte| byte == b'/').next()?).ok()?.parse().ok()
 }
 
-impl Joined {
+impl MergedState {
     /// Describes the acknowledged commits that this state lacks, if any, and what the user can do about it.
-    pub(in crate::session) fn lack(&self) -> Option<String> {
-        if let Some(why) = &self.unread {
+    pub(in crate::session) fn describe_missing(&self) -> Option<String> {
+        if let Some(why) = &self.owner_merge_error {
             return Some(format!("another device's last commit cannot be read: {why}"));
         }
-        let first = self.unheard.first()?;
+        let first = self.unmerged_guests.first()?;
         Some(match first.cause {
-            Cause::Newer(_) => first.to_string(),
+            UnmergedCause::Newer(_) => first.to_string(),
             _ => format!("{first}; 'potluck check' tells whether they are lost"),
         })
     }
 
     /// Whether this state was made from the head, or from one that includes it.
     pub(in crate::session) fn includes(&self, head: &SignedHead) -> bool {
-        if head.is_guests() {
+        if head.is_from_guest() {
             return matches!(head.vector.compare(&self.vector), Causality::Before | Causality::Equal);
         }
-        if self.left_out.contains(&head.id()) || self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
+        if self.skipped_heads.contains(&head.id()) || self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
             return true;
         }
         // A different head with a parent's vector comes from another machine with the same number: it is concurrent.
@@ -326,7 +326,7 @@ impl Joined {
         store: &mut S,
         session: &Session,
         head: &SignedHead,
-    ) -> Result<Trees, SessionError> {
+    ) -> Result<TreeIds, SessionError> {
         let keys = &session.inner.keys;
         let root = RootPointer::open(keys, &head.root)?;
         let live_set = (head.live_set, head.live_set_hash);
@@ -334,8 +334,8 @@ impl Joined {
         if commit.vector != head.vector {
             return Err(SessionError::Vault(VaultError::WrongId("a commit")));
         }
-        let parent = Parent { head: head.id(), commit: root };
-        let trees = ids(&commit.files, &commit.snapshots);
+        let parent = CommitParent { head: head.id(), commit: root };
+        let trees = tree_ids(&commit.files, &commit.snapshots);
         if self.parents.is_empty() && self.files.is_none() && self.snapshots.is_none() {
             // Nothing of our own yet.
             self.files = commit.files;
@@ -343,17 +343,17 @@ impl Joined {
         } else {
             // An ancestor that was pruned may be half deleted.
             let was_pruned = self.live_set.0 > 0;
-            let bases = if self.salvages {
+            let bases = if self.drops_unreadable {
                 for tree in [&mut self.files, &mut self.snapshots, &mut commit.files, &mut commit.snapshots] {
                     *tree = without_lost_nodes(store, keys, tree).await?;
                 }
                 None
             } else {
-                unless_pruned(ancestry::bases(&*store, keys, &self.vector, &commit).await, was_pruned)?
+                unless_pruned(ancestry::merge_bases(&*store, keys, &self.vector, &commit).await, was_pruned)?
             };
-            let [files, snapshots] = bases.unwrap_or(ancestry::NONE);
+            let [files, snapshots] = bases.unwrap_or(ancestry::NO_BASES);
             let tips = self.parents.iter().map(|(parent, _)| parent.commit).chain([root]).collect();
-            let history = merge::History { tips, own: self.is_base.then(|| session.host()) };
+            let history = merge::CommitHistory { tips, uncommitted_host: self.is_for_writer.then(|| session.host()) };
             let conflicts = Some((&history, &mut self.conflicts));
             let ours = (&self.files, &*self.host, self.time_ms);
             self.files = three_way_merge(
@@ -372,7 +372,7 @@ impl Joined {
             self.snapshots = tombstones::enforce(store, keys, [ours.0, theirs.0], &merged).await?;
         }
         self.vector.join(&commit.vector);
-        self.mixed |= !self.parents.is_empty() && self.live_set != live_set;
+        self.has_mixed_live_sets |= !self.parents.is_empty() && self.live_set != live_set;
         self.parents.retain(|(_, vector)| vector.compare(&commit.vector) != Causality::Before);
         self.parents.push((parent, commit.vector));
         self.live_set = self.live_set.max(live_set);
@@ -397,8 +397,8 @@ async fn without_lost_nodes<S: NodeStore + Send>(
             lost.insert(walk.skip().filter(|_| is_loss(&error)).ok_or(error)?.pointer);
         }
     }
-    let missing = tree::Missing::of(&*store, keys, root, &lost, &mut HashSet::new()).await?;
-    Ok(tree::without(store, keys, root, &missing).await?)
+    let missing = tree::LostEntries::of(&*store, keys, root, &lost, &mut HashSet::new()).await?;
+    Ok(tree::without_lost(store, keys, root, &missing).await?)
 }
 
 /// One side of a merge: its tree, and the host and time of its commit.
@@ -408,18 +408,19 @@ type MergeInput<'a> = (&'a Root, &'a str, u64);
 async fn three_way_merge<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
-    (base, was_pruned): (Base, bool),
+    (base, was_pruned): (MergeBase, bool),
     ours: MergeInput<'_>,
     theirs: MergeInput<'_>,
-    conflicts: Option<(&merge::History<'_>, &mut Vec<Conflict>)>,
+    conflicts: Option<(&merge::CommitHistory<'_>, &mut Vec<Conflict>)>,
 ) -> Result<Root, SessionError> {
-    let side = |(files, device, time_ms): MergeInput<'_>| Side { files: files.clone(), device: device.into(), time_ms };
+    let side =
+        |(files, device, time_ms): MergeInput<'_>| MergeSide { files: files.clone(), device: device.into(), time_ms };
     let (history, conflicts) = conflicts.unzip();
     let sides = [&side(ours), &side(theirs)];
-    let merged = merge::merge_by(&*store, keys, base, sides, history).await.map_err(SessionError::from);
+    let merged = merge::merge_with_history(&*store, keys, base, sides, history).await.map_err(SessionError::from);
     let merged = match unless_pruned(merged, was_pruned)? {
         Some(merged) => merged,
-        None => merge::merge_by(&*store, keys, Base::Tree(None), sides, history).await?,
+        None => merge::merge_with_history(&*store, keys, MergeBase::Tree(None), sides, history).await?,
     };
     if let Some(conflicts) = conflicts {
         conflicts.extend(merged.conflicts);

@@ -12,15 +12,15 @@ use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::sync::Mutex;
 
-use super::merging::{Joined, Unheard};
-use crate::cluster::{HeadsRead, Stale};
-use crate::local::home::{DEFAULT_VAULT, Seen, VaultFolder};
-use crate::session::history::History;
-use crate::session::read::fetch::{Fetcher, Source};
+use super::merging::{MergedState, UnmergedCommit};
+use crate::cluster::{HeadsRead, StaleReason};
+use crate::local::home::{DEFAULT_VAULT, SeenState, VaultFolder};
+use crate::session::history::VaultHistory;
+use crate::session::read::fetch::{Fetcher, MetadataSource};
 use crate::session::{Session, SessionError};
 use crate::vault::keys::VaultKeys;
 use crate::vault::merge::Conflict;
-use crate::vault::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
+use crate::vault::pointer::{EncodingTarget, PendingPointer, StoredStripeRef, StripeRef, Unsealed};
 use crate::vault::tree::Root;
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
@@ -67,16 +67,16 @@ pub struct State {
     pub conflicts: Vec<Conflict>,
     /// The live set that all its parts follow, if there is one. A later state with the same live set may use its
     /// chunks.
-    pub live_set: Option<Digest>,
+    pub(crate) live_set: Option<Digest>,
     pub(in crate::session) vector: VersionVector,
     /// The head of an owner's device could not be merged.
-    pub(crate) unread: bool,
+    pub(crate) has_unmerged_owner: bool,
     /// The commits of guests that could not be merged.
-    pub(in crate::session) unheard: Vec<Unheard>,
+    pub(in crate::session) unmerged_guests: Vec<UnmergedCommit>,
     /// Tree nodes from an in-memory merge, which are stored nowhere else.
     pub(in crate::session) overlay: Arc<HashMap<Digest, Bytes>>,
     /// Where its readers get tree nodes.
-    pub(in crate::session) source: Source,
+    pub(in crate::session) source: MetadataSource,
     /// Whether the state was loaded from this device's offline record instead of the replicas.
     pub(in crate::session) is_recalled: bool,
     /// The heads that the cluster returned for it. A state from the past, or one that was rolled back, has none.
@@ -101,7 +101,7 @@ impl State {
     /// Returns this state with all its reads, including those of snapshots, going through the catalog. Searches use
     /// this.
     pub(crate) fn with_catalog(&self) -> Self {
-        Self { source: Source::Catalog, ..self.clone() }
+        Self { source: MetadataSource::Catalog, ..self.clone() }
     }
 
     /// Identifies its files, wherever their data is stored.
@@ -112,7 +112,7 @@ impl State {
     /// Whether it lacks acknowledged commits that cannot be read. [`State::freshness`] then says why.
     #[must_use]
     pub fn lacks_commits(&self) -> bool {
-        self.unread || !self.unheard.is_empty()
+        self.has_unmerged_owner || !self.unmerged_guests.is_empty()
     }
 }
 
@@ -120,32 +120,32 @@ impl State {
 pub(in crate::session) struct Heads {
     pub(in crate::session) heads: Vec<SignedHead>,
     /// Why the heads may be out of date, or `None` if a settled quorum returned them.
-    pub(in crate::session) stale: Option<Stale>,
+    pub(in crate::session) stale: Option<StaleReason>,
     pub(in crate::session) behind: bool,
     pub(in crate::session) rollback: Option<Rollback>,
     /// Whether merges may drop the parts that they cannot read.
-    pub(in crate::session) salvages: bool,
+    pub(in crate::session) drops_unreadable: bool,
 }
 
 impl Heads {
     /// Returns whether a commit of that state is missing from these heads.
-    pub(in crate::session) fn lack(&self, state: &Seen) -> bool {
-        matches!(joined(&self.heads).compare(&state.vector), Causality::Before | Causality::Concurrent)
+    pub(in crate::session) fn lacks(&self, state: &SeenState) -> bool {
+        matches!(combined_vector(&self.heads).compare(&state.vector), Causality::Before | Causality::Concurrent)
     }
 }
 
 /// A store for in-memory merges. It reads committed objects from its source and keeps new ones in memory.
-pub(in crate::session) struct Scratch {
+pub(in crate::session) struct MergeStore {
     keys: VaultKeys,
     fetcher: Arc<Fetcher>,
-    source: Source,
+    source: MetadataSource,
     overlay: HashMap<Digest, Bytes>,
     /// The stripes that it has read from.
     stripes: Mutex<BTreeSet<StripeId>>,
 }
 
 /// The heads and stripes from which a state was built.
-pub(in crate::session) struct Origin {
+pub(in crate::session) struct StateOrigin {
     /// The heads, including the guests' former ones.
     pub(in crate::session) heads: Vec<SignedHead>,
     /// The stripes that hold their commits, and those that their merge has read.
@@ -159,16 +159,16 @@ const IN_MEMORY_STRIPE: u64 = u64::MAX;
 /// which a traversal would request from nodes.
 struct InMemory;
 
-impl Place for InMemory {
-    fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
+impl EncodingTarget for InMemory {
+    fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed> {
         match stripe {
-            StripeRef::Sealed(id) => Ok(Location::Stripe(id)),
-            StripeRef::Open(_) => Ok(Location::Own),
+            StripeRef::Sealed(id) => Ok(StoredStripeRef::Stripe(id)),
+            StripeRef::Open(_) => Ok(StoredStripeRef::Own),
         }
     }
 }
 
-impl NodeStore for Scratch {
+impl NodeStore for MergeStore {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         if let Some(plain) = self.overlay.get(&pointer.hash) {
             return Ok(plain.clone());
@@ -201,25 +201,25 @@ pub(in crate::session) fn store_in_memory(
 /// Reads the heads and loads the vault's newest state.
 pub(in crate::session) async fn state(session: &Session) -> Result<State, SessionError> {
     let heads = session.history().read_heads().await?;
-    session.history().readable(&heads).await
+    session.history().load_state(&heads).await
 }
 
-impl<'a> History<'a> {
+impl<'a> VaultHistory<'a> {
     /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
-    pub async fn state_onwards(self) -> Result<State, SessionError> {
+    pub async fn confirmed_state(self) -> Result<State, SessionError> {
         let heads = self.read_heads().await?;
         match (&heads.stale, &heads.rollback) {
-            (Some(stale @ Stale::TooFew { .. }), _) | (Some(stale), Some(_)) => {
+            (Some(stale @ StaleReason::TooFew { .. }), _) | (Some(stale), Some(_)) => {
                 Err(SessionError::NoQuorum(stale.clone()))
             }
             (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
-            _ => self.readable(&heads).await,
+            _ => self.load_state(&heads).await,
         }
     }
 
     /// Checks for a rollback on behalf of the device that makes this computer's nightly backups, which keeps its own
     /// record of the seen state. If that record is damaged, the device's next run reports it.
-    pub async fn nightly_rollback(self) -> Option<Rollback> {
+    pub(crate) async fn nightly_rollback(self) -> Option<Rollback> {
         let seen = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
         let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
         let heads = self
@@ -237,12 +237,12 @@ impl<'a> History<'a> {
     }
 
     /// Like `accept_rollback`, for the nightly device, after `nightly_rollback` has found one.
-    pub fn accept_nightly_rollback(self, shown: &State) -> Result<(), SessionError> {
+    pub(crate) fn accept_nightly_rollback(self, shown: &State) -> Result<(), SessionError> {
         reset_seen(&self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
     }
 
     /// Loads the state of these heads, and records it as seen if a quorum has it. Fails without a head or a quorum.
-    pub(in crate::session) async fn readable(self, heads: &Heads) -> Result<State, SessionError> {
+    pub(in crate::session) async fn load_state(self, heads: &Heads) -> Result<State, SessionError> {
         if heads.heads.is_empty()
             && let Some(stale) = &heads.stale
         {
@@ -252,7 +252,7 @@ impl<'a> History<'a> {
         if heads.rollback.is_none() {
             state.newest_heads = heads.heads.clone().into();
         }
-        self.session.offline().keep_first_heads(&state);
+        self.session.offline().save_initial_heads(&state);
         // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
         if heads.stale.is_none()
             && let Err(error) = self.remember(heads)
@@ -282,31 +282,31 @@ impl<'a> History<'a> {
 
     /// Adopts rotated vault keys, and saves the member table with them so that an offline start has them too.
     fn follow_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
-        let before = self.session.inner.keys.newest().epoch;
-        self.session.inner.keyring.follow()?;
-        if self.session.inner.keys.newest().epoch != before {
-            self.session.connection().keep_members();
+        let before = self.session.inner.keys.newest_epoch().epoch;
+        self.session.inner.keyring.load_roster()?;
+        if self.session.inner.keys.newest_epoch().epoch != before {
+            self.session.connection().save_members();
         }
-        self.session.inner.keyring.reach(heads);
+        self.session.inner.keyring.derive_keys_for(heads);
         Ok(())
     }
 
-    fn check_against_seen(self, read: HeadsRead, seen: &Seen) -> Heads {
+    fn check_against_seen(self, read: HeadsRead, seen: &SeenState) -> Heads {
         let HeadsRead { mut heads, stale, behind } = read;
         let cluster = self.session.cluster_id();
         heads.retain(|head| head.vault() == self.session.vault_id() && head.cluster == cluster);
-        let heads = Heads { heads, stale, behind, rollback: None, salvages: false };
-        Heads { rollback: heads.lack(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
+        let heads = Heads { heads, stale, behind, rollback: None, drops_unreadable: false };
+        Heads { rollback: heads.lacks(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
     /// Merges these heads in memory, with the guests' former heads.
     pub(in crate::session) fn state_of(self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
-        Box::pin(async move { Ok(self.state_and_origin(heads, Source::Cluster).await?.0) })
+        Box::pin(async move { Ok(self.state_and_origin(heads, MetadataSource::Cluster).await?.0) })
     }
 
-    pub(in crate::session) fn scratch(self) -> Scratch {
+    pub(in crate::session) fn merge_store(self) -> MergeStore {
         let (source, overlay, stripes) = Default::default();
-        Scratch {
+        MergeStore {
             keys: self.session.inner.keys.clone(),
             fetcher: self.session.inner.fetcher.clone(),
             source,
@@ -319,18 +319,18 @@ impl<'a> History<'a> {
     pub(in crate::session) async fn state_and_origin(
         self,
         heads: &Heads,
-        source: Source,
-    ) -> Result<(State, Origin), SessionError> {
-        let mut scratch = Scratch { source, ..self.scratch() };
-        let mut joined = Joined { salvages: heads.salvages, ..Joined::default() };
+        source: MetadataSource,
+    ) -> Result<(State, StateOrigin), SessionError> {
+        let mut scratch = MergeStore { source, ..self.merge_store() };
+        let mut joined = MergedState { drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
         // Without a quorum the state is possibly stale anyway, and a second request would wait as long as the first.
-        let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
-        let former = if is_answered { self.former_as_last_heard(&heads.heads).await } else { Vec::new() };
+        let is_answered = !matches!(heads.stale, Some(StaleReason::TooFew { .. }));
+        let former = if is_answered { self.cached_former_heads(&heads.heads).await } else { Vec::new() };
         let all = [&former[..], &heads.heads].concat();
-        self.join(&mut scratch, &mut joined, &all).await?;
-        let origin = Origin { heads: all, stripes: std::mem::take(&mut *scratch.stripes.lock()) };
+        self.merge(&mut scratch, &mut joined, &all).await?;
+        let origin = StateOrigin { heads: all, stripes: std::mem::take(&mut *scratch.stripes.lock()) };
         let freshness = match (&heads.stale, &heads.rollback) {
-            (None, _) => joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale),
+            (None, _) => joined.describe_missing().map_or(Freshness::Current, Freshness::PossiblyStale),
             (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
             (Some(stale), Some(_)) => Freshness::PossiblyStale(format!("{stale}; this device has seen a newer state")),
         };
@@ -339,7 +339,7 @@ impl<'a> History<'a> {
         let state = State {
             is_recalled: false,
             newest_heads: Arc::default(),
-            file_heads: heads.heads.iter().filter(|head| !head.is_guests()).cloned().collect(),
+            file_heads: heads.heads.iter().filter(|head| !head.is_from_guest()).cloned().collect(),
             files: joined.files.as_ref().map_or(0, |root| root.count),
             bytes: joined.files.as_ref().map_or(0, |root| root.size),
             root: joined.files,
@@ -351,10 +351,10 @@ impl<'a> History<'a> {
             behind: heads.behind,
             heads: heads.heads.len(),
             conflicts: joined.conflicts,
-            live_set: (!joined.mixed).then_some(joined.live_set.1),
+            live_set: (!joined.has_mixed_live_sets).then_some(joined.live_set.1),
             vector: joined.vector,
-            unread: joined.unread.is_some(),
-            unheard: joined.unheard,
+            has_unmerged_owner: joined.owner_merge_error.is_some(),
+            unmerged_guests: joined.unmerged_guests,
             overlay: Arc::new(scratch.overlay),
             source: scratch.source,
         };
@@ -364,7 +364,7 @@ impl<'a> History<'a> {
     /// Records these heads as seen, if they are new.
     pub(in crate::session) fn remember(self, heads: &Heads) -> Result<(), SessionError> {
         let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
-        self.remember_vector(&joined(&heads.heads), committed_ms)
+        self.remember_vector(&combined_vector(&heads.heads), committed_ms)
     }
 
     pub(in crate::session) fn remember_vector(
@@ -372,11 +372,12 @@ impl<'a> History<'a> {
         vector: &VersionVector,
         committed_ms: u64,
     ) -> Result<(), SessionError> {
-        let is_newer = |seen: &Seen| matches!(vector.compare(&seen.vector), Causality::After | Causality::Concurrent);
+        let is_newer =
+            |seen: &SeenState| matches!(vector.compare(&seen.vector), Causality::After | Causality::Concurrent);
         if !is_newer(&self.session.inner.folder.seen()?) {
             return Ok(());
         }
-        let _lock = self.session.inner.folder.seen_turn()?;
+        let _lock = self.session.inner.folder.lock_seen()?;
         let mut seen = self.session.inner.folder.seen()?;
         if is_newer(&seen) {
             seen.vector.join(vector);
@@ -387,21 +388,21 @@ impl<'a> History<'a> {
     }
 
     /// Accepts these heads as the true state, whatever this device has seen.
-    pub(in crate::session) fn go_back_to(self, heads: &Heads) -> Result<(), SessionError> {
+    pub(in crate::session) fn accept_heads(self, heads: &Heads) -> Result<(), SessionError> {
         let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
-        reset_seen(&self.session.inner.folder, &joined(&heads.heads), committed_ms)
+        reset_seen(&self.session.inner.folder, &combined_vector(&heads.heads), committed_ms)
     }
 }
 
 fn reset_seen(folder: &VaultFolder, vector: &VersionVector, committed_ms: u64) -> Result<(), SessionError> {
     // The data of the newer state may be lost with it, so no later upload may deduplicate against it.
-    folder.forget_chunks()?;
-    let _lock = folder.seen_turn()?;
-    Ok(folder.set_seen(&Seen { vector: vector.clone(), committed_ms })?)
+    folder.reset_chunk_index()?;
+    let _lock = folder.lock_seen()?;
+    Ok(folder.set_seen(&SeenState { vector: vector.clone(), committed_ms })?)
 }
 
 /// Returns the version vector that includes all these heads.
-pub(in crate::session) fn joined(heads: &[SignedHead]) -> VersionVector {
+pub(in crate::session) fn combined_vector(heads: &[SignedHead]) -> VersionVector {
     let mut vector = VersionVector::default();
     for head in heads {
         vector.join(&head.vector);

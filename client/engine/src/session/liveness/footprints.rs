@@ -7,14 +7,14 @@ use potluck_proto::id::StripeId;
 
 use super::Liveness;
 use crate::session::read::footprint::Footprint;
-use crate::session::read::traversal::{Trees, Whose, all_trees};
+use crate::session::read::traversal::{LabeledRoots, TreeLabel, all_trees};
 use crate::session::{Progress, Reader, SessionError, State, Writer};
 use crate::vault::tree::Root;
 
-async fn complete_footprint(reader: &Reader, trees: Trees) -> Result<Footprint, SessionError> {
+async fn complete_footprint(reader: &Reader, trees: LabeledRoots) -> Result<Footprint, SessionError> {
     let survey = reader.survey(trees).await;
     match survey.broken.into_iter().next() {
-        Some(broken) => Err(broken.why),
+        Some(broken) => Err(broken.error),
         None => Ok(survey.footprint),
     }
 }
@@ -23,7 +23,7 @@ impl Liveness<'_> {
     /// Returns the stored bytes that these trees of a state need together: compressed, deduplicated, and without
     /// parity.
     pub(crate) async fn stored_bytes(self, state: &State, roots: Vec<Root>) -> Result<u64, SessionError> {
-        let trees = roots.into_iter().map(|root| (Whose::Files, root)).collect();
+        let trees = roots.into_iter().map(|root| (TreeLabel::Files, root)).collect();
         Ok(complete_footprint(&self.session.reader(state).with_catalog(), trees)
             .await?
             .iter()

@@ -16,16 +16,16 @@ use potluck_proto::stripe::Scheme;
 
 use super::Maintenance;
 use crate::cluster::ReadError;
-use crate::cluster::missing::ASKED_AT_ONCE;
-use crate::local::catalog::journal::Journal;
-use crate::session::liveness::OVERTAKEN_LIMIT;
-use crate::session::read::fetch::Source;
+use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
+use crate::local::catalog::journal::JobJournal;
+use crate::session::liveness::MAX_RESTARTS;
+use crate::session::read::fetch::MetadataSource;
 use crate::session::read::footprint::Footprint;
-use crate::session::read::portion::Portion;
-use crate::session::read::survey::Survey;
-use crate::session::read::traversal::{Traversal, Visit, all_trees, mark_chunk};
-use crate::session::read::{WINDOW, window_cost};
-use crate::session::{Broken, Losses, Progress, Reader, Session, SessionError, State};
+use crate::session::read::portion::StripeSample;
+use crate::session::read::survey::TreeSurvey;
+use crate::session::read::traversal::{Traversal, Visit, all_trees, chunk_fingerprint};
+use crate::session::read::{READ_WINDOW, window_cost};
+use crate::session::{Progress, Reader, Session, SessionError, State, UnreadablePart, VaultLosses};
 
 /// The chunk reads that are in flight.
 #[derive(Default)]
@@ -38,30 +38,30 @@ struct PendingReads {
 
 /// The result of a check.
 #[derive(Debug, Default)]
-pub struct Checked {
+pub struct CheckReport {
     /// Files, folders and links in all snapshots and the current files. Shared entries count once.
     pub entries: u64,
     /// The number of stripes that hold these entries.
     pub stripes: u64,
     /// The number of stripes whose shards were all proved.
-    pub whole: u64,
+    pub complete_stripes: u64,
     /// The stripes with at least one unproved shard.
-    pub lacking: Vec<Lacking>,
+    pub degraded: Vec<DegradedStripe>,
     /// Shards that a node claimed to hold but could not prove.
     pub unproved: u64,
     /// Bytes that were read and compared.
-    pub read: u64,
+    pub bytes_read: u64,
     /// Nodes that did not answer and may hold the missing shards.
-    pub away: usize,
+    pub unavailable_nodes: usize,
     /// Unreadable parts, in the order found.
-    pub wrong: Vec<Broken>,
+    pub broken: Vec<UnreadablePart>,
     /// The entries that snapshots and the live files have lost below unreadable parts.
-    pub losses: Losses,
+    pub losses: VaultLosses,
 }
 
 /// A stripe with unproved shards. Nodes rebuild missing shards, but first wait a while for absent holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lacking {
+pub struct DegradedStripe {
     /// The stripe.
     pub stripe: StripeId,
     /// Distinct shards proved.
@@ -70,34 +70,34 @@ pub struct Lacking {
     pub scheme: Option<Scheme>,
 }
 
-impl Lacking {
+impl DegradedStripe {
     /// Returns how many more shards the stripe can lose, or `None` if it is already unreadable.
     #[must_use]
-    pub fn spare(&self) -> Option<usize> {
+    pub fn tolerated_losses(&self) -> Option<usize> {
         self.scheme.and_then(|scheme| self.proved.checked_sub(scheme.k()))
     }
 }
 
 impl Maintenance<'_> {
-    /// Checks a state and all its snapshots, continuing past any damage. `read` selects the stripes whose file contents
-    /// are read as well.
+    /// Checks a state and all its snapshots, continuing past any damage. `bytes_read` selects the stripes whose file
+    /// contents are read as well.
     ///
     /// An interrupted check resumes where it stopped. If a prune has deleted stripes of `state` in the meantime, the
     /// result describes the newest state.
     pub async fn check(
         self,
         state: &State,
-        read: Option<Portion>,
+        read: Option<StripeSample>,
         progress: &Progress,
-    ) -> Result<Checked, SessionError> {
-        let Portion { seed, from, to } = read.unwrap_or(Portion::random(0.0, 0));
+    ) -> Result<CheckReport, SessionError> {
+        let StripeSample { seed, from, to } = read.unwrap_or(StripeSample::random(0.0, 0));
         let journal =
             Arc::new(self.session.journal(&[b"check", &from.to_le_bytes(), &to.to_le_bytes(), &[(seed == 0).into()]]));
         // An interrupted check of a random portion resumes with the same portion.
         let name = journal.name(&[b"seed"]);
         let seed = journal.number(name).unwrap_or(seed);
         journal.set(name, &seed.to_le_bytes());
-        let read = read.map(|portion| Portion { seed, ..portion });
+        let read = read.map(|portion| StripeSample { seed, ..portion });
         CheckRun { session: self.session, journal, read, sampled: None, progress }.run(state.clone()).await
     }
 
@@ -105,25 +105,25 @@ impl Maintenance<'_> {
     pub(crate) async fn sample(
         self,
         state: &State,
-        portion: Portion,
+        portion: StripeSample,
         progress: &Progress,
-    ) -> Result<Checked, SessionError> {
+    ) -> Result<CheckReport, SessionError> {
         let journal = Arc::new(self.session.journal(&[b"sample"]));
         // A sample is short and must not skip what the previous sample verified, so it starts with an empty journal.
-        journal.end();
+        journal.clear();
         CheckRun { session: self.session, journal, read: Some(portion), sampled: Some(portion), progress }
             .run(state.clone())
             .await
     }
 
-    /// Adds the files that need an unreadable stripe to the report. Stripes in the `read` portion are skipped, because
-    /// reading them has already reported their files.
-    async fn add_unreadable_files(self, state: &State, read: Option<Portion>, checked: &mut Checked) {
+    /// Adds the files that need an unreadable stripe to the report. Stripes in the `bytes_read` portion are skipped,
+    /// because reading them has already reported their files.
+    async fn add_unreadable_files(self, state: &State, read: Option<StripeSample>, checked: &mut CheckReport) {
         let unreadable: BTreeMap<_, _> = checked
-            .lacking
+            .degraded
             .iter()
-            .filter(|degraded| degraded.spare().is_none())
-            .filter(|degraded| !read.is_some_and(|portion| portion.has(&degraded.stripe)))
+            .filter(|degraded| degraded.tolerated_losses().is_none())
+            .filter(|degraded| !read.is_some_and(|portion| portion.contains(&degraded.stripe)))
             .map(|degraded| (degraded.stripe, *degraded))
             .collect();
         if unreadable.is_empty() {
@@ -137,26 +137,32 @@ impl Maintenance<'_> {
         while let Some(visit) = traversal.next(&reader).await {
             let Visit::Chunk(near, chunk) = visit else { continue };
             let Ok(at) = chunk.pointer.sealed() else { continue };
-            let Some(&Lacking { stripe, proved, scheme }) = unreadable.get(&at.stripe) else { continue };
+            let Some(&DegradedStripe { stripe, proved, scheme }) = unreadable.get(&at.stripe) else { continue };
             if seen_chunks.covers(&at) {
                 continue;
             }
             seen_chunks.add(&at, false);
 
-            let is_reported = checked.wrong.last().is_some_and(|last| last.near == near);
+            let is_reported = checked.broken.last().is_some_and(|last| last.near == near);
             if is_reported {
                 continue;
             }
-            let why = SessionError::Read(match scheme {
+            let error = SessionError::Read(match scheme {
                 Some(scheme) => ReadError::Unreadable { stripe, needed: scheme.k(), reachable: proved },
                 None => ReadError::NotFound { stripe, asked },
             });
-            checked.wrong.push(Broken { whose: traversal.whose().clone(), near, object: None, entries: 1, why });
+            checked.broken.push(UnreadablePart {
+                tree: traversal.whose().clone(),
+                near,
+                object: None,
+                entries: 1,
+                error,
+            });
         }
     }
 
     /// Reports the degraded stripes of a state to the nodes, so that repair and the verdict take them into account.
-    async fn report_degraded(self, state: &State, lacking: &[Lacking]) {
+    async fn report_degraded(self, state: &State, lacking: &[DegradedStripe]) {
         if lacking.is_empty() {
             return;
         }
@@ -176,10 +182,10 @@ impl Maintenance<'_> {
 /// One run of a check.
 struct CheckRun<'a> {
     session: &'a Session,
-    journal: Arc<Journal>,
-    read: Option<Portion>,
+    journal: Arc<JobJournal>,
+    read: Option<StripeSample>,
     /// The only stripes to check, if this run is a sample.
-    sampled: Option<Portion>,
+    sampled: Option<StripeSample>,
     progress: &'a Progress,
 }
 
@@ -191,16 +197,16 @@ struct ChunkRead {
     /// The chunk's length in its stripe.
     stored_len: u32,
     /// Set if the chunk could not be read.
-    failure: Option<Broken>,
+    failure: Option<UnreadablePart>,
 }
 
 impl<'a> CheckRun<'a> {
     /// Checks `state`. If problems are found and the vault has been pruned since, checks the newer state instead.
-    fn run(self, mut state: State) -> BoxFuture<'a, Result<Checked, SessionError>> {
+    fn run(self, mut state: State) -> BoxFuture<'a, Result<CheckReport, SessionError>> {
         Box::pin(async move {
             let mut checked = self.check_state(&state).await;
-            for _ in 0..OVERTAKEN_LIMIT {
-                if checked.wrong.is_empty() && checked.lacking.is_empty() {
+            for _ in 0..MAX_RESTARTS {
+                if checked.broken.is_empty() && checked.degraded.is_empty() {
                     break;
                 }
                 let Some(newer) = self.session.liveness().pruned_since(&state).await else { break };
@@ -210,43 +216,50 @@ impl<'a> CheckRun<'a> {
                 checked = self.check_state(&state).await;
             }
 
-            checked.losses = self.session.maintenance().losses(&state, &checked.wrong).await?;
-            self.session.maintenance().report_degraded(&state, &checked.lacking).await;
+            checked.losses = self.session.maintenance().losses(&state, &checked.broken).await?;
+            self.session.maintenance().report_degraded(&state, &checked.degraded).await;
             self.session.maintenance().add_unreadable_files(&state, self.read, &mut checked).await;
-            self.journal.end();
+            self.journal.clear();
             Ok(checked)
         })
     }
 
     /// Reads and proves the parts of a state that the journal does not list as verified.
-    async fn check_state(&self, state: &State) -> Checked {
+    async fn check_state(&self, state: &State) -> CheckReport {
         let trees = all_trees(&state.root, &state.snapshots);
         let mut reader = self.session.reader(state);
-        reader.source = Source::Again(Arc::new((self.sampled.unwrap_or(Portion::all()), self.journal.clone())));
-        let Survey { footprint, others, .. } = match self.sampled {
-            None => Survey { others: HashSet::new(), ..reader.survey(trees.clone()).await },
+        reader.source =
+            MetadataSource::Recheck(Arc::new((self.sampled.unwrap_or(StripeSample::all()), self.journal.clone())));
+        let TreeSurvey { footprint, unwanted_parts, .. } = match self.sampled {
+            None => TreeSurvey { unwanted_parts: HashSet::new(), ..reader.survey(trees.clone()).await },
             Some(portion) => {
                 // As a side effect, this records in the catalog which trees the nodes have lost.
                 drop(self.session.liveness().needed(state).await);
-                reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| portion.has(stripe)).await
+                reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| portion.contains(stripe)).await
             }
         };
         // Progress counts the bytes read, or the bytes proved if no contents are read.
-        let counted = footprint.iter().filter(|(stripe, _)| self.read.is_none_or(|portion| portion.has(stripe)));
+        let counted = footprint.iter().filter(|(stripe, _)| self.read.is_none_or(|portion| portion.contains(stripe)));
         self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
-        let mut checked = Checked::default();
-        let stripes = self.walk(&reader, Traversal::over(reader.keys(), trees).without(others), &mut checked).await;
+        let mut checked = CheckReport::default();
+        let stripes =
+            self.walk(&reader, Traversal::over(reader.keys(), trees).without(unwanted_parts), &mut checked).await;
         let silent = self.prove(stripes, &footprint, &mut checked).await;
-        checked.away = self.session.maintenance().with_those_called_lost(silent).len();
+        checked.unavailable_nodes = self.session.maintenance().with_lost_nodes(silent).len();
         checked
     }
 
     /// Walks the trees and reads their chunks. Returns the stripes to prove.
-    async fn walk(&self, reader: &Reader, mut traversal: Traversal<'_>, checked: &mut Checked) -> BTreeSet<StripeId> {
+    async fn walk(
+        &self,
+        reader: &Reader,
+        mut traversal: Traversal<'_>,
+        checked: &mut CheckReport,
+    ) -> BTreeSet<StripeId> {
         let mut stripes = BTreeSet::new();
         let mut reads = FuturesUnordered::new();
         let journaled = |key: &[u8]| self.journal.number(self.journal.name(&[key])).unwrap_or(0);
-        checked.read = journaled(b"read");
+        checked.bytes_read = journaled(b"read");
         Progress::add(&self.progress.bytes_read, journaled(b"stored"));
         let mut pending = PendingReads::default();
         loop {
@@ -263,15 +276,15 @@ impl<'a> CheckRun<'a> {
             };
             let Some(visit) = visit else { break };
             // Objects merged in memory are not in any stripe yet.
-            let stripe = visit.place().map(|at| at.stripe);
+            let stripe = visit.location().map(|at| at.stripe);
             if let Some(stripe) = stripe
                 && !stripes.contains(&stripe)
-                && self.sampled.is_none_or(|portion| portion.has(&stripe))
+                && self.sampled.is_none_or(|portion| portion.contains(&stripe))
             {
                 stripes.insert(stripe);
             }
             let (near, chunk) = match visit {
-                Visit::Chunk(near, chunk) if self.read.zip(stripe).is_some_and(|(it, stripe)| it.has(&stripe)) => {
+                Visit::Chunk(near, chunk) if self.read.zip(stripe).is_some_and(|(it, stripe)| it.contains(&stripe)) => {
                     (near, chunk)
                 }
                 Visit::Entry => {
@@ -279,30 +292,30 @@ impl<'a> CheckRun<'a> {
                     Progress::add(&self.progress.files, 1);
                     continue;
                 }
-                Visit::Wrong(part) => {
-                    checked.wrong.push(part);
+                Visit::Unreadable(part) => {
+                    checked.broken.push(part);
                     continue;
                 }
                 Visit::Chunk(..) | Visit::Object(_) => continue,
             };
-            let fingerprint = mark_chunk(&chunk, 0);
-            let whose = traversal.whose().clone();
+            let fingerprint = chunk_fingerprint(&chunk, 0);
+            let tree = traversal.whose().clone();
             if self.journal.has(self.journal_key(fingerprint)) || !pending.fingerprints.insert(fingerprint) {
                 continue;
             }
             pending.bytes += window_cost(chunk.pointer.len.into());
-            while pending.bytes > WINDOW
+            while pending.bytes > READ_WINDOW
                 && let Some(done) = reads.next().await
             {
                 self.record_read(done, &mut pending, checked);
             }
             reads.push(async move {
-                let why = self.session.inner.fetcher.obtain(&chunk, WINDOW).await.err();
+                let error = self.session.inner.fetcher.fetch_uncached(&chunk, READ_WINDOW).await.err();
                 ChunkRead {
-                    fingerprint: fingerprint,
+                    fingerprint,
                     plain_len: chunk.size,
                     stored_len: chunk.pointer.len,
-                    failure: why.map(|why| Broken { whose, near, object: None, entries: 1, why }),
+                    failure: error.map(|error| UnreadablePart { tree, near, object: None, entries: 1, error }),
                 }
             });
         }
@@ -317,19 +330,19 @@ impl<'a> CheckRun<'a> {
     }
 
     /// Adds a finished read to the report and, if it succeeded, to the journal.
-    fn record_read(&self, read: ChunkRead, pending: &mut PendingReads, checked: &mut Checked) {
+    fn record_read(&self, read: ChunkRead, pending: &mut PendingReads, checked: &mut CheckReport) {
         pending.bytes -= window_cost(read.stored_len.into());
         if let Some(part) = read.failure {
-            checked.wrong.push(part);
+            checked.broken.push(part);
             return;
         }
 
         pending.fingerprints.remove(&read.fingerprint);
-        checked.read += read.plain_len;
+        checked.bytes_read += read.plain_len;
         Progress::add(&self.progress.bytes_read, read.stored_len.into());
         self.journal.set(self.journal_key(read.fingerprint), &[]);
         for (name, bytes) in
-            [(&b"read"[..], checked.read), (b"stored", self.progress.bytes_read.load(Ordering::Relaxed))]
+            [(&b"read"[..], checked.bytes_read), (b"stored", self.progress.bytes_read.load(Ordering::Relaxed))]
         {
             self.journal.set(self.journal.name(&[name]), &bytes.to_le_bytes());
         }
@@ -341,7 +354,7 @@ impl<'a> CheckRun<'a> {
         &self,
         stripes: BTreeSet<StripeId>,
         footprint: &Footprint,
-        checked: &mut Checked,
+        checked: &mut CheckReport,
     ) -> BTreeSet<NodeId> {
         let name = |stripe: &StripeId| self.journal.name(&[b"whole", stripe.as_bytes()]);
         let advance = |stripe: &StripeId| {
@@ -350,19 +363,19 @@ impl<'a> CheckRun<'a> {
         checked.stripes = stripes.len() as u64;
         let (whole, pending): (Vec<_>, Vec<_>) = stripes.into_iter().partition(|stripe| self.journal.has(name(stripe)));
         whole.iter().for_each(advance);
-        checked.whole = whole.len() as u64;
+        checked.complete_stripes = whole.len() as u64;
         let mut silent = BTreeSet::new();
-        for batch in pending.chunks(ASKED_AT_ONCE) {
+        for batch in pending.chunks(MAX_STRIPES_PER_REQUEST) {
             for (stripe, proved) in self.session.inner.cluster.auditor().prove(batch, &mut silent).await {
                 advance(&stripe);
                 checked.unproved += proved.failed.len() as u64;
                 let scheme = proved.scheme;
                 let proved = proved.shards.len();
                 if scheme.is_some_and(|scheme| proved == scheme.n()) {
-                    checked.whole += 1;
+                    checked.complete_stripes += 1;
                     self.journal.set(name(&stripe), &[]);
                 } else {
-                    checked.lacking.push(Lacking { stripe, proved, scheme });
+                    checked.degraded.push(DegradedStripe { stripe, proved, scheme });
                 }
             }
             self.journal.save_if_due();
@@ -379,10 +392,10 @@ mod tests {
     fn portions_have_the_requested_size_and_cover_all_stripes() {
         let stripes: Vec<StripeId> =
             (0..1000u32).map(|n| StripeId(*blake3::hash(&n.to_le_bytes()).as_bytes())).collect();
-        let some = |portion: Portion| -> Vec<_> { stripes.iter().filter(|id| portion.has(id)).collect() };
-        assert_eq!((some(Portion::random(0.0, 1)).len(), some(Portion::all()).len()), (0, 1000));
-        assert!((200..300).contains(&some(Portion::random(0.25, 1)).len()));
-        assert_ne!(some(Portion::random(0.25, 1)), some(Portion::random(0.25, 2)));
-        assert_eq!((1..=7).map(|number| some(Portion::nth(number, 7)).len()).sum::<usize>(), 1000);
+        let some = |portion: StripeSample| -> Vec<_> { stripes.iter().filter(|id| portion.contains(id)).collect() };
+        assert_eq!((some(StripeSample::random(0.0, 1)).len(), some(StripeSample::all()).len()), (0, 1000));
+        assert!((200..300).contains(&some(StripeSample::random(0.25, 1)).len()));
+        assert_ne!(some(StripeSample::random(0.25, 1)), some(StripeSample::random(0.25, 2)));
+        assert_eq!((1..=7).map(|number| some(StripeSample::nth(number, 7)).len()).sum::<usize>(), 1000);
     }
 }

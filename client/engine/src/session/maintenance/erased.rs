@@ -7,15 +7,15 @@ use super::Maintenance;
 use crate::local::disk_cache::Eviction;
 use crate::session::read::traversal::{Traversal, Visit};
 use crate::session::{SessionError, State};
-use crate::vault::pages::Pages;
+use crate::vault::pages::PageCipher;
 
 /// The number of chunks that one blocking job looks up in the disk cache.
 const EVICTION_BATCH: usize = 4096;
 
 impl Maintenance<'_> {
     /// Deletes the previews, and evicts every chunk from the disk cache that no file or snapshot of `state` uses.
-    pub(crate) async fn forget_cached(self, state: &State) -> io::Result<()> {
-        let owners = self.session.folder().owners_or_own();
+    pub(crate) async fn evict_erased_contents(self, state: &State) -> io::Result<()> {
+        let owners = self.session.folder().shared_folder();
         for folder in [&owners, self.session.folder()] {
             match std::fs::remove_dir_all(folder.path().join("previews")) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -33,7 +33,7 @@ impl Maintenance<'_> {
                 && let Some(visit) = traversal.next(&reader).await
             {
                 if let Visit::Chunk(_, chunk) = visit {
-                    batch.push(Pages::of_chunk(reader.keys(), &chunk.id));
+                    batch.push(PageCipher::of_chunk(reader.keys(), &chunk.id));
                 }
             }
             if batch.is_empty() {
@@ -57,7 +57,7 @@ impl Maintenance<'_> {
     }
 
     /// Makes `state` the offline state, and removes the tree nodes that the catalog kept only for the previous one.
-    pub(crate) async fn forget_erased_names(self, state: &State) -> Result<(), SessionError> {
+    pub(crate) async fn evict_erased_names(self, state: &State) -> Result<(), SessionError> {
         self.session.offline().fetch_names(state).await?;
         let Some(list) = state.live_set else { return Ok(()) };
         let catalog = self.session.inner.fetcher.catalog().clone();

@@ -7,20 +7,23 @@ use bytes::Bytes;
 use potluck_proto::wire::{self, reply, request};
 
 use super::Maintenance;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 
 /// The timeout is short, because the report is not worth delaying a command for.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Maintenance<'_> {
     /// Reports to some nodes that a backup has just completed.
-    pub async fn tell_of_backup(self) {
-        self.session.cluster().tell_some(&self.last_backups_request(Some(self.session.now_ms())), REPORT_TIMEOUT).await;
+    pub async fn report_backup(self) {
+        self.session
+            .cluster()
+            .notify_connected(&self.last_backups_request(Some(self.session.now_ms())), REPORT_TIMEOUT)
+            .await;
     }
 
     fn last_backups_request(self, made_ms: Option<u64>) -> request::Kind {
         let vault = Bytes::copy_from_slice(self.session.vault_id().as_bytes());
-        let tells_club = Choices::of(self.session.folder()).tells_club;
+        let tells_club = UserChoices::of(self.session.folder()).notifies_members;
         request::Kind::LastBackups(wire::LastBackups { vault, made_ms: made_ms.unwrap_or(0), tells_club })
     }
 

@@ -8,17 +8,17 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::member::Standing;
+use potluck_proto::member::MemberStatus;
 
 use super::Maintenance;
 use crate::session::error::is_loss;
-use crate::session::history::merging::{Cause, Unheard};
-use crate::session::read::traversal::{Broken, Traversal, Visit, Whose};
+use crate::session::history::merging::{UnmergedCause, UnmergedCommit};
+use crate::session::read::traversal::{Traversal, TreeLabel, UnreadablePart, Visit};
 use crate::session::write::writer::Writer;
 use crate::session::{ListedSnapshot, Progress, Session, SessionError, State};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
-use crate::vault::tree::{Missing, without};
+use crate::vault::tree::{LostEntries, without_lost};
 
 /// Returns the error's message without the advice.
 fn message_without_advice(why: &SessionError) -> String {
@@ -30,9 +30,9 @@ fn message_without_advice(why: &SessionError) -> String {
 
 /// The unreadable entries of one tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Loss {
+pub struct TreeLoss {
     /// The affected tree.
-    pub whose: Whose,
+    pub whose: TreeLabel,
     /// The number of files, folders and links that cannot be read.
     pub entries: u64,
     /// The total size of those files in bytes.
@@ -40,117 +40,128 @@ pub struct Loss {
     /// The message of one of the read errors.
     pub why: String,
     /// The parts to remove from the tree.
-    missing: Missing,
+    missing: LostEntries,
     /// The snapshot that owns the tree, if there is one.
-    kept: Option<ListedSnapshot>,
+    snapshot: Option<ListedSnapshot>,
     /// Set if the loss is a guest's commit whose entries were never merged into the snapshot list.
-    commit: Option<Unheard>,
+    commit: Option<UnmergedCommit>,
 }
 
-impl Loss {
+impl TreeLoss {
     /// Returns whether the loss is a commit of a backup-only device, rather than a part of one of the vault's trees.
     #[must_use]
     pub fn is_commit(&self) -> bool {
         self.commit.is_some()
     }
 
-    fn of_commit(unheard: &Unheard) -> Self {
+    fn of_commit(unheard: &UnmergedCommit) -> Self {
         let entries = unheard.entries;
         let why = unheard.to_string();
         let commit = Some(unheard.clone());
-        Self { whose: Whose::Snapshots, entries, bytes: 0, why, missing: Missing::default(), kept: None, commit }
+        Self {
+            whose: TreeLabel::Snapshots,
+            entries,
+            bytes: 0,
+            why,
+            missing: LostEntries::default(),
+            snapshot: None,
+            commit,
+        }
     }
 }
 
 /// The unreadable entries of a state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Losses {
+pub struct VaultLosses {
     /// One item per affected tree.
-    pub all: Vec<Loss>,
+    pub all: Vec<TreeLoss>,
     /// The number of nodes that do not answer and may hold the missing data.
-    pub away: usize,
+    pub unavailable_nodes: usize,
     /// Some of the data is readable again, so another check would find fewer losses.
-    pub passing: bool,
+    pub is_transient: bool,
 }
 
-impl Losses {
+impl VaultLosses {
     /// Whether the losses appear permanent: the data is unreadable, and no absent node may hold it.
     #[must_use]
-    pub fn are_final(&self) -> bool {
-        !self.all.is_empty() && self.away == 0 && !self.passing
+    pub fn appear_permanent(&self) -> bool {
+        !self.all.is_empty() && self.unavailable_nodes == 0 && !self.is_transient
     }
 }
 
 /// The unavailable nodes that may hold the unreadable data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Absent {
+pub enum UnavailableNodes {
     /// All nodes answer.
-    Nobody,
+    AllAvailable,
     /// This many nodes do not answer.
-    Silent(usize),
+    Unreachable(usize),
     /// All current members answer, but this many former nodes were declared lost.
-    Lost(usize),
+    DeclaredLost(usize),
 }
 
-impl Absent {
-    /// Classifies the `away` nodes that a check has counted.
+impl UnavailableNodes {
+    /// Classifies the `unavailable_nodes` nodes that a check has counted.
     #[must_use]
     pub fn of(session: &Session, away: usize) -> Self {
         if away == 0 {
-            return Self::Nobody;
+            return Self::AllAvailable;
         }
-        match away.saturating_sub(session.maintenance().called_lost()) {
-            0 => Self::Lost(away),
-            silent => Self::Silent(silent),
+        match away.saturating_sub(session.maintenance().lost_node_count()) {
+            0 => Self::DeclaredLost(away),
+            silent => Self::Unreachable(silent),
         }
     }
 }
 
 impl Maintenance<'_> {
     /// Returns the commits of backup-only devices that could not be merged into `state`. Reads no trees.
-    pub async fn lost_commits(self, state: &State) -> Result<Losses, SessionError> {
+    pub(crate) async fn lost_commits(self, state: &State) -> Result<VaultLosses, SessionError> {
         self.losses(state, &[]).await
     }
 
     /// Computes the losses that the `broken` parts cause, plus the guests' commits that `state` lacks. Errors that do
     /// not indicate a loss are ignored.
-    pub(crate) async fn losses(self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {
+    pub(crate) async fn losses(self, state: &State, broken: &[UnreadablePart]) -> Result<VaultLosses, SessionError> {
         // In the snapshot list, even a single entry leads to a whole tree.
-        let hides_subtree = |part: &&Broken| part.object.is_some() || part.whose == Whose::Snapshots;
-        let parts: Vec<&Broken> = broken.iter().filter(hides_subtree).filter(|part| is_loss(&part.why)).collect();
-        let all: Vec<Loss> = state.unheard.iter().filter(|unheard| unheard.is_loss()).map(Loss::of_commit).collect();
+        let hides_subtree = |part: &&UnreadablePart| part.object.is_some() || part.tree == TreeLabel::Snapshots;
+        let parts: Vec<&UnreadablePart> =
+            broken.iter().filter(hides_subtree).filter(|part| is_loss(&part.error)).collect();
+        let all: Vec<TreeLoss> =
+            state.unmerged_guests.iter().filter(|unheard| unheard.is_loss()).map(TreeLoss::of_commit).collect();
         if parts.is_empty() && all.is_empty() {
-            return Ok(Losses::default());
+            return Ok(VaultLosses::default());
         }
 
-        let is_unreachable = |part: &Broken| matches!(part.why, SessionError::Read(_));
+        let is_unreachable = |part: &UnreadablePart| matches!(part.error, SessionError::Read(_));
         let mut lost: HashMap<PendingPointer, bool> =
             parts.iter().filter_map(|part| Some((part.object?, is_unreachable(part)))).collect();
         let objects = lost.keys().copied().collect::<HashSet<_>>();
         let mut intact = HashSet::new();
-        lost.extend(state.unheard.iter().filter_map(|unheard| match unheard.cause {
-            Cause::Unreachable(object, _) => Some((object, true)),
+        lost.extend(state.unmerged_guests.iter().filter_map(|unheard| match unheard.cause {
+            UnmergedCause::Unreachable(object, _) => Some((object, true)),
             _ => None,
         }));
-        let (away, passing) = self.who_may_have(&lost).await;
-        let mut losses = Losses { all, away, passing };
-        let Some(why) = parts.first().map(|part| message_without_advice(&part.why)) else { return Ok(losses) };
+        let (unavailable_nodes, is_transient) = self.probe_lost_objects(&lost).await;
+        let mut losses = VaultLosses { all, unavailable_nodes, is_transient };
+        let Some(why) = parts.first().map(|part| message_without_advice(&part.error)) else { return Ok(losses) };
 
         let reader = self.session.reader(state).with_catalog();
         let keys = &self.session.inner.keys;
-        let trees = [(Whose::Files, state.root.clone(), None), (Whose::Snapshots, state.snapshots.clone(), None)];
-        let kept = self.session.snapshot_list().readable(state).await?.0.into_iter().map(|kept| {
-            let id = Whose::Snapshot(kept.id.clone().into());
-            let root = kept.snapshot.files.clone();
-            (id, root, Some(kept))
+        let trees =
+            [(TreeLabel::Files, state.root.clone(), None), (TreeLabel::Snapshots, state.snapshots.clone(), None)];
+        let snapshot = self.session.snapshot_list().readable(state).await?.0.into_iter().map(|snapshot| {
+            let id = TreeLabel::Snapshot(snapshot.id.clone().into());
+            let root = snapshot.snapshot.files.clone();
+            (id, root, Some(snapshot))
         });
-        for (whose, root, kept) in trees.into_iter().chain(kept) {
-            let missing = Missing::of(&reader, keys, &root, &objects, &mut intact).await?;
+        for (whose, root, snapshot) in trees.into_iter().chain(snapshot) {
+            let missing = LostEntries::of(&reader, keys, &root, &objects, &mut intact).await?;
             if !missing.is_empty() {
                 let entries = missing.entries;
                 let bytes = missing.bytes;
                 let why = why.clone();
-                losses.all.push(Loss { whose, entries, bytes, why, missing, kept, commit: None });
+                losses.all.push(TreeLoss { whose, entries, bytes, why, missing, snapshot, commit: None });
             }
         }
         Ok(losses)
@@ -159,7 +170,7 @@ impl Maintenance<'_> {
     /// Returns how many unavailable nodes may hold the lost objects, and whether any of the objects is available again.
     ///
     /// The value in `lost` is true if the object was unreachable, and false if it was damaged.
-    pub(in crate::session) async fn who_may_have(self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
+    pub(in crate::session) async fn probe_lost_objects(self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
         let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
         let stripes = stripes.into_iter().collect::<Vec<_>>();
@@ -171,70 +182,74 @@ impl Maintenance<'_> {
         };
         // Only a read error can be temporary. A damaged object is available but stays damaged.
         let passing = lost.iter().any(|(object, was_unreachable)| *was_unreachable && is_available(object));
-        (self.with_those_called_lost(silent).len(), passing)
+        (self.with_lost_nodes(silent).len(), passing)
     }
 
-    /// Returns how many nodes were declared lost. `Losses::away` includes them.
-    pub(crate) fn called_lost(self) -> usize {
-        self.with_those_called_lost(BTreeSet::new()).len()
+    /// Returns how many nodes were declared lost. `VaultLosses::unavailable_nodes` includes them.
+    pub(crate) fn lost_node_count(self) -> usize {
+        self.with_lost_nodes(BTreeSet::new()).len()
     }
 
     /// Adds the nodes that were declared lost, since they may come back.
-    pub(in crate::session) fn with_those_called_lost(self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    pub(in crate::session) fn with_lost_nodes(self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let table = self.session.inner.cluster.members().view().table;
         let records = table.records().map(|record| record.node());
-        silent.extend(records.filter(|node| table.standing(node) == Some(Standing::Lost)));
+        silent.extend(records.filter(|node| table.status(node) == Some(MemberStatus::Lost)));
         silent
     }
 }
 
 /// Returns a private copy of a snapshot without its unreadable parts, as a base for the next one, and the number of
 /// entries dropped.
-pub async fn readable(writer: &mut Writer, snapshot: &Snapshot) -> Result<(Snapshot, u64), SessionError> {
+pub(crate) async fn without_unreadable_parts(
+    writer: &mut Writer,
+    snapshot: &Snapshot,
+) -> Result<(Snapshot, u64), SessionError> {
     let keys = writer.session.inner.keys.clone();
     let mut lost = HashSet::new();
     let mut traversal = Traversal::of(&keys, None, None);
     traversal.add(snapshot);
     while let Some(visit) = traversal.next(&writer.upload).await {
-        let Visit::Wrong(part) = visit else { continue };
-        match part.object.filter(|_| is_loss(&part.why)) {
+        let Visit::Unreadable(part) = visit else { continue };
+        match part.object.filter(|_| is_loss(&part.error)) {
             Some(object) => _ = lost.insert(object),
-            None => return Err(part.why),
+            None => return Err(part.error),
         }
     }
-    let missing = Missing::of(&writer.upload, &keys, &snapshot.files, &lost, &mut HashSet::new()).await?;
-    let files = without(&mut writer.upload, &keys, &snapshot.files, &missing).await?;
+    let missing = LostEntries::of(&writer.upload, &keys, &snapshot.files, &lost, &mut HashSet::new()).await?;
+    let files = without_lost(&mut writer.upload, &keys, &snapshot.files, &missing).await?;
     writer.upload.flush(&Progress::default()).await?;
-    Ok((Snapshot { files: writer.settled(&files)?, ..snapshot.clone() }, missing.entries))
+    Ok((Snapshot { files: writer.resolved_root(&files)?, ..snapshot.clone() }, missing.entries))
 }
 
 /// Drops the lost parts in the next commit and keeps the rest of each tree. Each snapshot adds the dropped entries
 /// to its count of unreadable files.
-pub async fn let_go(writer: &mut Writer, losses: &Losses) -> Result<(), SessionError> {
+pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -> Result<(), SessionError> {
     writer.session.may_remove()?;
-    writer.fold().await?;
+    writer.apply_changes().await?;
     let keys = writer.session.inner.keys.clone();
-    for Loss { whose, entries, missing, kept, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
-        match (whose, kept) {
-            (Whose::Files, _) => {
-                writer.joined.files = without(&mut writer.upload, &keys, &writer.joined.files, missing).await?;
+    for TreeLoss { whose, entries, missing, snapshot, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
+        match (whose, snapshot) {
+            (TreeLabel::Files, _) => {
+                writer.working.files = without_lost(&mut writer.upload, &keys, &writer.working.files, missing).await?;
             }
             (_, None) => {
-                writer.joined.snapshots = without(&mut writer.upload, &keys, &writer.joined.snapshots, missing).await?;
+                writer.working.snapshots =
+                    without_lost(&mut writer.upload, &keys, &writer.working.snapshots, missing).await?;
             }
-            (_, Some(kept)) => {
-                let files = without(&mut writer.upload, &keys, &kept.snapshot.files, missing).await?;
-                let left_out = kept.snapshot.left_out + entries;
-                writer.replace(kept, Snapshot { files, left_out, ..kept.snapshot.clone() }).await?;
+            (_, Some(snapshot)) => {
+                let files = without_lost(&mut writer.upload, &keys, &snapshot.snapshot.files, missing).await?;
+                let left_out = snapshot.snapshot.left_out + entries;
+                writer.replace_snapshot(snapshot, Snapshot { files, left_out, ..snapshot.snapshot.clone() }).await?;
             }
         }
     }
-    let commits: Vec<&Unheard> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
-    let mut changes = writer.joined.give_up(&commits);
-    changes.extend(writer.joined.unblock());
+    let commits: Vec<&UnmergedCommit> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
+    let mut changes = writer.working.abandon_guest_commits(&commits);
+    changes.extend(writer.working.unblock());
     writer.change_snapshots(changes).await?;
-    writer.count_given_up();
+    writer.record_abandoned_data();
     writer.dirty = true;
-    writer.moved = true;
+    writer.has_moved_data = true;
     Ok(())
 }

@@ -12,15 +12,15 @@ use futures_util::future::{BoxFuture, join_all};
 use potluck_proto::id::{ChunkId, StripeId};
 
 use super::repack;
-use super::repack::{COPIES, Vacating};
+use super::repack::{MAX_COPIES_PER_CHECKPOINT, RepackJob};
 use crate::cluster::ReadError;
-use crate::session::read::fetch::Source;
+use crate::session::read::fetch::MetadataSource;
 use crate::session::read::footprint::Footprint;
-use crate::session::read::survey::Survey;
-use crate::session::read::traversal::{Traversal, Trees, Visit, Whose};
-use crate::session::read::{WINDOW, window_cost};
+use crate::session::read::survey::TreeSurvey;
+use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit};
+use crate::session::read::{READ_WINDOW, window_cost};
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
-use crate::session::{Checked, Progress, Reader, Session, SessionError};
+use crate::session::{CheckReport, Progress, Reader, Session, SessionError};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::PendingPointer;
 
@@ -30,19 +30,19 @@ const MAX_WANTED_CHUNKS: usize = 3_500_000;
 
 /// The result of repairing a vault's trees.
 #[derive(Debug, Default)]
-pub(crate) struct Mended {
+pub(crate) struct TreeRepairReport {
     /// The stored bytes that were lost and have been repaired in every tree.
     pub(crate) bytes: u64,
     /// The trees that are still damaged. Empty if no stripe was lost.
-    pub(crate) damaged: Vec<Whose>,
+    pub(crate) damaged: Vec<TreeLabel>,
     lost: HashSet<StripeId>,
 }
 
-impl Mended {
+impl TreeRepairReport {
     /// Removes the findings that the lost stripes explain from a check's report, so that only other faults remain.
-    pub(crate) fn explain(&self, checked: &mut Checked) {
-        checked.lacking.retain(|lacking| !self.lost.contains(&lacking.stripe));
-        checked.wrong.retain(|part| match &part.why {
+    pub(crate) fn remove_explained_findings(&self, checked: &mut CheckReport) {
+        checked.degraded.retain(|lacking| !self.lost.contains(&lacking.stripe));
+        checked.broken.retain(|part| match &part.error {
             SessionError::Read(ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. }) => {
                 !self.lost.contains(stripe)
             }
@@ -75,14 +75,14 @@ struct DuplicateSearch {
 
 impl DuplicateSearch {
     /// Starts a search for the chunks of `trees` that lie in the `lost` stripes.
-    async fn for_chunks_in(lost: &HashSet<StripeId>, reader: &Reader, trees: Trees) -> Self {
-        let intact = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.others;
+    async fn for_chunks_in(lost: &HashSet<StripeId>, reader: &Reader, trees: LabeledRoots) -> Self {
+        let intact = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.unwanted_parts;
         let mut damaged = Traversal::over(reader.keys(), trees).without(intact);
         let mut wanted = HashSet::new();
         while wanted.len() < MAX_WANTED_CHUNKS
             && let Some(visit) = damaged.next(reader).await
         {
-            if let (Some(at), Visit::Chunk(_, chunk)) = (visit.place(), visit)
+            if let (Some(at), Visit::Chunk(_, chunk)) = (visit.location(), visit)
                 && lost.contains(&at.stripe)
             {
                 wanted.insert(id_prefix(&chunk.id));
@@ -94,7 +94,7 @@ impl DuplicateSearch {
     /// Queues a chunk for verification if it has the id of a lost chunk.
     fn consider(&mut self, chunk: ChunkRef) {
         if self.wanted.contains(&id_prefix(&chunk.id)) && !self.unverified.contains(&chunk) {
-            self.unverified_bytes += window_cost(chunk.size.max(chunk.pointer.len.into())).min(WINDOW);
+            self.unverified_bytes += window_cost(chunk.size.max(chunk.pointer.len.into())).min(READ_WINDOW);
             self.unverified.push(chunk);
         }
     }
@@ -104,7 +104,7 @@ impl DuplicateSearch {
     async fn verify(&mut self, session: &Session, progress: &Progress) {
         let copies = std::mem::take(&mut self.unverified);
         self.unverified_bytes = 0;
-        let reads = Vec::from_iter(copies.iter().map(|copy| session.inner.fetcher.obtain(copy, 0)));
+        let reads = Vec::from_iter(copies.iter().map(|copy| session.inner.fetcher.fetch_uncached(copy, 0)));
         let results = join_all(reads).await;
         for (copy, result) in copies.iter().zip(results) {
             if let Err(error) = result {
@@ -120,7 +120,7 @@ impl DuplicateSearch {
 /// The data in a copy (a vault kept in a folder): the trees of its states, and its stripes.
 #[derive(Default)]
 pub(in crate::session) struct CopiedData {
-    pub(in crate::session) trees: Trees,
+    pub(in crate::session) trees: LabeledRoots,
     pub(in crate::session) stripes: BTreeSet<StripeId>,
 }
 
@@ -128,33 +128,36 @@ pub(in crate::session) struct CopiedData {
 ///
 /// Data that offline nodes may hold does not count as lost and is left alone. The nodes keep reporting the lost stripes
 /// as missing until the next prune.
-pub(crate) fn mend<'a>(writer: &'a mut Writer, progress: &'a Progress) -> BoxFuture<'a, Result<Mended, SessionError>> {
-    mend_from(writer, CopiedData::default(), progress)
+pub(crate) fn repair<'a>(
+    writer: &'a mut Writer,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<TreeRepairReport, SessionError>> {
+    repair_from_copy(writer, CopiedData::default(), progress)
 }
 
 /// Like `repair`, but also uploads the lost chunks that a copy still has.
-pub(in crate::session) fn mend_from<'a>(
+pub(in crate::session) fn repair_from_copy<'a>(
     writer: &'a mut Writer,
     copied: CopiedData,
     progress: &'a Progress,
-) -> BoxFuture<'a, Result<Mended, SessionError>> {
+) -> BoxFuture<'a, Result<TreeRepairReport, SessionError>> {
     Box::pin(async move {
         writer.session.may_remove()?;
         writer.upload.write_to_catalog();
         let (mut reader, trees) = writer.stored_trees(progress).await?;
-        reader.source = Source::Salvage;
-        let Survey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
+        reader.source = MetadataSource::Salvage;
+        let TreeSurvey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
         let mut stripes = Vec::from_iter(before.stripes());
         stripes.extend(broken.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-        let missing = writer.session.cluster().auditor().missing_among_present(&stripes).await;
+        let missing = writer.session.cluster().auditor().find_missing_on_reachable(&stripes).await;
         let lost = HashSet::from_iter(missing.lost(writer.upload.scheme().k()));
         if lost.is_empty() {
-            return Ok(Mended::default());
+            return Ok(TreeRepairReport::default());
         }
         let lost_bytes = bytes_among(&before, &lost);
         progress.total.store(lost_bytes, Ordering::Relaxed);
 
-        writer.upload.source = Source::Salvage;
+        writer.upload.source = MetadataSource::Salvage;
         let linked = async {
             let wanted = link_to_duplicates(writer, &lost, &reader, trees, progress).await?;
             upload_from_copy(writer, wanted, &lost, &reader, copied, progress).await
@@ -167,7 +170,7 @@ pub(in crate::session) fn mend_from<'a>(
         let (_, trees) = writer.stored_trees(progress).await?;
         let still_lost = bytes_among(&reader.survey(trees).await.footprint, &lost);
         let damaged = damaged_trees(writer, &lost, &reader).await?;
-        Ok(Mended { bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
+        Ok(TreeRepairReport { bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
     })
 }
 
@@ -177,10 +180,10 @@ async fn link_to_duplicates(
     writer: &mut Writer,
     lost: &HashSet<StripeId>,
     reader: &Reader,
-    trees: Trees,
+    trees: LabeledRoots,
     progress: &Progress,
 ) -> Result<HashSet<u64>, SessionError> {
-    let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
+    let job = RepackJob { stripes: lost, lost, until_ms: u64::MAX };
     let mut search = DuplicateSearch::for_chunks_in(lost, reader, trees.clone()).await;
     let mut traversal = Traversal::over(reader.keys(), trees);
     loop {
@@ -191,11 +194,14 @@ async fn link_to_duplicates(
         {
             search.consider(chunk);
         }
-        if !is_done && search.unverified_bytes < WINDOW {
+        if !is_done && search.unverified_bytes < READ_WINDOW {
             continue;
         }
         search.verify(&writer.session, progress).await;
-        if is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || search.locations.len() >= COPIES {
+        if is_done
+            || writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
+            || search.locations.len() >= MAX_COPIES_PER_CHECKPOINT
+        {
             let locations = std::mem::take(&mut search.locations);
             let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
             repack::link(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await?;
@@ -217,7 +223,7 @@ async fn upload_from_copy(
     copied: CopiedData,
     progress: &Progress,
 ) -> Result<(), SessionError> {
-    let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
+    let job = RepackJob { stripes: lost, lost, until_ms: u64::MAX };
     let mut traversal = Traversal::over(reader.keys(), copied.trees);
     let mut locations = HashMap::new();
     loop {
@@ -239,7 +245,9 @@ async fn upload_from_copy(
             }
         }
         if !locations.is_empty()
-            && (is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || locations.len() >= COPIES)
+            && (is_done
+                || writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
+                || locations.len() >= MAX_COPIES_PER_CHECKPOINT)
         {
             let locations = std::mem::take(&mut locations);
             let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
@@ -253,10 +261,14 @@ async fn upload_from_copy(
 }
 
 /// Returns the trees that still have unreadable parts or point into a lost stripe.
-async fn damaged_trees(writer: &Writer, lost: &HashSet<StripeId>, reader: &Reader) -> Result<Vec<Whose>, SessionError> {
+async fn damaged_trees(
+    writer: &Writer,
+    lost: &HashSet<StripeId>,
+    reader: &Reader,
+) -> Result<Vec<TreeLabel>, SessionError> {
     let (listed, _) = writer.session.snapshot_list().readable(&writer.base).await?;
-    let mut trees = vec![(Whose::Files, writer.joined.files.clone())];
-    trees.extend(listed.into_iter().map(|kept| (Whose::Snapshot(kept.id.into()), kept.snapshot.files)));
+    let mut trees = vec![(TreeLabel::Files, writer.working.files.clone())];
+    trees.extend(listed.into_iter().map(|kept| (TreeLabel::Snapshot(kept.id.into()), kept.snapshot.files)));
     let mut damaged = Vec::new();
     for (whose, root) in trees {
         let survey = reader.survey(vec![(whose.clone(), root)]).await;

@@ -16,29 +16,31 @@ use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::live_set::LiveSet;
 use potluck_proto::wire;
 
-use super::repack::Vacating;
+use super::repack::RepackJob;
 use super::{Maintenance, repack};
 use crate::cluster::ReadError;
-use crate::local::catalog::stripes::Facts;
+use crate::local::catalog::stripes::StripeFacts;
 use crate::local::erasures::Erasures;
-use crate::session::capacity::{Sparse, worth_moving};
+use crate::session::capacity::{SparseStripe, worth_moving};
 use crate::session::gifts::record;
 use crate::session::gifts::record::{GiftRecord, PinnedGifts};
-use crate::session::history::ancestry::ANCESTORS;
-use crate::session::history::merging::{Cause, FORGOTTEN_MS, refuse_newer};
-use crate::session::liveness::{Liveness, OVERTAKEN_LIMIT};
+use crate::session::history::ancestry::MAX_ANCESTORS;
+use crate::session::history::merging::{PRUNED_READABLE_MS, UnmergedCause, refuse_newer};
+use crate::session::liveness::{Liveness, MAX_RESTARTS};
 use crate::session::read::footprint::Footprint;
-use crate::session::read::traversal::{Broken, Traversal, Trees, Visit, Whose, all_trees};
-use crate::session::write::outcome::Committed;
+use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, UnreadablePart, Visit, all_trees};
+use crate::session::write::outcome::CommitResult;
 use crate::session::write::unpublished;
 use crate::session::write::writer::Writer;
-use crate::session::{ListedSnapshot, Losses, Moved, Progress, Reader, Session, SessionError, State, is_loss};
+use crate::session::{
+    ListedSnapshot, Progress, Reader, RepackReport, Session, SessionError, State, VaultLosses, is_loss,
+};
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::entry::ChunkRef;
 use crate::vault::{VaultError, unwritable};
 
-/// The most commits that a search for forgotten snapshots reads within `FORGOTTEN_MS`. A thorough search reads the last
-/// `ANCESTORS` commits regardless of their age.
+/// The most commits that a search for forgotten snapshots reads within `PRUNED_READABLE_MS`. A thorough search reads
+/// the last `MAX_ANCESTORS` commits regardless of their age.
 const MAX_SEARCHED_COMMITS: usize = 8192;
 
 /// Stripes per hold request.
@@ -49,7 +51,7 @@ const HOLD_ATTEMPTS: usize = 3;
 
 /// What a prune will do.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct PrunePlan {
     /// Stripes that files and snapshots need.
     pub stripes: u64,
     /// Live bytes in them: compressed and deduplicated, before coding.
@@ -63,14 +65,14 @@ pub struct Plan {
     /// Some of the needed data cannot be read now.
     pub(crate) lacks_data: bool,
     /// Bytes to move.
-    pub moves: u64,
+    pub bytes_to_move: u64,
     /// Bytes freed by repacking.
     pub freed: u64,
     /// Dead bytes left for a later prune, because there is not enough free space to repack their stripes now.
-    pub put_off: u64,
+    pub postponed: u64,
     /// Unreadable parts of files and snapshots. The stripes below them are unknown, so a prune would lose them
     /// permanently. See `losses::drop_lost_parts`.
-    pub losses: Losses,
+    pub losses: VaultLosses,
 }
 
 /// The stripes on which a hold could not be placed.
@@ -84,11 +86,11 @@ struct FailedHolds {
 
 /// The result of a prune.
 #[derive(Debug)]
-pub struct Pruned {
+pub struct PruneReport {
     /// The commit.
-    pub committed: Committed,
+    pub(crate) committed: CommitResult,
     /// What was moved.
-    pub moved: Moved,
+    pub moved: RepackReport,
     /// The live set's number.
     pub live_set: u64,
 }
@@ -105,12 +107,12 @@ impl Maintenance<'_> {
     ///
     /// Only a tampered client prunes that way. If the vault was pruned after `state`, the newest state is examined
     /// instead.
-    pub async fn endangered(self, state: &State) -> Result<u64, SessionError> {
+    pub async fn endangered_parts(self, state: &State) -> Result<u64, SessionError> {
         Box::pin(count_endangered_parts(self.session, state)).await
     }
 
     /// Returns the bytes that backups have added within the last grace period, or 0 if the snapshots cannot be listed.
-    pub(crate) async fn growth_in_one_delay(self, state: &State) -> u64 {
+    pub(crate) async fn growth_in_grace_period(self, state: &State) -> u64 {
         self.recent_backup_sizes(state).await.into_iter().fold(0, u64::saturating_add)
     }
 
@@ -123,27 +125,28 @@ impl Maintenance<'_> {
 
     /// Returns the bytes added by each backup within the last grace period.
     async fn recent_backup_sizes(self, state: &State) -> Vec<u64> {
-        let since_ms = self.session.now_ms().saturating_sub(self.session.access().guard().delay.as_millis() as u64);
+        let since_ms =
+            self.session.now_ms().saturating_sub(self.session.access().lock_status().grace_period.as_millis() as u64);
         let (kept, _) = self.session.snapshot_list().readable(state).await.unwrap_or_default();
         let recent = kept.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
         recent.map(|kept| kept.snapshot.new_bytes).collect()
     }
 
     /// Plans a prune. A stripe is repacked if more than the fraction `dead` (0 to 1) of it is dead.
-    pub async fn plan_prune(self, state: &State, dead: f64) -> Result<Plan, SessionError> {
+    pub async fn plan_prune(self, state: &State, dead: f64) -> Result<PrunePlan, SessionError> {
         let needed = self.session.liveness().needed(state).await;
-        let mut plan = Plan { losses: self.losses(state, &needed.broken).await?, ..Plan::default() };
+        let mut plan = PrunePlan { losses: self.losses(state, &needed.broken).await?, ..PrunePlan::default() };
         let mut sparse = Vec::new();
         plan.lacks_data = needed.lacks_data;
         let erased: HashSet<StripeId> =
             Erasures::of(self.session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
         // Repacking a stripe that a gift needs would free nothing.
-        let pinned = PinnedGifts::by(self.session, GiftRecord::open(self.session, state).await?).await.stripes();
-        let mut add_stripe = |stripe, live: u64, facts: Option<Facts>| {
+        let pinned = PinnedGifts::load(self.session, GiftRecord::list_open(self.session, state).await?).await.stripes();
+        let mut add_stripe = |stripe, live: u64, facts: Option<StripeFacts>| {
             plan.stripes += 1;
             plan.needed += live;
             // An unavailable stripe stays where it is.
-            let Some(Facts { scheme, data_len, shard_len, .. }) = facts else {
+            let Some(StripeFacts { scheme, data_len, shard_len, .. }) = facts else {
                 plan.lost.insert(stripe);
                 return;
             };
@@ -151,22 +154,22 @@ impl Maintenance<'_> {
             let unused = u64::from(data_len).saturating_sub(live);
             let is_sparse = unused as f64 > dead * f64::from(data_len) && !pinned.contains(&stripe);
             if is_sparse || erased.contains(&stripe) {
-                sparse.push(Sparse { stripe, live, dead: unused });
+                sparse.push(SparseStripe { stripe, live, dead: unused });
             }
         };
-        self.session.liveness().each_stripe(&needed, &mut add_stripe).await;
+        self.session.liveness().for_each_stripe(&needed, &mut add_stripe).await;
 
         let room = if sparse.is_empty() {
             0
         } else {
-            self.session.capacity().room_to_move(self.growth_in_one_delay(state).await).await
+            self.session.capacity().repack_budget(self.growth_in_grace_period(state).await).await
         };
-        plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
-        for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
+        plan.postponed = sparse.iter().map(|sparse| sparse.dead).sum();
+        for SparseStripe { stripe, live, dead } in worth_moving(sparse, room) {
             plan.sparse.insert(stripe);
-            plan.moves += live;
+            plan.bytes_to_move += live;
             plan.freed += dead;
-            plan.put_off -= dead;
+            plan.postponed -= dead;
         }
         Ok(plan)
     }
@@ -178,7 +181,7 @@ impl Maintenance<'_> {
     }
 
     /// Returns only the snapshots that were forgotten within the default trash period. This reads far fewer commits.
-    pub async fn forgotten_recently(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+    pub(crate) async fn forgotten_recently(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         self.search_forgotten(state, SearchDepth::Recent).await
     }
 
@@ -196,7 +199,7 @@ impl Maintenance<'_> {
             match commit.await {
                 Ok(commit) => commits.push_back(commit),
                 // A guest's unreadable commit is already reported as a loss in the state.
-                Err(_) if head.is_guests() => {}
+                Err(_) if head.is_from_guest() => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -204,14 +207,14 @@ impl Maintenance<'_> {
         let mut visited = BTreeSet::new();
         let mut trees = BTreeSet::new();
         let mut forgotten = Vec::new();
-        let since = self.session.now_ms().saturating_sub(FORGOTTEN_MS);
+        let since = self.session.now_ms().saturating_sub(PRUNED_READABLE_MS);
         // The head of a long inactive device lists snapshots that were forgotten long ago.
         commits.retain(|head| is_thorough || head.time_ms >= since);
         while let Some(commit) = commits.pop_front() {
             let tree = commit.snapshots.as_ref().map(|root| root.id);
             if trees.insert(tree) {
                 let earlier = State { snapshots: commit.snapshots, source: reader.source.clone(), ..state.clone() };
-                if let Ok(listed) = self.session.snapshot_list().snapshots_beside(&earlier, &known).await {
+                if let Ok(listed) = self.session.snapshot_list().snapshots_except(&earlier, &known).await {
                     forgotten.extend(listed.into_iter().filter(|kept| known.insert(same(kept))));
                 }
             }
@@ -220,9 +223,9 @@ impl Maintenance<'_> {
                 let is_recent = commit.time_ms >= since;
                 let is_in_range = match depth {
                     SearchDepth::Thorough => {
-                        visited.len() < ANCESTORS || (visited.len() < MAX_SEARCHED_COMMITS && is_recent)
+                        visited.len() < MAX_ANCESTORS || (visited.len() < MAX_SEARCHED_COMMITS && is_recent)
                     }
-                    SearchDepth::Recent => visited.len() < ANCESTORS && is_recent,
+                    SearchDepth::Recent => visited.len() < MAX_ANCESTORS && is_recent,
                 };
                 if is_in_range
                     && visited.insert(parent.commit.id)
@@ -246,7 +249,11 @@ impl Liveness<'_> {
     /// Places a hold on stripes, so that they survive a live set that does not list them.
     pub(crate) async fn hold(self, stripes: impl Iterator<Item = StripeId>, live_set: u64) -> Result<(), SessionError> {
         let lost = self.hold_remaining(stripes, live_set).await?;
-        if lost.stripes.is_empty() { Ok(()) } else { Err(SessionError::Swept { stripes: lost.stripes.len() }) }
+        if lost.stripes.is_empty() {
+            Ok(())
+        } else {
+            Err(SessionError::PrunedConcurrently { stripes: lost.stripes.len() })
+        }
     }
 
     /// Like `hold`, but returns the stripes with too few shards left instead of failing. Nodes that are short of space
@@ -292,14 +299,14 @@ impl Liveness<'_> {
 }
 
 async fn count_endangered_parts(session: &Session, state: &State) -> Result<u64, SessionError> {
-    if session.access().guard().delay.is_zero() {
+    if session.access().lock_status().grace_period.is_zero() {
         return Ok(0);
     }
     let mut state = state.clone();
     let mut overtaken = 0;
     loop {
         let parts = count_unreferenced_parts(session, &state).await;
-        if parts == 0 || overtaken == OVERTAKEN_LIMIT {
+        if parts == 0 || overtaken == MAX_RESTARTS {
             return Ok(parts);
         }
         let Some(newer) = session.liveness().pruned_since(&state).await else { return Ok(parts) };
@@ -316,7 +323,7 @@ async fn count_unreferenced_parts(session: &Session, state: &State) -> u64 {
         return 0;
     }
     let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
-    let invalid_parts = survey.broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
+    let invalid_parts = survey.broken.iter().filter(|part| matches!(part.error, SessionError::Vault(_))).count() as u64;
     // Only a stripe that one of those live sets omits can be awaiting deletion. The catalog does not follow the live
     // set of a suspect device.
     let mut suspects = BTreeSet::new();
@@ -326,11 +333,13 @@ async fn count_unreferenced_parts(session: &Session, state: &State) -> u64 {
             None => session.liveness().fetch_live_set(list).await.ok(),
         };
         match live_set {
-            Some(live_set) => suspects.extend(session.liveness().left_out_by(&live_set, survey.footprint.stripes())),
+            Some(live_set) => {
+                suspects.extend(session.liveness().unlisted_stripes(&live_set, survey.footprint.stripes()))
+            }
             None => suspects.extend(survey.footprint.stripes()),
         }
     }
-    invalid_parts + session.cluster().auditor().count_waiting(&Vec::from_iter(suspects)).await
+    invalid_parts + session.cluster().auditor().count_in_grace_period(&Vec::from_iter(suspects)).await
 }
 
 impl Writer {
@@ -338,49 +347,50 @@ impl Writer {
     pub(in crate::session) async fn stored_trees(
         &mut self,
         progress: &Progress,
-    ) -> Result<(Reader, Trees), SessionError> {
-        self.fold().await?;
+    ) -> Result<(Reader, LabeledRoots), SessionError> {
+        self.apply_changes().await?;
         self.upload.flush(progress).await?;
-        self.settle_roots()?;
-        Ok((self.session.catalog_reader(), all_trees(&self.joined.files, &self.joined.snapshots)))
+        self.resolve_roots()?;
+        Ok((self.session.catalog_reader(), all_trees(&self.working.files, &self.working.snapshots)))
     }
 
     /// Places holds so that the next commit's stripes survive the live set that the commit names. This is needed when
     /// some of them come from a state that was older than that live set.
-    pub(crate) async fn outlive(&mut self, progress: &Progress) -> Result<(), SessionError> {
-        let (number, _) = self.joined.live_set;
+    pub(crate) async fn protect_from_prune(&mut self, progress: &Progress) -> Result<(), SessionError> {
+        let (number, _) = self.working.live_set;
         if number > 0 {
-            let needed = needed(self, progress).await?;
-            self.upload.name_live_set(number);
-            let live_set = self.session.liveness().live_set_of(self.joined.live_set).await?;
-            let unlisted = self.session.liveness().left_out_by(&live_set, needed.stripes());
-            if self.takes_remains && self.session.cluster().auditor().missing_among(&unlisted).await.silent.is_empty() {
+            let needed = needed_footprint(self, progress).await?;
+            self.upload.set_live_set(number);
+            let live_set = self.session.liveness().live_set_of(self.working.live_set).await?;
+            let unlisted = self.session.liveness().unlisted_stripes(&live_set, needed.stripes());
+            if self.allows_lost_data && self.session.cluster().auditor().find_missing(&unlisted).await.silent.is_empty()
+            {
                 self.session.liveness().hold_remaining(unlisted.into_iter(), number).await?;
             } else {
                 self.session.liveness().hold(unlisted.into_iter(), number).await?;
             }
             // A gift may have been created during that prune. A lost gift must not block all commits, so lost stripes
             // are ignored here.
-            let mut pinned = PinnedGifts::by(&self.session, Box::pin(self.gifts()).await?).await.stripes();
-            pinned.retain(|stripe| !live_set.lists(stripe));
+            let mut pinned = PinnedGifts::load(&self.session, Box::pin(self.gifts()).await?).await.stripes();
+            pinned.retain(|stripe| !live_set.contains(stripe));
             if !pinned.is_empty() {
                 self.session.liveness().hold_remaining(pinned.into_iter(), number).await?;
             }
         }
-        self.joined.mixed = self.draws;
+        self.working.has_mixed_live_sets = self.references_old_chunks;
         Ok(())
     }
 }
 
 /// Commits any pending merge of other devices' states, and returns the state to plan from.
-pub async fn settle(writer: &mut Writer) -> Result<&State, SessionError> {
+pub async fn commit_pending_merge(writer: &mut Writer) -> Result<&State, SessionError> {
     writer.checkpoint(&Progress::default()).await?;
     Ok(&writer.base)
 }
 
 /// Returns whether the next commit would have the same files as the writer's base state.
 pub(crate) fn has_files_of_base(writer: &Writer) -> bool {
-    let [base, next] = [&writer.base.root, &writer.joined.files].map(|root| root.as_ref().map(|root| root.id));
+    let [base, next] = [&writer.base.root, &writer.working.files].map(|root| root.as_ref().map(|root| root.id));
     base == next
 }
 
@@ -388,95 +398,101 @@ pub(crate) fn has_files_of_base(writer: &Writer) -> bool {
 /// (see `Maintenance::forgotten`).
 ///
 /// Fails if any unreadable part has not been dropped first.
-pub async fn prune(writer: Writer, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
-    Ok(prune_naming_gifts(writer, plan, progress).await?.0)
+pub async fn prune(writer: Writer, plan: &PrunePlan, progress: &Progress) -> Result<PruneReport, SessionError> {
+    Ok(prune_and_list_gifts(writer, plan, progress).await?.0)
 }
 
 /// Like `prune`, but also returns the gifts whose stripes were kept.
-pub(crate) async fn prune_naming_gifts(
+pub(crate) async fn prune_and_list_gifts(
     mut writer: Writer,
-    plan: &Plan,
+    plan: &PrunePlan,
     progress: &Progress,
-) -> Result<(Pruned, PinnedGifts), SessionError> {
+) -> Result<(PruneReport, PinnedGifts), SessionError> {
     writer.session.may_remove()?;
-    refuse_newer(&writer.joined.unheard, "a backup of another device")?;
-    if writer.joined.unheard.iter().any(|unheard| unheard.cause == Cause::Blocked) {
+    refuse_newer(&writer.working.unmerged_guests, "a backup of another device")?;
+    if writer.working.unmerged_guests.iter().any(|unheard| unheard.cause == UnmergedCause::Blocked) {
         // The lost part of the snapshot list that blocked their merge may have been dropped since, so try again.
-        writer.heard = None;
-        writer.takes_remains = true;
+        writer.heads_read_at = None;
+        writer.allows_lost_data = true;
         writer.checkpoint(progress).await?;
-        writer.takes_remains = false;
+        writer.allows_lost_data = false;
     }
-    if let Some(unheard) = writer.joined.unheard.first() {
-        return Err(SessionError::Unheard(unheard.to_string()));
+    if let Some(unheard) = writer.working.unmerged_guests.first() {
+        return Err(SessionError::UnmergedCommit(unheard.to_string()));
     }
 
-    writer.upload.name_live_set(writer.joined.live_set.0 + 1);
-    progress.total.store(plan.moves, Ordering::Relaxed);
-    let moved =
-        repack::vacate(&mut writer, Vacating { leaving: &plan.sparse, lost: &plan.lost, until_ms: u64::MAX }, progress)
-            .await?;
+    writer.upload.set_live_set(writer.working.live_set.0 + 1);
+    progress.total.store(plan.bytes_to_move, Ordering::Relaxed);
+    let moved = repack::repack_stripes(
+        &mut writer,
+        RepackJob { stripes: &plan.sparse, lost: &plan.lost, until_ms: u64::MAX },
+        progress,
+    )
+    .await?;
 
     // Others may have pruned meanwhile. Everything written from now on, including the list, survives this live set.
-    let number = writer.joined.live_set.0 + 1;
-    writer.upload.name_live_set(number);
+    let number = writer.working.live_set.0 + 1;
+    writer.upload.set_live_set(number);
     let gifts = Box::pin(record::prune_gifts(&mut writer)).await?;
     Box::pin(unpublished::publish_abandoned_uploads(&mut writer)).await?;
-    let mut alive = alive(&mut writer, progress).await?;
+    let mut alive = live_stripes(&mut writer, progress).await?;
     alive.extend(gifts.stripes());
     let listing = LiveSet::new(number, &alive);
     let list = listing.encode();
     LiveSet::decode(&list).map_err(unwritable("the list of live blocks"))?;
     let list = writer.upload.put_plain(list).await?;
 
-    writer.joined.live_set = (number, Digest(list.0));
+    writer.working.live_set = (number, Digest(list.0));
     writer.dirty = true;
-    writer.moved = true;
+    writer.has_moved_data = true;
     let claim = writer.session.inner.folder.claim_live_set();
     writer.checkpoint(progress).await?;
     drop(claim);
-    let live_set = writer.joined.live_set.0;
+    let live_set = writer.working.live_set.0;
     let session = writer.session.clone();
-    let is_followed = writer.joined.live_set.1 == Digest(list.0);
+    let is_followed = writer.working.live_set.1 == Digest(list.0);
     let committed = writer.commit().await?;
     if is_followed {
         session.liveness().follow_in_catalog(Digest(list.0), listing).await?;
     }
-    Ok((Pruned { committed, moved, live_set }, gifts))
+    Ok((PruneReport { committed, moved, live_set }, gifts))
 }
 
 /// Restores a forgotten snapshot in the next commit. That commit fails if too little of the data is left;
 /// `check_restorable` reports the missing data beforehand.
-pub async fn bring_back(writer: &mut Writer, forgotten: &ListedSnapshot) -> Result<ListedSnapshot, SessionError> {
-    writer.joined.mixed = true;
-    writer.enter(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
+pub async fn restore_forgotten(
+    writer: &mut Writer,
+    forgotten: &ListedSnapshot,
+) -> Result<ListedSnapshot, SessionError> {
+    writer.working.has_mixed_live_sets = true;
+    writer.insert_snapshot(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
 }
 
 /// Fails if part of a forgotten snapshot has been deleted. Otherwise places a hold on its stripes.
-pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(), SessionError> {
-    let (number, _) = writer.joined.live_set;
+pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(), SessionError> {
+    let (number, _) = writer.working.live_set;
     if number == 0 {
         return Ok(());
     }
     let too_late =
-        |bytes, example, away| SessionError::TooLate { snapshot: forgotten.id.clone(), bytes, example, away };
+        |bytes, example, away| SessionError::SnapshotDataGone { snapshot: forgotten.id.clone(), bytes, example, away };
     let reader = writer.session.catalog_reader();
-    let files = vec![(Whose::Files, forgotten.snapshot.files.clone())];
+    let files = vec![(TreeLabel::Files, forgotten.snapshot.files.clone())];
     let mut needed = writer.session.liveness().needed_by(&reader, files.clone()).await;
     match needed.broken.drain(..).next() {
         Some(broken) if broken.is_node() => {
             let view = writer.session.inner.cluster.members().view();
             return Err(too_late(0, None, view.holders().iter().filter(|node| !view.up.contains(*node)).count()));
         }
-        Some(broken) => return Err(broken.why),
+        Some(broken) => return Err(broken.error),
         None => {}
     }
 
-    let live_set = writer.session.liveness().live_set_of(writer.joined.live_set).await?;
-    let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)).collect();
+    let live_set = writer.session.liveness().live_set_of(writer.working.live_set).await?;
+    let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.contains(stripe)).collect();
     // A hold takes shards out of the trash. If too few of them are left, every member would be notified of a data loss,
     // so check first.
-    let missing = writer.session.cluster().auditor().missing_among(&unlisted).await;
+    let missing = writer.session.cluster().auditor().find_missing(&unlisted).await;
     let lost = if missing.stripes.is_empty() {
         writer.session.liveness().hold_remaining(unlisted.into_iter(), number).await?
     } else {
@@ -491,7 +507,7 @@ pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(
     while example.is_none()
         && let Some(visited) = traversal.next(&reader).await
     {
-        if let (Some(at), Visit::Chunk(path, _)) = (visited.place(), visited) {
+        if let (Some(at), Visit::Chunk(path, _)) = (visited.location(), visited) {
             example = lost.stripes.contains(&at.stripe).then(|| String::from_utf8_lossy(&path).into_owned());
         }
     }
@@ -501,13 +517,13 @@ pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(
 
 /// Places a hold on whatever is left of the next commit's stripes. A state that replaces a lost state cannot determine
 /// which of them the last live set has moved to the trash.
-pub async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
-    let needed = needed(writer, &Progress::default()).await?;
-    writer.session.liveness().hold_remaining(needed.stripes(), writer.joined.live_set.0).await.map(drop)
+pub(crate) async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
+    let needed = needed_footprint(writer, &Progress::default()).await?;
+    writer.session.liveness().hold_remaining(needed.stripes(), writer.working.live_set.0).await.map(drop)
 }
 
 /// Flushes, and returns the stripes that the next commit needs.
-async fn needed(writer: &mut Writer, progress: &Progress) -> Result<Footprint, SessionError> {
+async fn needed_footprint(writer: &mut Writer, progress: &Progress) -> Result<Footprint, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     let survey = reader.survey(trees).await;
     fail_unless_tolerated(writer, survey.broken).await.map(|()| survey.footprint)
@@ -517,7 +533,7 @@ async fn needed(writer: &mut Writer, progress: &Progress) -> Result<Footprint, S
 ///
 /// Nodes delete whatever the live set omits, so this does not trust the footprints cached in the catalog. It walks all
 /// trees, and verifies each tree node and chunk list against the hash in its parent.
-pub(crate) async fn alive(writer: &mut Writer, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
+pub(crate) async fn live_stripes(writer: &mut Writer, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     // The survey fetches in batches what the catalog lacks.
     drop(reader.survey(trees.clone()).await);
@@ -530,25 +546,25 @@ pub(crate) async fn alive(writer: &mut Writer, progress: &Progress) -> Result<BT
                 alive.insert(pointer.sealed().map_err(VaultError::from)?.stripe);
             }
             Visit::Entry => {}
-            Visit::Wrong(part) => broken.push(part),
+            Visit::Unreadable(part) => broken.push(part),
         }
     }
     fail_unless_tolerated(writer, broken).await.map(|()| alive)
 }
 
 /// Fails on any unreadable part, because the stripes below it are unknown. A writer that accepts partial data
-/// (`takes_remains`) tolerates losses that appear permanent.
-async fn fail_unless_tolerated(writer: &Writer, broken: Vec<Broken>) -> Result<(), SessionError> {
+/// (`allows_lost_data`) tolerates losses that appear permanent.
+async fn fail_unless_tolerated(writer: &Writer, broken: Vec<UnreadablePart>) -> Result<(), SessionError> {
     let mut lost = HashMap::new();
     let mut why = None;
     for part in broken {
-        let Some(object) = part.object.filter(|_| writer.takes_remains && is_loss(&part.why)) else {
-            return Err(part.why);
+        let Some(object) = part.object.filter(|_| writer.allows_lost_data && is_loss(&part.error)) else {
+            return Err(part.error);
         };
-        lost.insert(object, matches!(part.why, SessionError::Read(_)));
-        why = Some(part.why);
+        lost.insert(object, matches!(part.error, SessionError::Read(_)));
+        why = Some(part.error);
     }
     let Some(why) = why else { return Ok(()) };
-    let (away, passing) = writer.session.maintenance().who_may_have(&lost).await;
-    if passing || away > writer.session.maintenance().called_lost() { Err(why) } else { Ok(()) }
+    let (away, passing) = writer.session.maintenance().probe_lost_objects(&lost).await;
+    if passing || away > writer.session.maintenance().lost_node_count() { Err(why) } else { Ok(()) }
 }

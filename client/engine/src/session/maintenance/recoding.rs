@@ -7,32 +7,32 @@ use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
 use potluck_proto::id::StripeId;
-use potluck_proto::planner::{is_worth_recoding, losses_survived};
+use potluck_proto::planner::{failures_tolerated, is_worth_recoding};
 use potluck_proto::stripe::Scheme;
 
-use super::repack::Vacating;
+use super::repack::RepackJob;
 use super::{Maintenance, repack};
-use crate::local::catalog::stripes::Facts;
+use crate::local::catalog::stripes::StripeFacts;
 use crate::local::home;
 use crate::session::write::scheme_choice::SchemeChoice;
 use crate::session::write::writer::Writer;
-use crate::session::{Moved, Progress, Session, SessionError, State};
+use crate::session::{Progress, RepackReport, Session, SessionError, State};
 
 /// The stripes that tolerate fewer failures than new data does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Weak {
+pub struct WeakStripes {
     stripes: HashSet<StripeId>,
     /// Live bytes in the weak stripes, compressed and deduplicated.
     pub bytes: u64,
     /// The number of unreadable tree parts. The data below them may be weak too.
-    pub unread: u64,
+    pub unreadable_parts: u64,
     /// The weakest scheme that remains after recoding these stripes: that of a skipped stripe, or that of new data.
-    pub(crate) rest: Option<Scheme>,
+    pub(crate) weakest_remaining: Option<Scheme>,
     /// The scheme with the largest k among all stripes.
     pub(crate) widest: Option<Scheme>,
 }
 
-impl Weak {
+impl WeakStripes {
     /// The number of weak stripes.
     #[must_use]
     pub fn stripes(&self) -> u64 {
@@ -47,17 +47,17 @@ impl Weak {
 }
 
 /// Implements `Maintenance::find_weak_within`.
-async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>) -> Result<Weak, SessionError> {
+async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>) -> Result<WeakStripes, SessionError> {
     session.scheme_choice().follow(state).await?;
     let needed = session.liveness().needed(state).await;
     let goal = session.scheme();
     let nodes = session.cluster().members().ring().len().max(goal.n());
     // An unknown stripe counts as the weakest, so that it is either moved or reported.
-    let tolerated_failures = |scheme: Option<Scheme>| scheme.map(|scheme| losses_survived(scheme, nodes));
+    let tolerated_failures = |scheme: Option<Scheme>| scheme.map(|scheme| failures_tolerated(scheme, nodes));
     let mut found = Vec::new();
     let mut weakest = session.scheme_choice().signed_as(goal);
     let mut widest = None;
-    let mut visit_stripe = |stripe, live, facts: Option<Facts>| {
+    let mut visit_stripe = |stripe, live, facts: Option<StripeFacts>| {
         let scheme = facts.map(|facts| facts.scheme);
         if scheme == Some(goal) {
             weakest = goal;
@@ -69,31 +69,31 @@ async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>
             found.push((scheme, stripe, live));
         }
     };
-    session.liveness().each_stripe(&needed, &mut visit_stripe).await;
+    session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
 
-    let mut weak = Weak { unread: needed.broken.len() as u64, widest, ..Weak::default() };
+    let mut weak = WeakStripes { unreadable_parts: needed.broken.len() as u64, widest, ..WeakStripes::default() };
     drop(needed);
     found.sort_unstable_by_key(|(scheme, stripe, _)| (tolerated_failures(*scheme), *stripe));
     for (scheme, stripe, live) in found {
         let bytes = weak.bytes + live;
         let is_due = |(old, budget)| is_worth_recoding(old, goal, nodes) && bytes <= budget;
         if scheme.is_none() && budget.is_some() {
-            weak.unread += 1;
+            weak.unreadable_parts += 1;
         } else if scheme.zip(budget).is_none_or(is_due) {
             weak.stripes.insert(stripe);
             weak.bytes = bytes;
         } else {
-            weak.rest = weak.rest.or(scheme);
+            weak.weakest_remaining = weak.weakest_remaining.or(scheme);
         }
     }
-    weak.rest.get_or_insert(weakest);
+    weak.weakest_remaining.get_or_insert(weakest);
     Ok(weak)
 }
 
 impl SchemeChoice<'_> {
     /// Returns a warning with advice if older data is known to have a weaker scheme and this device may recode it.
     #[must_use]
-    pub fn coding_doubt(self) -> Option<String> {
+    pub fn weak_scheme_warning(self) -> Option<String> {
         let coded = self.weakest_known();
         let scheme = self.session.scheme();
         let nodes = self.session.cluster().members().ring().len();
@@ -103,7 +103,7 @@ impl SchemeChoice<'_> {
             return None;
         }
 
-        let tolerance = match losses_survived(coded, nodes) {
+        let tolerance = match failures_tolerated(coded, nodes) {
             0 => "is lost with any node that holds a part of it".to_string(),
             1 => "survives the loss of only one node".to_string(),
             losses => format!("survives the loss of only {losses} nodes"),
@@ -116,7 +116,7 @@ impl SchemeChoice<'_> {
 
     /// Returns the smallest shard count among the vault's stripes, according to this device's settings.
     #[must_use]
-    pub fn fewest_shards(self) -> usize {
+    pub(crate) fn fewest_shards(self) -> usize {
         let coded = self.session.inner.profile().coded.unwrap_or(self.session.scheme());
         coded.n().min(self.session.scheme().n())
     }
@@ -127,8 +127,8 @@ impl SchemeChoice<'_> {
     }
 
     /// Records the weakest scheme that remains after a recode, also in the settings of this computer's nightly device.
-    pub(crate) fn set_recoded(self, left: &Weak) -> Result<(), SessionError> {
-        let scheme = left.rest.unwrap_or(self.session.scheme());
+    pub(crate) fn set_recoded(self, left: &WeakStripes) -> Result<(), SessionError> {
+        let scheme = left.weakest_remaining.unwrap_or(self.session.scheme());
         self.session.folder().set_widest_coded(left.widest.unwrap_or(scheme))?;
         if let Some(nightly) = self.session.folder().nightly_device() {
             nightly.set_profile(&home::VaultSettings { coded: Some(scheme), ..nightly.profile()? })?;
@@ -149,25 +149,29 @@ impl SchemeChoice<'_> {
         let mut needed = self.session.liveness().needed(state).await;
         let mut weakest = None::<Scheme>;
         if let Some(part) = needed.broken.pop() {
-            return Err(part.why);
+            return Err(part.error);
         }
-        let mut visit_stripe = |_, _, facts: Option<Facts>| {
+        let mut visit_stripe = |_, _, facts: Option<StripeFacts>| {
             weakest = weakest.into_iter().chain(facts.map(|facts| facts.scheme)).min_by_key(|scheme| scheme.m());
         };
-        self.session.liveness().each_stripe(&needed, &mut visit_stripe).await;
+        self.session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
         Ok(weakest)
     }
 }
 
 impl Maintenance<'_> {
     /// Finds the weak data of a state and its snapshots.
-    pub async fn weak(self, state: &State) -> Result<Weak, SessionError> {
+    pub async fn find_weak(self, state: &State) -> Result<WeakStripes, SessionError> {
         find_weak_stripes(self.session, state, None).await
     }
 
     /// Like `find_weak`. With a `budget` in bytes, it selects only data that is worth recoding automatically, weakest
     /// first, up to that budget.
-    pub(crate) async fn weak_within(self, state: &State, budget: Option<u64>) -> Result<Weak, SessionError> {
+    pub(crate) async fn find_weak_within(
+        self,
+        state: &State,
+        budget: Option<u64>,
+    ) -> Result<WeakStripes, SessionError> {
         find_weak_stripes(self.session, state, budget).await
     }
 }
@@ -175,33 +179,38 @@ impl Maintenance<'_> {
 /// Moves weak data to the current scheme. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
 ///
 /// A concurrent commit may bring old locations back, so call `Maintenance::find_weak` again afterwards.
-pub async fn recode(writer: &mut Writer, weak: &Weak, progress: &Progress) -> Result<Moved, SessionError> {
+pub async fn recode(
+    writer: &mut Writer,
+    weak: &WeakStripes,
+    progress: &Progress,
+) -> Result<RepackReport, SessionError> {
     recode_until(writer, weak, u64::MAX, progress).await
 }
 
 /// Like `recode`, but stops at `until_ms` (milliseconds since 1970).
 pub(crate) async fn recode_until(
     writer: &mut Writer,
-    weak: &Weak,
+    weak: &WeakStripes,
     until_ms: u64,
     progress: &Progress,
-) -> Result<Moved, SessionError> {
+) -> Result<RepackReport, SessionError> {
     writer.session.may_remove()?;
     // While many nodes are offline, the writer falls back to a weaker scheme. Recoding to that would gain nothing.
     let cluster = writer.session.cluster();
     let scheme = writer.session.scheme();
     if writer.upload.scheme() != scheme {
-        let up = cluster.count_takers();
+        let up = cluster.count_writable();
         let admitted = cluster.members().ring().len();
-        potluck_proto::scheme::fits(scheme, admitted)?;
+        potluck_proto::scheme::check_cluster_size(scheme, admitted)?;
         return Err(SessionError::TooFewUp { up, admitted, needed: scheme.degraded_minimum(), scheme });
     }
     progress.total.store(weak.bytes, Ordering::Relaxed);
     let moved =
-        repack::vacate(writer, Vacating { leaving: &weak.stripes, lost: &HashSet::new(), until_ms }, progress).await?;
+        repack::repack_stripes(writer, RepackJob { stripes: &weak.stripes, lost: &HashSet::new(), until_ms }, progress)
+            .await?;
     // The chunk index also points into the weak stripes of forgotten snapshots. No backup may deduplicate against
     // those.
-    if let Err(error) = writer.session.folder().forget_chunks() {
+    if let Err(error) = writer.session.folder().reset_chunk_index() {
         tracing::warn!(%error, "the index of chunks cannot be removed");
     }
     Ok(moved)

@@ -14,10 +14,10 @@ use tokio::time::Instant;
 
 use crate::session::error::is_loss;
 use crate::session::read::footprint::Footprint;
-use crate::session::read::traversal::{Traversal, Visit, mark_chunk, mark_node};
+use crate::session::read::traversal::{Traversal, Visit, chunk_fingerprint, node_fingerprint};
 use crate::session::read::window_cost;
 use crate::session::write::dedup;
-use crate::session::write::upload::{Moving, Upload};
+use crate::session::write::upload::{MoveTask, Upload};
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
 use crate::session::{Progress, SessionError};
 use crate::vault::entry::ChunkRef;
@@ -29,23 +29,23 @@ use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 const MAX_BYTES_IN_FLIGHT: u64 = 32 << 20;
 
 /// The most copies between two checkpoints. Their locations take 25 MB of memory.
-pub(super) const COPIES: usize = 200_000;
+pub(super) const MAX_COPIES_PER_CHECKPOINT: usize = 200_000;
 
 /// The result of repacking.
 #[derive(Debug, Default)]
-pub struct Moved {
+pub struct RepackReport {
     /// File chunks moved.
     pub chunks: u64,
     /// Chunks and tree parts left in place because they are currently unreadable.
-    pub left: u64,
+    pub unreadable: u64,
     /// One of the errors.
-    pub why: Option<SessionError>,
+    pub error: Option<SessionError>,
 }
 
 /// The stripes that a repack empties, and its deadline.
-pub(super) struct Vacating<'a> {
+pub(super) struct RepackJob<'a> {
     /// The stripes whose live data is moved.
-    pub(super) leaving: &'a HashSet<StripeId>,
+    pub(super) stripes: &'a HashSet<StripeId>,
     /// Lost stripes. A tree node in one is readable only if an identical node is stored elsewhere.
     pub(super) lost: &'a HashSet<StripeId>,
     /// The time at which the rest is left to a later run, in milliseconds since 1970.
@@ -61,7 +61,7 @@ struct ChunkCopier {
     /// Healthy stripes that an interrupted run has stored. Copies in them are reused.
     adopted: HashSet<StripeId>,
     /// The chunks being fetched and sealed, oldest first, each with its old location.
-    in_flight: VecDeque<(ChunkRef, Pointer, Moving)>,
+    in_flight: VecDeque<(ChunkRef, Pointer, MoveTask)>,
     bytes_in_flight: u64,
     /// The old locations of all copied chunks.
     copied: Footprint,
@@ -71,7 +71,7 @@ struct ChunkCopier {
     locations: HashMap<u128, PendingPointer>,
     /// The stripes that chunks were copied out of since the last checkpoint.
     touched: HashSet<StripeId>,
-    moved: Moved,
+    moved: RepackReport,
 }
 
 impl ChunkCopier {
@@ -83,8 +83,8 @@ impl ChunkCopier {
         at: Pointer,
         progress: &Progress,
     ) -> Result<(), SessionError> {
-        let fingerprint = mark_chunk(&chunk, 0);
-        let is_in_flight = |(pending, _, _): &(ChunkRef, Pointer, Moving)| *pending == chunk;
+        let fingerprint = chunk_fingerprint(&chunk, 0);
+        let is_in_flight = |(pending, _, _): &(ChunkRef, Pointer, MoveTask)| *pending == chunk;
         if self.copied.covers(&at) || self.failed.contains(&fingerprint) || self.in_flight.iter().any(is_in_flight) {
             return Ok(());
         }
@@ -107,18 +107,18 @@ impl ChunkCopier {
             match moving.await.map_err(|error| SessionError::Internal(error.to_string()))? {
                 Ok(sealed) => self.record_copy(&chunk, &at, upload.pack_moved(&sealed, progress).await?, progress),
                 Err(error) => {
-                    self.failed.insert(mark_chunk(&chunk, 0));
-                    self.moved.left += 1;
-                    self.moved.why = Some(error);
+                    self.failed.insert(chunk_fingerprint(&chunk, 0));
+                    self.moved.unreadable += 1;
+                    self.moved.error = Some(error);
                 }
             }
-            upload.report(progress);
+            upload.report_progress(progress);
         }
         Ok(())
     }
 
     fn record_copy(&mut self, chunk: &ChunkRef, at: &Pointer, copy: PendingPointer, progress: &Progress) {
-        self.locations.insert(mark_chunk(chunk, 0), copy);
+        self.locations.insert(chunk_fingerprint(chunk, 0), copy);
         self.copied.add(at, false);
         self.touched.insert(at.stripe);
         self.moved.chunks += 1;
@@ -135,7 +135,7 @@ pub(super) struct UnreadableParts {
 /// Wraps an upload to point trees to the copies, and to move the tree nodes and chunk lists themselves.
 struct TreeLinker<'a> {
     upload: &'a mut Upload,
-    job: &'a Vacating<'a>,
+    job: &'a RepackJob<'a>,
     new_location: NewLocation<'a>,
     /// The fingerprints of the subtrees that are unaffected and can be skipped.
     others: HashSet<u128>,
@@ -162,7 +162,7 @@ impl NodeStore for TreeLinker<'_> {
 
 impl Relocate for TreeLinker<'_> {
     fn leaves(&self, pointer: &PendingPointer) -> bool {
-        matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.leaving.contains(stripe))
+        matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.stripes.contains(stripe))
     }
 
     fn must_move_object(&self, pointer: &PendingPointer) -> bool {
@@ -170,7 +170,7 @@ impl Relocate for TreeLinker<'_> {
     }
 
     fn stays(&self, subtree: &Subtree) -> bool {
-        self.others.contains(&mark_node(subtree))
+        self.others.contains(&node_fingerprint(subtree))
     }
 
     fn is_enough(&self) -> bool {
@@ -197,23 +197,23 @@ impl Relocate for TreeLinker<'_> {
 
 /// Moves all live data out of the job's stripes, and any readable tree parts out of the lost stripes. Unreadable data
 /// stays where it is. Long runs make checkpoints, and `Writer::commit` commits the rest.
-pub(super) fn vacate<'a>(
+pub(super) fn repack_stripes<'a>(
     writer: &'a mut Writer,
-    job: Vacating<'a>,
+    job: RepackJob<'a>,
     progress: &'a Progress,
-) -> BoxFuture<'a, Result<Moved, SessionError>> {
+) -> BoxFuture<'a, Result<RepackReport, SessionError>> {
     Box::pin(async move {
         writer.upload.ignore_quota();
         writer.upload.write_to_catalog();
         writer.upload.read_through_catalog();
-        if job.leaving.is_empty() && job.lost.is_empty() {
-            return Ok(Moved::default());
+        if job.stripes.is_empty() && job.lost.is_empty() {
+            return Ok(RepackReport::default());
         }
         let scheme = writer.upload.scheme();
         let mut copier = ChunkCopier::default();
         for (stripe, proved) in dedup::open_index(writer).await? {
             let is_healthy = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
-            if is_healthy && !job.leaving.contains(&stripe) {
+            if is_healthy && !job.stripes.contains(&stripe) {
                 copier.adopted.insert(stripe);
             }
         }
@@ -221,16 +221,16 @@ pub(super) fn vacate<'a>(
         let is_complete = copy_all(writer, &job, &mut copier, progress).await?;
         let wanted = |stripe: &StripeId| {
             if is_complete {
-                job.leaving.contains(stripe) || job.lost.contains(stripe)
+                job.stripes.contains(stripe) || job.lost.contains(stripe)
             } else {
                 copier.touched.contains(stripe)
             }
         };
-        let new_location = |chunk: &ChunkRef| copier.locations.get(&mark_chunk(chunk, 0)).copied();
+        let new_location = |chunk: &ChunkRef| copier.locations.get(&chunk_fingerprint(chunk, 0)).copied();
         let unreadable = link(writer, &job, &new_location, &wanted, progress).await?;
-        Ok(Moved {
-            left: copier.moved.left + unreadable.count,
-            why: unreadable.last_error.or(copier.moved.why),
+        Ok(RepackReport {
+            unreadable: copier.moved.unreadable + unreadable.count,
+            error: unreadable.last_error.or(copier.moved.error),
             ..copier.moved
         })
     })
@@ -239,27 +239,29 @@ pub(super) fn vacate<'a>(
 /// Copies all live chunks out of the job's stripes. Returns false if the deadline passed first.
 async fn copy_all(
     writer: &mut Writer,
-    job: &Vacating<'_>,
+    job: &RepackJob<'_>,
     copier: &mut ChunkCopier,
     progress: &Progress,
 ) -> Result<bool, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
-    let others = reader.survey_for(trees.clone(), &|stripe| job.leaving.contains(stripe)).await.others;
+    let others = reader.survey_for(trees.clone(), &|stripe| job.stripes.contains(stripe)).await.unwanted_parts;
     let mut traversal = Traversal::over(reader.keys(), trees).without(others);
     let mut is_complete = true;
     while is_complete && let Some(visit) = traversal.next(&reader).await {
         // Unreadable parts are skipped here, and counted by `link`.
-        let (Some(at), Visit::Chunk(_, chunk)) = (visit.place(), visit) else { continue };
-        if !job.leaving.contains(&at.stripe) {
+        let (Some(at), Visit::Chunk(_, chunk)) = (visit.location(), visit) else { continue };
+        if !job.stripes.contains(&at.stripe) {
             continue;
         }
         copier.begin(&mut writer.upload, chunk, at, progress).await?;
         is_complete = writer.session.now_ms() < job.until_ms;
-        if is_complete && (writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.locations.len() >= COPIES) {
+        if is_complete
+            && (writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.locations.len() >= MAX_COPIES_PER_CHECKPOINT)
+        {
             copier.drain_to(0, &mut writer.upload, progress).await?;
             let locations = std::mem::take(&mut copier.locations);
             let touched = std::mem::take(&mut copier.touched);
-            let new_location = |chunk: &ChunkRef| locations.get(&mark_chunk(chunk, 0)).copied();
+            let new_location = |chunk: &ChunkRef| locations.get(&chunk_fingerprint(chunk, 0)).copied();
             link(writer, job, &new_location, &|stripe| touched.contains(stripe), progress).await?;
             writer.try_checkpoint(progress).await?;
         }
@@ -271,7 +273,7 @@ async fn copy_all(
 /// Rewrites the subtrees that refer to a `wanted` stripe, so that they point to the new locations.
 pub(super) async fn link(
     writer: &mut Writer,
-    job: &Vacating<'_>,
+    job: &RepackJob<'_>,
     new_location: NewLocation<'_>,
     wanted: &(dyn Fn(&StripeId) -> bool + Sync),
     progress: &Progress,
@@ -279,9 +281,9 @@ pub(super) async fn link(
     loop {
         let (mut reader, trees) = writer.stored_trees(progress).await?;
         reader.source = writer.upload.source.clone();
-        let files = writer.joined.files.clone();
-        let snapshots = writer.joined.snapshots.clone();
-        let others = reader.survey_for(trees, wanted).await.others;
+        let files = writer.working.files.clone();
+        let snapshots = writer.working.snapshots.clone();
+        let others = reader.survey_for(trees, wanted).await.unwanted_parts;
         let until = Instant::now() + CHECKPOINT_INTERVAL / 4;
         let mut linker = TreeLinker {
             upload: &mut writer.upload,
@@ -299,10 +301,10 @@ pub(super) async fn link(
         let unreadable = linker.unreadable;
         let place = |root: &Root| root.as_ref().map(|root| root.pointer);
         if place(&new_files) != place(&files) || place(&new_snapshots) != place(&snapshots) {
-            writer.joined.files = new_files;
-            writer.joined.snapshots = new_snapshots;
+            writer.working.files = new_files;
+            writer.working.snapshots = new_snapshots;
             writer.dirty = true;
-            writer.moved = true;
+            writer.has_moved_data = true;
         }
         if !is_enough {
             return Ok(unreadable);

@@ -16,40 +16,41 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use self::groups::IfChanged;
-use self::remains::Remains;
+use self::remains::AvailabilityCache;
 use super::{Maintenance, pruning};
 use crate::local::home;
 use crate::session::gifts::record;
 use crate::session::gifts::record::GiftRecord;
-use crate::session::history::merging::Joined;
-use crate::session::write::footing::QUORUM_WAIT;
+use crate::session::history::merging::MergedState;
+use crate::session::write::footing::QUORUM_TIMEOUT;
 use crate::session::write::writer;
 use crate::session::{
-    Differences, ListedSnapshot, LostState, Past, Plan, Progress, Reader, Session, SessionError, State, Writer,
+    CommitLog, Differences, ListedSnapshot, LostState, Progress, PrunePlan, Reader, Session, SessionError, State,
+    Writer,
 };
-use crate::vault::entry::{Entry, Kind};
-use crate::vault::merge::marked_name;
-use crate::vault::snapshot::{Identity, TAGS_LIMIT};
+use crate::vault::entry::{Entry, EntryKind};
+use crate::vault::merge::name_with_suffix;
+use crate::vault::snapshot::{SnapshotIdentity, TAGS_LIMIT};
 use crate::vault::tree::Difference;
 
 /// The most alternative names that are tried for an entry whose own name is taken.
-const NAMES: u32 = 1000;
+const MAX_NAME_ATTEMPTS: u32 = 1000;
 
 /// Selects what an undo restores. Times are milliseconds since 1970. A time before the start of the history means its
 /// start.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Undo {
+pub struct UndoOptions {
     /// The files that existed at this time are restored.
-    pub since_ms: u64,
+    pub(crate) since_ms: u64,
     /// All snapshots and files that were deleted after this time are restored too. Defaults to `since_ms`.
     pub deleted_since_ms: Option<u64>,
     /// Whether files that have changed since `since_ms` get their old contents back.
-    pub reverts: bool,
+    pub(crate) revert: bool,
     /// Whether to build on nothing that was written after `since_ms`. This implies `revert`.
-    pub distrusts: bool,
+    pub distrust: bool,
 }
 
-impl Undo {
+impl UndoOptions {
     /// Returns the options that restore everything deleted after `since_ms`.
     #[must_use]
     pub fn since(since_ms: u64) -> Self {
@@ -59,7 +60,7 @@ impl Undo {
 
 /// Counts of what an undo has restored.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Undone {
+pub struct UndoReport {
     /// The time of the state that the files come from, in milliseconds since 1970.
     pub state_ms: u64,
     /// Snapshots that were missing.
@@ -79,54 +80,54 @@ pub struct Undone {
 }
 
 impl ListedSnapshot {
-    pub(crate) fn identity(&self) -> Identity {
+    pub(crate) fn identity(&self) -> SnapshotIdentity {
         self.snapshot.identity()
     }
 }
 
 /// One run of an undo.
-struct Undoing<'a> {
+struct UndoRun<'a> {
     session: &'a Session,
     writer: Writer,
-    remains: Remains<'a>,
+    availability: AvailabilityCache<'a>,
     /// The writer started from the old state instead of the newest one.
     is_rebased: bool,
     reverts: bool,
-    done: Undone,
+    report: UndoReport,
 }
 
 impl Maintenance<'_> {
     /// Restores earlier snapshots and live files in one commit, keeping everything that is newer.
-    pub async fn undo(self, past: &Past, options: &Undo) -> Result<Undone, SessionError> {
+    pub async fn undo(self, past: &CommitLog, options: &UndoOptions) -> Result<UndoReport, SessionError> {
         Box::pin(run_undo(self.session, past, options)).await
     }
 }
 
-async fn run_undo(session: &Session, past: &Past, options: &Undo) -> Result<Undone, SessionError> {
+async fn run_undo(session: &Session, past: &CommitLog, options: &UndoOptions) -> Result<UndoReport, SessionError> {
     session.may_remove()?;
     let first_ms = past.begins_ms().ok_or(SessionError::NoHistory(None))?;
     let since_ms = options.since_ms.max(first_ms);
     let then = past.at(since_ms).await?;
-    let mut done = Undone::default();
-    let is_rebased = options.distrusts
-        && past.moments().iter().any(|moment| moment.time_ms == then.committed_ms && !moment.is_swept);
+    let mut report = UndoReport::default();
+    let is_rebased = options.distrust
+        && past.moments().iter().any(|moment| moment.time_ms == then.committed_ms && !moment.is_pruned);
     let (writer, now) = if is_rebased {
         let (writer, now) = rebased_writer(session, past, since_ms).await?;
-        done.unreadable += u64::from(now.as_ref().is_none_or(State::lacks_commits));
+        report.unreadable += u64::from(now.as_ref().is_none_or(State::lacks_commits));
         (writer, now.unwrap_or_else(|| State { root: None, snapshots: None, ..then.clone() }))
     } else {
         let writer = session.writer().await?;
         let now = writer.base().clone();
         (writer, now)
     };
-    done.state_ms = then.committed_ms;
-    let mut undoing = Undoing {
+    report.state_ms = then.committed_ms;
+    let mut undoing = UndoRun {
         session,
         writer,
-        remains: Remains::new(session),
+        availability: AvailabilityCache::new(session),
         is_rebased,
-        reverts: options.reverts || options.distrusts,
-        done,
+        reverts: options.revert || options.distrust,
+        report,
     };
 
     // The state that was current at a given time was committed before that time, so it is added separately.
@@ -142,22 +143,26 @@ async fn run_undo(session: &Session, past: &Past, options: &Undo) -> Result<Undo
 
 /// Returns a writer that supersedes all heads with the state at `time_ms`, and the newest state if it is readable.
 /// Gifts that have ended since then stay ended.
-async fn rebased_writer(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
-    let heads = writer::quorum(session, QUORUM_WAIT).await?;
+async fn rebased_writer(
+    session: &Session,
+    past: &CommitLog,
+    time_ms: u64,
+) -> Result<(Writer, Option<State>), SessionError> {
+    let heads = writer::read_quorum_heads(session, QUORUM_TIMEOUT).await?;
     let coded = session.inner.profile().coded;
     let now = session.history().state_of(&heads).await.ok();
-    let mut writer = writer::writer_without(session, &LostState::of(heads.heads)).await?;
+    let mut writer = writer::writer_abandoning(session, &LostState::of(heads.heads)).await?;
     if writer.base.heads > 0 {
         return Err(SessionError::Contended { attempts: 1 });
     }
     // Opening that writer treated the vault as empty, which reset the recorded scheme.
     session.change_profile(|profile| home::VaultSettings { coded, ..profile })?;
-    let mut old = Joined::default();
-    session.history().join(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
-    writer.joined.files = old.files;
-    writer.joined.snapshots = old.snapshots;
+    let mut old = MergedState::default();
+    session.history().merge(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
+    writer.working.files = old.files;
+    writer.working.snapshots = old.snapshots;
     let open = match &now {
-        Some(now) => GiftRecord::open(session, now).await.unwrap_or_default(),
+        Some(now) => GiftRecord::list_open(session, now).await.unwrap_or_default(),
         None => Vec::new(),
     };
     let mut ended = writer.gifts().await?;
@@ -166,10 +171,10 @@ async fn rebased_writer(session: &Session, past: &Past, time_ms: u64) -> Result<
     Ok((writer, now))
 }
 
-impl Undoing<'_> {
-    async fn listed(&mut self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+impl UndoRun<'_> {
+    async fn readable_snapshots(&mut self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         let (listed, unlisted) = self.session.snapshot_list().readable(state).await?;
-        self.done.unreadable += u64::from(unlisted.lost > 0);
+        self.report.unreadable += u64::from(unlisted.lost > 0);
         Ok(listed)
     }
 
@@ -179,7 +184,7 @@ impl Undoing<'_> {
             if listed.by.is_some_and(|by| self.session.devices().is_nightly(by))
                 && !self.session.snapshot_list().owns(&listed)
             {
-                self.writer.enter(None, Some(listed.key), listed.snapshot.clipped()).await?;
+                self.writer.insert_snapshot(None, Some(listed.key), listed.snapshot.clipped()).await?;
             }
         }
         Ok(())
@@ -188,13 +193,13 @@ impl Undoing<'_> {
     /// Restores the snapshots that one of `states` lists and `now` lacks, if their data is still available.
     async fn restore_snapshots(
         &mut self,
-        past: &Past,
+        past: &CommitLog,
         then: &State,
         states: &[State],
         now: &State,
     ) -> Result<(), SessionError> {
-        let present = BTreeSet::from_iter(self.listed(now).await?.iter().map(ListedSnapshot::identity));
-        let before = self.listed(then).await?;
+        let present = BTreeSet::from_iter(self.readable_snapshots(now).await?.iter().map(ListedSnapshot::identity));
+        let before = self.readable_snapshots(then).await?;
         let old = BTreeSet::from_iter(before.iter().map(ListedSnapshot::identity));
         if self.is_rebased {
             self.adopt_snapshots(before).await?;
@@ -203,7 +208,7 @@ impl Undoing<'_> {
         let table = self.session.cluster().members().table();
         let mut unavailable = BTreeSet::new();
         let mut restored = Vec::<ListedSnapshot>::new();
-        let mut later_tags = BTreeMap::<Identity, BTreeSet<String>>::new();
+        let mut later_tags = BTreeMap::<SnapshotIdentity, BTreeSet<String>>::new();
         for state in states.iter().chain([now]) {
             let moment =
                 past.moments().iter().find(|it| it.time_ms == state.committed_ms && it.time_ms > then.committed_ms);
@@ -212,7 +217,7 @@ impl Undoing<'_> {
             let thief = moment
                 .map(|it| it.device())
                 .filter(|it| self.is_rebased && table.vault_states().distrusts(self.session.vault_id(), *it));
-            for listed in self.listed(state).await? {
+            for listed in self.readable_snapshots(state).await? {
                 let identity = listed.identity();
                 if thief.is_none()
                     && let Some(tags) = later_tags.get_mut(&identity)
@@ -224,7 +229,7 @@ impl Undoing<'_> {
                 if !is_wanted || kept.contains(&identity) || unavailable.contains(&identity) {
                     continue;
                 }
-                if self.remains.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
+                if self.availability.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
                     restored.push(ListedSnapshot { by: listed.by.or(thief), ..listed });
                     later_tags.insert(identity.clone(), BTreeSet::new());
                     kept.insert(identity);
@@ -244,7 +249,7 @@ impl Undoing<'_> {
                 tags.truncate(TAGS_LIMIT);
                 tags.sort();
             }
-            pruning::bring_back(&mut self.writer, &listed).await?;
+            pruning::restore_forgotten(&mut self.writer, &listed).await?;
         }
 
         // The nodes may have dropped a short-lived state from their history, but later commits still lead to it.
@@ -253,16 +258,16 @@ impl Undoing<'_> {
                 listed.snapshot.complete && states.first().is_some_and(|it| listed.snapshot.time_ms > it.committed_ms);
             if is_wanted
                 && !kept.contains(&listed.identity())
-                && self.remains.has_tree(&self.session.reader(now), &listed.snapshot.files).await
+                && self.availability.has_tree(&self.session.reader(now), &listed.snapshot.files).await
             {
                 let is_late = self.is_rebased && listed.snapshot.time_ms > then.committed_ms;
                 kept.insert(listed.identity());
                 let by = if is_late { listed.by.or(listed.snapshot.device) } else { listed.by };
-                pruning::bring_back(&mut self.writer, &ListedSnapshot { by, ..listed }).await?;
+                pruning::restore_forgotten(&mut self.writer, &ListedSnapshot { by, ..listed }).await?;
             }
         }
-        self.done.snapshots = kept.difference(&present).count() as u64;
-        self.done.unreadable += unavailable.len() as u64;
+        self.report.snapshots = kept.difference(&present).count() as u64;
+        self.report.unreadable += unavailable.len() as u64;
         Ok(())
     }
 
@@ -271,7 +276,7 @@ impl Undoing<'_> {
         let older = self.session.reader(then);
         let newer = self.session.reader(now);
         // Query all stripes of the tree in one batch. The answers are cached for the checks of single files below.
-        self.remains.has_tree(&older, &then.root).await;
+        self.availability.has_tree(&older, &then.root).await;
         let mut differences = older.differences(&newer);
         let mut groups = BTreeSet::new();
         while let Some(difference) = self.next_difference(&mut differences).await? {
@@ -284,20 +289,20 @@ impl Undoing<'_> {
             match (left, right) {
                 (None, Some(new)) if self.is_rebased => _ = self.add(&newer, &key, new).await?,
                 (Some(old), None) if self.is_rebased || self.add(&older, &key, old.clone()).await? => {
-                    self.done.files += u64::from(is_file);
+                    self.report.files += u64::from(is_file);
                 }
                 (Some(old), Some(new)) if is_file && !self.session.snapshot_list().same_content(&old, &new) => {
                     if !self.reverts {
-                        self.done.changed += 1;
+                        self.report.changed += 1;
                         continue;
                     }
-                    if !self.is_rebased && !self.is_whole(&older, &old).await {
+                    if !self.is_rebased && !self.check_available(&older, &old).await {
                         continue;
                     }
                     // The newer version is always kept, unless it is distrusted and unreadable.
-                    let keeps_new = !self.is_rebased || self.is_whole(&newer, &new).await;
+                    let keeps_new = !self.is_rebased || self.check_available(&newer, &new).await;
                     self.writer.put_entry(key.clone(), old).await?;
-                    self.done.reverted += 1;
+                    self.report.reverted += 1;
                     if keeps_new {
                         self.place(&key, new).await?;
                     }
@@ -330,7 +335,7 @@ impl Undoing<'_> {
                 if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
                     groups.insert(group);
                 } else if self.add(&older, key, old.clone()).await? {
-                    self.done.files += u64::from(!key.ends_with(b"/"));
+                    self.report.files += u64::from(!key.ends_with(b"/"));
                 }
             }
             drop(differences);
@@ -346,33 +351,33 @@ impl Undoing<'_> {
     async fn next_difference(&mut self, differences: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
         loop {
             match differences.next().await {
-                Err(_) if differences.skip().is_some() => self.done.unreadable += 1,
+                Err(_) if differences.skip().is_some() => self.report.unreadable += 1,
                 next => return next,
             }
         }
     }
 
     /// Returns whether all data of an entry is available. If not, counts the entry as unreadable.
-    async fn is_whole(&mut self, reader: &Reader, entry: &Entry) -> bool {
-        let is_whole = entry.kind != Kind::Snapshot && self.remains.has_file(reader, entry).await;
-        self.done.unreadable += u64::from(!is_whole);
+    async fn check_available(&mut self, reader: &Reader, entry: &Entry) -> bool {
+        let is_whole = entry.kind != EntryKind::Snapshot && self.availability.has_file(reader, entry).await;
+        self.report.unreadable += u64::from(!is_whole);
         is_whole
     }
 
     /// Adds an entry if its data is available. Returns whether it was added.
     async fn add(&mut self, reader: &Reader, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
-        Ok(self.is_whole(reader, &entry).await && self.place(key, entry).await?)
+        Ok(self.check_available(reader, &entry).await && self.place(key, entry).await?)
     }
 
     /// Puts an entry under its name, or next to the file that already has that name. If a file and a folder would share
     /// a name, the entry goes below `undeleted/`. Returns false if the entry exists already or no name is free.
     async fn place(&mut self, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
         let mut name = key.clone();
-        for number in 1..=NAMES {
+        for number in 1..=MAX_NAME_ATTEMPTS {
             let count = if number > 1 { format!(" {number}") } else { String::new() };
             name = match self.writer.get(&name).await? {
                 Some(there) if self.session.snapshot_list().same_content(&there, &entry) => return Ok(false),
-                Some(_) => marked_name(key, &format!(" (newer{count})")),
+                Some(_) => name_with_suffix(key, &format!(" (newer{count})")),
                 None => match self.writer.put_entry(name, entry.clone()).await {
                     Err(SessionError::WrongKind { .. }) => {
                         [format!("undeleted{count}/").as_bytes(), key].concat().into()
@@ -382,20 +387,22 @@ impl Undoing<'_> {
                 },
             };
         }
-        self.done.unreadable += 1;
+        self.report.unreadable += 1;
         Ok(false)
     }
 
-    async fn commit(mut self) -> Result<Undone, SessionError> {
-        self.writer.joined.mixed = true;
-        if self.session.access().guard().delay.is_zero() || self.writer.base.behind || self.writer.base.lacks_commits()
+    async fn commit(mut self) -> Result<UndoReport, SessionError> {
+        self.writer.working.has_mixed_live_sets = true;
+        if self.session.access().lock_status().grace_period.is_zero()
+            || self.writer.base.behind
+            || self.writer.base.lacks_commits()
         {
             self.writer.commit().await?;
         } else {
             // The last live set may omit even stripes that were never deleted, or have no list at all. Replace it.
             pruning::hold_all(&mut self.writer).await?;
-            pruning::prune(self.writer, &Plan::default(), &Progress::default()).await?;
+            pruning::prune(self.writer, &PrunePlan::default(), &Progress::default()).await?;
         }
-        Ok(self.done)
+        Ok(self.report)
     }
 }

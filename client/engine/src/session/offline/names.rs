@@ -16,8 +16,8 @@ use potluck_proto::sync::Mutex;
 use tokio::task::JoinHandle;
 
 use super::Offline;
-use crate::session::read::fetch::Source;
-use crate::session::read::traversal::{Traversal, Visit, Whose, mark_node};
+use crate::session::read::fetch::MetadataSource;
+use crate::session::read::traversal::{Traversal, TreeLabel, Visit, node_fingerprint};
 use crate::session::{SessionError, State, is_loss};
 
 /// The number of tree parts that are fetched concurrently. A few saturate a slow link without starving programs that
@@ -32,7 +32,7 @@ const CLOSING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A session's progress in fetching names.
 #[derive(Default)]
-pub(crate) struct NameKeeper {
+pub(crate) struct NameFetcher {
     fetched: tokio::sync::Mutex<FetchedNames>,
     pending: Mutex<PendingNames>,
     /// Set if a mount fetches the names instead. It decides itself how long that may delay unmounting.
@@ -126,9 +126,9 @@ impl<'a> Offline<'a> {
             if heads.is_empty() || are_same(heads, &fetched.heads) {
                 return Ok(());
             }
-            let state = self.recalled(heads.to_vec(), Source::Catalog).await?;
+            let state = self.state_from_heads(heads.to_vec(), MetadataSource::Catalog).await?;
             self.fetch_tree(&state, &mut fetched.parts).await?;
-            self.keep_complete_heads(heads.to_vec()).await?;
+            self.save_durable_heads(heads.to_vec()).await?;
             fetched.heads = heads.to_vec();
             Ok(())
         })
@@ -137,23 +137,23 @@ impl<'a> Offline<'a> {
     /// Fetches the parts of the state's file tree whose fingerprints are not in `fetched`, and updates that set.
     async fn fetch_tree(self, state: &State, fetched: &mut HashSet<u128>) -> Result<(), SessionError> {
         let reader = &self.session.reader(state);
-        let mut upper = Traversal::over(reader.keys(), vec![(Whose::Files, state.root.clone())]).above_parts();
+        let mut upper = Traversal::over(reader.keys(), vec![(TreeLabel::Files, state.root.clone())]).collecting_parts();
         while let Some(visit) = upper.next(reader).await {
-            if let Visit::Wrong(part) = visit {
-                self.ignore_permanent_loss(part.why)?;
+            if let Visit::Unreadable(part) = visit {
+                self.ignore_permanent_loss(part.error)?;
             }
         }
         let mut parts = upper.into_parts();
-        let fingerprints = HashSet::<u128>::from_iter(parts.iter().map(|(_, part)| mark_node(part)));
+        let fingerprints = HashSet::<u128>::from_iter(parts.iter().map(|(_, part)| node_fingerprint(part)));
         fetched.retain(|fingerprint| fingerprints.contains(fingerprint));
-        parts.retain(|(_, part)| !fetched.contains(&mark_node(part)));
+        parts.retain(|(_, part)| !fetched.contains(&node_fingerprint(part)));
 
         // The catalog gets a part's footprint only after its objects, so a later session need not walk that part again.
         let surveys = Vec::from_iter(parts.into_iter().map(|part| reader.survey_part(part)));
         let mut surveys = stream::iter(surveys).buffer_unordered(CONCURRENT_PARTS);
         let mut result = Ok(());
         while let Some((fingerprint, survey)) = surveys.next().await {
-            match survey.broken.into_iter().try_for_each(|part| self.ignore_permanent_loss(part.why)) {
+            match survey.broken.into_iter().try_for_each(|part| self.ignore_permanent_loss(part.error)) {
                 Ok(()) => _ = fetched.insert(fingerprint),
                 Err(error) => result = Err(error),
             }
@@ -163,7 +163,7 @@ impl<'a> Offline<'a> {
 
     /// Ignores a loss while all nodes answer. Such a loss is permanent, and must not block the other names.
     fn ignore_permanent_loss(self, why: SessionError) -> Result<(), SessionError> {
-        if is_loss(&why) && self.session.cluster().silent().is_empty() { Ok(()) } else { Err(why) }
+        if is_loss(&why) && self.session.cluster().unresponsive_nodes().is_empty() { Ok(()) } else { Err(why) }
     }
 
     /// Returns the stripes whose objects must stay in the catalog when it follows a live set: those of the offline
@@ -173,12 +173,15 @@ impl<'a> Offline<'a> {
             let mut stripes = BTreeSet::new();
             let mut trees = Vec::new();
             for heads in self.offline_heads().into_iter().chain(self.all_pinned_heads()) {
-                let Ok((state, origin)) = self.recalled_with_origin(heads, Source::CatalogOnly).await else { continue };
+                let Ok((state, origin)) = self.state_and_origin_from_heads(heads, MetadataSource::CatalogOnly).await
+                else {
+                    continue;
+                };
                 stripes.extend(origin.stripes);
                 if trees.contains(&state.root) {
                     continue;
                 }
-                let survey = self.session.reader(&state).survey(vec![(Whose::Files, state.root.clone())]).await;
+                let survey = self.session.reader(&state).survey(vec![(TreeLabel::Files, state.root.clone())]).await;
                 stripes.extend(survey.footprint.iter().filter(|(_, used)| used.has_objects).map(|(stripe, _)| *stripe));
                 trees.push(state.root);
             }

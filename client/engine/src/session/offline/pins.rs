@@ -13,7 +13,7 @@ use bytes::Bytes;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::head::SignedHead;
 
-use super::{NEWEST, Offline, replace_unsynced};
+use super::{NEWEST_HEADS_FILE, Offline, replace_unsynced};
 use crate::local::home::STAGING;
 
 const PIN_FILE: &str = "bases";
@@ -44,7 +44,7 @@ fn is_in_use(staging: &Path) -> bool {
 impl Offline<'_> {
     fn staging_folders(self) -> Vec<PathBuf> {
         let entries =
-            fs::read_dir(self.session.inner.folder.of_computer().join(STAGING)).into_iter().flatten().flatten();
+            fs::read_dir(self.session.inner.folder.shared_dir().join(STAGING)).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
     }
 
@@ -70,7 +70,7 @@ impl Offline<'_> {
     pub(crate) fn unrecorded_base(self, staging: &Path) -> Option<Bytes> {
         let heads = match pinned_bases(staging) {
             Ok(bases) => bases.into_iter().next(),
-            Err(_) => fs::read(self.cache_file(NEWEST)).ok().map(Bytes::from),
+            Err(_) => fs::read(self.cache_file(NEWEST_HEADS_FILE)).ok().map(Bytes::from),
         };
         heads.filter(|heads| !heads.is_empty())
     }

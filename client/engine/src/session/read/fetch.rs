@@ -21,20 +21,20 @@ use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
-pub(in crate::session) use self::cataloged::Source;
-use self::neighbours::{Neighbours, Part};
-pub(super) use self::slots::Slot;
-use self::slots::Slots;
+pub(in crate::session) use self::cataloged::MetadataSource;
+use self::neighbours::{CoalescedRead, ReadCoalescer};
+pub(super) use self::slots::ChunkSlot;
+use self::slots::ChunkSlots;
 use super::holes::{ZEROS, ZerosId};
-use crate::cluster::{Cluster, Proof, ReadError, StripeBytes};
+use crate::cluster::{Cluster, ReadError, StripeBytes, VerifyWhen};
 use crate::local::catalog::Catalog;
-use crate::local::disk_cache::{DiskCache, Route};
+use crate::local::disk_cache::{DiskCache, WriteMode};
 use crate::lru::Lru;
 use crate::session::SessionError;
-use crate::session::outage::{Outage, Until};
+use crate::session::outage::{OutagePolicy, RetryDeadline};
 use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultKeys;
-use crate::vault::pages::Pages;
+use crate::vault::pages::PageCipher;
 use crate::vault::pointer::Pointer;
 use crate::vault::seal::{ChunkKey, OpenError, Opener};
 use crate::vault::tree::NodeCache;
@@ -69,17 +69,17 @@ pub(in crate::session) struct Fetcher {
     openers: Arc<OpenerPool>,
     /// Plaintexts by hash.
     kept: Mutex<Lru<Digest, Plaintext>>,
-    slots: Slots,
+    slots: ChunkSlots,
     disk: OnceLock<Arc<DiskCache>>,
-    neighbours: OnceLock<Arc<Neighbours>>,
+    coalescer: OnceLock<Arc<ReadCoalescer>>,
     zeros: ZerosId,
     /// When a read of each stripe last failed despite a search for holders.
     failed: potluck_proto::sync::Mutex<Lru<StripeId, Instant>>,
     node_cache: NodeCache,
-    outage: Arc<Outage>,
+    outage: Arc<OutagePolicy>,
     catalog: Arc<Catalog>,
     /// Stripes that may be lost. The catalog is bypassed for their objects, so that the loss is noticed.
-    doubted: potluck_proto::sync::Mutex<HashSet<StripeId>>,
+    suspect_stripes: potluck_proto::sync::Mutex<HashSet<StripeId>>,
     /// Recent stripes whose objects could not be saved in the catalog, and are cached in memory instead.
     overflowed: potluck_proto::sync::Mutex<Lru<StripeId, ()>>,
 }
@@ -113,7 +113,7 @@ impl Fetcher {
         cluster: Cluster,
         executor: Executor,
         keys: VaultKeys,
-        outage: Arc<Outage>,
+        outage: Arc<OutagePolicy>,
         catalog: Catalog,
     ) -> Self {
         let openers = Arc::new(OpenerPool { keys, idle: Mutex::new(Vec::new()), given: OnceLock::new() });
@@ -122,15 +122,15 @@ impl Fetcher {
             executor,
             openers,
             kept: Mutex::new(Lru::new(CACHE_BYTES)),
-            slots: Slots::default(),
+            slots: ChunkSlots::default(),
             disk: OnceLock::new(),
-            neighbours: OnceLock::new(),
+            coalescer: OnceLock::new(),
             zeros: ZerosId::default(),
             failed: potluck_proto::sync::Mutex::new(Lru::new(MAX_FAILED_STRIPES)),
             node_cache: NodeCache::default(),
             outage,
             catalog: Arc::new(catalog),
-            doubted: Default::default(),
+            suspect_stripes: Default::default(),
             overflowed: potluck_proto::sync::Mutex::new(Lru::new(MAX_OVERFLOWED_STRIPES)),
         }
     }
@@ -140,12 +140,12 @@ impl Fetcher {
         if bytes > 0 && self.disk.get().is_none() {
             let opened = DiskCache::open(folder, bytes)?;
             let disk = self.disk.get_or_init(|| Arc::new(opened)).clone();
-            self.neighbours.get_or_init(|| Neighbours::new(self.cluster.clone(), self.openers.keys.clone(), disk));
+            self.coalescer.get_or_init(|| ReadCoalescer::new(self.cluster.clone(), self.openers.keys.clone(), disk));
         }
         Ok(())
     }
 
-    pub(super) fn given_keys(&self) -> &OnceLock<HashMap<Digest, ChunkKey>> {
+    pub(super) fn gift_keys(&self) -> &OnceLock<HashMap<Digest, ChunkKey>> {
         &self.openers.given
     }
 
@@ -154,9 +154,9 @@ impl Fetcher {
     }
 
     /// Waits briefly for writes to the disk cache.
-    pub(in crate::session) async fn settle(&self) {
+    pub(in crate::session) async fn flush_disk_cache(&self) {
         if let Some(disk) = self.disk.get() {
-            disk.settle().await;
+            disk.flush().await;
         }
     }
 
@@ -169,7 +169,7 @@ impl Fetcher {
     }
 
     /// Caches a plaintext that is likely to be read again soon.
-    pub(in crate::session) fn keep(&self, hash: Digest, plain: Bytes) {
+    pub(in crate::session) fn cache(&self, hash: Digest, plain: Bytes) {
         self.keep_as(hash, plain, None);
     }
 
@@ -179,22 +179,29 @@ impl Fetcher {
     }
 
     /// Offers the disk cache chunks that were verified against these ids.
-    pub(super) fn keep_on_disk<'a>(&self, chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>, route: Route) {
+    pub(super) fn cache_verified_on_disk<'a>(
+        &self,
+        chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
+        route: WriteMode,
+    ) {
         if let Some(disk) = self.disk.get() {
             let keys = &self.openers.keys;
-            disk.keep(chunks.into_iter().map(|(id, plain)| (Pages::of_chunk(keys, id), plain.clone())), route);
+            disk.keep(chunks.into_iter().map(|(id, plain)| (PageCipher::of_chunk(keys, id), plain.clone())), route);
         }
     }
 
     /// Offers the disk cache chunks that are being stored, each with the id that was computed from it.
-    pub(in crate::session) fn keep_written<'a>(
+    pub(in crate::session) fn cache_written<'a>(
         &self,
         chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
-        route: Route,
+        route: WriteMode,
     ) {
         if let Some(disk) = self.disk.get() {
             let keys = &self.openers.keys;
-            disk.keep_once(chunks.into_iter().map(|(id, plain)| (Pages::of_chunk(keys, id), plain.clone())), route);
+            disk.keep_once(
+                chunks.into_iter().map(|(id, plain)| (PageCipher::of_chunk(keys, id), plain.clone())),
+                route,
+            );
         }
     }
 
@@ -209,7 +216,7 @@ impl Fetcher {
             return Ok(plain);
         }
         let plain = self.load(pointer).await?;
-        self.keep(pointer.hash, plain.clone());
+        self.cache(pointer.hash, plain.clone());
         Ok(plain)
     }
 
@@ -218,19 +225,19 @@ impl Fetcher {
         let at = *pointer;
         let disk = self.disk.get();
         let fetch = Box::pin(async move {
-            if let Some(neighbours) = self.neighbours.get() {
-                neighbours.note_whole(at.len.into());
+            if let Some(neighbours) = self.coalescer.get() {
+                neighbours.report_whole_fetch(at.len.into());
             }
             let (stored, plain) = self.read_object(&at).await?;
             if let Some(disk) = disk {
                 // A copy, so that the queue does not pin a whole block.
                 let catalog = self.catalog.clone();
                 let objects = [(at, Bytes::copy_from_slice(&stored))];
-                disk.keep_other(stored.len(), move || _ = catalog.keep_objects(&objects));
+                disk.keep_other(stored.len(), move || _ = catalog.store_objects(&objects));
             }
             Ok(plain)
         });
-        let Some(disk) = disk.filter(|_| !self.doubts(&at.stripe)) else { return fetch };
+        let Some(disk) = disk.filter(|_| !self.is_suspect(&at.stripe)) else { return fetch };
         let catalog = self.catalog.clone();
         let openers = self.openers.clone();
         let find = move || catalog.object(&at).and_then(|stored| openers.with(|it| it.open(&at.hash, &stored)).ok());
@@ -242,8 +249,9 @@ impl Fetcher {
     }
 
     /// Returns whether any of these stripes has too few shards on the nodes that are up.
-    pub(super) async fn lacks_any(&self, stripes: &[StripeId]) -> bool {
-        !self.cluster.is_folders() && !self.cluster.auditor().missing_among_present(stripes).await.stripes.is_empty()
+    pub(super) async fn is_any_unreadable(&self, stripes: &[StripeId]) -> bool {
+        !self.cluster.is_local_only()
+            && !self.cluster.auditor().find_missing_on_reachable(stripes).await.stripes.is_empty()
     }
 
     /// Reads from the cluster, retrying after an outage.
@@ -254,33 +262,35 @@ impl Fetcher {
         &self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: Proof,
+        proof: VerifyWhen,
         lead: u64,
     ) -> Result<StripeBytes, ReadError> {
-        let Some(neighbours) = self.neighbours.get() else { return self.read_alone(stripe, range, proof, lead).await };
+        let Some(neighbours) = self.coalescer.get() else {
+            return self.read_directly(stripe, range, proof, lead).await;
+        };
         let parts = neighbours.read(stripe, range, lead).await.into_iter().map(async |part| match part {
-            Part::Here(bytes) => Ok(bytes.into()),
-            Part::Lacking(range) => self.read_alone(stripe, range, proof, lead).await,
+            CoalescedRead::Cached(bytes) => Ok(bytes.into()),
+            CoalescedRead::Uncached(range) => self.read_directly(stripe, range, proof, lead).await,
         });
         Ok(Box::pin(try_join_all(Vec::from_iter(parts))).await?.into_iter().collect())
     }
 
     /// Reads exactly `range`, without coalescing it with nearby reads.
-    async fn read_alone(
+    async fn read_directly(
         &self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: Proof,
+        proof: VerifyWhen,
         lead: u64,
     ) -> Result<StripeBytes, ReadError> {
         if self.has_just_failed(&stripe) {
             return self.cluster.reader().read_after_failure(stripe, range, proof, lead).await;
         }
-        let mut until = Until::default();
+        let mut until = RetryDeadline::default();
         loop {
             match self.cluster.reader().read_ahead(stripe, range.clone(), proof, lead).await {
                 Err(error @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
-                    if !self.outage.has_passed(&mut until).await {
+                    if !self.outage.wait_for_retry(&mut until).await {
                         self.failed.lock().insert(stripe, Instant::now(), 1);
                         return Err(error);
                     }
@@ -292,7 +302,7 @@ impl Fetcher {
 
     /// Fetches an object from the cluster, and returns its stored bytes and its plaintext.
     async fn read_object(&self, at: &Pointer) -> Result<(Bytes, Bytes), VaultError> {
-        let stored = self.read(at.stripe, at.range(), Proof::Now, 0).await.map_err(SessionError::from)?.join();
+        let stored = self.read(at.stripe, at.range(), VerifyWhen::Now, 0).await.map_err(SessionError::from)?.join();
         let error = match self.open(at.hash, stored.clone()).await {
             Ok(plain) => return Ok((stored, plain)),
             Err(error) => error,
@@ -306,21 +316,25 @@ impl Fetcher {
     pub(in crate::session) async fn open(&self, hash: Digest, stored: Bytes) -> Result<Bytes, VaultError> {
         let openers = self.openers.clone();
         let len = stored.len();
-        let opened = self.executor.run_on(len, move || openers.with(|opener| opener.open(&hash, &stored))).await;
+        let opened = self.executor.run_sized(len, move || openers.with(|opener| opener.open(&hash, &stored))).await;
         Ok(opened.map_err(SessionError::from)??)
     }
 
     /// Returns a range of a data chunk from memory, the disk cache or the cluster. Holes are not fetched.
-    pub(in crate::session) async fn part(&self, chunk: &ChunkRef, range: Range<usize>) -> Result<Bytes, SessionError> {
+    pub(in crate::session) async fn chunk_range(
+        &self,
+        chunk: &ChunkRef,
+        range: Range<usize>,
+    ) -> Result<Bytes, SessionError> {
         let Range { start, end } = range;
         if let Some(plain) = self.in_memory(chunk) {
-            return cut(&plain, start, end);
+            return slice_chunk(&plain, start, end);
         }
-        let fetch = async { cut(&self.chunk(chunk).await?, start, end) };
+        let fetch = async { slice_chunk(&self.chunk(chunk).await?, start, end) };
         match self.disk.get() {
             Some(disk) if !self.slots.is_held(&chunk.id) => {
-                let part = disk.read_or(Pages::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
-                cut(&part, 0, end - start)
+                let part = disk.read_or(PageCipher::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
+                slice_chunk(&part, 0, end - start)
             }
             _ => fetch.await,
         }
@@ -339,25 +353,25 @@ impl Fetcher {
 
     /// Returns whether the chunk can probably be read without the cluster. If it is in the disk cache, it is
     /// prefetched.
-    pub(super) async fn is_at_hand(&self, chunk: &ChunkRef) -> bool {
+    pub(super) async fn is_cached(&self, chunk: &ChunkRef) -> bool {
         match (self.in_memory(chunk), self.disk.get()) {
-            (None, Some(disk)) => disk.prefetch(Pages::of_chunk(&self.openers.keys, &chunk.id)).await,
+            (None, Some(disk)) => disk.prefetch(PageCipher::of_chunk(&self.openers.keys, &chunk.id)).await,
             (found, _) => found.is_some(),
         }
     }
 
     /// Reports that a program has started reading a file of `size` bytes, whose first chunk is `first`.
-    pub(super) async fn note_file(&self, size: u64, first: &ChunkRef) {
-        if let Some(neighbours) = self.neighbours.get()
-            && size <= neighbours::SMALL
-            && !self.is_at_hand(first).await
+    pub(super) async fn report_file_start(&self, size: u64, first: &ChunkRef) {
+        if let Some(neighbours) = self.coalescer.get()
+            && size <= neighbours::SMALL_READ_LEN
+            && !self.is_cached(first).await
         {
-            neighbours.note_whole(size);
+            neighbours.report_whole_fetch(size);
         }
     }
 
     /// Returns the slot through which concurrent readers share this chunk, for as long as somebody holds it.
-    pub(in crate::session) fn slot(&self, id: ChunkId) -> Arc<Slot> {
+    pub(in crate::session) fn slot(&self, id: ChunkId) -> Arc<ChunkSlot> {
         self.slots.hold(id)
     }
 
@@ -369,14 +383,14 @@ impl Fetcher {
         if let Some(plain) = slot.clone().or_else(|| self.verified(chunk)) {
             return Ok(plain);
         }
-        let plain = self.obtain(chunk, 0).await?;
+        let plain = self.fetch_uncached(chunk, 0).await?;
         self.keep_as(chunk.pointer.hash, plain.clone(), Some(chunk.id));
-        self.keep_on_disk([(&chunk.id, &plain)], Route::Buffered);
+        self.cache_verified_on_disk([(&chunk.id, &plain)], WriteMode::Buffered);
         Ok(slot.insert(plain).clone())
     }
 
     /// Fetches and verifies a data chunk without caching it, for a job that reads each chunk once.
-    pub(in crate::session) fn obtain<'a>(
+    pub(in crate::session) fn fetch_uncached<'a>(
         &'a self,
         chunk: &'a ChunkRef,
         lead: u64,
@@ -387,27 +401,28 @@ impl Fetcher {
                 // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
                 let openers = self.openers.clone();
                 let check = plain.clone();
-                let id = self.executor.run_on(plain.len(), move || seal::chunk_id(&openers.keys, &check)).await?;
+                let id = self.executor.run_sized(plain.len(), move || seal::chunk_id(&openers.keys, &check)).await?;
                 return if id == chunk.id { Ok(plain) } else { Err(SessionError::Vault(OpenError::Id.into())) };
             }
-            let mut opened = self.chunks(pointer.stripe, pointer.range(), vec![(chunk.id, pointer)], lead).await?;
+            let mut opened =
+                self.fetch_chunks(pointer.stripe, pointer.range(), vec![(chunk.id, pointer)], lead).await?;
             opened.pop().ok_or_else(|| SessionError::Internal("no chunk was opened".into()))
         })
     }
 
     /// Returns the plaintexts of data chunks within `range` of one stripe, fetched in one read and not cached.
-    pub(in crate::session) async fn chunks(
+    pub(in crate::session) async fn fetch_chunks(
         &self,
         stripe: StripeId,
         range: Range<u64>,
         wanted: Vec<(ChunkId, Pointer)>,
         lead: u64,
     ) -> Result<Vec<Bytes>, SessionError> {
-        self.chunks_in_turn(stripe, range, wanted, lead, async {}).await
+        self.fetch_chunks_in_turn(stripe, range, wanted, lead, async {}).await
     }
 
     /// Like `fetch_chunks`, but opens the fetched bytes only once `turn` has resolved.
-    pub(super) async fn chunks_in_turn(
+    pub(super) async fn fetch_chunks_in_turn(
         &self,
         stripe: StripeId,
         range: Range<u64>,
@@ -417,7 +432,7 @@ impl Fetcher {
     ) -> Result<Vec<Bytes>, SessionError> {
         let start = range.start;
         let wanted: Arc<[_]> = wanted.into();
-        let stored = self.read(stripe, range.clone(), Proof::Later, lead).await?;
+        let stored = self.read(stripe, range.clone(), VerifyWhen::Later, lead).await?;
         turn.await;
         // Opening verifies every byte, through the cipher's tag and the chunk's id.
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
@@ -426,7 +441,7 @@ impl Fetcher {
         // The bytes came from a damaged local copy, or were decoded from bad parity. Read them another way.
         let stored = match Box::pin(self.cluster.reader().read_without_parity(stripe, range.clone())).await {
             Some(stored) => stored,
-            None => self.cluster.reader().read_pieces(stripe, range, Proof::Now).await?,
+            None => self.cluster.reader().read_segments(stripe, range, VerifyWhen::Now).await?,
         };
         Ok(self.open_chunks(start, stored, wanted).await?.map_err(VaultError::from)?)
     }
@@ -448,19 +463,19 @@ impl Fetcher {
                     // The cluster returns the full range. A short one would fail the tag.
                     let bytes = stored.get(begin..begin + pointer.len as usize).unwrap_or_default();
                     opened.push(match openers.given.get().and_then(|keys| keys.get(&pointer.hash)) {
-                        Some(key) => opener.open_given(key, &bytes)?,
+                        Some(key) => opener.open_gift_chunk(key, &bytes)?,
                         None => opener.open_chunk(id, &pointer.hash, &bytes)?,
                     });
                 }
                 Ok(opened)
             })
         };
-        Ok(self.executor.run_on(len, open).await?)
+        Ok(self.executor.run_sized(len, open).await?)
     }
 }
 
 /// Slices a verified chunk.
-pub(in crate::session) fn cut(plain: &Bytes, from: usize, to: usize) -> Result<Bytes, SessionError> {
+pub(in crate::session) fn slice_chunk(plain: &Bytes, from: usize, to: usize) -> Result<Bytes, SessionError> {
     if from > to || to > plain.len() {
         return Err(SessionError::Vault(VaultError::WrongId("a chunk shorter than its reference says")));
     }

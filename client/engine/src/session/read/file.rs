@@ -18,13 +18,13 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::fetch::cut;
+use super::fetch::slice_chunk;
 use super::holes::{ZEROS, ZerosId};
 use super::reader::Reader;
-use super::{Shared, WINDOW, window_cost};
+use super::{READ_WINDOW, ReaderContext, window_cost};
 use crate::os::FileAt;
 use crate::session::SessionError;
-use crate::vault::content::{Piece, Pieces};
+use crate::vault::content::{FilePart, FileParts};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;
 use crate::vault::{VaultError, seal};
@@ -65,16 +65,16 @@ impl FileReader {
         let mut at = offset.min(self.size());
         let end = offset.saturating_add(len as u64).min(self.size());
         if let Content::Inline(bytes) = &self.entry.content {
-            return cut(bytes, at as usize, end as usize);
+            return slice_chunk(bytes, at as usize, end as usize);
         }
         let mut parts = Vec::new();
         while at < end {
             let (start, chunk) = self.chunk_at(at).await?;
             if at == 0 {
-                self.shared().fetcher.note_file(self.size(), &chunk).await;
+                self.shared().fetcher.report_file_start(self.size(), &chunk).await;
             }
             let to = chunk.size.min(end - start);
-            parts.push(self.shared().fetcher.part(&chunk, (at - start) as usize..to as usize).await?);
+            parts.push(self.shared().fetcher.chunk_range(&chunk, (at - start) as usize..to as usize).await?);
             at = start + to;
         }
         // Most reads fall within one chunk and need no copy.
@@ -83,7 +83,7 @@ impl FileReader {
 
     /// Returns the chunk that holds the byte at `offset`, and the offset at which it starts.
     pub(in crate::session) async fn chunk_at(&self, offset: u64) -> Result<(u64, ChunkRef), SessionError> {
-        Ok(self.shared().lists.chunk_at(&self.reader, &self.shared().keys, &self.entry.content, offset).await?)
+        Ok(self.shared().chunk_lists.chunk_at(&self.reader, &self.shared().keys, &self.entry.content, offset).await?)
     }
 
     /// Returns the stripes that hold the file's chunks and its top-level chunk list.
@@ -103,7 +103,7 @@ impl FileReader {
         Ok(stripes)
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Arc<ReaderContext> {
         &self.reader.shared
     }
 
@@ -111,7 +111,7 @@ impl FileReader {
     #[must_use]
     pub fn stream(&self, range: Range<u64>) -> FileStream {
         let unplanned = range.end.min(self.size()).saturating_sub(range.start);
-        FileStream { file_parts: Pieces::new(&self.entry, range), unplanned, ..FileStream::new(&self.reader) }
+        FileStream { file_parts: FileParts::new(&self.entry, range), unplanned, ..FileStream::new(&self.reader) }
     }
 
     /// Streams the whole file. Chunks that the local version `older` has at the same offset are not fetched.
@@ -140,7 +140,7 @@ impl Reader {
         let lookups = Vec::from_iter(files.iter().map(FileReader::stripes));
         let Ok(stripes) = try_join_all(lookups).boxed().await else { return true };
         let stripes = BTreeSet::from_iter(stripes.into_iter().flatten());
-        !stripes.is_empty() && self.shared.fetcher.lacks_any(&Vec::from_iter(stripes)).await
+        !stripes.is_empty() && self.shared.fetcher.is_any_unreadable(&Vec::from_iter(stripes)).await
     }
 
     /// Streams several files in order. Adjacent chunks of a stripe are fetched together, even across files. No item of
@@ -171,20 +171,23 @@ struct ChunkSlice {
 
 impl ChunkGroup {
     /// Reads the chunks together. If that fails, reads them individually, as the damage may affect only some.
-    async fn read(&self, shared: &Shared, lead: u64, turn: impl Future<Output = ()>) -> Vec<Part> {
+    async fn read(&self, shared: &ReaderContext, lead: u64, turn: impl Future<Output = ()>) -> Vec<StreamItem> {
         let wanted = self.chunks.iter().map(|slice| (slice.chunk.id, slice.pointer)).collect();
-        let opened = match shared.fetcher.chunks_in_turn(self.stripe, self.start..self.end, wanted, lead, turn).await {
-            Ok(opened) => opened.into_iter().map(Ok).collect(),
-            Err(why) if self.chunks.len() == 1 => vec![Err(why)],
-            Err(_) => {
-                let reads = Vec::from_iter(self.chunks.iter().map(|slice| shared.fetcher.obtain(&slice.chunk, lead)));
-                stream::iter(reads).buffered(MAX_SINGLE_READS).collect::<Vec<_>>().boxed().await
-            }
-        };
+        let opened =
+            match shared.fetcher.fetch_chunks_in_turn(self.stripe, self.start..self.end, wanted, lead, turn).await {
+                Ok(opened) => opened.into_iter().map(Ok).collect(),
+                Err(error) if self.chunks.len() == 1 => vec![Err(error)],
+                Err(_) => {
+                    let reads = Vec::from_iter(
+                        self.chunks.iter().map(|slice| shared.fetcher.fetch_uncached(&slice.chunk, lead)),
+                    );
+                    stream::iter(reads).buffered(MAX_SINGLE_READS).collect::<Vec<_>>().boxed().await
+                }
+            };
         let mut parts = Vec::with_capacity(opened.len());
         for (plain, &ChunkSlice { from, to, .. }) in opened.into_iter().zip(&self.chunks) {
-            let part = plain.and_then(|plain| cut(&plain, from, to));
-            parts.push(part.map_err(|why| Box::new(UnreadableRange { len: (to - from) as u64, why })));
+            let part = plain.and_then(|plain| slice_chunk(&plain, from, to));
+            parts.push(part.map_err(|error| Box::new(UnreadableRange { len: (to - from) as u64, error })));
         }
         parts
     }
@@ -193,11 +196,11 @@ impl ChunkGroup {
 /// Bytes of one file that a stream cannot deliver.
 pub(crate) struct UnreadableRange {
     pub(crate) len: u64,
-    pub(crate) why: SessionError,
+    pub(crate) error: SessionError,
 }
 
 /// An item of a stream.
-pub(crate) type Part = Result<Bytes, Box<UnreadableRange>>;
+pub(crate) type StreamItem = Result<Bytes, Box<UnreadableRange>>;
 
 /// An item of the read-ahead queue.
 enum QueuedRead {
@@ -210,7 +213,7 @@ enum QueuedRead {
 }
 
 /// A fetch that is aborted on drop.
-struct FetchTask(JoinHandle<Vec<Part>>);
+struct FetchTask(JoinHandle<Vec<StreamItem>>);
 
 impl Drop for FetchTask {
     fn drop(&mut self) {
@@ -221,7 +224,7 @@ impl Drop for FetchTask {
 /// A file's bytes in order.
 pub struct FileStream {
     reader: Reader,
-    file_parts: Pieces,
+    file_parts: FileParts,
     /// The bytes of the current file that `file_parts` has yet to return.
     unplanned: u64,
     /// Files that come after this one.
@@ -229,7 +232,7 @@ pub struct FileStream {
     /// A local version of the stream's only file, and the offset of the next part.
     older: Option<(Arc<File>, u64)>,
     zeros: ZerosId,
-    peeked: Option<Result<Piece, Box<UnreadableRange>>>,
+    peeked: Option<Result<FilePart, Box<UnreadableRange>>>,
     ended: bool,
     /// Maximum stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
     max_group_len: u64,
@@ -239,14 +242,14 @@ pub struct FileStream {
     /// Bytes of memory that `queue` and `ready` occupy.
     window: usize,
     window_limit: usize,
-    ready: VecDeque<Part>,
+    ready: VecDeque<StreamItem>,
 }
 
 impl FileStream {
     fn new(reader: &Reader) -> Self {
         Self {
             reader: reader.clone(),
-            file_parts: Pieces::whole(&Entry::dir()),
+            file_parts: FileParts::whole(&Entry::dir()),
             unplanned: 0,
             files: VecDeque::new(),
             older: None,
@@ -257,26 +260,26 @@ impl FileStream {
             queue: VecDeque::new(),
             arrived: watch::Sender::new(0),
             window: 0,
-            window_limit: WINDOW as usize,
+            window_limit: READ_WINDOW as usize,
             ready: VecDeque::new(),
         }
     }
 
     /// Limits the read-ahead to about this many bytes.
     #[must_use]
-    pub fn within(self, bytes: usize) -> Self {
+    pub fn with_window(self, bytes: usize) -> Self {
         Self { window_limit: bytes.max(1), ..self }
     }
 
     /// Appends a file, even if the stream has already ended.
-    pub fn add(&mut self, file: Entry) {
+    pub(crate) fn add(&mut self, file: Entry) {
         self.files.push_back(file);
         self.ended = false;
     }
 
     /// Returns the next bytes, or `None` at the end and after an error.
     pub async fn next(&mut self) -> Option<Result<Bytes, SessionError>> {
-        let next = self.next_part().await.and_then(|part| part.transpose().map_err(|unreadable| unreadable.why));
+        let next = self.next_part().await.and_then(|part| part.transpose().map_err(|unreadable| unreadable.error));
         if next.is_err() {
             *self = Self::new(&self.reader);
             self.ended = true;
@@ -294,7 +297,7 @@ impl FileStream {
 
     /// Returns the next bytes or the next unreadable range, after which the stream continues. Returns `None` at the
     /// end.
-    pub(crate) async fn next_part(&mut self) -> Result<Option<Part>, SessionError> {
+    pub(crate) async fn next_part(&mut self) -> Result<Option<StreamItem>, SessionError> {
         if self.max_group_len == 0 && self.window == 0 && self.may_read_ahead() {
             self.fetch_next().await;
             if let Ok(arrived) = tokio::time::timeout(FIRST_CHUNK_HEAD_START, self.await_oldest()).await {
@@ -341,7 +344,7 @@ impl FileStream {
         Ok(true)
     }
 
-    fn take_ready(&mut self) -> Option<Part> {
+    fn take_ready(&mut self) -> Option<StreamItem> {
         loop {
             match self.ready.pop_front()? {
                 Ok(bytes) if bytes.is_empty() => {}
@@ -357,11 +360,11 @@ impl FileStream {
     async fn fetch_next(&mut self) {
         match self.next_file_part().await {
             None => self.ended = true,
-            Some(Ok(Piece::Inline(bytes))) => {
+            Some(Ok(FilePart::Inline(bytes))) => {
                 self.window += bytes.len();
                 self.queue.push_back(QueuedRead::Ready(bytes));
             }
-            Some(Ok(Piece::Chunk { chunk, from, to })) => match chunk.pointer.sealed() {
+            Some(Ok(FilePart::Chunk { chunk, from, to })) => match chunk.pointer.sealed() {
                 Ok(pointer) => {
                     let group = self.group(chunk, pointer, from, to).await;
                     let cost = group.plain.max(window_cost(group.end - group.start) as usize);
@@ -370,8 +373,10 @@ impl FileStream {
                 }
                 Err(error) => {
                     let why = VaultError::from(error).into();
-                    self.queue
-                        .push_back(QueuedRead::Unlocatable(Box::new(UnreadableRange { len: (to - from) as u64, why })));
+                    self.queue.push_back(QueuedRead::Unlocatable(Box::new(UnreadableRange {
+                        len: (to - from) as u64,
+                        error: why,
+                    })));
                 }
             },
             Some(Err(unreadable)) => self.queue.push_back(QueuedRead::Unlocatable(unreadable)),
@@ -379,7 +384,7 @@ impl FileStream {
     }
 
     /// Returns the next part to read, and moves on to the next file at the end of one.
-    async fn next_file_part(&mut self) -> Option<Result<Piece, Box<UnreadableRange>>> {
+    async fn next_file_part(&mut self) -> Option<Result<FilePart, Box<UnreadableRange>>> {
         if let Some(file_part) = self.peeked.take() {
             return Some(file_part);
         }
@@ -388,7 +393,7 @@ impl FileStream {
                 Ok(Some(file_part)) => self.resolve_locally(file_part).await,
                 Ok(None) => {
                     let next = self.files.pop_front()?;
-                    self.file_parts = Pieces::whole(&next);
+                    self.file_parts = FileParts::whole(&next);
                     self.unplanned = next.size;
                     continue;
                 }
@@ -400,22 +405,25 @@ impl FileStream {
                     Ok(file_part)
                 }
                 Err(why) => {
-                    self.file_parts = Pieces::whole(&Entry::dir());
-                    Err(Box::new(UnreadableRange { len: std::mem::take(&mut self.unplanned), why }))
+                    self.file_parts = FileParts::whole(&Entry::dir());
+                    Err(Box::new(UnreadableRange { len: std::mem::take(&mut self.unplanned), error: why }))
                 }
             });
         }
     }
 
     /// Replaces a part by its bytes if they are zeros or the local version has them.
-    async fn resolve_locally(&mut self, file_part: Piece) -> Result<Piece, SessionError> {
-        let file_part =
-            if self.zeros.is(&self.reader.shared.keys, &file_part) { Piece::Inline(ZEROS.clone()) } else { file_part };
+    async fn resolve_locally(&mut self, file_part: FilePart) -> Result<FilePart, SessionError> {
+        let file_part = if self.zeros.matches(&self.reader.shared.keys, &file_part) {
+            FilePart::Inline(ZEROS.clone())
+        } else {
+            file_part
+        };
         let Some((file, offset)) = &mut self.older else { return Ok(file_part) };
         let at = *offset;
         let len = file_part.size();
         *offset += len as u64;
-        let Piece::Chunk { chunk: ChunkRef { id, .. }, .. } = file_part else { return Ok(file_part) };
+        let FilePart::Chunk { chunk: ChunkRef { id, .. }, .. } = file_part else { return Ok(file_part) };
         let file = file.clone();
         let shared = self.reader.shared.clone();
         let read = self.reader.shared.executor.run(move || {
@@ -423,7 +431,7 @@ impl FileStream {
             let whole = file.read_exact_at(&mut bytes, at).is_ok() && seal::chunk_id(&shared.keys, &bytes) == id;
             whole.then(|| Bytes::from(bytes))
         });
-        Ok(read.await?.map_or(file_part, Piece::Inline))
+        Ok(read.await?.map_or(file_part, FilePart::Inline))
     }
 
     /// Groups this chunk with those that follow it both in the file and in its stripe.
@@ -433,7 +441,7 @@ impl FileStream {
         let plain = to - from;
         let mut group = ChunkGroup { stripe, start, end, plain, chunks: vec![ChunkSlice { chunk, pointer, from, to }] };
         while let Some(next) = self.next_file_part().await {
-            if let Ok(Piece::Chunk { chunk, from, to }) = &next
+            if let Ok(FilePart::Chunk { chunk, from, to }) = &next
                 && let Ok(pointer) = chunk.pointer.sealed()
                 && pointer.stripe == group.stripe
                 && (group.start..group.end + BLOCK_LEN as u64).contains(&pointer.range().start)

@@ -13,18 +13,18 @@ use crate::vault::pointer::Pointer;
 
 /// The referenced byte ranges of each stripe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::session) struct Footprint(BTreeMap<StripeId, Used>);
+pub(in crate::session) struct Footprint(BTreeMap<StripeId, StripeUsage>);
 
 /// The needed part of one stripe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::session) struct Used {
+pub(in crate::session) struct StripeUsage {
     /// Sorted `(start, end)` offsets. No two ranges overlap or touch.
     ranges: SmallVec<[(u32, u32); 2]>,
     /// Whether the ranges include tree nodes or chunk lists.
     pub(in crate::session) has_objects: bool,
 }
 
-impl Used {
+impl StripeUsage {
     /// Inserts a range, and merges it with those that it overlaps or touches.
     fn add(&mut self, (start, end): (u32, u32)) {
         let first = self.ranges.partition_point(|(_, ends)| *ends < start);
@@ -49,7 +49,7 @@ impl Footprint {
         used.has_objects |= is_object;
     }
 
-    pub(in crate::session) fn join(&mut self, other: &Self) {
+    pub(in crate::session) fn merge(&mut self, other: &Self) {
         for (stripe, more) in &other.0 {
             let used = self.0.entry(*stripe).or_default();
             for range in &more.ranges {
@@ -67,10 +67,10 @@ impl Footprint {
 
     /// Returns the number of referenced bytes in a stripe.
     pub(in crate::session) fn bytes_in(&self, stripe: &StripeId) -> u64 {
-        self.0.get(stripe).map_or(0, Used::bytes)
+        self.0.get(stripe).map_or(0, StripeUsage::bytes)
     }
 
-    pub(in crate::session) fn iter(&self) -> impl ExactSizeIterator<Item = (&StripeId, &Used)> + Send {
+    pub(in crate::session) fn iter(&self) -> impl ExactSizeIterator<Item = (&StripeId, &StripeUsage)> + Send {
         self.0.iter()
     }
 
@@ -126,7 +126,7 @@ mod tests {
                 let mut halves = [Footprint::default(), Footprint::default()];
                 added.iter().enumerate().for_each(|(n, range)| halves[usize::from(n < cut)].add(&at(range), false));
                 let [mut all, other] = halves;
-                all.join(&Footprint::decode(&other.encode()).unwrap());
+                all.merge(&Footprint::decode(&other.encode()).unwrap());
                 let model = BTreeSet::from_iter(added.iter().flat_map(bytes));
                 assert_eq!(all.iter().map(|(_, used)| used.bytes()).sum::<u64>(), model.len() as u64);
                 assert_eq!(all.covers(&at(probe)), bytes(probe).all(|byte| model.contains(&byte)));

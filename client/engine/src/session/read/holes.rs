@@ -10,7 +10,7 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
 use crate::vault::chunker::CHUNK_MAX;
-use crate::vault::content::Piece;
+use crate::vault::content::FilePart;
 use crate::vault::keys::VaultKeys;
 use crate::vault::seal;
 
@@ -18,7 +18,7 @@ use crate::vault::seal;
 pub(in crate::session) static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; CHUNK_MAX].into());
 
 /// A source that can skip the holes of a sparse file.
-pub trait Holes: Read {
+pub(crate) trait SparseRead: Read {
     /// Skips up to `most` all-zero blocks of `block` bytes. Returns how many it skipped.
     fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize>;
 }
@@ -39,7 +39,7 @@ impl ZerosId {
     }
 
     /// Returns whether a part of a file is exactly one whole chunk of zeros.
-    pub(in crate::session) fn is(&self, keys: &VaultKeys, piece: &Piece) -> bool {
-        matches!(piece, Piece::Chunk { chunk, from: 0, to: CHUNK_MAX } if chunk.id == self.get(keys))
+    pub(in crate::session) fn matches(&self, keys: &VaultKeys, piece: &FilePart) -> bool {
+        matches!(piece, FilePart::Chunk { chunk, from: 0, to: CHUNK_MAX } if chunk.id == self.get(keys))
     }
 }

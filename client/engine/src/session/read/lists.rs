@@ -23,15 +23,15 @@ type ListKey = (ChunkId, u64, PendingPointer, u8);
 type OffsetRef = (u64, ChunkRef);
 
 /// An LRU cache of decoded chunk lists.
-pub(in crate::session) struct Lists(Mutex<Lru<ListKey, Arc<[OffsetRef]>>>);
+pub(in crate::session) struct ChunkListCache(Mutex<Lru<ListKey, Arc<[OffsetRef]>>>);
 
-impl Default for Lists {
+impl Default for ChunkListCache {
     fn default() -> Self {
         Self(Mutex::new(Lru::new(MAX_CACHED_REFS)))
     }
 }
 
-impl Lists {
+impl ChunkListCache {
     /// Returns the chunk that holds the byte at `offset`, which must lie within the content.
     pub(in crate::session) async fn chunk_at(
         &self,

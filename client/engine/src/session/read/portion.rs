@@ -4,13 +4,13 @@ use potluck_proto::id::StripeId;
 
 /// The share of stripes to read, as a range of hashes of their ids.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Portion {
+pub struct StripeSample {
     pub(in crate::session) seed: u64,
     pub(in crate::session) from: f64,
     pub(in crate::session) to: f64,
 }
 
-impl Portion {
+impl StripeSample {
     /// Selects every stripe.
     #[must_use]
     pub fn all() -> Self {
@@ -32,7 +32,7 @@ impl Portion {
 
     /// Returns whether the sample includes this stripe.
     #[must_use]
-    pub fn has(&self, stripe: &StripeId) -> bool {
+    pub fn contains(&self, stripe: &StripeId) -> bool {
         if self.from <= 0.0 && self.to >= 1.0 {
             return true;
         }

@@ -13,8 +13,8 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use self::run::Run;
-pub(in crate::session) use self::scout::Budget;
+use self::run::SequentialRun;
+pub(in crate::session) use self::scout::ReadAheadBudget;
 use crate::session::{FileReader, SessionError};
 
 /// Maximum runs tracked in one open file. A media player reads audio and video at different offsets.
@@ -27,12 +27,12 @@ const WAKEUPS_PER_WINDOW: u64 = 16;
 pub struct ReadAhead {
     file: FileReader,
     /// The run of the latest read comes first.
-    runs: Mutex<Vec<(Run, Option<PrefetcherHandle>)>>,
+    runs: Mutex<Vec<(SequentialRun, Option<PrefetcherHandle>)>>,
 }
 
 /// The handle of a prefetcher task, which is aborted on drop.
 struct PrefetcherHandle {
-    run: watch::Sender<Run>,
+    run: watch::Sender<SequentialRun>,
     /// The run's end when the prefetcher was last woken.
     woken_at: u64,
     task: JoinHandle<()>,
@@ -64,17 +64,17 @@ impl ReadAhead {
     /// Adds a read to the run that it continues, or starts a new run.
     fn track_read(&self, read: &Range<u64>) {
         let mut runs = self.runs.lock();
-        let continued = runs.iter().enumerate().find_map(|(index, (run, _))| Some((index, run.with(read)?)));
+        let continued = runs.iter().enumerate().find_map(|(index, (run, _))| Some((index, run.extended(read)?)));
         let latest = match continued {
             Some((index, run)) => (run, self.update_prefetcher(run, runs.remove(index).1)),
-            None => (Run::new(read), None),
+            None => (SequentialRun::new(read), None),
         };
         runs.truncate(MAX_RUNS - 1);
         runs.insert(0, latest);
     }
 
     /// Sends the reader's position to a run's prefetcher, or starts one if the run is long enough.
-    fn update_prefetcher(&self, run: Run, prefetcher: Option<PrefetcherHandle>) -> Option<PrefetcherHandle> {
+    fn update_prefetcher(&self, run: SequentialRun, prefetcher: Option<PrefetcherHandle>) -> Option<PrefetcherHandle> {
         if let Some(mut prefetcher) = prefetcher.filter(|prefetcher| !prefetcher.task.is_finished()) {
             let wakes = run.end - prefetcher.woken_at >= run.window() / WAKEUPS_PER_WINDOW;
             if wakes {
@@ -93,7 +93,7 @@ impl ReadAhead {
         Some(PrefetcherHandle {
             run: sender,
             woken_at: run.end,
-            task: tokio::spawn(scout::follow(self.file.clone(), receiver)),
+            task: tokio::spawn(scout::run_prefetcher(self.file.clone(), receiver)),
         })
     }
 }

@@ -11,31 +11,36 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
-pub use self::finding::{Found, Salvage};
-use super::Shared;
-use super::fetch::Source;
+pub(crate) use self::finding::{ChunkLocations, SalvageOptions};
+use super::ReaderContext;
+use super::fetch::MetadataSource;
 use crate::session::{Session, SessionError};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::seal::ChunkKey;
-use crate::vault::tree::{self, Absent, Detail, Listed, Loaded, Root};
+use crate::vault::tree::{self, EntryDetail, ListedChild, PinnedNodes, Root, UnloadedNode};
 use crate::vault::{NodeStore, StoredObject, VaultError, path};
 
 /// A state opened for reading. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
-    pub(in crate::session) shared: Arc<Shared>,
+    pub(in crate::session) shared: Arc<ReaderContext>,
     pub(crate) root: Root,
     /// Tree nodes that exist only in memory, such as the result of merging concurrent heads.
     overlay: Arc<HashMap<Digest, Bytes>>,
-    pub(in crate::session) source: Source,
+    pub(in crate::session) source: MetadataSource,
 }
 
 impl Session {
     /// Returns a reader that goes through the catalog, for any stored trees. It has no root of its own.
     pub(in crate::session) fn catalog_reader(&self) -> Reader {
-        Reader { shared: self.inner.readers.clone(), root: None, overlay: Arc::default(), source: Source::Catalog }
+        Reader {
+            shared: self.inner.readers.clone(),
+            root: None,
+            overlay: Arc::default(),
+            source: MetadataSource::Catalog,
+        }
     }
 
     /// Returns a reader for a gift: a tree whose `objects` are in memory, and whose chunks belong to another vault.
@@ -45,7 +50,7 @@ impl Session {
         objects: HashMap<Digest, Bytes>,
         keys: HashMap<Digest, ChunkKey>,
     ) -> Result<Reader, SessionError> {
-        let taken = self.inner.fetcher.given_keys().set(keys);
+        let taken = self.inner.fetcher.gift_keys().set(keys);
         taken.map_err(|_| SessionError::Internal("a session opens only one gift".into()))?;
         Ok(Reader { root, overlay: objects.into(), ..self.catalog_reader() })
     }
@@ -60,7 +65,7 @@ impl NodeStore for Reader {
     }
 
     async fn prefetch(&self, pointers: &[PendingPointer]) {
-        if !matches!(self.source, Source::Cluster) {
+        if !matches!(self.source, MetadataSource::Cluster) {
             let stored = pointers.iter().filter_map(|pointer| pointer.sealed().ok()).collect();
             self.shared.fetcher.prefetch(&self.source, stored).await;
         }
@@ -77,10 +82,10 @@ impl NodeStore for Reader {
 
 impl Reader {
     pub(in crate::session) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<ReaderContext>,
         root: Root,
         overlay: Arc<HashMap<Digest, Bytes>>,
-        source: Source,
+        source: MetadataSource,
     ) -> Self {
         Self { shared, root, overlay, source }
     }
@@ -91,13 +96,13 @@ impl Reader {
     /// Returns whether this reads a gift. A gift's chunk ids are not hashes of their bytes, so no local file can be
     /// compared with them.
     pub(crate) fn is_of_gift(&self) -> bool {
-        self.shared.fetcher.given_keys().get().is_some()
+        self.shared.fetcher.gift_keys().get().is_some()
     }
 
     /// Makes the reader use the catalog, for a job that reads much of its trees. Nodes are fetched in batches, and only
     /// once.
     pub(crate) fn with_catalog(self) -> Self {
-        Self { source: Source::Catalog, ..self }
+        Self { source: MetadataSource::Catalog, ..self }
     }
 
     /// Returns the size of the files whose keys begin with `prefix`. It reads only the tree nodes at the ends of that
@@ -108,13 +113,13 @@ impl Reader {
 
     /// Finds the first entry at or after `key` without I/O, or returns the tree node that must be loaded first. The
     /// `root` is this state's, or that of one of its snapshots.
-    pub fn seek(
+    pub(crate) fn seek(
         &self,
-        loaded: &mut Loaded,
+        loaded: &mut PinnedNodes,
         root: &Root,
         key: &[u8],
-        detail: Detail,
-    ) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
+        detail: EntryDetail,
+    ) -> Result<Option<(Bytes, Entry)>, Box<UnloadedNode>> {
         let cache = self.shared.fetcher.node_cache();
         let mut found = loaded.seek(cache, root, key, detail)?;
         while let Some((hidden, _)) = found.take_if(|(_, entry)| is_hidden(entry)) {
@@ -124,7 +129,7 @@ impl Reader {
     }
 
     /// Loads a node that [`Reader::seek`] has asked for.
-    pub async fn load_node(&self, loaded: &mut Loaded, node: &Absent) -> Result<(), SessionError> {
+    pub(crate) async fn load_node(&self, loaded: &mut PinnedNodes, node: &UnloadedNode) -> Result<(), SessionError> {
         Ok(loaded.load(self, &self.shared.keys, node).await?)
     }
 
@@ -141,20 +146,20 @@ impl Reader {
     }
 
     /// Lists a directory's children in order. Leading and trailing slashes are optional; the root's path is empty.
-    pub fn list(&self, dir: impl AsRef<[u8]>) -> Result<Listing<'_>, SessionError> {
+    pub fn list(&self, dir: impl AsRef<[u8]>) -> Result<DirListing<'_>, SessionError> {
         let dir = path::dir(dir)?;
-        Ok(Listing { reader: self, listing: tree::Listing::new(&self.shared.keys, &self.root, dir) })
+        Ok(DirListing { reader: self, listing: tree::Listing::new(&self.shared.keys, &self.root, dir) })
     }
 
     /// Iterates in order over all entries whose keys begin with `prefix`, which may be empty.
     #[must_use]
-    pub fn scan(&self, prefix: Bytes) -> Scan<'_> {
-        Scan { reader: self, scan: tree::Scan::new(&self.shared.keys, &self.root, prefix) }
+    pub fn scan(&self, prefix: Bytes) -> EntryScan<'_> {
+        EntryScan { reader: self, scan: tree::Scan::new(&self.shared.keys, &self.root, prefix) }
     }
 
-    /// See [`tree::Scan::whole`].
-    pub(crate) fn scan_whole(&self, prefix: Bytes) -> Scan<'_> {
-        Scan { reader: self, scan: tree::Scan::whole(&self.shared.keys, &self.root, prefix) }
+    /// See [`tree::EntryScan::whole`].
+    pub(crate) fn scan_whole(&self, prefix: Bytes) -> EntryScan<'_> {
+        EntryScan { reader: self, scan: tree::Scan::whole(&self.shared.keys, &self.root, prefix) }
     }
 
     /// Reads all names and attributes, and fails if any is unreadable.
@@ -173,7 +178,7 @@ impl Reader {
 }
 
 fn is_hidden(entry: &Entry) -> bool {
-    entry.kind == Kind::HALF_SENT
+    entry.kind == EntryKind::HALF_SENT
 }
 
 fn merge_overlays(
@@ -188,27 +193,27 @@ fn merge_overlays(
 }
 
 /// The contents of a directory.
-pub struct Listing<'r> {
+pub struct DirListing<'r> {
     reader: &'r Reader,
     listing: tree::Listing<'r>,
 }
 
-impl Listing<'_> {
+impl DirListing<'_> {
     /// Skips all children up to the one with this key.
     pub fn resume_after(&mut self, child: &[u8]) {
         self.listing.resume_after(child);
     }
 
-    /// See [`Scan::skip`].
-    pub fn skip(&mut self) -> Option<tree::Skipped> {
+    /// See [`EntryScan::skip`].
+    pub fn skip(&mut self) -> Option<tree::SkippedSubtree> {
         self.listing.skip()
     }
 
     /// Returns the next child, or `None` at the end. May be retried after an error.
-    pub async fn next(&mut self) -> Result<Option<Listed>, SessionError> {
+    pub async fn next(&mut self) -> Result<Option<ListedChild>, SessionError> {
         loop {
             match self.listing.next(self.reader).await? {
-                Some(Listed { entry: Some(entry), .. }) if is_hidden(&entry) => {}
+                Some(ListedChild { entry: Some(entry), .. }) if is_hidden(&entry) => {}
                 next => return Ok(next),
             }
         }
@@ -216,12 +221,12 @@ impl Listing<'_> {
 }
 
 /// Entries in key order.
-pub struct Scan<'r> {
+pub struct EntryScan<'r> {
     reader: &'r Reader,
     scan: tree::Scan<'r>,
 }
 
-impl Scan<'_> {
+impl EntryScan<'_> {
     /// Skips everything before `key`.
     pub fn seek(&mut self, key: Bytes) {
         self.scan.seek(key);
@@ -238,7 +243,7 @@ impl Scan<'_> {
     }
 
     /// After an error, skips the unreadable part and returns its size; `None` if there is nothing to skip.
-    pub fn skip(&mut self) -> Option<tree::Skipped> {
+    pub(crate) fn skip(&mut self) -> Option<tree::SkippedSubtree> {
         self.scan.skip()
     }
 }
@@ -255,13 +260,13 @@ impl Differences<'_> {
         self.diff.has_moved()
     }
 
-    /// See [`Scan::skip`]. The skipped keys are omitted from both states.
-    pub fn skip(&mut self) -> Option<tree::Skipped> {
+    /// See [`EntryScan::skip`]. The skipped keys are omitted from both states.
+    pub(crate) fn skip(&mut self) -> Option<tree::SkippedSubtree> {
         self.diff.skip()
     }
 
     /// Returns the next difference, or `None` at the end. May be retried after an error.
-    pub async fn next(&mut self) -> Result<Option<tree::Difference>, SessionError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<tree::Difference>, SessionError> {
         while let Some(mut difference) = self.diff.next(&self.both).await? {
             difference.left.take_if(|entry| is_hidden(entry));
             difference.right.take_if(|entry| is_hidden(entry));

@@ -11,20 +11,20 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
 use crate::session::error::{SessionError, is_loss};
-use crate::vault::content::References;
-use crate::vault::entry::{ChunkRef, Content, Kind};
+use crate::vault::content::ContentRefs;
+use crate::vault::entry::{ChunkRef, Content, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};
 use crate::vault::snapshot::Snapshot;
-use crate::vault::tree::{Part, Root, Subtree, Walk};
+use crate::vault::tree::{Root, Subtree, TreeItem, Walk};
 use crate::vault::{NodeStore, unreadable};
 
 /// The roots of some trees, each with its label. A traversal also covers the snapshots that they contain.
-pub(in crate::session) type Trees = Vec<(Whose, Root)>;
+pub(in crate::session) type LabeledRoots = Vec<(TreeLabel, Root)>;
 
 /// Returns the roots that cover the live files, the list of snapshots, and every snapshot's files.
-pub(in crate::session) fn all_trees(files: &Root, snapshots: &Root) -> Trees {
-    vec![(Whose::Files, files.clone()), (Whose::Snapshots, snapshots.clone())]
+pub(in crate::session) fn all_trees(files: &Root, snapshots: &Root) -> LabeledRoots {
+    vec![(TreeLabel::Files, files.clone()), (TreeLabel::Snapshots, snapshots.clone())]
 }
 
 /// Digits of a snapshot's id that are shown.
@@ -32,7 +32,7 @@ const SHORT_ID_LEN: usize = 8;
 
 /// Identifies one of a vault's trees.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Whose {
+pub enum TreeLabel {
     /// The live files.
     Files,
     /// The list of snapshots itself.
@@ -41,10 +41,10 @@ pub enum Whose {
     Snapshot(Arc<str>),
 }
 
-impl Whose {
+impl TreeLabel {
     /// Its name in commands: the first digits of a snapshot's id, or a word.
     #[must_use]
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         match self {
             Self::Files => "files",
             Self::Snapshots => "snapshots",
@@ -54,7 +54,7 @@ impl Whose {
 
     /// Whether a name that the user typed refers to this tree.
     #[must_use]
-    pub fn is_named(&self, name: &str) -> bool {
+    pub(crate) fn is_named(&self, name: &str) -> bool {
         match self {
             Self::Snapshot(id) => name.len() >= 4 && id.starts_with(&name.to_ascii_lowercase()),
             other => other.name() == name,
@@ -62,7 +62,7 @@ impl Whose {
     }
 }
 
-impl fmt::Display for Whose {
+impl fmt::Display for TreeLabel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Files => f.write_str("the present files"),
@@ -74,24 +74,24 @@ impl fmt::Display for Whose {
 
 /// A part of a tree that a traversal could not read.
 #[derive(Debug)]
-pub struct Broken {
+pub struct UnreadablePart {
     /// The tree in which it was found. Other trees may share it.
-    pub whose: Whose,
+    pub tree: TreeLabel,
     /// The file that it belongs to, or the last one before it.
     pub near: Bytes,
     /// The tree node, or the file's topmost list of chunks; `None` if something else is wrong.
     pub(in crate::session) object: Option<PendingPointer>,
     /// Files, folders and links below it.
-    pub entries: u64,
+    pub(crate) entries: u64,
     /// The error.
-    pub why: SessionError,
+    pub error: SessionError,
 }
 
-impl Broken {
+impl UnreadablePart {
     /// Whether it is a lost tree node or chunk list, and so also counts among the state's losses.
     #[must_use]
     pub fn is_node(&self) -> bool {
-        self.object.is_some() && is_loss(&self.why)
+        self.object.is_some() && is_loss(&self.error)
     }
 }
 
@@ -104,26 +104,26 @@ pub(in crate::session) enum Visit {
     /// A chunk, with the key of a file that uses it.
     Chunk(Bytes, ChunkRef),
     /// An unreadable part. Anything below it is unknown.
-    Wrong(Broken),
+    Unreadable(UnreadablePart),
 }
 
 impl Visit {
     /// Returns the item's location, if it is an object or a chunk in a finished stripe.
-    pub(in crate::session) fn place(&self) -> Option<Pointer> {
+    pub(in crate::session) fn location(&self) -> Option<Pointer> {
         match self {
             Self::Object(pointer) | Self::Chunk(_, ChunkRef { pointer, .. }) => pointer.sealed().ok(),
-            Self::Entry | Self::Wrong(_) => None,
+            Self::Entry | Self::Unreadable(_) => None,
         }
     }
 }
 
 /// The fingerprint of a reference to a tree node.
-pub(in crate::session) fn mark_node(node: &Subtree) -> u128 {
+pub(in crate::session) fn node_fingerprint(node: &Subtree) -> u128 {
     fingerprint(0x80 | node.height, &node.id, 0, &node.pointer)
 }
 
 /// The fingerprint of a reference to a chunk, or to a list `depth` levels above chunks.
-pub(in crate::session) fn mark_chunk(chunk: &ChunkRef, depth: u8) -> u128 {
+pub(in crate::session) fn chunk_fingerprint(chunk: &ChunkRef, depth: u8) -> u128 {
     fingerprint(depth, &chunk.id, chunk.size, &chunk.pointer)
 }
 
@@ -145,19 +145,19 @@ fn fingerprint(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> 
 /// A traversal of whole trees, including the trees of the snapshots in them.
 pub(in crate::session) struct Traversal<'k> {
     keys: &'k VaultKeys,
-    roots: Vec<(Whose, Root)>,
+    roots: Vec<(TreeLabel, Root)>,
     walk: Walk<'k>,
     /// The tree being walked.
-    whose: Whose,
+    whose: TreeLabel,
     /// The current file: its key, its remaining references and its top chunk list.
-    file: Option<(Bytes, References, Option<PendingPointer>)>,
+    file: Option<(Bytes, ContentRefs, Option<PendingPointer>)>,
     /// The key of the last entry visited.
     last_key: Bytes,
     /// The fingerprints of the tree nodes and chunk lists already visited.
     visited: HashSet<u128>,
     skips: SkipFilter<'k>,
     /// If set, subtrees of height 1 or less are collected here instead of being visited.
-    parts: Option<Vec<(Whose, Subtree)>>,
+    parts: Option<Vec<(TreeLabel, Subtree)>>,
 }
 
 type SkipFilter<'k> = Box<dyn Fn(&PendingPointer) -> bool + Send + Sync + 'k>;
@@ -169,10 +169,10 @@ impl<'k> Traversal<'k> {
     }
 
     /// Covers these trees, the last one first.
-    pub(in crate::session) fn over(keys: &'k VaultKeys, roots: Trees) -> Self {
+    pub(in crate::session) fn over(keys: &'k VaultKeys, roots: LabeledRoots) -> Self {
         let walk = Walk::new(keys, &None);
         let (file, last_key, visited, parts) = Default::default();
-        Self { keys, roots, walk, whose: Whose::Files, file, last_key, visited, skips: Box::new(|_| false), parts }
+        Self { keys, roots, walk, whose: TreeLabel::Files, file, last_key, visited, skips: Box::new(|_| false), parts }
     }
 
     /// Leaves out the subtrees with these fingerprints.
@@ -187,20 +187,20 @@ impl<'k> Traversal<'k> {
 
     /// Collects the low subtrees ("parts", see `survey.rs`) of file trees for `into_parts`, instead of descending into
     /// them.
-    pub(in crate::session) fn above_parts(self) -> Self {
+    pub(in crate::session) fn collecting_parts(self) -> Self {
         Self { parts: Some(Vec::new()), ..self }
     }
 
-    pub(in crate::session) fn into_parts(self) -> Vec<(Whose, Subtree)> {
+    pub(in crate::session) fn into_parts(self) -> Vec<(TreeLabel, Subtree)> {
         self.parts.unwrap_or_default()
     }
 
     pub(in crate::session) fn add(&mut self, snapshot: &Snapshot) {
-        self.roots.push((Whose::Snapshot(snapshot.id(self.keys).into()), snapshot.files.clone()));
+        self.roots.push((TreeLabel::Snapshot(snapshot.id(self.keys).into()), snapshot.files.clone()));
     }
 
     /// Returns the tree to which the last item belongs.
-    pub(in crate::session) fn whose(&self) -> &Whose {
+    pub(in crate::session) fn whose(&self) -> &TreeLabel {
         &self.whose
     }
 
@@ -211,31 +211,32 @@ impl<'k> Traversal<'k> {
         loop {
             // Finish the references of the current file first.
             if let Some((key, references, list)) = &mut self.file {
-                let should_skip =
-                    |it: &ChunkRef, depth| depth > 0 && (!visited.insert(mark_chunk(it, depth)) || skips(&it.pointer));
+                let should_skip = |it: &ChunkRef, depth| {
+                    depth > 0 && (!visited.insert(chunk_fingerprint(it, depth)) || skips(&it.pointer))
+                };
                 match references.next_new(store, self.keys, should_skip).await {
                     Ok(Some((chunk, 0))) => return Some(Visit::Chunk(key.clone(), chunk)),
                     Ok(Some((list, _))) => return Some(Visit::Object(list.pointer)),
                     Ok(None) => self.file = None,
                     Err(error) => {
-                        let whose = self.whose.clone();
+                        let tree = self.whose.clone();
                         let near = key.clone();
-                        return Some(Visit::Wrong(Broken {
-                            whose,
+                        return Some(Visit::Unreadable(UnreadablePart {
+                            tree,
                             near,
                             object: *list,
                             entries: 1,
-                            why: error.into(),
+                            error: error.into(),
                         }));
                     }
                 }
                 continue;
             }
             let should_skip = |node: &Subtree| {
-                if !visited.insert(mark_node(node)) || skips(&node.pointer) {
+                if !visited.insert(node_fingerprint(node)) || skips(&node.pointer) {
                     return true;
                 }
-                let is_part = node.height <= 1 && self.whose != Whose::Snapshots;
+                let is_part = node.height <= 1 && self.whose != TreeLabel::Snapshots;
                 if is_part && let Some(parts) = &mut self.parts {
                     parts.push((self.whose.clone(), node.clone()));
                     return true;
@@ -243,38 +244,52 @@ impl<'k> Traversal<'k> {
                 false
             };
             match self.walk.next_new(store, should_skip).await {
-                Ok(Some(Part::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
-                Ok(Some(Part::Entry(key, entry))) if entry.kind == Kind::Snapshot => match Snapshot::of(&entry) {
-                    Ok(snapshot) => {
-                        self.roots.push((Whose::Snapshot(snapshot.id(self.keys).into()), snapshot.files));
+                Ok(Some(TreeItem::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
+                Ok(Some(TreeItem::Entry(key, entry))) if entry.kind == EntryKind::Snapshot => {
+                    match Snapshot::of(&entry) {
+                        Ok(snapshot) => {
+                            self.roots.push((TreeLabel::Snapshot(snapshot.id(self.keys).into()), snapshot.files));
+                        }
+                        Err(error) => {
+                            let why = SessionError::from(unreadable("a snapshot")(error));
+                            let tree = self.whose.clone();
+                            return Some(Visit::Unreadable(UnreadablePart {
+                                tree,
+                                near: key,
+                                object: None,
+                                entries: 1,
+                                error: why,
+                            }));
+                        }
                     }
-                    Err(error) => {
-                        let why = SessionError::from(unreadable("a snapshot")(error));
-                        let whose = self.whose.clone();
-                        return Some(Visit::Wrong(Broken { whose, near: key, object: None, entries: 1, why }));
-                    }
-                },
-                Ok(Some(Part::Entry(key, entry))) => {
+                }
+                Ok(Some(TreeItem::Entry(key, entry))) => {
                     self.last_key.clone_from(&key);
                     let list = match &entry.content {
                         Content::List { list, .. } => Some(list.pointer),
                         _ => None,
                     };
-                    self.file = Some((key, References::of(&entry), list));
+                    self.file = Some((key, ContentRefs::of(&entry), list));
                     return Some(Visit::Entry);
                 }
                 Ok(None) => {
-                    let (whose, root) = self.roots.pop()?;
-                    self.whose = whose;
+                    let (tree, root) = self.roots.pop()?;
+                    self.whose = tree;
                     self.walk = Walk::new(self.keys, &root);
                     self.last_key = Bytes::new();
                 }
                 Err(error) => {
                     let skipped = self.walk.skip();
                     let (object, entries) = skipped.map_or((None, 0), |part| (Some(part.pointer), part.entries));
-                    let whose = self.whose.clone();
+                    let tree = self.whose.clone();
                     let near = self.last_key.clone();
-                    return Some(Visit::Wrong(Broken { whose, near, object, entries, why: error.into() }));
+                    return Some(Visit::Unreadable(UnreadablePart {
+                        tree,
+                        near,
+                        object,
+                        entries,
+                        error: error.into(),
+                    }));
                 }
             }
         }
@@ -302,7 +317,7 @@ mod tests {
                 Entry {
                     size: chunk.size,
                     content: Content::Chunks(vec![chunk]),
-                    ..Entry::inline(Kind::File, &b""[..])
+                    ..Entry::inline(EntryKind::File, &b""[..])
                 },
             )
         };
@@ -331,7 +346,7 @@ mod tests {
                 Visit::Entry => entries += 1,
                 Visit::Chunk(_, chunk) => chunks.push(chunk),
                 Visit::Object(_) => {}
-                Visit::Wrong(part) => panic!("{part:?}"),
+                Visit::Unreadable(part) => panic!("{part:?}"),
             }
         }
         assert_eq!(entries, 201);

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::ShortToken;
-use potluck_proto::member::{Fate, LossReport, NodeOfComputer, SignedRecord, Standing};
+use potluck_proto::member::{LossKind, LossReport, MemberStatus, NodeOfComputer, SignedRecord};
 use potluck_proto::vote::witnesses;
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 use tokio::time::Instant;
 
-use super::{FIRST_STATE_PAUSE, LOOK_TIME};
+use super::{OPTIONAL_WORK_TIMEOUT, RETRY_INTERVAL};
 use crate::cluster::join::JoinError;
 use crate::session::{Session, SessionError};
 
@@ -51,16 +51,16 @@ impl OwnNode<'_> {
 
     /// Publishes a loss report for a node, signed with the recovery phrase. Returns false if there is nothing to
     /// report: the node has left the cluster already, or it answers and is not reported as stolen.
-    pub async fn report_machine(self, node: NodeId, fate: Fate) -> Result<bool, SessionError> {
+    pub async fn report_node(self, node: NodeId, fate: LossKind) -> Result<bool, SessionError> {
         let table = self.session.cluster().connect().await?.table;
-        let is_in_cluster = matches!(table.standing(&node), Some(Standing::Member | Standing::Lost));
+        let is_in_cluster = matches!(table.status(&node), Some(MemberStatus::Member | MemberStatus::Lost));
         let Some(record) = table.record(&node) else { return Ok(false) };
         if !is_in_cluster {
             return Ok(false);
         }
         let nodes = self.session.cluster().reports().status_for_verdict().await;
         let answers = |node: &NodeId| nodes.iter().any(|status| status.node == *node && status.reply().is_some());
-        if fate == Fate::Lost && answers(&node) {
+        if fate == LossKind::Lost && answers(&node) {
             return Ok(false);
         }
 
@@ -72,7 +72,7 @@ impl OwnNode<'_> {
         if !answers(&node) && can_vote {
             let deadline = Instant::now() + VOTE_TIMEOUT;
             while self.session.cluster().connect().await?.ring.contains(&node) && Instant::now() < deadline {
-                tokio::time::sleep(FIRST_STATE_PAUSE).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             self.wait_for_new_quorum().await;
         }
@@ -81,27 +81,27 @@ impl OwnNode<'_> {
 
     /// Waits until the remaining nodes form a quorum, which takes a moment after a node has left the ring.
     pub(crate) async fn wait_for_new_quorum(self) {
-        let deadline = Instant::now() + LOOK_TIME;
-        while matches!(self.session.history().state_onwards().await, Err(SessionError::NoQuorum(_)))
+        let deadline = Instant::now() + OPTIONAL_WORK_TIMEOUT;
+        while matches!(self.session.history().confirmed_state().await, Err(SessionError::NoQuorum(_)))
             && Instant::now() < deadline
         {
-            tokio::time::sleep(FIRST_STATE_PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Returns this member's reported node and the bytes that it contributed, if another node may replace it without
     /// approval.
     #[must_use]
-    pub fn vacant_machine(self) -> Option<(NodeId, u64)> {
+    pub fn replaceable_node(self) -> Option<(NodeId, u64)> {
         let table = self.session.cluster().members().table();
         table
             .losses()
-            .to_succeed(&self.session.vault_id(), self.session.now_ms())
+            .replaceable_node(&self.session.vault_id(), self.session.now_ms())
             .map(|record| (record.node(), record.weight()))
     }
 
     /// Asks the nodes that can invite, one after the other, for the replacement node's token.
-    pub async fn invite_successor(self) -> Result<ShortToken, SessionError> {
+    pub async fn invite_replacement(self) -> Result<ShortToken, SessionError> {
         let table = self.session.cluster().members().table();
         let mut failure = JoinError::Refused("no machine that can invite is on".into());
         for status in self.session.cluster().reports().status_for_verdict().await {
@@ -113,8 +113,8 @@ impl OwnNode<'_> {
             }
             // Exchange member tables first, because the inviter may not have received the report yet.
             let asked = async {
-                self.session.cluster().exchange(node).await?;
-                self.session.cluster().ask_one(node, request::Kind::Succeed(wire::Succeed {}), INVITE_TIMEOUT).await
+                self.session.cluster().exchange_members(node).await?;
+                self.session.cluster().call_node(node, request::Kind::Succeed(wire::Succeed {}), INVITE_TIMEOUT).await
             };
             failure = match asked.await {
                 Ok(reply::Kind::Admin(reply)) => match reply.token.parse::<ShortToken>() {

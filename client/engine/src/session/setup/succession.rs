@@ -3,29 +3,29 @@
 //!
 //! The new device is first set up in a temporary folder, so a token that turns out to be unusable changes nothing.
 
-use super::{OwnedProtection, admitted, members_for, owner_cert, prepare_owner};
+use super::{OwnedProtection, connect_new_device, fetch_members_with_token, owner_cert, prepare_owner};
 use crate::local::home::{Home, HomeError, VaultFolder};
 use crate::session::access::phrase_check;
-use crate::session::{Environment, Recovered, Session, SessionError};
+use crate::session::{Environment, RecoveredVault, Session, SessionError};
 use crate::vault::keyfile::Protection;
 use crate::vault::keys::VaultSecret;
 use crate::vault::token::DeviceToken;
 
 /// Implements `Session::replace_device`.
-pub(in crate::session) async fn succeed(
+pub(in crate::session) async fn replace_device(
     env: &Environment,
     folder: VaultFolder,
     token: &DeviceToken,
     protection: Protection<'_>,
-) -> Result<(Session, Recovered), SessionError> {
+) -> Result<(Session, RecoveredVault), SessionError> {
     let old = folder.certs()?.0;
-    let taken = HomeError::Taken(folder.name().into());
+    let taken = HomeError::AlreadyExists(folder.name().into());
     if old.vault() != token.cert.vault() || folder.profile()?.cluster != token.cluster() {
         return Err(taken.into());
     }
     let mut table = folder.known_members()?;
-    table.merge(&members_for(env, token).await?);
-    if !table.vault_states().revoked(&old) && !old.expired((env.clock)()) {
+    table.merge(&fetch_members_with_token(env, token).await?);
+    if !table.vault_states().is_revoked(&old) && !old.is_expired((env.clock)()) {
         return Err(taken.into());
     }
 
@@ -42,24 +42,25 @@ pub(in crate::session) async fn succeed(
     folder.take_device(&new)?;
     let session = Session::open(env, folder, passphrase).await?;
     let state = session.state().await?;
-    Ok((session, Recovered { state }))
+    Ok((session, RecoveredVault { state }))
 }
 
 /// Gives a folder that is set up a new device, using the recovery phrase. The former device stays valid.
-pub async fn renew(
+pub async fn renew_device(
     env: &Environment,
     folder: &VaultFolder,
     words: VaultSecret,
     protection: Protection<'_>,
 ) -> Result<(), SessionError> {
-    phrase_check::check_words(folder, &words, (env.clock)())?;
+    phrase_check::check_phrase(folder, &words, (env.clock)())?;
     let new = Home::at(folder.path().into()).vault("successor")?;
     let wrap = OwnedProtection::new(&protection);
     let renewed = async {
         let (secrets, _) = prepare_owner(env, &new, wrap.borrow(), Some(&words)).await?;
         let certs = (owner_cert(env, &new, &secrets, &words), folder.certs()?.1);
-        let session = admitted(env, new.clone(), secrets, certs, &folder.all_members()?, None).await?;
-        let locked = if session.access().guard().was_locked { session.access().lock(protection).await } else { Ok(()) };
+        let session = connect_new_device(env, new.clone(), secrets, certs, &folder.all_members()?, None).await?;
+        let locked =
+            if session.access().lock_status().was_locked { session.access().lock(protection).await } else { Ok(()) };
         let table = session.cluster().members().table().to_wire();
         session.close().await;
         locked?;

@@ -4,11 +4,11 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::stripe::SignedHeader;
 
 use super::*;
-use crate::session::maintenance::losses::let_go;
+use crate::session::maintenance::losses::drop_lost_parts;
 use crate::session::maintenance::pruning;
 use crate::vault::commit::{COMMIT_VERSION, RootPointer};
-use crate::vault::entry::{Entry, Kind};
-use crate::vault::pointer::{Place, StripeRef, Unsealed};
+use crate::vault::entry::{Entry, EntryKind};
+use crate::vault::pointer::{EncodingTarget, StripeRef, Unsealed};
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
 const DAY: u64 = 86_400_000;
@@ -27,7 +27,7 @@ impl Nights {
     }
 
     async fn guest(&self) -> (Session, TempDir) {
-        Setup::device_with(&self.0.world, 10, Rights::READ.and(Rights::WRITE)).await
+        Setup::device_with(&self.0.world, 10, Rights::READ.union(Rights::WRITE)).await
     }
 
     /// A device of the owner whose clock is later than all nights.
@@ -64,7 +64,7 @@ impl Nights {
         let mut writer = owner.writer().await.unwrap();
         let kept = owner.snapshots(writer.base()).await.unwrap();
         writer
-            .forget(kept.into_iter().filter(|kept| numbers.contains(&number(kept))).map(|kept| kept.key))
+            .forget_snapshots(kept.into_iter().filter(|kept| numbers.contains(&number(kept))).map(|kept| kept.key))
             .await
             .unwrap();
         commit(writer).await;
@@ -74,25 +74,26 @@ impl Nights {
     async fn prune(&self, accept: bool) -> Result<(), SessionError> {
         let (owner, _home) = self.owner().await;
         let mut writer = owner.writer().await?;
-        let plan = owner.maintenance().plan_prune(pruning::settle(&mut writer).await?, 1.0).await?;
+        let plan = owner.maintenance().plan_prune(pruning::commit_pending_merge(&mut writer).await?, 1.0).await?;
         if accept {
-            let_go(&mut writer, &plan.losses).await?;
+            drop_lost_parts(&mut writer, &plan.losses).await?;
         }
         pruning::prune(writer, &plan, &Progress::default()).await?;
-        owner.inner.cluster.settle().await;
+        owner.inner.cluster.finish_background_calls().await;
         Ok(())
     }
 
     /// Replaces the guest's head with one that has this root.
     async fn head_with(&self, root: Vec<u8>) {
         let (guest, _home) = self.guest().await;
-        let own = guest.history().read_heads().await.unwrap().heads.into_iter().find(|head| head.is_guests()).unwrap();
+        let own =
+            guest.history().read_heads().await.unwrap().heads.into_iter().find(|head| head.is_from_guest()).unwrap();
         let mut vector = own.vector.clone();
         let number = guest.inner.cert.guest_number().unwrap();
         vector.set(number, own.vector.get(number) + 1);
         let head = Head { vector, root, ..(*own).clone() };
         guest.inner.cluster.heads().write_head(&head.sign(&guest.inner.secrets.device)).await.unwrap();
-        guest.inner.cluster.settle().await;
+        guest.inner.cluster.finish_background_calls().await;
     }
 }
 
@@ -105,17 +106,20 @@ fn number(kept: &ListedSnapshot) -> u64 {
     kept.snapshot.time_ms / DAY - 241
 }
 
-async fn commit(writer: Writer) -> Committed {
+async fn commit(writer: Writer) -> CommitResult {
     let session = writer.session.clone();
     let committed = writer.commit().await.unwrap();
-    session.inner.cluster.settle().await;
+    session.inner.cluster.finish_background_calls().await;
     committed
 }
 
-async fn finish(mut writer: Writer, number: u64) -> Committed {
-    let mut draft = Draft::default();
-    writer.draw(&mut draft, "doc".into(), Some(Entry::inline(Kind::File, number.to_string()))).await.unwrap();
-    writer.keep(&mut draft, about(number), None).await.unwrap();
+async fn finish(mut writer: Writer, number: u64) -> CommitResult {
+    let mut draft = SnapshotDraft::default();
+    writer
+        .set_in_draft(&mut draft, "doc".into(), Some(Entry::inline(EntryKind::File, number.to_string())))
+        .await
+        .unwrap();
+    writer.save_snapshot(&mut draft, about(number), None).await.unwrap();
     commit(writer).await
 }
 
@@ -130,7 +134,7 @@ async fn what_is_forgotten_during_a_backup_stays_forgotten() {
         let (guest, _home) = nights.guest().await;
         let mut writer = guest.writer().await.unwrap();
         nights.forget(&[1, 2]).await;
-        writer.heard = (!looks_again).then(Instant::now);
+        writer.heads_read_at = (!looks_again).then(Instant::now);
         finish(writer, 5).await;
         assert_eq!(nights.listed().await, (vec![3, 4, 5], true));
         nights.night(6).await;
@@ -149,7 +153,7 @@ async fn a_backup_does_not_need_what_was_pruned_while_it_ran() {
     nights.forget(&[1]).await;
     nights.prune(false).await.unwrap();
     nights.take(&first);
-    writer.heard = None;
+    writer.heads_read_at = None;
     finish(writer, 3).await;
     assert_eq!(nights.listed().await, (vec![2, 3], true));
 }
@@ -163,9 +167,9 @@ async fn a_snapshot_that_is_changed_during_a_backup_is_not_doubled() {
     let mut backup = guest.writer().await.unwrap();
     let mut writer = owner.writer().await.unwrap();
     let kept = owner.snapshots(writer.base()).await.unwrap().remove(0);
-    writer.replace(&kept, Snapshot { tags: vec!["good".into()], ..kept.snapshot.clone() }).await.unwrap();
+    writer.replace_snapshot(&kept, Snapshot { tags: vec!["good".into()], ..kept.snapshot.clone() }).await.unwrap();
     commit(writer).await;
-    backup.heard = Some(Instant::now());
+    backup.heads_read_at = Some(Instant::now());
     finish(backup, 2).await;
     assert_eq!(nights.listed().await, (vec![1, 2], true));
 }
@@ -179,12 +183,12 @@ async fn what_one_owner_forgets_does_not_return_with_another_that_adopts_it() {
         let mut writer = nights.0.device.writer().await.unwrap();
         let first = nights.0.device.snapshots(writer.base()).await.unwrap().remove(0);
         nights.forget(&[1]).await;
-        writer.heard = (!looks_again).then(Instant::now);
+        writer.heads_read_at = (!looks_again).then(Instant::now);
         commit(writer).await;
         assert_eq!(nights.listed().await, (vec![2], true));
 
         let mut writer = nights.0.device.writer().await.unwrap();
-        pruning::bring_back(&mut writer, &first).await.unwrap();
+        pruning::restore_forgotten(&mut writer, &first).await.unwrap();
         commit(writer).await;
         assert_eq!(nights.listed().await, (vec![1, 2], true));
     }
@@ -207,7 +211,7 @@ async fn a_guest_that_cannot_read_its_last_commit_keeps_it() {
         // The replicas drop their former heads.
         let mut bare = Replica::default();
         let replica = nights.0.replica(index);
-        bare.follow(replica.list(), None);
+        bare.switch_list(replica.list(), None);
         bare.learn(replica.heads().iter().cloned()).unwrap();
         bare.settle(replica.list(), false);
         nights.0.set_replica(index, bare);
@@ -225,12 +229,13 @@ async fn later_commits_neither_replace_nor_crowd_out_a_snapshot() {
     let (guest, _home) = nights.guest().await;
     let mut writer = guest.writer().await.unwrap();
     let first = guest.snapshots(writer.base()).await.unwrap().remove(0);
-    let link =
-        |number| (format!("earlier/{:016x}-{number}", 1).into(), Some(Entry::inline(Kind::File, format!("{number}"))));
+    let link = |number| {
+        (format!("earlier/{:016x}-{number}", 1).into(), Some(Entry::inline(EntryKind::File, format!("{number}"))))
+    };
     let emptied = (first.key.clone(), Some(about(1).entry()));
     writer.change_snapshots((0..1100).map(link).chain([emptied]).collect()).await.unwrap();
     commit(writer).await;
-    assert!(matches!(nights.prune(false).await, Err(SessionError::Unheard(_))));
+    assert!(matches!(nights.prune(false).await, Err(SessionError::UnmergedCommit(_))));
     nights.prune(true).await.unwrap();
     let (owner, _own) = nights.owner().await;
     let kept = owner.snapshots(&owner.state().await.unwrap()).await.unwrap();
@@ -265,17 +270,20 @@ async fn a_lost_commit_of_a_guest_is_a_loss_until_it_is_accepted() {
     let (owner, _home) = nights.owner().await;
     let state = owner.state().await.unwrap();
     let losses = owner.maintenance().check(&state, None, &Progress::default()).await.unwrap().losses;
-    assert!(matches!(losses.all[..], [Loss { whose: Whose::Snapshots, .. }]) && losses.are_final(), "{losses:?}");
+    assert!(
+        matches!(losses.all[..], [TreeLoss { whose: TreeLabel::Snapshots, .. }]) && losses.appear_permanent(),
+        "{losses:?}"
+    );
     owner.maintenance().forgotten(&state).await.unwrap();
-    assert!(matches!(nights.prune(false).await, Err(SessionError::Unheard(_))));
+    assert!(matches!(nights.prune(false).await, Err(SessionError::UnmergedCommit(_))));
 
     // A backup that runs meanwhile still names the lost commit.
     let (guest, _home) = nights.guest().await;
     let mut backup = guest.writer().await.unwrap();
     let mut writer = owner.writer().await.unwrap();
-    let_go(&mut writer, &losses).await.unwrap();
+    drop_lost_parts(&mut writer, &losses).await.unwrap();
     commit(writer).await;
-    backup.heard = Some(Instant::now());
+    backup.heads_read_at = Some(Instant::now());
     finish(backup, 5).await;
     assert_eq!(nights.listed().await, (vec![4, 5], true));
     nights.prune(false).await.unwrap();
@@ -339,7 +347,7 @@ impl StoredObject for NewerCommit {
         ChunkId([1; 32])
     }
 
-    fn encode(&self, _: &dyn Place) -> Result<Vec<u8>, Unsealed> {
+    fn encode(&self, _: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         Ok((COMMIT_VERSION + 1).to_le_bytes().to_vec())
     }
 
@@ -380,7 +388,7 @@ async fn every_writer_follows_the_scheme_that_the_vault_records() {
     let used = async |device: &Session| device.writer().await.unwrap().upload.scheme().to_string();
     let choose = async |scheme: Option<&str>| {
         nights.0.device.scheme_choice().set(scheme.map(|scheme| scheme.parse().unwrap())).unwrap();
-        nights.0.device.writer().await.unwrap().begin().await.unwrap();
+        nights.0.device.writer().await.unwrap().force_commit().await.unwrap();
     };
     let by_size = used(&guest).await;
     choose(Some("2+1")).await;

@@ -45,7 +45,7 @@ async fn metadata_tolerates_more_failures_than_data() {
     let (world, device, _home) = eight().await;
     let mut known = BTreeSet::new();
     let mut put = async |name: &'static str, bytes: Vec<u8>| {
-        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
         writer.put_file(name.into(), Meta::default(), Cursor::new(bytes), &Progress::default()).await.unwrap();
         let committed = writer.commit().await.unwrap();
         assert_eq!((committed.losses_survived, &committed.degraded), (4, &None));
@@ -57,7 +57,7 @@ async fn metadata_tolerates_more_failures_than_data() {
     assert_eq!(put("much", noise(3, 3 << 20)).await, ["2+6", "4+4"]);
     let state = device.state().await.unwrap();
     assert!(
-        device.maintenance().weak(&state).await.unwrap().is_empty(),
+        device.maintenance().find_weak(&state).await.unwrap().is_empty(),
         "the spine is not taken for what was stored long ago"
     );
 
@@ -81,7 +81,7 @@ async fn metadata_tolerates_more_failures_than_data() {
 async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     let (world, device, _home) = eight().await;
     let put = async |device: &Session, name: &'static str| {
-        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
         writer.put_file(name.into(), Meta::default(), Cursor::new(name), &Progress::default()).await.unwrap();
         writer.commit().await.unwrap();
     };
@@ -111,28 +111,28 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
 /// Two snapshots and the current files share all but one leaf, and the shared nodes are lost.
 async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     let progress = Progress::default();
-    let mut draft = Draft::default();
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut draft = SnapshotDraft::default();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     let name = |number: u32| Bytes::from(format!("{folder}{number:03}"));
     for number in 0..300 {
         let source = writer.prepare(Cursor::new(vec![7; 100]));
-        let (entry, _) = writer.take(source, None, &progress).await.unwrap();
-        writer.draw(&mut draft, name(number), Some(entry)).await.unwrap();
+        let (entry, _) = writer.upload_prepared(source, None, &progress).await.unwrap();
+        writer.set_in_draft(&mut draft, name(number), Some(entry)).await.unwrap();
         writer.put_file(name(number), Meta::default(), Cursor::new(vec![7; 100]), &progress).await.unwrap();
     }
     let about = |host: &str, time_ms| Snapshot { host: host.into(), time_ms, complete: true, ..Snapshot::default() };
-    writer.keep(&mut draft, about("first", 1), None).await.unwrap();
+    writer.save_snapshot(&mut draft, about("first", 1), None).await.unwrap();
     writer.commit().await.unwrap();
     let lost = stripes(&setup.world);
     // New nodes from the root to this file, in another stripe. The list of snapshots is new, too.
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     let first = setup.device.snapshots(writer.base()).await.unwrap().remove(0);
-    let mut draft = Draft::after(Some(&first.snapshot));
+    let mut draft = SnapshotDraft::based_on(Some(&first.snapshot));
     let source = writer.prepare(Cursor::new("new"));
-    let (entry, _) = writer.take(source, None, &progress).await.unwrap();
-    writer.draw(&mut draft, name(150), Some(entry)).await.unwrap();
+    let (entry, _) = writer.upload_prepared(source, None, &progress).await.unwrap();
+    writer.set_in_draft(&mut draft, name(150), Some(entry)).await.unwrap();
     writer.put_file(name(150), Meta::default(), Cursor::new("new"), &progress).await.unwrap();
-    writer.keep(&mut draft, about("second", 2), None).await.unwrap();
+    writer.save_snapshot(&mut draft, about("second", 2), None).await.unwrap();
     writer.commit().await.unwrap();
     // This fills the first device's catalog.
     setup.device.liveness().needed(&setup.device.state().await.unwrap()).await;
@@ -164,8 +164,8 @@ async fn a_lost_list_of_snapshots_keeps_no_new_device_from_the_vault() {
     let state = device.state().await.unwrap();
     device.snapshots(&state).await.unwrap_err();
     device.scheme_choice().adopt_scheme(&heads.heads, &state).await.unwrap();
-    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
-    writer.know_chunks(true).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
+    writer.load_chunk_index(true).await.unwrap();
     writer.put_file("c".into(), Meta::default(), Cursor::new("c"), &Progress::default()).await.unwrap();
     assert_eq!(writer.commit().await.unwrap().files, 3);
 }
@@ -196,25 +196,29 @@ async fn a_lost_subtree_blocks_only_prune_and_only_until_dropped() {
     let kept = device.snapshots(&state).await.unwrap();
     let expected = |host: &str, entries| {
         let kept = kept.iter().find(|kept| kept.snapshot.host == host).unwrap();
-        (Whose::Snapshot(kept.id.clone().into()), entries)
+        (TreeLabel::Snapshot(kept.id.clone().into()), entries)
     };
-    let lost = |losses: &Losses| losses.all.iter().map(|loss| (loss.whose.clone(), loss.entries)).collect::<Vec<_>>();
-    let all = [(Whose::Files, lacking), expected("first", 300), expected("second", lacking)];
+    let lost =
+        |losses: &VaultLosses| losses.all.iter().map(|loss| (loss.whose.clone(), loss.entries)).collect::<Vec<_>>();
+    let all = [(TreeLabel::Files, lacking), expected("first", 300), expected("second", lacking)];
     assert_eq!(lost(&checked.losses), all);
-    assert!(checked.wrong.iter().all(Broken::is_node));
+    assert!(checked.broken.iter().all(UnreadablePart::is_node));
 
     // A prune refuses to run while parts are unreadable.
     let plan = device.maintenance().plan_prune(&state, 1.0).await.unwrap();
-    assert_eq!((lost(&plan.losses), plan.losses.away, plan.losses.passing), (all.to_vec(), 0, false));
-    let writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+    assert_eq!((lost(&plan.losses), plan.losses.unavailable_nodes, plan.losses.is_transient), (all.to_vec(), 0, false));
+    let writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
     assert!(matches!(pruning::prune(writer, &plan, &Progress::default()).await.unwrap_err(), SessionError::Read(_)));
-    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
-    losses::let_go(&mut writer, &plan.losses).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
+    losses::drop_lost_parts(&mut writer, &plan.losses).await.unwrap();
     pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
-    assert_eq!(device.history().read_heads().await.unwrap().heads[0].vector.get(potluck_proto::head::GIVEN_UP), 1);
+    assert_eq!(
+        device.history().read_heads().await.unwrap().heads[0].vector.get(potluck_proto::head::ABANDONED_DATA_SLOT),
+        1
+    );
     let state = device.state().await.unwrap();
-    let checked = device.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
-    assert!(checked.wrong.is_empty() && checked.whole == checked.stripes, "{checked:?}");
+    let checked = device.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
+    assert!(checked.broken.is_empty() && checked.complete_stripes == checked.stripes, "{checked:?}");
     assert_eq!(state.files, found);
     let kept = device.snapshots(&state).await.unwrap();
     let left =
@@ -228,13 +232,13 @@ async fn lost_parts_of_trees_are_stored_again_from_a_catalog_that_has_them() {
     let (newcomer, _home) = broken(&setup, "").await;
     let progress = Progress::default();
     for (device, damaged) in [(&newcomer, 3), (&setup.device, 0)] {
-        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
         assert!(device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap().lacks_data);
-        assert_eq!(mending::mend(&mut writer, &progress).await.unwrap().damaged.len(), damaged);
+        assert_eq!(mending::repair(&mut writer, &progress).await.unwrap().damaged.len(), damaged);
     }
     let state = newcomer.state().await.unwrap();
-    let checked = newcomer.maintenance().check(&state, Some(Portion::all()), &progress).await.unwrap();
-    assert!(checked.wrong.is_empty() && checked.lacking.is_empty() && state.files == 300, "{checked:?}");
+    let checked = newcomer.maintenance().check(&state, Some(StripeSample::all()), &progress).await.unwrap();
+    assert!(checked.broken.is_empty() && checked.degraded.is_empty() && state.files == 300, "{checked:?}");
 }
 
 #[tokio::test]
@@ -242,13 +246,13 @@ async fn differences_go_on_behind_a_lost_part_and_call_nothing_in_it_new_or_gone
     let setup = Setup::new().await;
     let (device, _home) = broken(&setup, "").await;
     // The same 300 names with other contents, all of which can be read.
-    let mut draft = Draft::default();
-    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+    let mut draft = SnapshotDraft::default();
+    let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
     for number in 0..300 {
         let entry = Entry::symlink("other");
-        writer.draw(&mut draft, format!("{number:03}").into(), Some(entry)).await.unwrap();
+        writer.set_in_draft(&mut draft, format!("{number:03}").into(), Some(entry)).await.unwrap();
     }
-    writer.keep(&mut draft, Snapshot { time_ms: 3, ..Snapshot::default() }, None).await.unwrap();
+    writer.save_snapshot(&mut draft, Snapshot { time_ms: 3, ..Snapshot::default() }, None).await.unwrap();
     writer.commit().await.unwrap();
     let state = device.state().await.unwrap();
     let kept = device.snapshots(&state).await.unwrap();
@@ -278,7 +282,7 @@ async fn offline_nodes_may_hold_lost_data() {
     device.inner.cluster.refresh().await.unwrap();
     let state = device.state().await.unwrap();
     let losses = device.maintenance().plan_prune(&state, 1.0).await.unwrap().losses;
-    assert_eq!((losses.all.len(), losses.away), (3, 1));
+    assert_eq!((losses.all.len(), losses.unavailable_nodes), (3, 1));
 }
 
 #[tokio::test]
@@ -286,12 +290,12 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
     let setup = Setup::new().await;
     setup.put("a").await;
     let (other, _home) = Setup::device(&setup.world, 9).await;
-    let mut writer = writer::writer_within(&other, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&other, PATIENCE).await.unwrap();
     writer.put_file("theirs".into(), Meta::default(), Cursor::new("x"), &Progress::default()).await.unwrap();
     setup.put("ours").await;
     let kept = stripes(&setup.world);
     // This writer has not seen our commit.
-    writer.heard = Some(Instant::now());
+    writer.heads_read_at = Some(Instant::now());
     writer.commit().await.unwrap();
     for (_, fake) in setup.world.nodes.values() {
         fake.state().shards.retain(|(stripe, _), _| kept.contains(stripe));
@@ -300,7 +304,7 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
     let state = third.state().await.unwrap();
     assert_eq!((state.heads, state.files), (2, 2));
     assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "{:?}", state.freshness);
-    assert!(writer::writer_within(&third, PATIENCE).await.is_err(), "nobody writes as if it had never been");
+    assert!(writer::writer_with_timeout(&third, PATIENCE).await.is_err(), "nobody writes as if it had never been");
 }
 
 #[tokio::test]
@@ -311,16 +315,16 @@ async fn states_that_a_loss_keeps_from_being_merged_keep_all_that_can_be_read() 
     let before = setup.replica(0);
     // One side keeps the old tree of files, and the other has a new one.
     let mut writer = setup.device.writer().await.unwrap();
-    writer.keep(&mut Draft::default(), Snapshot::default(), None).await.unwrap();
+    writer.save_snapshot(&mut SnapshotDraft::default(), Snapshot::default(), None).await.unwrap();
     writer.commit().await.unwrap();
-    setup.device.cluster().settle().await;
+    setup.device.cluster().finish_background_calls().await;
     let first = setup.replica(0);
     (0..3).for_each(|index| setup.set_replica(index, before.clone()));
     let (other, _home) = Setup::device(&setup.world, 9).await;
     let mut writer = other.writer().await.unwrap();
     writer.put_file("new".into(), Meta::default(), Cursor::new("new"), &Progress::default()).await.unwrap();
     writer.commit().await.unwrap();
-    other.cluster().settle().await;
+    other.cluster().finish_background_calls().await;
     setup.set_replica(0, first);
     setup.replicas_meet();
     assert!(other.history().lost_state().await.unwrap().is_none());
@@ -332,7 +336,7 @@ async fn states_that_a_loss_keeps_from_being_merged_keep_all_that_can_be_read() 
     assert!(device.state().await.unwrap().lacks_commits() && device.writer().await.is_err());
     let lost = device.history().lost_state().await.unwrap().expect("there is a way on");
     assert!(lost.is_partial());
-    let writer = writer::writer_without(&device, &lost).await.unwrap();
+    let writer = writer::writer_abandoning(&device, &lost).await.unwrap();
     let plan = device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap();
     pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
     let state = device.state().await.unwrap();

@@ -1,11 +1,11 @@
 //! The offline state of a computer that has mounted, under the commits of a session without a mount.
 
 use super::*;
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 
 async fn save(session: &Session, name: &'static str) {
     let mut writer = session.writer().await.unwrap();
-    writer.put_entry(name.into(), Entry::inline(Kind::File, name)).await.unwrap();
+    writer.put_entry(name.into(), Entry::inline(EntryKind::File, name)).await.unwrap();
     writer.commit().await.unwrap();
 }
 

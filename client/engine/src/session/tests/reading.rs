@@ -20,7 +20,7 @@ impl Setup {
     /// A vault with these files, and a device that has read nothing yet.
     async fn holding(files: impl IntoIterator<Item = (String, Vec<u8>)>) -> Self {
         let mut setup = Self::new().await;
-        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
         for (name, bytes) in files {
             writer.put_file(name.into(), Meta::default(), Cursor::new(bytes), &Progress::default()).await.unwrap();
         }
@@ -30,7 +30,7 @@ impl Setup {
     }
 
     async fn restart(&mut self) {
-        self.device.inner.fetcher.settle().await;
+        self.device.inner.fetcher.flush_disk_cache().await;
         let (device, home) = Self::device(&self.world, 9).await;
         // Only the caches go along.
         let _ = std::fs::rename(self.device.folder().catalog(), device.folder().catalog());
@@ -66,7 +66,7 @@ async fn read_ahead_runs_before_its_reader_and_gives_its_memory_back() {
     let inner = &setup.device.inner;
     let plain = setup.file().await;
     let file = ReadAhead::new(plain.clone());
-    let budget = inner.readers.ahead.free().available_permits() as u32;
+    let budget = inner.readers.read_ahead_budget.free().available_permits() as u32;
     compare(&file, &bytes[..3 * MIB]).await;
     let (start, chunk) = plain.chunk_at(7 << 20).await.unwrap();
     let over = Instant::now() + PATIENCE;
@@ -75,11 +75,12 @@ async fn read_ahead_runs_before_its_reader_and_gives_its_memory_back() {
         tokio::task::yield_now().await;
     }
     assert_eq!(file.read_at(start, 9).now_or_never().unwrap().unwrap(), bytes[start as usize..][..9]);
-    assert!(inner.readers.ahead.free().try_acquire_many(budget).is_err());
+    assert!(inner.readers.read_ahead_budget.free().try_acquire_many(budget).is_err());
     drop(file);
 
     // Other files have taken all memory, and this one is still read.
-    let _all = tokio::time::timeout(PATIENCE, inner.readers.ahead.free().acquire_many(budget)).await.unwrap();
+    let _all =
+        tokio::time::timeout(PATIENCE, inner.readers.read_ahead_budget.free().acquire_many(budget)).await.unwrap();
     let file = ReadAhead::new(plain);
     compare(&file, &bytes).await;
     assert!(file.read_at(u64::MAX, REQUEST).await.unwrap().is_empty());
@@ -97,7 +98,7 @@ async fn readers_of_a_chunk_share_one_fetch_and_holes_need_none() {
 
     let (_, mut chunk) = file.chunk_at(3 << 20).await.unwrap();
     chunk.id.0[0] ^= 1;
-    assert!(setup.device.inner.fetcher.part(&chunk, 0..1).await.is_err(), "a cached chunk under another id");
+    assert!(setup.device.inner.fetcher.chunk_range(&chunk, 0..1).await.is_err(), "a cached chunk under another id");
 }
 
 #[tokio::test]
@@ -155,7 +156,7 @@ async fn nested_lists_lead_to_each_byte_and_are_loaded_once() {
     let keys = VaultSecret::from_bytes([7; 32]).keys();
     let mut store = MemoryStore::new(&keys);
     let mut builder = ContentBuilder::new();
-    let lists = read::lists::Lists::default();
+    let lists = read::lists::ChunkListCache::default();
     for offset in 0..2001 {
         let stripe = StripeRef::Sealed(StripeId([1; 32]));
         let pointer = PendingPointer { stripe, offset, len: 20, hash: Digest([2; 32]) };

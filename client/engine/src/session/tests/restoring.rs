@@ -14,7 +14,7 @@ const SIZE: usize = 300_000;
 impl Setup {
     /// Commits live files. Returns the new state, and the stripes that hold the first file's chunks.
     async fn store(&self, files: &[(&'static str, Vec<u8>)]) -> (Reader, BTreeSet<StripeId>) {
-        let mut writer = writer::writer_within(&self.device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(&self.device, PATIENCE).await.unwrap();
         for (name, bytes) in files {
             let source = Cursor::new(bytes.clone());
             writer.put_file((*name).into(), Meta::default(), source, &Progress::default()).await.unwrap();

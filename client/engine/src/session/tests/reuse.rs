@@ -13,8 +13,8 @@ async fn storing_files_again_asks_for_many_stripes_at_once() {
     let progress = Progress::default();
     let listings = || setup.world.nodes[&setup.nodes[0]].1.state().listings;
     for number in 0..STRIPES {
-        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
-        writer.know_chunks(false).await.unwrap();
+        let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
+        writer.load_chunk_index(false).await.unwrap();
         let source = Cursor::new(noise(number, FILE_SIZE));
         writer.put_file(format!("first {number}").into(), Meta::default(), source, &progress).await.unwrap();
         writer.commit().await.unwrap();
@@ -24,8 +24,8 @@ async fn storing_files_again_asks_for_many_stripes_at_once() {
     let lost = reader.open(reader.get(last.as_bytes()).await.unwrap().unwrap()).stripes().await.unwrap();
     setup.lose_stripes(&lost);
 
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
-    writer.know_chunks(false).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
+    writer.load_chunk_index(false).await.unwrap();
     let before = listings();
     let progress = Progress::default();
     for number in 0..STRIPES {

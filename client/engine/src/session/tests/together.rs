@@ -6,20 +6,20 @@ use crate::session::write::writer;
 /// The tree has several nodes, so the merge creates new nodes that point to other new ones.
 async fn two_wrote_at_once(setup: &Setup) -> (Session, TempDir) {
     let progress = Progress::default();
-    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
     for number in 0..300 {
         writer.put_file(format!("{number:03}").into(), Meta::default(), Cursor::new("old"), &progress).await.unwrap();
     }
     writer.commit().await.unwrap();
     let (other, home) = Setup::device(&setup.world, 9).await;
-    let ours = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
-    let mut writers = [ours, writer::writer_within(&other, PATIENCE).await.unwrap()];
+    let ours = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();
+    let mut writers = [ours, writer::writer_with_timeout(&other, PATIENCE).await.unwrap()];
     for (writer, name) in writers.iter_mut().zip(["050", "250"]) {
         writer.put_file(name.into(), Meta::default(), Cursor::new(vec![7; 400]), &progress).await.unwrap();
     }
     for mut writer in writers {
         // Neither has heard of the other.
-        writer.heard = Some(Instant::now());
+        writer.heads_read_at = Some(Instant::now());
         writer.commit().await.unwrap();
     }
     (other, home)
@@ -32,9 +32,13 @@ async fn what_is_merged_in_memory_names_no_stripe_that_never_was() {
     let state = setup.device.state().await.unwrap();
     assert_eq!((state.heads, state.files), (2, 300));
     assert!(!state.overlay.is_empty());
-    let checked = setup.device.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
-    assert!(checked.lacking.is_empty() && checked.wrong.is_empty() && checked.whole == checked.stripes, "{checked:?}");
-    assert!(setup.device.maintenance().weak(&state).await.unwrap().is_empty());
+    let checked =
+        setup.device.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
+    assert!(
+        checked.degraded.is_empty() && checked.broken.is_empty() && checked.complete_stripes == checked.stripes,
+        "{checked:?}"
+    );
+    assert!(setup.device.maintenance().find_weak(&state).await.unwrap().is_empty());
     assert_eq!(setup.device.maintenance().plan_prune(&state, 1.0).await.unwrap().stripes, checked.stripes);
 }
 
@@ -45,7 +49,7 @@ async fn what_is_merged_in_memory_names_no_stripe_that_never_was() {
 async fn two_machines_with_one_guests_key_lose_no_snapshot() {
     let setup = Setup::new().await;
     setup.put("file").await;
-    let rights = Rights::READ.and(Rights::WRITE);
+    let rights = Rights::READ.union(Rights::WRITE);
     let (first, _home) = Setup::device_with(&setup.world, 9, rights).await;
     let (second, _copy) = Setup::device_with(&setup.world, 9, rights).await;
     let mut expected = BTreeSet::new();
@@ -55,17 +59,17 @@ async fn two_machines_with_one_guests_key_lose_no_snapshot() {
         for (device, name) in [(&first, "first"), (&second, "second")] {
             let host = format!("{name} {night}");
             let snapshot = Snapshot { host: host.clone(), complete: true, ..Snapshot::default() };
-            let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+            let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
             let change = (device.snapshot_list().snapshot_key(&snapshot, None), Some(snapshot.entry()));
             writer.change_snapshots(vec![change]).await.unwrap();
             writers.push(writer);
             expected.insert(host);
         }
         for mut writer in writers {
-            writer.heard = Some(Instant::now());
-            noticed += usize::from(writer.commit().await.unwrap().rival);
-            first.inner.cluster.settle().await;
-            second.inner.cluster.settle().await;
+            writer.heads_read_at = Some(Instant::now());
+            noticed += usize::from(writer.commit().await.unwrap().key_used_elsewhere);
+            first.inner.cluster.finish_background_calls().await;
+            second.inner.cluster.finish_background_calls().await;
         }
     }
     assert!(noticed > 0, "of 24 pairs of heads, in some the later one has the greater id");
@@ -84,7 +88,7 @@ async fn devices_that_always_commit_at_once_revive_nothing_and_do_not_conflict_w
         for key in 0..count {
             devices.push(Setup::device(&setup.world, 9 + key).await);
             // The devices share a seed, and would draw the same number if they began at once.
-            devices[usize::from(key)].0.writer().await.unwrap().begin().await.unwrap();
+            devices[usize::from(key)].0.writer().await.unwrap().force_commit().await.unwrap();
         }
         for round in 1..10 {
             let mut writers = Vec::new();
@@ -101,7 +105,7 @@ async fn devices_that_always_commit_at_once_revive_nothing_and_do_not_conflict_w
                 writers.push(writer);
             }
             for mut writer in writers {
-                writer.heard = Some(Instant::now());
+                writer.heads_read_at = Some(Instant::now());
                 writer.commit().await.unwrap();
             }
             let state = setup.device.state().await.unwrap();

@@ -3,8 +3,8 @@
 
 use potluck_proto::id::ChunkId;
 
-use super::outcome::Stored;
-use crate::local::catalog::journal::Journal;
+use super::outcome::UploadStats;
+use crate::local::catalog::journal::JobJournal;
 use crate::session::SessionError;
 use crate::vault::NodeStore;
 use crate::vault::content::ContentBuilder;
@@ -12,16 +12,16 @@ use crate::vault::entry::ChunkRef;
 
 /// The chunks that have been uploaded of one file.
 #[derive(Default)]
-pub(crate) struct Chunks {
+pub(crate) struct FileChunks {
     pub(super) content: ContentBuilder,
-    pub(super) stored: Stored,
+    pub(super) stored: UploadStats,
     /// The ids of the chunks added since the last save, or `None` if the upload is not resumable.
     pub(super) ids: Option<Vec<ChunkId>>,
     /// The file offset of the first chunk in `ids`.
-    pub(super) noted: u64,
+    pub(super) saved_offset: u64,
 }
 
-impl Chunks {
+impl FileChunks {
     /// Returns the number of file bytes in these chunks.
     pub(crate) fn size(&self) -> u64 {
         self.content.size()
@@ -35,16 +35,16 @@ impl Chunks {
     }
 
     /// Saves the unsaved chunk ids for the file with this journal `name`. Call it after a checkpoint.
-    pub(crate) fn save(&mut self, journal: &Journal, name: i64) {
+    pub(crate) fn save(&mut self, journal: &JobJournal, name: i64) {
         let Some(ids) = self.ids.as_mut().filter(|ids| !ids.is_empty()) else { return };
-        journal.set(note_name(journal, name, self.noted), &Vec::from_iter(ids.drain(..).flat_map(|id| id.0)));
+        journal.set(journal_key(journal, name, self.saved_offset), &Vec::from_iter(ids.drain(..).flat_map(|id| id.0)));
         journal.save();
-        self.noted = self.size();
+        self.saved_offset = self.size();
     }
 }
 
 /// Returns the journal name of the record that lists a file's chunks from `offset` on. Since the offset is part of the
 /// name, each record is valid on its own, whichever run saved the previous one.
-pub(super) fn note_name(journal: &Journal, file: i64, offset: u64) -> i64 {
+pub(super) fn journal_key(journal: &JobJournal, file: i64, offset: u64) -> i64 {
     journal.name(&[b"chunks", &file.to_le_bytes(), &offset.to_le_bytes()])
 }

@@ -9,20 +9,20 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use potluck_proto::head::{Causality, GIVEN_UP, Head, LOSSES, SignedHead, VersionVector};
+use potluck_proto::head::{ABANDONED_DATA_SLOT, ACCEPTED_LOSSES_SLOT, Causality, Head, SignedHead, VersionVector};
 use potluck_proto::id::VaultId;
 use rand::{Rng, RngExt};
 use tokio::time::Instant;
 
-use super::footing::FRESH;
-use super::outcome::Committed;
+use super::footing::HEADS_MAX_AGE;
+use super::outcome::CommitResult;
 use super::writer::Writer;
-use crate::cluster::{Stale, WriteHeadError};
-use crate::local::home::Counter;
-use crate::session::history::merging::ids;
+use crate::cluster::{StaleReason, WriteHeadError};
+use crate::local::home::WriterCounter;
+use crate::session::history::merging::tree_ids;
 use crate::session::history::state::{Freshness, Heads};
 use crate::session::offline::CommitEffect;
-use crate::session::outage::Until;
+use crate::session::outage::RetryDeadline;
 use crate::session::write::{dedup, scheme_choice};
 use crate::session::{CommitStamp, Progress, SessionError};
 use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
@@ -42,17 +42,17 @@ impl Writer {
     /// Commits, making all changes visible to everyone. Returns the totals of this writer, including its checkpoints.
     ///
     /// After an error nothing is visible, except that after [`SessionError::Head`] the whole new state may yet appear.
-    pub async fn commit(mut self) -> Result<Committed, SessionError> {
+    pub async fn commit(mut self) -> Result<CommitResult, SessionError> {
         let last = commit_through_outage(&mut self).await?;
         save_deferred_state(&mut self)?;
-        Ok(last.after(self.before.take()))
+        Ok(last.with_earlier(self.checkpoint_totals.take()))
     }
 
     /// Commits the changes so far and keeps the writer open. Long uploads do this every ten minutes. It may be retried
     /// after an error, unless storing data failed.
-    pub async fn checkpoint(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
+    pub async fn checkpoint(&mut self, progress: &Progress) -> Result<CommitResult, SessionError> {
         let committed = commit_pending(self, progress).await?;
-        self.before = Some(committed.clone().after(self.before.take()));
+        self.checkpoint_totals = Some(committed.clone().with_earlier(self.checkpoint_totals.take()));
         Ok(committed)
     }
 
@@ -60,7 +60,7 @@ impl Writer {
     pub(crate) async fn try_checkpoint(&mut self, progress: &Progress) -> Result<(), SessionError> {
         // The job references chunks that are in no tree yet, so protecting this commit from a prune does not cover
         // them.
-        self.draws = true;
+        self.references_old_chunks = true;
         match self.checkpoint_if_due(Duration::ZERO, progress).await {
             Err(error) if !error.may_commit_later() => return Err(error),
             Err(error) => tracing::info!(%error, "a checkpoint has failed: the next one includes its work"),
@@ -73,65 +73,65 @@ impl Writer {
     /// stop warning about it until a new loss occurs.
     pub fn accept_loss(&mut self) {
         if std::mem::take(&mut self.base.behind) {
-            let accepted = self.joined.vector.get(LOSSES);
-            self.joined.vector.set(LOSSES, accepted.saturating_add(1));
+            let accepted = self.working.vector.get(ACCEPTED_LOSSES_SLOT);
+            self.working.vector.set(ACCEPTED_LOSSES_SLOT, accepted.saturating_add(1));
             self.dirty = true;
         }
     }
 
     /// Records in the next commit that lost data was abandoned. A copy of the vault may still have that data, and must
     /// not drop it without the user's consent.
-    pub(crate) fn count_given_up(&mut self) {
-        self.joined.vector.set(GIVEN_UP, self.joined.vector.get(GIVEN_UP).saturating_add(1));
+    pub(crate) fn record_abandoned_data(&mut self) {
+        self.working.vector.set(ABANDONED_DATA_SLOT, self.working.vector.get(ABANDONED_DATA_SLOT).saturating_add(1));
     }
 
     /// Commits even if nothing changed, which makes this device known as a writer.
-    pub(in crate::session) async fn begin(mut self) -> Result<Committed, SessionError> {
+    pub(in crate::session) async fn force_commit(mut self) -> Result<CommitResult, SessionError> {
         self.dirty = true;
         self.commit().await
     }
 
     /// Merges commits that other devices have made in the meantime.
-    pub(super) async fn take_in(&mut self, newest: &Heads) -> Result<(), SessionError> {
+    pub(super) async fn merge_heads(&mut self, newest: &Heads) -> Result<(), SessionError> {
         let session = self.session.clone();
         if session.is_guest() {
-            session.history().follow_owners(&mut self.joined, &newest.heads).await;
+            session.history().follow_owners(&mut self.working, &newest.heads).await;
             drop_adopted(self, newest).await?;
         }
-        let mut new_heads = session.history().own_lane(&newest.heads);
-        new_heads.retain(|head| !self.joined.includes(head));
+        let mut new_heads = session.history().superseded_heads(&newest.heads);
+        new_heads.retain(|head| !self.working.includes(head));
         if new_heads.is_empty() {
             return Ok(());
         }
-        if !session.is_guest() && new_heads.iter().any(|head| head.is_guests()) {
+        if !session.is_guest() && new_heads.iter().any(|head| head.is_from_guest()) {
             // Once our head includes a guest's current head, replicas drop its former ones.
-            let mut former = session.history().former(&newest.heads).await;
-            former.retain(|head| !self.joined.includes(head));
+            let mut former = session.history().former_heads(&newest.heads).await;
+            former.retain(|head| !self.working.includes(head));
             new_heads.splice(..0, former);
         }
-        self.upload.indexes_all(false);
-        let theirs = session.history().join(&mut self.upload, &mut self.joined, &new_heads).await?;
+        self.upload.set_index_complete(false);
+        let theirs = session.history().merge(&mut self.upload, &mut self.working, &new_heads).await?;
         self.open_dir = bytes::Bytes::new();
         // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
         // own head, which too few replicas accepted.
-        self.dirty = self.moved
+        self.dirty = self.has_moved_data
             || newest.stale.is_some()
-            || self.joined.parents.len() > 1
-            || ids(&self.joined.files, &self.joined.snapshots) != theirs;
+            || self.working.parents.len() > 1
+            || tree_ids(&self.working.files, &self.working.snapshots) != theirs;
         Ok(())
     }
 
     /// Points the tree roots at their stripes' ids, now that the stripes are stored.
-    pub(in crate::session) fn settle_roots(&mut self) -> Result<(), SessionError> {
-        let files = self.settled(&self.joined.files)?;
-        let snapshots = self.settled(&self.joined.snapshots)?;
-        self.joined.files = files;
-        self.joined.snapshots = snapshots;
+    pub(in crate::session) fn resolve_roots(&mut self) -> Result<(), SessionError> {
+        let files = self.resolved_root(&self.working.files)?;
+        let snapshots = self.resolved_root(&self.working.snapshots)?;
+        self.working.files = files;
+        self.working.snapshots = snapshots;
         Ok(())
     }
 
     /// Returns `root` with its stripe's id filled in. The stripe must have been stored.
-    pub(in crate::session) fn settled(&self, root: &Root) -> Result<Root, SessionError> {
+    pub(in crate::session) fn resolved_root(&self, root: &Root) -> Result<Root, SessionError> {
         let Some(root) = root else { return Ok(None) };
         let pointer = self.upload.resolve(&root.pointer).map_err(crate::vault::VaultError::from)?;
         Ok(Some(Subtree { pointer: pointer.into(), ..root.clone() }))
@@ -139,9 +139,9 @@ impl Writer {
 }
 
 /// Commits, and retries until the outage timeout while too few replicas are reachable.
-async fn commit_through_outage(writer: &mut Writer) -> Result<Committed, SessionError> {
+async fn commit_through_outage(writer: &mut Writer) -> Result<CommitResult, SessionError> {
     let outage = writer.session.inner.outage.clone();
-    let mut until = Until::default();
+    let mut until = RetryDeadline::default();
     let mut before = None;
     loop {
         match commit_pending(writer, &Progress::default()).await {
@@ -166,33 +166,34 @@ async fn commit_through_outage(writer: &mut Writer) -> Result<Committed, Session
 fn commit_pending<'a>(
     writer: &'a mut Writer,
     progress: &'a Progress,
-) -> BoxFuture<'a, Result<Committed, SessionError>> {
+) -> BoxFuture<'a, Result<CommitResult, SessionError>> {
     Box::pin(async {
         let committed = flush_and_commit(writer, progress).await?;
-        dedup::chunks_are_committed(writer).await;
+        dedup::mark_chunks_committed(writer).await;
         Ok(committed)
     })
 }
 
 /// Flushes the pending changes, then merges concurrent heads and tries to commit until an attempt succeeds.
-async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Committed, SessionError> {
-    writer.fold().await?;
+async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<CommitResult, SessionError> {
+    writer.apply_changes().await?;
     // Flush the data first, before racing other writers.
     writer.upload.flush_most(progress).await?;
 
-    let has_fresh_heads = writer.heard.take().is_some_and(|read_at| read_at.elapsed() < FRESH);
-    let mut newest = if has_fresh_heads { None } else { Some(writer.footing.read_heads(&writer.session).await?) };
+    let has_fresh_heads = writer.heads_read_at.take().is_some_and(|read_at| read_at.elapsed() < HEADS_MAX_AGE);
+    let mut newest =
+        if has_fresh_heads { None } else { Some(writer.rollback_guard.read_heads(&writer.session).await?) };
     // The number of heads concurrent with our last acknowledged one.
     let mut acknowledged = None;
     for attempt in 1..=MAX_ATTEMPTS {
         if let Some(newest) = &newest {
-            writer.take_in(newest).await?;
+            writer.merge_heads(newest).await?;
         }
         if !writer.dirty {
             // If a head was unacknowledged, it has reached a quorum since, so the vault did change.
             let unchanged = !std::mem::take(&mut writer.unacknowledged);
             if !unchanged {
-                writer.seen = Some((writer.joined.vector.clone(), writer.joined.time_ms));
+                writer.unsaved_seen = Some((writer.working.vector.clone(), writer.working.time_ms));
                 advance_offline_state(writer, newest.map(|newest| newest.heads).unwrap_or_default());
             }
             return Ok(result(writer, 0, unchanged));
@@ -201,13 +202,13 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
             include_refused(writer, newest);
         }
         // The flag stays set until the data is protected from the prune, because a failed checkpoint may be retried.
-        writer.joined.mixed |= writer.upload.take_doubt();
-        if writer.joined.mixed {
-            writer.outlive(progress).await?;
+        writer.working.has_mixed_live_sets |= writer.upload.take_reused_after_prune();
+        if writer.working.has_mixed_live_sets {
+            writer.protect_from_prune(progress).await?;
         }
         match try_commit(writer, progress).await? {
             Attempt::Acknowledged { concurrent } => {
-                writer.heard = (concurrent == 0).then(Instant::now);
+                writer.heads_read_at = (concurrent == 0).then(Instant::now);
                 if !merge_twin_heads(writer).await {
                     return Ok(result(writer, concurrent, false));
                 }
@@ -233,12 +234,12 @@ async fn back_off_and_read_heads(
     let pause = writer.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..max_pause));
     tokio::time::sleep(pause).await;
 
-    let mut heads = writer.footing.read_heads(&writer.session).await?;
+    let mut heads = writer.rollback_guard.read_heads(&writer.session).await?;
     for head in theirs {
         let is_listed = heads.heads.iter().any(|listed| listed.id() == head.id());
         if !is_listed && belongs_to_vault(writer, &head) {
             heads.heads.push(head);
-            heads.stale.get_or_insert(Stale::NotWrittenBack);
+            heads.stale.get_or_insert(StaleReason::NotWrittenBack);
         }
     }
     Ok(heads)
@@ -247,7 +248,7 @@ async fn back_off_and_read_heads(
 /// Merges the snapshots of another machine that wrote with this guest's key at the same instant. Given two heads
 /// with equal vectors, replicas keep one as current and the other as former. Returns whether to commit again.
 async fn merge_twin_heads(writer: &mut Writer) -> bool {
-    let Some((own, vector)) = writer.joined.parents.first().filter(|_| writer.session.is_guest()).cloned() else {
+    let Some((own, vector)) = writer.working.parents.first().filter(|_| writer.session.is_guest()).cloned() else {
         return false;
     };
     let session = writer.session.clone();
@@ -256,19 +257,19 @@ async fn merge_twin_heads(writer: &mut Writer) -> bool {
     if twins.is_empty() {
         return false;
     }
-    writer.rival = true;
+    writer.key_used_elsewhere = true;
     // The replaced head may be ours.
     if let Ok(newest) = session.history().read_heads().await {
-        let is_new = |head: &SignedHead| head.vector == vector || !writer.joined.includes(head);
-        twins.extend(session.history().own_lane(&newest.heads).into_iter().filter(is_new));
+        let is_new = |head: &SignedHead| head.vector == vector || !writer.working.includes(head);
+        twins.extend(session.history().superseded_heads(&newest.heads).into_iter().filter(is_new));
     }
     twins.retain(|head| head.id() != own.head);
-    let before = ids(&writer.joined.files, &writer.joined.snapshots);
-    if let Err(error) = session.history().join(&mut writer.upload, &mut writer.joined, &twins).await {
+    let before = tree_ids(&writer.working.files, &writer.working.snapshots);
+    if let Err(error) = session.history().merge(&mut writer.upload, &mut writer.working, &twins).await {
         // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
         tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
     }
-    writer.dirty |= ids(&writer.joined.files, &writer.joined.snapshots) != before;
+    writer.dirty |= tree_ids(&writer.working.files, &writer.working.snapshots) != before;
     writer.dirty
 }
 
@@ -280,12 +281,12 @@ fn belongs_to_vault(writer: &Writer, head: &SignedHead) -> bool {
 /// Starts a guest's tree anew once an owner's head includes its last head. The owner may have forgotten and pruned
 /// those snapshots since.
 async fn drop_adopted(writer: &mut Writer, newest: &Heads) -> Result<(), SessionError> {
-    let own = &writer.joined.vector;
-    let includes = |head: &SignedHead| !head.is_guests() && head.vector.compare(own) == Causality::After;
+    let own = &writer.working.vector;
+    let includes = |head: &SignedHead| !head.is_from_guest() && head.vector.compare(own) == Causality::After;
     if newest.stale.is_none() && *own != VersionVector::default() && newest.heads.iter().any(includes) {
         let keys = writer.session.inner.keys.clone();
         let changes = writer.uncommitted.clone();
-        writer.joined.snapshots = tree::apply(&mut writer.upload, &keys, &None, changes).await?;
+        writer.working.snapshots = tree::apply(&mut writer.upload, &keys, &None, changes).await?;
     }
     Ok(())
 }
@@ -294,10 +295,10 @@ async fn drop_adopted(writer: &mut Writer, newest: &Heads) -> Result<(), Session
 /// hold it. If another machine shares our number, its acknowledged heads are merged by now and take precedence.
 fn include_refused(writer: &mut Writer, newest: &Heads) {
     let refused = writer.refused.take().filter(|_| newest.stale.is_none());
-    if let Some(Counter { number, counter, .. }) = refused
-        && writer.joined.vector.get(number) < counter
+    if let Some(WriterCounter { number, counter, .. }) = refused
+        && writer.working.vector.get(number) < counter
     {
-        writer.joined.vector.set(number, counter);
+        writer.working.vector.set(number, counter);
     }
 }
 
@@ -312,17 +313,17 @@ enum Attempt {
 /// Makes one attempt to write the tree, the commit and the head.
 async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt, SessionError> {
     let inner = writer.session.inner.clone();
-    scheme_choice::note_scheme(writer).await?;
+    scheme_choice::stage_choice(writer).await?;
     let counter = next_counter(writer)?;
-    let mut vector = writer.joined.vector.clone();
+    let mut vector = writer.working.vector.clone();
     vector.set(counter.number, counter.counter);
 
     // Store the commit object.
     let now = inner.clock.now_ms();
-    let parents = writer.joined.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
+    let parents = writer.working.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
     let commit = Commit {
-        files: writer.joined.files.clone(),
-        snapshots: writer.joined.snapshots.clone(),
+        files: writer.working.files.clone(),
+        snapshots: writer.working.snapshots.clone(),
         parents,
         vector: vector.clone(),
         time_ms: now,
@@ -331,13 +332,13 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
     let (id, pending) = writer.upload.store(&commit).await?;
     writer.upload.flush(progress).await?;
     let catalog_sync = writer.session.offline().begin_catalog_sync();
-    writer.footing.confirm(&writer.session).await?;
+    writer.rollback_guard.confirm(&writer.session).await?;
 
     // Sign a head that points to the commit, and check that readers can decode it.
     let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
-    writer.settle_roots()?;
+    writer.resolve_roots()?;
     let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
-    let (live_set, live_set_hash) = writer.joined.live_set;
+    let (live_set, live_set_hash) = writer.working.live_set;
     let head = Head {
         cluster: writer.session.cluster_id(),
         device: inner.cert.clone(),
@@ -354,7 +355,7 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
     // The counter is now spent, whatever happens. After a checkpoint the counter file is already marked unclean. A
     // guest never changes its number, though, so it must save every count.
     if writer.acknowledged.take().is_none() || writer.session.is_guest() {
-        writer.seat.set_counter(&Counter { clean: false, ..counter })?;
+        writer.seat.set_counter(&WriterCounter { clean: false, ..counter })?;
     }
     if let Some(hook) = &writer.before_sending {
         hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
@@ -372,7 +373,7 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
         Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
         Err(WriteHeadError::Dominated(theirs)) => return Ok(Attempt::Superseded(theirs)),
         // Another device has pruned the vault, so merge its state first.
-        Err(WriteHeadError::StaleSweep(_)) => {
+        Err(WriteHeadError::StaleLiveSet(_)) => {
             writer.refused = Some(counter);
             return Ok(Attempt::Superseded(Vec::new()));
         }
@@ -384,7 +385,7 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
 
     // The counter is clean only now: a head that too few replicas accepted may still appear, and others may build on
     // it.
-    writer.acknowledged = Some(Counter { clean: true, ..counter });
+    writer.acknowledged = Some(WriterCounter { clean: true, ..counter });
     if let Some(sync) = catalog_sync
         && let Ok(Err(error)) = sync.result().await
     {
@@ -399,13 +400,13 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
 
 /// Records the new heads in the state that this device shows while it is offline.
 fn advance_offline_state(writer: &Writer, heads: Vec<SignedHead>) {
-    let has_same_files = writer.joined.files.as_ref().map(|root| root.id) == writer.base.files_id();
+    let has_same_files = writer.working.files.as_ref().map(|root| root.id) == writer.base.files_id();
     let effect = if has_same_files { CommitEffect::Other } else { CommitEffect::LiveFiles };
     writer.session.offline().advance_offline_state(heads, effect);
 }
 
 /// Returns the version vector entry for this writer's next head.
-fn next_counter(writer: &Writer) -> Result<Counter, SessionError> {
+fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionError> {
     let inner = &writer.session.inner;
     let saved = match writer.acknowledged {
         Some(counter) => Some(counter),
@@ -414,17 +415,17 @@ fn next_counter(writer: &Writer) -> Result<Counter, SessionError> {
     if let Some(number) = inner.cert.guest_number() {
         // A guest never changes its number. The vault may know a higher count than a restored machine does.
         let sent = saved.filter(|saved| saved.number == number).map_or(0, |saved| saved.counter);
-        let known = writer.joined.vector.get(number).max(writer.base.vector.get(number));
+        let known = writer.working.vector.get(number).max(writer.base.vector.get(number));
         let counter = sent.max(known).saturating_add(1);
-        return Ok(Counter { number, counter, clean: true });
+        return Ok(WriterCounter { number, counter, clean: true });
     }
-    Ok(counter_after(saved, &writer.joined.vector, || inner.with_rng(Rng::next_u64)))
+    Ok(counter_after(saved, &writer.working.vector, || inner.with_rng(Rng::next_u64)))
 }
 
 /// Saves the newest state that this device has seen.
 fn remember(writer: &mut Writer) -> Result<(), SessionError> {
-    let Some((vector, time_ms)) = writer.seen.take() else { return Ok(()) };
-    writer.remembered = Some(Instant::now());
+    let Some((vector, time_ms)) = writer.unsaved_seen.take() else { return Ok(()) };
+    writer.seen_saved_at = Some(Instant::now());
     writer.session.history().remember_vector(&vector, time_ms)
 }
 
@@ -446,46 +447,46 @@ fn adopt_as_base(
     vector: VersionVector,
     commit: Commit,
 ) -> Result<(), SessionError> {
-    writer.seen = Some((vector.clone(), commit.time_ms));
-    writer.footing.raise(&vector, commit.time_ms);
-    if writer.remembered.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
+    writer.unsaved_seen = Some((vector.clone(), commit.time_ms));
+    writer.rollback_guard.advance(&vector, commit.time_ms);
+    if writer.seen_saved_at.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
         remember(writer)?;
     }
-    let parent = crate::vault::commit::Parent { head: head.id(), commit: root };
-    writer.joined.parents = vec![(parent, vector.clone())];
+    let parent = crate::vault::commit::CommitParent { head: head.id(), commit: root };
+    writer.working.parents = vec![(parent, vector.clone())];
     if !writer.session.is_guest() {
         writer.base.vector = vector.clone();
     }
-    writer.joined.vector = vector;
-    writer.joined.time_ms = commit.time_ms;
-    writer.joined.host = commit.host.clone();
+    writer.working.vector = vector;
+    writer.working.time_ms = commit.time_ms;
+    writer.working.host = commit.host.clone();
     writer.dirty = false;
-    writer.moved = false;
+    writer.has_moved_data = false;
     writer.unacknowledged = false;
     if writer.session.is_guest() {
         writer.uncommitted.clear();
         // The rest of the vault is unchanged.
         return Ok(());
     }
-    scheme_choice::scheme_is_noted(writer);
-    writer.base.root = writer.joined.files.clone();
-    writer.base.snapshots = writer.joined.snapshots.clone();
-    writer.base.freshness = writer.joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale);
-    writer.base.unread = false;
-    writer.base.unheard = writer.joined.unheard.clone();
+    scheme_choice::confirm_choice(writer);
+    writer.base.root = writer.working.files.clone();
+    writer.base.snapshots = writer.working.snapshots.clone();
+    writer.base.freshness = writer.working.describe_missing().map_or(Freshness::Current, Freshness::PossiblyStale);
+    writer.base.has_unmerged_owner = false;
+    writer.base.unmerged_guests = writer.working.unmerged_guests.clone();
     writer.base.committed_ms = commit.time_ms;
     writer.base.host = commit.host;
     writer.base.files = writer.base.root.as_ref().map_or(0, |root| root.count);
     writer.base.bytes = writer.base.root.as_ref().map_or(0, |root| root.size);
     writer.base.heads = 1;
-    writer.base.live_set = Some(writer.joined.live_set.1);
+    writer.base.live_set = Some(writer.working.live_set.1);
     writer.base.rollback = None;
     writer.base.overlay = std::sync::Arc::default();
     Ok(())
 }
 
 /// Builds the caller's report of a commit, and resets the upload's totals.
-fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> Committed {
+fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> CommitResult {
     let totals = writer.upload.take_totals();
     let scheme = writer.upload.scheme();
     // Metadata stripes may survive more losses, but the data does not.
@@ -493,7 +494,7 @@ fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> Committed 
     let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
         let nodes = if losses_survived == 1 { "node" } else { "nodes" };
         let cluster = writer.session.cluster();
-        let lack = if cluster.count_not_silent() < scheme.n() { "were up" } else { "had room" };
+        let lack = if cluster.count_responsive() < scheme.n() { "were up" } else { "had room" };
         format!(
             "too few nodes {lack} for all pieces of {scheme}: until repair has made it whole, no more than \
                  {losses_survived} {nodes} may be lost, then {}",
@@ -504,16 +505,16 @@ fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> Committed 
     let narrowed = (totals.stripes > 0 && scheme.m() < usual.m())
         .then(|| format!("too few nodes could take pieces of {usual}, so this data is coded {scheme}"));
     let degraded = narrowed.into_iter().chain(degraded).reduce(|first, second| format!("{first}; {second}"));
-    Committed {
+    CommitResult {
         stripes: totals.stripes,
         bytes_stored: totals.bytes,
         losses_survived,
         degraded,
-        files: writer.joined.files.as_ref().map_or(0, |root| root.count),
-        bytes: writer.joined.files.as_ref().map_or(0, |root| root.size),
+        files: writer.working.files.as_ref().map_or(0, |root| root.count),
+        bytes: writer.working.files.as_ref().map_or(0, |root| root.size),
         concurrent,
-        conflicts: std::mem::take(&mut writer.joined.conflicts),
-        rival: writer.rival,
+        conflicts: std::mem::take(&mut writer.working.conflicts),
+        key_used_elsewhere: writer.key_used_elsewhere,
         unchanged,
     }
 }
@@ -528,8 +529,8 @@ impl Drop for Writer {
 
 /// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
 /// this machine, whose head need not include ours.
-fn head_including(heads: &[SignedHead], counter: Counter) -> Option<&SignedHead> {
-    heads.iter().find(|head| !head.is_guests() && head.vector.get(counter.number) == counter.counter)
+fn head_including(heads: &[SignedHead], counter: WriterCounter) -> Option<&SignedHead> {
+    heads.iter().find(|head| !head.is_from_guest() && head.vector.get(counter.number) == counter.counter)
 }
 
 /// Returns the counter for a head built on `joined`. The saved number continues if `joined` includes exactly the heads
@@ -539,16 +540,18 @@ fn head_including(heads: &[SignedHead], counter: Counter) -> Option<&SignedHead>
 /// replicas accepted it or the user accepted a rollback. If we kept the number and that head reappeared, a merge would
 /// treat it as an ancestor and its files as deleted. A count in `joined` above the saved one means that this machine
 /// was restored from an older image.
-fn counter_after(saved: Option<Counter>, joined: &VersionVector, draw: impl FnMut() -> u64) -> Counter {
+fn counter_after(saved: Option<WriterCounter>, joined: &VersionVector, draw: impl FnMut() -> u64) -> WriterCounter {
     let saved =
         saved.filter(|saved| saved.clean && joined.get(saved.number) == saved.counter && saved.counter < u64::MAX);
     match saved {
-        Some(saved) => Counter { counter: saved.counter + 1, ..saved },
+        Some(saved) => WriterCounter { counter: saved.counter + 1, ..saved },
         None => {
-            let unused = |number: &u64| ![LOSSES, GIVEN_UP].contains(number) && joined.get(*number) == 0;
+            let unused = |number: &u64| {
+                ![ACCEPTED_LOSSES_SLOT, ABANDONED_DATA_SLOT].contains(number) && joined.get(*number) == 0
+            };
             // A collision of 64 random bits is very unlikely, but free to rule out.
             let number = std::iter::repeat_with(draw).find(unused).unwrap_or_default();
-            Counter { number, counter: 1, clean: true }
+            WriterCounter { number, counter: 1, clean: true }
         }
     }
 }
@@ -566,7 +569,8 @@ mod tests {
                 joined.set(number, seen);
             }
             let mut drawn = [5, 9].into_iter();
-            let after = counter_after(Some(Counter { number, counter, clean }), &joined, || drawn.next().unwrap());
+            let after =
+                counter_after(Some(WriterCounter { number, counter, clean }), &joined, || drawn.next().unwrap());
             (after.number, after.counter)
         };
         assert_eq!(next(7, 3, true, 3), (7, 4));
@@ -577,7 +581,7 @@ mod tests {
         assert_eq!(next(7, u64::MAX, true, u64::MAX), (9, 1));
         assert_eq!(
             counter_after(None, &VersionVector::default(), || 4),
-            Counter { number: 4, counter: 1, clean: true }
+            WriterCounter { number: 4, counter: 1, clean: true }
         );
     }
 }

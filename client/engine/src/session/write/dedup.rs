@@ -13,14 +13,14 @@ use potluck_proto::id::StripeId;
 use rand::RngExt;
 
 use super::writer::Writer;
-use crate::cluster::Proved;
-use crate::cluster::missing::ASKED_AT_ONCE;
-use crate::local::catalog::chunks::{Basis, Followed, Index};
+use crate::cluster::StripeAudit;
+use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
+use crate::local::catalog::chunks::{ChunkIndex, FollowedLiveSet, LivenessBasis};
 use crate::local::recovery;
-use crate::session::read::survey::PARTS;
-use crate::session::read::traversal::{Traversal, Trees, Visit, Whose, all_trees};
+use crate::session::read::survey::MAX_CONCURRENT_PARTS;
+use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit, all_trees};
 use crate::session::{Reader, Session, SessionError};
-use crate::vault::content::References;
+use crate::vault::content::ContentRefs;
 use crate::vault::entry::{ChunkRef, Entry};
 use crate::vault::pointer::Pointer;
 use crate::vault::tree::{Root, Subtree};
@@ -31,7 +31,7 @@ const INDEX_BATCH_LEN: usize = 10_000;
 /// Maximum audits of an interrupted upload's stripes. A node that is up may be too busy to answer the first.
 const MAX_AUDIT_ATTEMPTS: usize = 3;
 
-fn has_enough_shards(proved: &Proved) -> bool {
+fn has_enough_shards(proved: &StripeAudit) -> bool {
     proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k())
 }
 
@@ -40,25 +40,25 @@ impl Writer {
     /// reads the parts of the vault's trees that the catalog lacks. Without it, only chunks already indexed count.
     ///
     /// Uploads work without an index, so a local disk failure is not an error.
-    pub async fn know_chunks(&mut self, everything: bool) -> Result<(), SessionError> {
+    pub async fn load_chunk_index(&mut self, everything: bool) -> Result<(), SessionError> {
         open_index(self).await?;
         if everything { index_all_trees(self).await } else { Ok(()) }
     }
 
     /// Sets the zstd level, 1 to 19. Call it before preparing any file.
-    pub fn compress(&self, level: i32) {
-        self.upload.compress(level);
+    pub(crate) fn set_compression_level(&self, level: i32) {
+        self.upload.set_compression_level(level);
     }
 
-    /// Like [`Writer::know_chunks`], but nodes must prove that they hold the chunks. Currently unreadable stripes may
-    /// be lost, so their chunks are uploaded again if a local file still has them.
-    pub async fn prove_chunks(&mut self) -> Result<(), SessionError> {
-        self.know_chunks(true).await?;
+    /// Like [`Writer::load_chunk_index`], but nodes must prove that they hold the chunks. Currently unreadable stripes
+    /// may be lost, so their chunks are uploaded again if a local file still has them.
+    pub(crate) async fn audit_known_chunks(&mut self) -> Result<(), SessionError> {
+        self.load_chunk_index(true).await?;
         // The index may have gaps, and lacks the snapshots of other devices.
         let trees = all_trees(&self.base.root, &self.base.snapshots);
         let mut stripes = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
         stripes.extend(self.session.reader(&self.base).with_catalog().survey(trees).await.footprint.stripes());
-        for batch in Vec::from_iter(stripes).chunks(ASKED_AT_ONCE) {
+        for batch in Vec::from_iter(stripes).chunks(MAX_STRIPES_PER_REQUEST) {
             let proved = self.session.cluster().auditor().prove(batch, &mut BTreeSet::new()).await;
             mark_lost(self, proved.into_iter().filter(|(_, it)| !has_enough_shards(it)).map(|it| it.0).collect());
         }
@@ -67,7 +67,7 @@ impl Writer {
 }
 
 fn mark_lost(writer: &Writer, stripes: Vec<StripeId>) {
-    writer.session.inner.fetcher.doubt(stripes.iter().copied());
+    writer.session.inner.fetcher.mark_suspect(stripes.iter().copied());
     writer.upload.lost().extend(stripes);
 }
 
@@ -81,10 +81,10 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     let k = writer.upload.scheme().k();
     // Nodes take a while to notice a loss, and the catalog would hide it meanwhile, so also probe a random sample.
     let start = session.inner.with_rng(RngExt::random);
-    let batch = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
+    let batch = session.inner.fetcher.catalog().stripes_with_objects(start, MAX_STRIPES_PER_REQUEST);
     let (is_reported, missing) = tokio::join!(
-        session.cluster().auditor().misses_data(session.vault_id()),
-        session.cluster().auditor().missing_among_present(&batch)
+        session.cluster().auditor().has_lost_data(session.vault_id()),
+        session.cluster().auditor().find_missing_on_reachable(&batch)
     );
     let missing = missing.lost(k);
     if !is_reported && missing.is_empty() {
@@ -92,7 +92,7 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     }
 
     // If `trees` use none of the missing stripes in the sample, a full check is not needed.
-    let trees = trees.into_iter().map(|tree| (Whose::Files, tree)).collect();
+    let trees = trees.into_iter().map(|tree| (TreeLabel::Files, tree)).collect();
     let survey = session.reader(&writer.base).with_catalog().survey(trees).await;
     if !is_reported && missing.iter().all(|stripe| survey.footprint.bytes_in(stripe) == 0) {
         return mark_lost(writer, missing);
@@ -102,7 +102,7 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     let mut known = writer.upload.index().map(|index| index.stripes()).unwrap_or_default();
     known.extend(survey.footprint.stripes());
     known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-    mark_lost(writer, session.cluster().auditor().missing_among(&Vec::from_iter(known)).await.lost(k));
+    mark_lost(writer, session.cluster().auditor().find_missing(&Vec::from_iter(known)).await.lost(k));
 }
 
 /// Makes the writer reuse chunks without asking the nodes, except for those already found to be lost. This suits a
@@ -113,14 +113,14 @@ pub(crate) fn skip_reuse_checks(writer: &Writer) {
 }
 
 /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
-pub(crate) async fn has_lost(writer: &Writer, file: &Entry) -> bool {
+pub(crate) async fn needs_lost_data(writer: &Writer, file: &Entry) -> bool {
     let keys = &writer.session.inner.keys;
     let lost = writer.upload.lost();
     let mut has_lost = false;
-    let mut references = References::of(file);
+    let mut references = ContentRefs::of(file);
     // Returning true skips a chunk list, so a lost list is not read.
     let mut note = |item: &ChunkRef, _| {
-        has_lost |= lost.has(item);
+        has_lost |= lost.contains_chunk(item);
         has_lost
     };
     while !lost.is_empty() && matches!(references.next_new(&writer.upload, keys, &mut note).await, Ok(Some(_))) {}
@@ -129,7 +129,7 @@ pub(crate) async fn has_lost(writer: &Writer, file: &Entry) -> bool {
 
 /// Whether the nodes that are up can serve all of a file. This writer's own new stripes count as readable.
 pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
-    let mut references = References::of(file);
+    let mut references = ContentRefs::of(file);
     let mut stripes = BTreeSet::new();
     loop {
         match references.next_new(&writer.upload, &writer.session.inner.keys, |_, _| false).await {
@@ -138,17 +138,19 @@ pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
             Err(_) => return false,
         }
     }
-    writer.session.cluster().auditor().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
+    writer.session.cluster().auditor().find_missing_on_reachable(&Vec::from_iter(stripes)).await.stripes.is_empty()
 }
 
 /// Opens the index for the newest live set. Returns the stripes of interrupted uploads that passed an audit.
-pub(in crate::session) async fn open_index(writer: &mut Writer) -> Result<BTreeMap<StripeId, Proved>, SessionError> {
+pub(in crate::session) async fn open_index(
+    writer: &mut Writer,
+) -> Result<BTreeMap<StripeId, StripeAudit>, SessionError> {
     writer.upload.write_to_catalog();
     if writer.upload.index().is_some() {
         return Ok(BTreeMap::new());
     }
     let session = writer.session.clone();
-    let live_set = writer.joined.live_set;
+    let live_set = writer.working.live_set;
     let list = if live_set.0 == 0 { None } else { Some(session.liveness().live_set_of(live_set).await) };
     let list = list.and_then(|list| {
         list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
@@ -156,14 +158,15 @@ pub(in crate::session) async fn open_index(writer: &mut Writer) -> Result<BTreeM
     let owner = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
     let catalog = session.inner.fetcher.catalog().clone();
     let owner = owner.inspect_err(|error| catalog.warn(error)).ok();
-    let opened = session.inner.executor.run(move || Index::open(catalog, &owner?, Followed(live_set, list))).await?;
+    let opened =
+        session.inner.executor.run(move || ChunkIndex::open(catalog, &owner?, FollowedLiveSet(live_set, list))).await?;
     let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
     writer.upload.use_index(index.clone());
     Ok(adopt_uncommitted(&session, &index).await)
 }
 
 /// Marks all chunks that this writer has indexed as committed.
-pub(super) async fn chunks_are_committed(writer: &Writer) {
+pub(super) async fn mark_chunks_committed(writer: &Writer) {
     if let Some(index) = writer.upload.index().cloned() {
         // A failure is harmless: the next writer then audits these stripes.
         let _ = writer.session.inner.executor.run(move || index.set_committed()).await;
@@ -186,10 +189,10 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
                 || session.snapshot_list().inherits(it)
         });
         let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
-        let basis = base.live_set.map_or(Basis::Unknown, Basis::Needed);
+        let basis = base.live_set.map_or(LivenessBasis::Unknown, LivenessBasis::Needed);
         let indexer = TreeIndexer { session, reader: session.reader(base).with_catalog(), index, basis };
-        if indexer.index_trees(roots.map(|root| (Whose::Files, root.clone())).collect()).await? {
-            writer.upload.indexes_all(true);
+        if indexer.index_trees(roots.map(|root| (TreeLabel::Files, root.clone())).collect()).await? {
+            writer.upload.set_index_complete(true);
         }
         Ok(())
     })
@@ -197,9 +200,9 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
 
 /// Audits the stripes of interrupted uploads, which no verdict covers. Returns those that are readable, and can be
 /// reused.
-async fn adopt_uncommitted(session: &Session, index: &Index) -> BTreeMap<StripeId, Proved> {
+async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<StripeId, StripeAudit> {
     let mut adopted = BTreeMap::new();
-    for batch in Vec::from_iter(index.uncommitted()).chunks(ASKED_AT_ONCE) {
+    for batch in Vec::from_iter(index.uncommitted()).chunks(MAX_STRIPES_PER_REQUEST) {
         let mut open = batch.to_vec();
         for _ in 0..MAX_AUDIT_ATTEMPTS {
             let mut silent = BTreeSet::new();
@@ -231,35 +234,36 @@ async fn adopt_uncommitted(session: &Session, index: &Index) -> BTreeMap<StripeI
 struct TreeIndexer<'a> {
     session: &'a Session,
     reader: Reader,
-    index: Arc<Index>,
-    basis: Basis,
+    index: Arc<ChunkIndex>,
+    basis: LivenessBasis,
 }
 
 impl TreeIndexer<'_> {
     /// Returns whether the index covers these trees now.
-    async fn index_trees(&self, trees: Trees) -> Result<bool, SessionError> {
-        let mut upper = self.traversal(trees).above_parts();
+    async fn index_trees(&self, trees: LabeledRoots) -> Result<bool, SessionError> {
+        let mut upper = self.traversal(trees).collecting_parts();
         let (mut is_complete, objects) = self.index_chunks(&mut upper).await?;
-        let mut parts = stream::iter(upper.into_parts()).map(|part| self.index_part(part)).buffered(PARTS);
+        let mut parts =
+            stream::iter(upper.into_parts()).map(|part| self.index_part(part)).buffered(MAX_CONCURRENT_PARTS);
         while let Some(has_part) = parts.next().await {
             is_complete &= has_part?;
         }
         self.add(Vec::new(), if is_complete { objects } else { Vec::new() }).await?;
         let index = self.index.clone();
-        self.session.inner.executor.run(move || index.settle()).await?;
+        self.session.inner.executor.run(move || index.flush_lookup_table()).await?;
         Ok(is_complete)
     }
 
-    fn index_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, Result<bool, SessionError>> {
+    fn index_part(&self, (whose, part): (TreeLabel, Subtree)) -> BoxFuture<'_, Result<bool, SessionError>> {
         Box::pin(async move {
-            self.reader.gather(&part).await;
+            self.reader.prefetch_part(&part).await;
             let (is_complete, objects) = self.index_chunks(&mut self.traversal(vec![(whose, Some(part))])).await?;
             self.add(Vec::new(), if is_complete { objects } else { Vec::new() }).await?;
             Ok(is_complete)
         })
     }
 
-    fn traversal(&self, trees: Trees) -> Traversal<'_> {
+    fn traversal(&self, trees: LabeledRoots) -> Traversal<'_> {
         Traversal::over(self.reader.keys(), trees).skipping(|object| self.index.covers(object))
     }
 
@@ -270,12 +274,12 @@ impl TreeIndexer<'_> {
         let mut objects = Vec::new();
         let mut chunks = Vec::new();
         while let Some(visit) = traversal.next(&self.reader).await {
-            match (visit.place(), visit) {
+            match (visit.location(), visit) {
                 (Some(at), Visit::Chunk(_, chunk)) => chunks.push((chunk, at)),
                 (Some(at), Visit::Object(_)) => objects.push(at),
                 // Chunks below an unreadable part will be uploaded again.
-                (_, Visit::Wrong(part)) => {
-                    tracing::debug!(error = %part.why, "cannot index a part of the vault");
+                (_, Visit::Unreadable(part)) => {
+                    tracing::debug!(error = %part.error, "cannot index a part of the vault");
                     is_complete = false;
                 }
                 _ => {}

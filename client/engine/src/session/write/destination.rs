@@ -6,29 +6,29 @@ use bytes::Bytes;
 use potluck_proto::stripe::SignedHeader;
 use potluck_sys::executor::Executor;
 
-use crate::cluster::{Cluster, Flow, Placed, PutError};
-use crate::session::clock::Clock;
+use crate::cluster::{Cluster, PutError, StripePlacement, UploadContext};
+use crate::session::clock::SessionClock;
 use crate::session::keyring::Keyring;
-use crate::session::outage::{Outage, Until};
+use crate::session::outage::{OutagePolicy, RetryDeadline};
 use crate::session::read::fetch::Fetcher;
 use crate::session::{Session, SessionError};
 use crate::vault::keys::VaultKeys;
 
 /// The parts of a session that an upload's background tasks need.
-pub(super) struct Destination {
+pub(super) struct UploadDestination {
     pub(super) keys: VaultKeys,
     pub(super) cluster: Cluster,
     /// Reads data that is already stored.
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) executor: Executor,
-    pub(super) clock: Arc<Clock>,
+    pub(super) clock: Arc<SessionClock>,
     /// Whether the device keeps an offline state, which needs the uploaded tree nodes in the catalog.
-    pub(super) keeps_names: bool,
-    outage: Arc<Outage>,
+    pub(super) has_offline_state: bool,
+    outage: Arc<OutagePolicy>,
     keyring: Arc<Keyring>,
 }
 
-impl Destination {
+impl UploadDestination {
     pub(super) fn of(session: &Session) -> Self {
         let inner = &session.inner;
         Self {
@@ -37,7 +37,7 @@ impl Destination {
             fetcher: inner.fetcher.clone(),
             executor: inner.executor.clone(),
             clock: inner.clock.clone(),
-            keeps_names: session.offline().has_offline_state(),
+            has_offline_state: session.offline().has_offline_state(),
             outage: inner.outage.clone(),
             keyring: inner.keyring.clone(),
         }
@@ -49,9 +49,9 @@ impl Destination {
         header: &SignedHeader,
         shards: &[Bytes],
         live_set: u64,
-        flow: Flow<'_>,
-    ) -> Result<Placed, SessionError> {
-        let mut until = Until::default();
+        flow: UploadContext<'_>,
+    ) -> Result<StripePlacement, SessionError> {
+        let mut until = RetryDeadline::default();
         loop {
             self.keyring.may_seal()?;
             match self.cluster.writer().put(header, shards.to_vec(), live_set, true, flow).await {
@@ -63,7 +63,7 @@ impl Destination {
                 }
                 Err(error) => return Err(SessionError::Put(error)),
                 Ok(placed) => {
-                    self.cluster.give_to_copies(header, shards).await;
+                    self.cluster.write_to_copies(header, shards).await;
                     return Ok(placed);
                 }
             }

@@ -10,9 +10,9 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use potluck_proto::id::ChunkId;
-use potluck_sys::buffers::{Buffer, Pool};
+use potluck_sys::buffers::{BufferPool, PooledBuffer};
 
-use crate::session::read::holes::{Holes, ZEROS, ZerosId, is_zeros};
+use crate::session::read::holes::{SparseRead, ZEROS, ZerosId, is_zeros};
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MAX, CHUNK_MIN, Chunker};
 use crate::vault::keys::VaultKeys;
 use crate::vault::seal;
@@ -29,27 +29,27 @@ const POOL_LIMIT: usize = 4 * BUFFER_LEN;
 /// Maximum chunks of a sparse file's hole per batch. Each one is compressed until the first has been packed.
 const MAX_HOLE_CHUNKS: usize = 32;
 
-static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
 /// Buffers for the start of a source, one for each thread that reads.
-static HEAD_POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(16 * CHUNK_MIN));
+static HEAD_POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(16 * CHUNK_MIN));
 
 /// A chunk with its id.
-pub(super) struct Named {
+pub(super) struct HashedChunk {
     pub(super) id: ChunkId,
     pub(super) plain: Bytes,
 }
 
 /// The result of reading the start of a source.
-pub(super) enum Begun<R> {
+pub(super) enum SourceStart<R> {
     /// The whole source, at most [`CHUNK_MIN`] bytes.
     Whole(Vec<u8>),
     /// The source is longer, and must be chunked.
-    More(Box<Intake<R>>),
+    More(Box<ChunkReader<R>>),
 }
 
 /// Reads a source and cuts it into batches of chunks.
-pub(in crate::session) struct Intake<R> {
+pub(in crate::session) struct ChunkReader<R> {
     source: R,
     chunker: Chunker,
     keys: VaultKeys,
@@ -67,32 +67,32 @@ pub(in crate::session) struct Intake<R> {
 enum Buffered {
     /// The start of the source. Many sources may be open at once, so a full buffer is only taken for the first batch.
     Head(Vec<u8>),
-    Buffer(Buffer),
+    Buffer(PooledBuffer),
     /// The source has ended.
     Nothing,
 }
 
 /// Consecutive chunks of a source.
 #[derive(Default)]
-pub(in crate::session) struct Part {
-    pub(super) chunks: Vec<Named>,
+pub(in crate::session) struct ChunkBatch {
+    pub(super) chunks: Vec<HashedChunk>,
     /// Bytes read for this batch.
-    pub(super) read: usize,
-    pub(super) last: bool,
+    pub(super) bytes_read: usize,
+    pub(super) is_last: bool,
 }
 
 /// Reads the beginning of a source.
-pub(in crate::session) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<Begun<R>> {
+pub(in crate::session) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<SourceStart<R>> {
     // Reading into a growing vector would take many system calls.
     let mut buffer = HEAD_POOL.take(CHUNK_MIN + 1);
     let len = fill(&mut source, &mut buffer)?;
     let head = buffer[..len].to_vec();
     if head.len() <= CHUNK_MIN {
-        return Ok(Begun::Whole(head));
+        return Ok(SourceStart::Whole(head));
     }
     let chunker = Chunker::new(keys.chunking_seed());
     let filled = head.len();
-    Ok(Begun::More(Box::new(Intake {
+    Ok(SourceStart::More(Box::new(ChunkReader {
         source,
         chunker,
         keys: keys.clone(),
@@ -104,13 +104,13 @@ pub(in crate::session) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io:
     })))
 }
 
-impl<R: Holes> Intake<R> {
+impl<R: SparseRead> ChunkReader<R> {
     pub(super) fn skip_holes(&mut self) {
         self.skip_zeros = R::skip_zeros;
     }
 }
 
-impl<R: Read> Intake<R> {
+impl<R: Read> ChunkReader<R> {
     /// Discards the bytes read so far, and continues at the chunk boundary to which `seek` moves the source.
     pub(super) fn restart(&mut self, seek: impl FnOnce(&mut R) -> io::Result<()>) -> io::Result<()> {
         self.buffered = Buffered::Buffer(POOL.take(BUFFER_LEN));
@@ -120,13 +120,14 @@ impl<R: Read> Intake<R> {
     }
 
     /// Reads until the buffer is full or the source ends. All batches after the last one are empty.
-    pub(super) fn next(&mut self) -> io::Result<Part> {
+    pub(super) fn next(&mut self) -> io::Result<ChunkBatch> {
         // If the held bytes are all zeros, the zeros that follow can be returned before them.
         if matches!(&self.buffered, Buffered::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
             && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, MAX_HOLE_CHUNKS)?
         {
-            let chunks = (0..count).map(|_| Named { id: self.zeros.get(&self.keys), plain: ZEROS.clone() }).collect();
-            return Ok(Part { chunks, read: count * CHUNK_MAX, last: false });
+            let chunks =
+                (0..count).map(|_| HashedChunk { id: self.zeros.get(&self.keys), plain: ZEROS.clone() }).collect();
+            return Ok(ChunkBatch { chunks, bytes_read: count * CHUNK_MAX, is_last: false });
         }
         let is_first = matches!(self.buffered, Buffered::Head(_));
         let mut buffer = match std::mem::replace(&mut self.buffered, Buffered::Nothing) {
@@ -136,25 +137,25 @@ impl<R: Read> Intake<R> {
                 buffer
             }
             Buffered::Buffer(buffer) => buffer,
-            Buffered::Nothing => return Ok(Part { last: true, ..Part::default() }),
+            Buffered::Nothing => return Ok(ChunkBatch { is_last: true, ..ChunkBatch::default() }),
         };
 
         // Fill the buffer step by step, and cut and hash after each step.
         let mut cuts = Vec::new();
         let mut from = 0;
-        let mut read = std::mem::take(&mut self.uncounted);
-        let mut last = false;
+        let mut bytes_read = std::mem::take(&mut self.uncounted);
+        let mut is_last = false;
         if is_first {
             cuts.push((seal::chunk_id(&self.keys, &buffer[..CHUNK_FIRST]), 0..CHUNK_FIRST));
             from = CHUNK_FIRST;
         }
-        while !last && self.filled < BUFFER_LEN {
+        while !is_last && self.filled < BUFFER_LEN {
             let unfilled = self.filled..(self.filled + READ_STEP).min(BUFFER_LEN);
             let got = fill(&mut self.source, &mut buffer[unfilled.clone()])?;
-            last = got < unfilled.len();
+            is_last = got < unfilled.len();
             self.filled += got;
-            read += got;
-            while let Some(len) = self.chunker.cut(&buffer[from..self.filled], last) {
+            bytes_read += got;
+            while let Some(len) = self.chunker.cut(&buffer[from..self.filled], is_last) {
                 let range = from..from + len;
                 cuts.push((seal::chunk_id(&self.keys, &buffer[range.clone()]), range.clone()));
                 from = range.end;
@@ -162,7 +163,7 @@ impl<R: Read> Intake<R> {
         }
 
         // Carry the bytes after the last cut over to the next buffer.
-        if !last {
+        if !is_last {
             let remainder = &buffer[from..self.filled];
             let mut next = POOL.take(BUFFER_LEN);
             next[..remainder.len()].copy_from_slice(remainder);
@@ -170,14 +171,16 @@ impl<R: Read> Intake<R> {
             self.buffered = Buffered::Buffer(next);
         }
         let chunks = if from < BUFFER_LEN / 2 {
-            let copied =
-                |(id, range): (ChunkId, Range<usize>)| Named { id, plain: Bytes::copy_from_slice(&buffer[range]) };
+            let copied = |(id, range): (ChunkId, Range<usize>)| HashedChunk {
+                id,
+                plain: Bytes::copy_from_slice(&buffer[range]),
+            };
             cuts.into_iter().map(copied).collect()
         } else {
             let buffer = buffer.freeze();
-            cuts.into_iter().map(|(id, range)| Named { id, plain: buffer.slice(range) }).collect()
+            cuts.into_iter().map(|(id, range)| HashedChunk { id, plain: buffer.slice(range) }).collect()
         };
-        Ok(Part { chunks, read, last })
+        Ok(ChunkBatch { chunks, bytes_read, is_last })
     }
 }
 
@@ -221,11 +224,11 @@ mod tests {
         for length in [0, 1, CHUNK_MIN, CHUNK_MIN + 1, BUFFER_LEN - 1, BUFFER_LEN, BUFFER_LEN + 1, bytes.len()] {
             let bytes = &bytes[..length];
             let mut intake = match begin(Trickle(bytes), &keys).unwrap() {
-                Begun::Whole(whole) => {
+                SourceStart::Whole(whole) => {
                     assert!(length <= CHUNK_MIN && whole == bytes);
                     continue;
                 }
-                Begun::More(intake) => intake,
+                SourceStart::More(intake) => intake,
             };
             let chunker = Chunker::new(keys.chunking_seed());
             let mut ahead = bytes;
@@ -233,14 +236,14 @@ mod tests {
             let mut first = Some(CHUNK_FIRST);
             loop {
                 let part = intake.next().unwrap();
-                read += part.read;
-                for Named { id, plain } in part.chunks {
+                read += part.bytes_read;
+                for HashedChunk { id, plain } in part.chunks {
                     let (expected, remainder) =
                         ahead.split_at(first.take().or_else(|| chunker.cut(ahead, true)).unwrap());
                     assert!(plain == expected && id == seal::chunk_id(&keys, expected));
                     ahead = remainder;
                 }
-                if part.last {
+                if part.is_last {
                     break;
                 }
             }
@@ -260,11 +263,11 @@ mod tests {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         assert!(begin(Broken, &keys).is_err());
         let head = vec![7; CHUNK_MIN + 1];
-        let Begun::More(mut intake) = begin(head.chain(Broken), &keys).unwrap() else { panic!("it is longer") };
+        let SourceStart::More(mut intake) = begin(head.chain(Broken), &keys).unwrap() else { panic!("it is longer") };
         assert!(intake.next().is_err());
     }
 
-    impl Holes for Trickle<'_> {
+    impl SparseRead for Trickle<'_> {
         fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
             let count = self.0.chunks_exact(block).take(most).take_while(|block| is_zeros(block)).count();
             self.0 = &self.0[count * block..];
@@ -280,12 +283,12 @@ mod tests {
             blake3::Hasher::new().finalize_xof().fill(&mut bytes[island]);
         }
         let [(read, _), (jumped, skipped)] = [false, true].map(|skips| {
-            let Begun::More(mut intake) = begin(Trickle(&bytes), &keys).unwrap() else { panic!("it is longer") };
+            let SourceStart::More(mut intake) = begin(Trickle(&bytes), &keys).unwrap() else { panic!("it is longer") };
             if skips {
                 intake.skip_holes();
             }
             let parts = std::iter::repeat_with(|| intake.next().unwrap().chunks);
-            let chunks: Vec<Named> = parts.take_while(|chunks| !chunks.is_empty()).flatten().collect();
+            let chunks: Vec<HashedChunk> = parts.take_while(|chunks| !chunks.is_empty()).flatten().collect();
             let skipped = chunks.iter().filter(|chunk| chunk.plain.as_ptr() == ZEROS.as_ptr()).count();
             (chunks.iter().map(|chunk| chunk.id).collect::<Vec<_>>(), skipped)
         });

@@ -20,11 +20,11 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
-pub use self::change::Change;
-use self::desk::{Desk, settled_heads};
+pub use self::change::ObjectTransaction;
+use self::desk::{SharedWriter, settled_heads};
 pub use self::error::ObjectError;
-pub use self::incoming::{Incoming, Uploaded};
-pub use self::notes::Notes;
+pub use self::incoming::{ObjectUpload, UploadedObject};
+pub use self::notes::ObjectNotes;
 use crate::session::{Reader, Session};
 
 /// Maximum concurrent uploads of large files, which buffer about 3 MiB each. Further ones wait.
@@ -44,9 +44,9 @@ struct CachedView {
 }
 
 /// A vault's live files, shared by many callers.
-pub struct Objects {
+pub struct ObjectStore {
     session: Session,
-    desk: Arc<Desk>,
+    shared_writer: Arc<SharedWriter>,
     large_uploads: Arc<Semaphore>,
     tickets: AtomicU64,
     cached_view: Mutex<Option<CachedView>>,
@@ -55,12 +55,12 @@ pub struct Objects {
     refreshed_at: potluck_proto::sync::Mutex<Instant>,
 }
 
-impl Objects {
+impl ObjectStore {
     /// Creates an object store. It opens a `Writer` only while callers are writing.
     #[must_use]
     pub fn new(session: Session) -> Self {
         Self {
-            desk: Desk::new(session.clone()),
+            shared_writer: SharedWriter::new(session.clone()),
             session,
             large_uploads: Arc::new(Semaphore::new(MAX_LARGE_UPLOADS)),
             tickets: AtomicU64::new(0),
@@ -94,27 +94,27 @@ impl Objects {
     }
 
     async fn newest(&self) -> Result<Reader, ObjectError> {
-        let state = self.session.history().readable(&settled_heads(&self.session, None).await?).await?;
-        if state.unread { Err(ObjectError::Incomplete) } else { Ok(self.session.reader(&state)) }
+        let state = self.session.history().load_state(&settled_heads(&self.session, None).await?).await?;
+        if state.has_unmerged_owner { Err(ObjectError::Incomplete) } else { Ok(self.session.reader(&state)) }
     }
 
-    /// Begins to upload a file. It has no name until a [`Change`] puts it.
+    /// Begins to upload a file. It has no name until a [`ObjectTransaction`] puts it.
     #[must_use]
-    pub fn upload(&self) -> Incoming {
+    pub fn upload(&self) -> ObjectUpload {
         self.refresh_members_if_due();
-        Incoming::new(self.desk.clone(), self.large_uploads.clone())
+        ObjectUpload::new(self.shared_writer.clone(), self.large_uploads.clone())
     }
 
     /// Like `upload`, but may exceed the quota slightly. Use it for a file that a client must write in order to free
     /// space.
     #[must_use]
-    pub fn upload_with_grace(&self) -> Incoming {
+    pub fn upload_with_grace(&self) -> ObjectUpload {
         self.upload().with_grace()
     }
 
     /// Reserves quota for a large file, or fails if it would not fit uncompressed. A partial upload would otherwise
     /// occupy the quota until the next prune.
-    pub fn make_sure_of(&self, size: u64) -> BoxFuture<'_, Result<(), ObjectError>> {
+    pub fn reserve_quota(&self, size: u64) -> BoxFuture<'_, Result<(), ObjectError>> {
         Box::pin(async move {
             if size < QUOTA_CHECK_THRESHOLD || !self.session.capacity().has_quota() {
                 return Ok(());
@@ -122,29 +122,32 @@ impl Objects {
             let mut room = self.unreserved_quota.lock().await;
             let (at, left) = match room.take().filter(|(at, left)| at.elapsed() < REFRESH_INTERVAL && *left >= size) {
                 Some(known) => known,
-                None => match self.session.capacity().quota().await.map(|quota| quota.room(self.session.scheme())) {
-                    Some(left) if left < size => return Err(ObjectError::NoRoom { size, left }),
-                    asked => (Instant::now(), asked.unwrap_or(u64::MAX)),
-                },
+                None => {
+                    match self.session.capacity().quota().await.map(|quota| quota.free_bytes(self.session.scheme())) {
+                        Some(left) if left < size => return Err(ObjectError::NoRoom { size, left }),
+                        asked => (Instant::now(), asked.unwrap_or(u64::MAX)),
+                    }
+                }
             };
             *room = Some((at, left - size));
             Ok(())
         })
     }
 
-    /// Begins a change of the newest files. All other writing waits for [`Change::end`], so upload first.
-    pub fn change(&self) -> BoxFuture<'_, Result<Change, ObjectError>> {
+    /// Begins a change of the newest files. All other writing waits for [`ObjectTransaction::end`], so upload first.
+    pub fn begin_transaction(&self) -> BoxFuture<'_, Result<ObjectTransaction, ObjectError>> {
         self.refresh_members_if_due();
-        Box::pin(async { Ok(Change::new(self.desk.turn(true).await?)) })
+        Box::pin(async { Ok(ObjectTransaction::new(self.shared_writer.lock(true).await?)) })
     }
 
     /// Returns the approximate bytes of files that the vault stores and that still fit, or `None` if no node answers.
-    pub fn room(&self) -> BoxFuture<'_, Option<(u64, u64)>> {
+    pub fn used_and_free(&self) -> BoxFuture<'_, Option<(u64, u64)>> {
         Box::pin(async {
             let session = &self.session;
             let scheme = session.scheme();
-            let (quota, used) = tokio::join!(session.capacity().quota(), session.capacity().on_nodes());
-            let left = quota.map_or(u64::MAX, |quota| quota.room(scheme)).min(session.capacity().room_by_records());
+            let (quota, used) = tokio::join!(session.capacity().quota(), session.capacity().used_on_nodes());
+            let left =
+                quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)).min(session.capacity().free_by_member_table());
             Some((used? / scheme.n() as u64 * scheme.k() as u64, left))
         })
     }

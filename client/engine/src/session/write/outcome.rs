@@ -13,18 +13,18 @@ pub struct Meta {
 
 /// Statistics of a file that has been uploaded but not yet committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct UploadStats {
     /// Bytes in the file.
     pub size: u64,
     /// Its number of chunks; 0 for an inline file.
-    pub chunks: u64,
+    pub(crate) chunks: u64,
     /// Bytes that were not deduplicated.
     pub new_bytes: u64,
 }
 
 /// An acknowledged commit. A writer's final commit reports the totals of all its commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommitResult {
     /// Stripes written, tree nodes included.
     pub stripes: u64,
     /// Their shard bytes on all nodes.
@@ -42,14 +42,14 @@ pub struct Committed {
     /// Paths that another device had changed too, and where its version was saved.
     pub conflicts: Vec<Conflict>,
     /// Another machine wrote with this device's key at the same time. Both writes are kept.
-    pub rival: bool,
+    pub key_used_elsewhere: bool,
     /// Nothing had changed, so nothing was written.
     pub unchanged: bool,
 }
 
-impl Committed {
+impl CommitResult {
     /// Adds the totals of the writer's earlier commits.
-    pub(in crate::session) fn after(mut self, before: Option<Committed>) -> Committed {
+    pub(in crate::session) fn with_earlier(mut self, before: Option<CommitResult>) -> CommitResult {
         let Some(before) = before else { return self };
         self.stripes += before.stripes;
         self.bytes_stored += before.bytes_stored;
@@ -59,7 +59,7 @@ impl Committed {
         }
         self.concurrent = self.concurrent.max(before.concurrent);
         self.conflicts.splice(..0, before.conflicts);
-        self.rival |= before.rival;
+        self.key_used_elsewhere |= before.key_used_elsewhere;
         self.unchanged &= before.unchanged;
         self
     }

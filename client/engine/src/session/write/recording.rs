@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::stripe::SignedHeader;
 
-use super::destination::Destination;
-use crate::local::catalog::chunks::Index;
-use crate::local::catalog::objects::Written;
-use crate::local::catalog::stripes::Facts;
+use super::destination::UploadDestination;
+use crate::local::catalog::chunks::ChunkIndex;
+use crate::local::catalog::objects::WrittenStripe;
+use crate::local::catalog::stripes::StripeFacts;
 use crate::session::SessionError;
 use crate::vault::entry::ChunkRef;
 use crate::vault::pack::SealedStripe;
@@ -17,14 +17,14 @@ use crate::vault::pointer::{PendingPointer, Pointer};
 
 /// The chunks and the metadata objects (tree nodes, chunk lists, commits) in an open stripe.
 #[derive(Default)]
-pub(super) struct Contents {
+pub(super) struct StripeContents {
     pub(super) chunks: Vec<ChunkRef>,
     pub(super) objects: Vec<PendingPointer>,
 }
 
 /// How much an upload records in the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Recording {
+pub(super) enum CatalogRecording {
     Off,
     /// Records chunks and objects.
     On,
@@ -32,14 +32,14 @@ pub(super) enum Recording {
     Covering,
 }
 
-impl Recording {
+impl CatalogRecording {
     /// Records a stripe that the nodes have acknowledged.
     pub(super) async fn record(
         self,
-        destination: &Destination,
-        index: Option<Arc<Index>>,
+        destination: &UploadDestination,
+        index: Option<Arc<ChunkIndex>>,
         SealedStripe { header, shards, .. }: SealedStripe,
-        contents: Contents,
+        contents: StripeContents,
     ) -> Result<(), SessionError> {
         if self == Self::Off {
             return Ok(());
@@ -50,7 +50,7 @@ impl Recording {
             let placed = |it: &PendingPointer| Pointer { stripe, offset: it.offset, len: it.len, hash: it.hash };
             let objects = Vec::from_iter(contents.objects.iter().map(placed));
             let stored = objects.iter().map(|at| (*at, bytes_at(&header, &shards, at))).collect();
-            catalog.keep_written(&Written { stripe, facts: Facts::of(&header), objects: stored });
+            catalog.store_written(&WrittenStripe { stripe, facts: StripeFacts::of(&header), objects: stored });
             let chunks = Vec::from_iter(contents.chunks.iter().map(|chunk| (chunk.clone(), placed(&chunk.pointer))));
             if let Some(index) = index {
                 index.add_own(header.born, &chunks, if self == Self::Covering { &objects } else { &[] });

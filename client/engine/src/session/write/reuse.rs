@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use potluck_proto::id::StripeId;
 
-use super::destination::Destination;
-use super::intake::Named;
-use super::sealers::{Sealed, Sealers};
+use super::destination::UploadDestination;
+use super::intake::HashedChunk;
+use super::sealers::{SealOutcome, SealerPool};
 use crate::cluster::Cluster;
-use crate::cluster::missing::ASKED_AT_ONCE;
+use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
 use crate::session::SessionError;
 use crate::vault::VaultError;
 use crate::vault::entry::ChunkRef;
@@ -23,7 +23,7 @@ use crate::vault::entry::ChunkRef;
 /// Returns the id of one of the upload's own stripes by its sequence number, once that stripe is on the nodes.
 pub(super) type PlacedStripes<'a> = &'a (dyn Fn(u64) -> Option<StripeId> + Sync);
 
-impl Sealers {
+impl SealerPool {
     /// Whether a known chunk can be read. If not, the upload no longer deduplicates against its stripe.
     pub(super) async fn confirm_readable(
         &self,
@@ -38,7 +38,7 @@ impl Sealers {
                 return true;
             }
             let asked = self.with_likely_successors(pointer.stripe);
-            let missing = Box::pin(cluster.auditor().missing_among_present(&asked)).await.stripes;
+            let missing = Box::pin(cluster.auditor().find_missing_on_reachable(&asked)).await.stripes;
             // The other missing stripes do not count as lost yet: their nodes may be back before they are needed.
             for stripe in asked.iter().filter(|stripe| !missing.contains_key(stripe)) {
                 self.confirmed.insert(*stripe);
@@ -60,7 +60,7 @@ impl Sealers {
         let indexed = self.index.get().map(|index| index.stripes_after(&stripe)).unwrap_or_default();
         let mut asked = BTreeSet::from([stripe]);
         for next in remembered.into_iter().chain(indexed) {
-            if asked.len() < ASKED_AT_ONCE && !self.confirmed.contains(&next) && !self.lost.contains(&next) {
+            if asked.len() < MAX_STRIPES_PER_REQUEST && !self.confirmed.contains(&next) && !self.lost.contains(&next) {
                 asked.insert(next);
             }
         }
@@ -70,16 +70,16 @@ impl Sealers {
     /// Replaces a duplicate that cannot be read by another copy, or seals its bytes as a new chunk.
     pub(super) async fn verify(
         self: &Arc<Self>,
-        destination: &Destination,
-        mut sealed: Sealed,
+        destination: &UploadDestination,
+        mut sealed: SealOutcome,
         placed: PlacedStripes<'_>,
-    ) -> Result<Sealed, SessionError> {
+    ) -> Result<SealOutcome, SessionError> {
         // Each round rules out one of the stripes that have the chunk.
-        while let Sealed::Known { chunk, plain } = &sealed
+        while let SealOutcome::Known { chunk, plain } = &sealed
             && !self.confirm_readable(&destination.cluster, chunk, placed).await
         {
             let sealers = self.clone();
-            let named = Named { id: chunk.id, plain: plain.clone() };
+            let named = HashedChunk { id: chunk.id, plain: plain.clone() };
             let seal = move || sealers.with_sealer(|sealer| sealers.seal_one(sealer, named));
             sealed = destination.executor.run(seal).await?.map_err(VaultError::from)?;
         }

@@ -8,7 +8,7 @@
 //! own choice, and in `noted` the name that it last saw recorded, which is empty after the user has made a new choice.
 
 use bytes::Bytes;
-use potluck_proto::planner::{Planner, losses_survived, narrowed};
+use potluck_proto::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 
@@ -16,8 +16,8 @@ use super::writer::Writer;
 use crate::local::home;
 use crate::session::error::unless_lost;
 use crate::session::{Session, SessionError, State};
-use crate::vault::entry::{Entry, Kind};
-use crate::vault::pack::spine_scheme;
+use crate::vault::entry::{Entry, EntryKind};
+use crate::vault::pack::metadata_scheme;
 use crate::vault::tree::{Root, Scan};
 
 /// Key prefix in the snapshot tree.
@@ -56,14 +56,14 @@ fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
 /// Whether `adopted` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
 fn is_from_a_commit(adopted: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
     let suggested = |nodes| {
-        let planner = Planner::of_equals(nodes, ASSUMED_UPTIME);
+        let planner = SchemePlanner::of_equals(nodes, ASSUMED_UPTIME);
         [scheme::default_scheme(nodes, ASSUMED_UPTIME), planner.scheme(), planner.goal()]
     };
     match chosen {
-        Some(chosen) => adopted != chosen && adopted == spine_scheme(chosen),
-        None => {
-            (1..=nodes.min(MAX_DISTINCT_CLUSTER_SIZE)).flat_map(suggested).any(|scheme| adopted == spine_scheme(scheme))
-        }
+        Some(chosen) => adopted != chosen && adopted == metadata_scheme(chosen),
+        None => (1..=nodes.min(MAX_DISTINCT_CLUSTER_SIZE))
+            .flat_map(suggested)
+            .any(|scheme| adopted == metadata_scheme(scheme)),
     }
 }
 
@@ -96,20 +96,20 @@ impl SchemeChoice<'_> {
     /// Sets the scheme for new stripes; `None` lets the planner decide. Existing stripes do not change.
     pub fn set(self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         if let Some(scheme) = scheme {
-            scheme::fits(scheme, self.session.inner.cluster.members().ring().len())?;
+            scheme::check_cluster_size(scheme, self.session.inner.cluster.members().ring().len())?;
         }
         self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(String::new()), ..profile })
     }
 
     /// Adopts the choice that another device has recorded in this state. Every writer does this when it opens.
     pub async fn follow(self, state: &State) -> Result<(), SessionError> {
-        let Some(Some(recorded)) = unless_lost(self.noted_scheme(state).await)? else { return Ok(()) };
+        let Some(Some(recorded)) = unless_lost(self.recorded_choice(state).await)? else { return Ok(()) };
         let nodes = self.session.inner.cluster.members().ring().len();
         let Some(scheme) = choice_to_adopt(&self.session.inner.profile(), recorded, self.session.is_guest(), nodes)
         else {
             return Ok(());
         };
-        if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
+        if let Some(Err(error)) = scheme.map(|scheme| scheme::check_cluster_size(scheme, nodes)) {
             tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
             return Ok(());
         }
@@ -119,20 +119,20 @@ impl SchemeChoice<'_> {
     /// Returns the scheme for a writer that opens now. The planner's scheme gets less parity while too few nodes are up
     /// and have free space. An explicit choice drops the shards of nodes that have left, down to its degraded minimum.
     #[must_use]
-    pub fn for_now(self) -> Scheme {
+    pub fn effective(self) -> Scheme {
         let cluster = self.session.cluster();
         let nodes = cluster.members().ring().len();
         match self.chosen() {
-            None => narrowed(self.session.scheme(), cluster.count_takers()),
+            None => narrow_scheme(self.session.scheme(), cluster.count_writable()),
             Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
-            Some(chosen) => Scheme::new(chosen.k(), losses_survived(chosen, nodes)).unwrap_or(chosen),
+            Some(chosen) => Scheme::new(chosen.k(), failures_tolerated(chosen, nodes)).unwrap_or(chosen),
         }
     }
 
     /// Records the choice made by `set` in the vault now, rather than with this device's next commit.
     pub async fn record(self) -> Result<(), SessionError> {
         self.session.may_change()?;
-        self.session.writer().await?.begin().await.map(drop)
+        self.session.writer().await?.force_commit().await.map(drop)
     }
 
     /// Returns the scheme to sign in the headers of stripes that are stored with `scheme`. It may allow for a third
@@ -140,7 +140,7 @@ impl SchemeChoice<'_> {
     pub(crate) fn signed_as(self, scheme: Scheme) -> Scheme {
         let members = self.session.cluster().members();
         let has_quota = members.table().vault(&self.session.vault_id()).is_some_and(|cert| cert.quota() > 0);
-        let club = members.club();
+        let club = members.cluster_plan();
         if scheme == club.scheme() && self.chosen().is_none() && !has_quota { club.signed_scheme() } else { scheme }
     }
 
@@ -151,7 +151,10 @@ impl SchemeChoice<'_> {
 
     /// The choice recorded in the vault. `Some(None)` lets the planner decide; `None` means that only older
     /// programs have written.
-    pub(in crate::session) async fn noted_scheme(self, state: &State) -> Result<Option<Option<Scheme>>, SessionError> {
+    pub(in crate::session) async fn recorded_choice(
+        self,
+        state: &State,
+    ) -> Result<Option<Option<Scheme>>, SessionError> {
         let reader = self.session.reader(&State { root: state.snapshots.clone(), ..state.clone() });
         let mut scan = reader.scan(KEY_PREFIX.into());
         // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
@@ -164,17 +167,17 @@ impl SchemeChoice<'_> {
     }
 
     /// Whether the state is empty, apart from the recorded choice.
-    pub(super) async fn holds_nothing(self, state: &State) -> Result<bool, SessionError> {
+    pub(super) async fn is_vault_empty(self, state: &State) -> Result<bool, SessionError> {
         Ok(state.root.is_none()
             && match &state.snapshots {
                 None => true,
-                Some(root) => root.count == 1 && unless_lost(self.noted_scheme(state).await)?.flatten().is_some(),
+                Some(root) => root.count == 1 && unless_lost(self.recorded_choice(state).await)?.flatten().is_some(),
             })
     }
 }
 
 /// Records this device's choice in the next commit, unless it is already recorded.
-pub(super) async fn note_scheme(writer: &mut Writer) -> Result<(), SessionError> {
+pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError> {
     let session = writer.session.clone();
     let profile = writer.session.inner.profile();
     if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
@@ -182,7 +185,7 @@ pub(super) async fn note_scheme(writer: &mut Writer) -> Result<(), SessionError>
     }
     let keys = session.inner.keys.clone();
     let mut recorded_keys: Vec<Bytes> = Vec::new();
-    let snapshots: Root = writer.joined.snapshots.clone();
+    let snapshots: Root = writer.working.snapshots.clone();
     let mut scan = Scan::new(&keys, &snapshots, KEY_PREFIX.into());
     loop {
         match unless_lost(scan.next(&writer.upload).await.map_err(SessionError::from))? {
@@ -200,16 +203,16 @@ pub(super) async fn note_scheme(writer: &mut Writer) -> Result<(), SessionError>
     if recorded.is_none() || own.is_some() || profile.noted.is_some() {
         let key = Bytes::from([KEY_PREFIX, &name_of(own)].concat());
         let others = recorded_keys.into_iter().filter(|other| *other != key).map(|other| (other, None));
-        let own = (key.clone(), Some(Entry::inline(Kind::File, Bytes::new())));
+        let own = (key.clone(), Some(Entry::inline(EntryKind::File, Bytes::new())));
         writer.change_snapshots(others.chain([own]).collect()).await?;
     }
-    writer.noting = Some(own);
+    writer.staged_choice = Some(own);
     Ok(())
 }
 
 /// Saves the recorded choice in the profile. Call it once the commit has been acknowledged.
-pub(super) fn scheme_is_noted(writer: &mut Writer) {
-    let Some(scheme) = writer.noting.take() else { return };
+pub(super) fn confirm_choice(writer: &mut Writer) {
+    let Some(scheme) = writer.staged_choice.take() else { return };
     if let Err(error) = writer.session.scheme_choice().adopt_choice(scheme) {
         // The next commit records it again.
         tracing::warn!(%error, "cannot save the recorded scheme in the profile");

@@ -13,9 +13,9 @@ use potluck_proto::sync::Mutex;
 use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
-use super::intake::{self, Begun, Intake, Named};
-use crate::local::catalog::chunks::Index;
-use crate::local::disk_cache::Route;
+use super::intake::{self, ChunkReader, HashedChunk, SourceStart};
+use crate::local::catalog::chunks::ChunkIndex;
+use crate::local::disk_cache::WriteMode;
 use crate::session::SessionError;
 use crate::session::read::fetch::Fetcher;
 use crate::vault::VaultError;
@@ -54,7 +54,7 @@ impl LostStripes {
         self.0.lock().contains(stripe)
     }
 
-    pub(super) fn has(&self, chunk: &ChunkRef) -> bool {
+    pub(super) fn contains_chunk(&self, chunk: &ChunkRef) -> bool {
         matches!(&chunk.pointer.stripe, StripeRef::Sealed(stripe) if self.contains(stripe))
     }
 }
@@ -87,13 +87,13 @@ impl ConfirmedStripes {
 }
 
 /// A pool of sealers, with the deduplication state that an upload's threads share.
-pub(super) struct Sealers {
+pub(super) struct SealerPool {
     pub(super) keys: VaultKeys,
     pub(super) idle: Mutex<Vec<Sealer>>,
     /// The location and size of the chunks that this upload has stored, or found in the files' previous versions.
     pub(super) known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
     /// The vault's other chunks, if the caller enabled the index.
-    pub(super) index: OnceLock<Arc<Index>>,
+    pub(super) index: OnceLock<Arc<ChunkIndex>>,
     pub(super) lost: LostStripes,
     pub(super) confirmed: ConfirmedStripes,
     /// The zstd level, if it is not the default.
@@ -103,7 +103,7 @@ pub(super) struct Sealers {
 }
 
 /// A chunk after sealing.
-pub(in crate::session) enum Sealed {
+pub(in crate::session) enum SealOutcome {
     /// A duplicate of a stored chunk. The plaintext is kept until `verify` has found the stored chunk readable.
     Known {
         chunk: ChunkRef,
@@ -112,7 +112,7 @@ pub(in crate::session) enum Sealed {
     New(ReadyChunk),
 }
 
-impl Sealers {
+impl SealerPool {
     pub(super) fn new(keys: VaultKeys, fetcher: Arc<Fetcher>) -> Self {
         let (idle, known, index, lost, confirmed, level) = Default::default();
         Self { keys, idle, known, index, lost, confirmed, level, fetcher }
@@ -124,7 +124,7 @@ impl Sealers {
     }
 
     /// Like `known`, but searches only the index's most recent entries.
-    pub(super) fn just_known(&self, id: &ChunkId) -> Option<ChunkRef> {
+    pub(super) fn find_recent(&self, id: &ChunkId) -> Option<ChunkRef> {
         self.remembered(id).or_else(|| self.index.get()?.find_recent(id, &|stripe| !self.lost.contains(stripe)))
     }
 
@@ -134,43 +134,47 @@ impl Sealers {
 
     pub(super) fn remember(&self, chunk: &ChunkRef) {
         let mut known = self.known.lock();
-        if known.len() < MAX_REMEMBERED_CHUNKS && !self.lost.has(chunk) {
+        if known.len() < MAX_REMEMBERED_CHUNKS && !self.lost.contains_chunk(chunk) {
             known.insert(chunk.id, (chunk.pointer, chunk.size));
         }
     }
 
     /// Reads a source's beginning, and seals it if it is a single chunk.
-    pub(super) fn prepare<R: Read>(&self, source: R) -> Result<Prepared<R>, SessionError> {
+    pub(super) fn prepare<R: Read>(&self, source: R) -> Result<PreparedSource<R>, SessionError> {
         let bytes = match intake::begin(source, &self.keys).map_err(SessionError::Source)? {
-            Begun::More(intake) => return Ok(Prepared::Longer(intake)),
-            Begun::Whole(bytes) => bytes,
+            SourceStart::More(intake) => return Ok(PreparedSource::Longer(intake)),
+            SourceStart::Whole(bytes) => bytes,
         };
         if let Some(entry) = inline_file(&bytes) {
-            return Ok(Prepared::Inline(entry));
+            return Ok(PreparedSource::Inline(entry));
         }
         let id = seal::chunk_id(&self.keys, &bytes);
         let length = bytes.len();
-        let chunk = Named { id, plain: bytes.into() };
+        let chunk = HashedChunk { id, plain: bytes.into() };
         self.cache(std::slice::from_ref(&chunk));
         let sealed = self.with_sealer(|sealer| self.seal_one(sealer, chunk)).map_err(VaultError::from)?;
-        Ok(Prepared::Single(sealed, length))
+        Ok(PreparedSource::Single(sealed, length))
     }
 
     /// Caches chunks so that a mount can read its own writes locally. A large file's chunks bypass the page cache.
-    pub(super) fn cache(&self, chunks: &[Named]) {
-        let route = if chunks.len() > 1 { Route::Direct } else { Route::Buffered };
-        self.fetcher.keep_written(chunks.iter().map(|chunk| (&chunk.id, &chunk.plain)), route);
+    pub(super) fn cache(&self, chunks: &[HashedChunk]) {
+        let route = if chunks.len() > 1 { WriteMode::Direct } else { WriteMode::Buffered };
+        self.fetcher.cache_written(chunks.iter().map(|chunk| (&chunk.id, &chunk.plain)), route);
     }
 
-    pub(super) fn seal(&self, chunks: Vec<Named>) -> Result<Vec<Sealed>, SealError> {
+    pub(super) fn seal(&self, chunks: Vec<HashedChunk>) -> Result<Vec<SealOutcome>, SealError> {
         self.cache(&chunks);
         self.with_sealer(|sealer| chunks.into_iter().map(|chunk| self.seal_one(sealer, chunk)).collect())
     }
 
-    pub(super) fn seal_one(&self, sealer: &mut Sealer, Named { id, plain }: Named) -> Result<Sealed, SealError> {
+    pub(super) fn seal_one(
+        &self,
+        sealer: &mut Sealer,
+        HashedChunk { id, plain }: HashedChunk,
+    ) -> Result<SealOutcome, SealError> {
         match self.known(&id) {
-            Some(chunk) => Ok(Sealed::Known { chunk, plain }),
-            None => Ok(Sealed::New(sealer.seal_chunk(id, plain)?)),
+            Some(chunk) => Ok(SealOutcome::Known { chunk, plain }),
+            None => Ok(SealOutcome::New(sealer.seal_chunk(id, plain)?)),
         }
     }
 
@@ -193,16 +197,16 @@ impl Sealers {
 }
 
 /// A source whose beginning was read.
-pub(in crate::session) enum Prepared<R> {
+pub(in crate::session) enum PreparedSource<R> {
     /// Short enough to be stored in its entry.
     Inline(Entry),
     /// A source too short to cut, as a single chunk with its length.
-    Single(Sealed, usize),
+    Single(SealOutcome, usize),
     /// A longer source, the rest of which remains to be read.
-    Longer(Box<Intake<R>>),
+    Longer(Box<ChunkReader<R>>),
 }
 
-impl<R> Prepared<R> {
+impl<R> PreparedSource<R> {
     /// Returns the entry if the source is stored inline.
     pub(super) fn inline(&self) -> Option<&Entry> {
         if let Self::Inline(entry) = self { Some(entry) } else { None }
@@ -211,17 +215,17 @@ impl<R> Prepared<R> {
 
 /// Starts reading files concurrently.
 #[derive(Clone)]
-pub(super) struct Preparer {
+pub(super) struct SourcePreparer {
     pub(super) executor: Executor,
-    pub(super) sealers: Arc<Sealers>,
+    pub(super) sealers: Arc<SealerPool>,
 }
 
-impl Preparer {
+impl SourcePreparer {
     /// Reads a source's beginning on the executor, and seals a source that is a single chunk.
     pub(in crate::session) async fn prepare<R: Read + Send + 'static>(
         self,
         source: R,
-    ) -> Result<Prepared<R>, SessionError> {
+    ) -> Result<PreparedSource<R>, SessionError> {
         self.executor.run(move || self.sealers.prepare(source)).await?
     }
 }

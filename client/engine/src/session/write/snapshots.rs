@@ -10,19 +10,19 @@ use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::{DeviceId, Digest};
 
-use super::outcome::Stored;
-use super::unfinished::Taken;
-use super::writer::{HELD_BACK, Preparing, Writer};
+use super::outcome::UploadStats;
+use super::unfinished::PackedFile;
+use super::writer::{MAX_BUFFERED_CHANGES, PendingSource, Writer};
 use crate::session::history::merging::{guest_folder, guest_of, tombstones};
-use crate::session::read::holes::{Holes, ZerosId};
+use crate::session::read::holes::{SparseRead, ZerosId};
 use crate::session::write::unfinished;
 use crate::session::{Progress, Reader, Session, SessionError, State};
 use crate::vault::attributes::Attributes;
-use crate::vault::content::{ContentBuilder, Piece, Pieces};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::content::{ContentBuilder, FilePart, FileParts};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::Gaps;
-use crate::vault::snapshot::{Identity, Snapshot};
-use crate::vault::tree::{self, Change, Root};
+use crate::vault::snapshot::{Snapshot, SnapshotIdentity};
+use crate::vault::tree::{self, Root, TreeChange};
 use crate::vault::{VaultError, seal, unwritable};
 
 /// Most chunk references that a draft holds before it stores their lists. They take 12 MB.
@@ -57,11 +57,11 @@ pub struct ListedSnapshot {
 
 /// Entries missing from a list of snapshots or devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Unlisted {
+pub struct UnreadableRecords {
     /// Entries in parts of the list that cannot be read.
     pub lost: u64,
     /// Keys of entries that exist but that this program cannot decode.
-    pub unreadable: Vec<Bytes>,
+    pub(crate) unreadable: Vec<Bytes>,
 }
 
 /// Returns the newest snapshot. It prefers a backup to a snapshot of the live files, then a trusted device, then a time
@@ -74,7 +74,7 @@ pub fn latest(
 ) -> Option<&ListedSnapshot> {
     listed.iter().max_by_key(|listed| {
         (
-            !listed.snapshot.is_of_present_files(),
+            !listed.snapshot.is_of_live_files(),
             is_trusted(listed),
             !listed.snapshot.is_ahead(now_ms),
             listed.snapshot.complete,
@@ -103,14 +103,17 @@ pub(in crate::session) async fn snapshots(
 
 impl SnapshotList<'_> {
     /// Like [`Session::snapshots`], but skips and reports unreadable parts of the list.
-    pub async fn readable(self, state: &State) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
+    pub(crate) async fn readable(
+        self,
+        state: &State,
+    ) -> Result<(Vec<ListedSnapshot>, UnreadableRecords), SessionError> {
         self.list_snapshots(state, true).await
     }
 
     /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
     /// trusts only its own.
     #[must_use]
-    pub fn trusts(self, listed: &ListedSnapshot) -> bool {
+    pub(crate) fn trusts(self, listed: &ListedSnapshot) -> bool {
         listed.by == self.session.is_guest().then(|| self.session.device())
     }
 
@@ -118,7 +121,7 @@ impl SnapshotList<'_> {
     /// no paths.
     pub async fn gaps(self, state: &State, snapshot: &Snapshot) -> Gaps {
         let recorded = self.recorded_gaps(state, snapshot).await;
-        recorded.ok().flatten().unwrap_or_else(|| Gaps::unnamed(snapshot.left_out))
+        recorded.ok().flatten().unwrap_or_else(|| Gaps::from_count(snapshot.left_out))
     }
 
     /// Reads the record of a snapshot's gaps, which is stored in the entry of its first directory.
@@ -126,7 +129,7 @@ impl SnapshotList<'_> {
         let reader = self.session.reader(&state.at(snapshot));
         let mut scan = reader.scan(Bytes::new());
         while let Some((_, entry)) = scan.next().await? {
-            if entry.kind == Kind::Dir {
+            if entry.kind == EntryKind::Dir {
                 return Ok(Gaps::of(&entry, snapshot.time_ms));
             }
         }
@@ -138,7 +141,11 @@ impl SnapshotList<'_> {
         entry.content_id(&self.session.inner.keys)
     }
 
-    async fn list_snapshots(self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
+    async fn list_snapshots(
+        self,
+        state: &State,
+        skip: bool,
+    ) -> Result<(Vec<ListedSnapshot>, UnreadableRecords), SessionError> {
         let read = |key: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.map(|snapshot| self.listed(key, snapshot)));
         let (mut listed, unlisted) = self.list_records(state, "", skip, read).await?;
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
@@ -161,16 +168,16 @@ impl SnapshotList<'_> {
 
     /// Returns the identities of the readable, complete snapshots. It computes no ids, as a history search lists many
     /// states.
-    pub(crate) async fn complete_snapshots(self, state: &State) -> Result<BTreeSet<Identity>, SessionError> {
+    pub(crate) async fn complete_snapshots(self, state: &State) -> Result<BTreeSet<SnapshotIdentity>, SessionError> {
         let read = |_: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.filter(|it| it.complete).map(|it| it.identity()));
         Ok(self.list_records(state, "", true, read).await?.0.into_iter().collect())
     }
 
     /// Returns the readable snapshots that are not among the `known` ones.
-    pub(in crate::session) async fn snapshots_beside(
+    pub(in crate::session) async fn snapshots_except(
         self,
         state: &State,
-        known: &BTreeSet<Identity>,
+        known: &BTreeSet<SnapshotIdentity>,
     ) -> Result<Vec<ListedSnapshot>, SessionError> {
         let read = |key: &Bytes, entry: &Entry| {
             Ok(snapshot_in(entry)?.filter(|it| !known.contains(&it.identity())).map(|it| self.listed(key, it)))
@@ -186,14 +193,14 @@ impl SnapshotList<'_> {
         prefix: &'static str,
         skip: bool,
         read: impl Fn(&Bytes, &Entry) -> Result<Option<T>, DecodeError>,
-    ) -> Result<(Vec<T>, Unlisted), SessionError> {
+    ) -> Result<(Vec<T>, UnreadableRecords), SessionError> {
         let reader = self.session.reader(state);
         let mut scan = tree::Scan::new(&self.session.inner.keys, &state.snapshots, prefix.into());
         let mut records = Vec::new();
-        let mut unlisted = Unlisted::default();
+        let mut unlisted = UnreadableRecords::default();
         loop {
             match scan.next(&reader).await.map_err(SessionError::from) {
-                Ok(Some((key, _))) if tombstones::is_one(&key) => scan.seek(tombstones::END.into()),
+                Ok(Some((key, _))) if tombstones::is_tombstone(&key) => scan.seek(tombstones::END_KEY.into()),
                 Ok(Some((key, entry))) => match read(&key, &entry) {
                     Ok(record) => records.extend(record),
                     Err(_) => unlisted.unreadable.push(key),
@@ -221,18 +228,18 @@ impl SnapshotList<'_> {
 }
 
 fn snapshot_in(entry: &Entry) -> Result<Option<Snapshot>, DecodeError> {
-    (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()
+    (entry.kind == EntryKind::Snapshot).then(|| Snapshot::of(entry)).transpose()
 }
 
 impl Reader {
     /// Whether a local file has exactly an entry's bytes. Compares chunk hashes and fetches no file data.
-    pub async fn matches(&self, entry: &Entry, mut file: impl Holes) -> Result<bool, SessionError> {
+    pub(crate) async fn matches(&self, entry: &Entry, mut file: impl SparseRead) -> Result<bool, SessionError> {
         let keys = self.keys();
-        let mut pieces = Pieces::whole(entry);
+        let mut pieces = FileParts::whole(entry);
         let mut buffer = Vec::new();
         let zeros = ZerosId::default();
         while let Some(piece) = pieces.next(self, keys).await? {
-            if zeros.is(keys, &piece) && file.skip_zeros(piece.size(), 1).map_err(SessionError::Source)? == 1 {
+            if zeros.matches(keys, &piece) && file.skip_zeros(piece.size(), 1).map_err(SessionError::Source)? == 1 {
                 continue;
             }
             buffer.resize(piece.size(), 0);
@@ -242,8 +249,8 @@ impl Reader {
                 Err(error) => return Err(SessionError::Source(error)),
             }
             let same = match piece {
-                Piece::Inline(bytes) => bytes == buffer,
-                Piece::Chunk { chunk, .. } => seal::chunk_id(keys, &buffer) == chunk.id,
+                FilePart::Inline(bytes) => bytes == buffer,
+                FilePart::Chunk { chunk, .. } => seal::chunk_id(keys, &buffer) == chunk.id,
             };
             if !same {
                 return Ok(false);
@@ -255,20 +262,20 @@ impl Reader {
 
 /// The files of a snapshot that is being made.
 #[derive(Debug, Default)]
-pub struct Draft {
+pub struct SnapshotDraft {
     files: Root,
     /// Changes that are not in the tree yet.
-    changes: Vec<Change>,
+    changes: Vec<TreeChange>,
     /// The chunks of the large files whose chunk lists are not stored yet, each with its index in `changes`.
     pending_lists: Vec<(usize, ContentBuilder)>,
     /// The number of chunk references in `pending_lists`.
     pending_refs: usize,
 }
 
-impl Draft {
+impl SnapshotDraft {
     /// Starts from the files of an earlier snapshot.
     #[must_use]
-    pub fn after(parent: Option<&Snapshot>) -> Self {
+    pub fn based_on(parent: Option<&Snapshot>) -> Self {
         Self { files: parent.and_then(|parent| parent.files.clone()), ..Self::default() }
     }
 }
@@ -282,58 +289,68 @@ fn check_attributes(key: &[u8], entry: &Entry) -> Result<(), VaultError> {
 impl Writer {
     /// Uploads a file from [`Writer::prepare`] and returns its entry without adding it to a tree. Known chunks of the
     /// `old` version are not uploaded again.
-    pub async fn take<R: Read + Send + 'static>(
+    pub async fn upload_prepared<R: Read + Send + 'static>(
         &mut self,
-        source: Preparing<R>,
+        source: PendingSource<R>,
         old: Option<&Entry>,
         progress: &Progress,
-    ) -> Result<(Entry, Stored), SessionError> {
+    ) -> Result<(Entry, UploadStats), SessionError> {
         let source = source.ready().await?;
-        self.upload.file(source, old, progress).await
+        self.upload.upload_file(source, old, progress).await
     }
 
     /// Sets or removes an entry in a draft. The last change of a key wins. Changes in key order are the cheapest.
-    pub async fn draw(&mut self, draft: &mut Draft, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
+    pub async fn set_in_draft(
+        &mut self,
+        draft: &mut SnapshotDraft,
+        key: Bytes,
+        entry: Option<Entry>,
+    ) -> Result<(), SessionError> {
         if let Some(entry) = &entry {
             check_attributes(&key, entry)?;
         }
         draft.changes.push((key, entry));
-        let is_full = draft.changes.len() >= HELD_BACK || draft.pending_refs >= MAX_PENDING_REFS;
+        let is_full = draft.changes.len() >= MAX_BUFFERED_CHANGES || draft.pending_refs >= MAX_PENDING_REFS;
         if is_full { flush_draft(self, draft).await } else { Ok(()) }
     }
 
-    /// Adds `entry` to a draft, with the content of `file`.
+    /// Adds `entry` to a draft, with the content of `upload_file`.
     ///
     /// A chunk list needs the ids of its chunks' stripes, so storing it closes the open stripe. Lists are therefore
     /// deferred until the tree is written.
-    pub(crate) async fn draw_file(
+    pub(crate) async fn add_file_to_draft(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut SnapshotDraft,
         key: Bytes,
         mut entry: Entry,
-        file: Taken,
+        file: PackedFile,
     ) -> Result<(), SessionError> {
         match file {
-            Taken::Chunks(content) if content.unlisted() > 0 => {
+            PackedFile::Chunks(content) if content.pending_refs() > 0 => {
                 check_attributes(&key, &entry)?;
-                draft.pending_refs += content.unlisted();
+                draft.pending_refs += content.pending_refs();
                 draft.pending_lists.push((draft.changes.len(), content));
             }
-            file => unfinished::fill_in(self, &mut entry, file).await?,
+            file => unfinished::set_content(self, &mut entry, file).await?,
         }
-        self.draw(draft, key, Some(entry)).await
+        self.set_in_draft(draft, key, Some(entry)).await
     }
 
     /// Records the gaps of a finished draft, whose snapshot will have this time.
-    pub(crate) async fn draw_gaps(&mut self, draft: &mut Draft, gaps: &Gaps, time_ms: u64) -> Result<(), SessionError> {
+    pub(crate) async fn add_gaps_to_draft(
+        &mut self,
+        draft: &mut SnapshotDraft,
+        gaps: &Gaps,
+        time_ms: u64,
+    ) -> Result<(), SessionError> {
         if gaps.all().is_empty() {
             return Ok(());
         }
         flush_draft(self, draft).await?;
         let mut scan = tree::Scan::new(&self.session.inner.keys, &draft.files, Bytes::new());
         while let Some((key, mut entry)) = scan.next(&self.upload).await? {
-            if entry.kind == Kind::Dir {
-                gaps.give(&mut entry, time_ms);
+            if entry.kind == EntryKind::Dir {
+                gaps.write_to(&mut entry, time_ms);
                 draft.changes.push((key, Some(entry)));
                 break;
             }
@@ -343,40 +360,40 @@ impl Writer {
 
     /// Saves a draft as a snapshot in the next commit, replacing `former` if given. The draft remains usable.
     /// The result may point into a stripe that has no id yet: to read its files, list the snapshots after the commit.
-    pub async fn keep(
+    pub async fn save_snapshot(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut SnapshotDraft,
         description: Snapshot,
         former: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
-        self.keep_as(None, draft, description, former).await
+        self.save_snapshot_as(None, draft, description, former).await
     }
 
     /// Saves a draft as a snapshot that is attributed to the guest `by`.
-    pub(crate) async fn keep_as(
+    pub(crate) async fn save_snapshot_as(
         &mut self,
         by: Option<DeviceId>,
-        draft: &mut Draft,
+        draft: &mut SnapshotDraft,
         description: Snapshot,
         former: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
         flush_draft(self, draft).await?;
-        self.draws = true;
-        self.enter(by, former, Snapshot { files: draft.files.clone(), ..description }).await
+        self.references_old_chunks = true;
+        self.insert_snapshot(by, former, Snapshot { files: draft.files.clone(), ..description }).await
     }
 
     /// Replaces the snapshot `former`, keeping its author.
-    pub async fn replace(
+    pub(crate) async fn replace_snapshot(
         &mut self,
         former: &ListedSnapshot,
         snapshot: Snapshot,
     ) -> Result<ListedSnapshot, SessionError> {
         self.session.may_remove()?;
-        self.enter(former.by, Some(former.key.clone()), snapshot.clipped()).await
+        self.insert_snapshot(former.by, Some(former.key.clone()), snapshot.clipped()).await
     }
 
     /// Inserts a snapshot, replacing `former` if given. `by` is the guest that made it.
-    pub(in crate::session) async fn enter(
+    pub(in crate::session) async fn insert_snapshot(
         &mut self,
         by: Option<DeviceId>,
         former: Option<Bytes>,
@@ -392,17 +409,17 @@ impl Writer {
     }
 
     /// Forgets snapshots. Unknown keys are ignored.
-    pub async fn forget(&mut self, snapshots: impl IntoIterator<Item = Bytes>) -> Result<(), SessionError> {
+    pub async fn forget_snapshots(&mut self, snapshots: impl IntoIterator<Item = Bytes>) -> Result<(), SessionError> {
         self.session.may_remove()?;
         self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
     }
 
     /// Applies changes to the snapshot tree, together with the tombstones that they require.
-    pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<Change>) -> Result<(), SessionError> {
+    pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<TreeChange>) -> Result<(), SessionError> {
         let keys = self.session.inner.keys.clone();
         let is_guest = self.session.is_guest();
         if !is_guest {
-            changes.extend(tombstones::following(&self.upload, &keys, &self.joined.snapshots, &changes).await?);
+            changes.extend(tombstones::changes_for(&self.upload, &keys, &self.working.snapshots, &changes).await?);
         }
         changes.sort_by(|left, right| left.0.cmp(&right.0));
         changes.dedup_by(|left, right| left.0 == right.0);
@@ -411,25 +428,25 @@ impl Writer {
                 return Err(VaultError::Entry { path: "a snapshot".into(), source }.into());
             }
         }
-        let root = tree::apply(&mut self.upload, &keys, &self.joined.snapshots, changes.clone()).await?;
+        let root = tree::apply(&mut self.upload, &keys, &self.working.snapshots, changes.clone()).await?;
         if is_guest {
             self.uncommitted.extend(changes);
         }
         let id = |root: &Root| root.as_ref().map(|root| root.id);
-        self.dirty |= id(&root) != id(&self.joined.snapshots);
-        self.joined.snapshots = root;
+        self.dirty |= id(&root) != id(&self.working.snapshots);
+        self.working.snapshots = root;
         Ok(())
     }
 }
 
 /// Stores a draft's pending chunk lists, and applies its buffered changes to its tree.
-async fn flush_draft(writer: &mut Writer, draft: &mut Draft) -> Result<(), SessionError> {
+async fn flush_draft(writer: &mut Writer, draft: &mut SnapshotDraft) -> Result<(), SessionError> {
     let keys = writer.session.inner.keys.clone();
     let mut changes = std::mem::take(&mut draft.changes);
     draft.pending_refs = 0;
     for (position, content) in std::mem::take(&mut draft.pending_lists) {
         if let Some((_, Some(entry))) = changes.get_mut(position) {
-            unfinished::fill_in(writer, entry, Taken::Chunks(content)).await?;
+            unfinished::set_content(writer, entry, PackedFile::Chunks(content)).await?;
         }
     }
     // The sort is stable, so after reversing, `dedup_by` keeps the last change of each key.

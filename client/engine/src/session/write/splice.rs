@@ -12,10 +12,10 @@ use bytes::Bytes;
 use potluck_proto::id::StripeId;
 
 use super::writer::Writer;
-use crate::session::read::holes::Holes;
-use crate::session::read::reader::{Found, Salvage};
+use crate::session::read::holes::SparseRead;
+use crate::session::read::reader::{ChunkLocations, SalvageOptions};
 use crate::session::{Progress, SessionError, is_loss};
-use crate::vault::content::{ContentBuilder, Piece, Pieces};
+use crate::vault::content::{ContentBuilder, FilePart, FileParts};
 use crate::vault::entry::{ChunkRef, Content, Entry, LIST_DEPTH_LIMIT};
 
 /// Most fetched bytes that wait in memory.
@@ -26,7 +26,7 @@ const FETCHED_LIMIT: usize = 16 << 20;
 const SHORT_CHUNK_LEN: u64 = 64 << 10;
 
 /// A part of a file's new content.
-pub enum Span<R> {
+pub(crate) enum FileSpan<R> {
     /// This range of the stored version.
     Stored(Range<u64>),
     /// This many zeros.
@@ -37,11 +37,11 @@ pub enum Span<R> {
 
 /// The stored version that spans refer to.
 #[derive(Clone, Copy)]
-pub struct Former<'a> {
+pub(crate) struct StoredVersion<'a> {
     /// Its entry.
-    pub entry: &'a Entry,
+    pub(crate) entry: &'a Entry,
     /// Whether no prune has unreferenced its chunks. Otherwise they are fetched from the trash and stored again.
-    pub is_alive: bool,
+    pub(crate) is_alive: bool,
 }
 
 /// The bytes between two unchanged chunks, which must be uploaded.
@@ -76,7 +76,7 @@ impl Read for PendingBytes {
     }
 }
 
-impl Holes for PendingBytes {
+impl SparseRead for PendingBytes {
     fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
         let Some((None, left)) = self.parts.front_mut() else { return Ok(0) };
         let count = (*left / block as u64).min(most as u64);
@@ -91,29 +91,29 @@ struct Splice<'a, 'b> {
     file: ContentBuilder,
     run: PendingBytes,
     progress: &'a Progress,
-    salvage: &'a mut Salvage<'b>,
+    salvage: &'a mut SalvageOptions<'b>,
     /// The last stripe that was checked with the nodes, and whether it is missing.
     last_checked: Option<(StripeId, bool)>,
 }
 
 /// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. A file that is
 /// written from scratch is deduplicated against the entry that it `replaces`.
-pub async fn splice<R: Read + Send + 'static>(
+pub(crate) async fn splice<R: Read + Send + 'static>(
     writer: &mut Writer,
-    former: Former<'_>,
-    spans: Vec<Span<R>>,
+    former: StoredVersion<'_>,
+    spans: Vec<FileSpan<R>>,
     replaces: Option<&Entry>,
     progress: &Progress,
 ) -> Result<(u64, Content), SessionError> {
-    splice_with(writer, &mut Salvage::default(), former, spans, replaces, progress).await
+    splice_with_salvage(writer, &mut SalvageOptions::default(), former, spans, replaces, progress).await
 }
 
 /// Like `splice`, for a stored version that may have been moved or lost in part.
-pub async fn splice_with<R: Read + Send + 'static>(
+pub(crate) async fn splice_with_salvage<R: Read + Send + 'static>(
     writer: &mut Writer,
-    salvage: &mut Salvage<'_>,
-    former: Former<'_>,
-    spans: Vec<Span<R>>,
+    salvage: &mut SalvageOptions<'_>,
+    former: StoredVersion<'_>,
+    spans: Vec<FileSpan<R>>,
     replaces: Option<&Entry>,
     progress: &Progress,
 ) -> Result<(u64, Content), SessionError> {
@@ -127,14 +127,14 @@ pub async fn splice_with<R: Read + Send + 'static>(
     };
     for span in spans {
         match span {
-            Span::Stored(range) => splice.keep(former, range).await?,
-            Span::Zeros(len) => splice.run.parts.push_back((None, len)),
-            Span::Local(source, len) => splice.run.parts.push_back((Some(Box::new(source)), len)),
+            FileSpan::Stored(range) => splice.keep(former, range).await?,
+            FileSpan::Zeros(len) => splice.run.parts.push_back((None, len)),
+            FileSpan::Local(source, len) => splice.run.parts.push_back((Some(Box::new(source)), len)),
         }
     }
     if splice.file.is_empty() {
         let source = splice.writer.prepare_sparse(splice.run).ready().await?;
-        let (entry, _) = writer.upload.file(source, replaces, progress).await?;
+        let (entry, _) = writer.upload.upload_file(source, replaces, progress).await?;
         return Ok((entry.size, entry.content));
     }
     splice.upload_pending().await?;
@@ -142,9 +142,12 @@ pub async fn splice_with<R: Read + Send + 'static>(
 }
 
 /// Concatenates ranges of live files, and returns the size and content of the result.
-pub(super) async fn join(writer: &mut Writer, parts: &[(Entry, Range<u64>)]) -> Result<(u64, Content), SessionError> {
+pub(super) async fn concatenate(
+    writer: &mut Writer,
+    parts: &[(Entry, Range<u64>)],
+) -> Result<(u64, Content), SessionError> {
     let progress = &Progress::default();
-    let salvage = &mut Salvage::default();
+    let salvage = &mut SalvageOptions::default();
     let mut splice = Splice {
         writer,
         file: ContentBuilder::new(),
@@ -160,13 +163,13 @@ pub(super) async fn join(writer: &mut Writer, parts: &[(Entry, Range<u64>)]) -> 
             }
             // Flatten the list. Repeated concatenation would otherwise nest lists too deeply.
             Content::List { .. } => {
-                let mut pieces = Pieces::new(entry, range.clone());
+                let mut pieces = FileParts::new(entry, range.clone());
                 let inner = splice.writer.session.inner.clone();
                 while let Some(piece) = pieces.next(&splice.writer.upload, &inner.keys).await? {
                     splice.append_part(piece, true, false).await?;
                 }
             }
-            _ => splice.keep(Former { entry, is_alive: true }, range.clone()).await?,
+            _ => splice.keep(StoredVersion { entry, is_alive: true }, range.clone()).await?,
         }
     }
     splice.upload_pending().await?;
@@ -175,9 +178,9 @@ pub(super) async fn join(writer: &mut Writer, parts: &[(Entry, Range<u64>)]) -> 
 
 impl Splice<'_, '_> {
     /// Appends a range of the stored version, reusing whole chunk lists where possible.
-    async fn keep(&mut self, former: Former<'_>, range: Range<u64>) -> Result<(), SessionError> {
+    async fn keep(&mut self, former: StoredVersion<'_>, range: Range<u64>) -> Result<(), SessionError> {
         let inner = self.writer.session.inner.clone();
-        let mut pieces = Pieces::new(former.entry, range.clone());
+        let mut pieces = FileParts::new(former.entry, range.clone());
         let mut left = range.end - range.start;
         while left > 0 {
             let list = if former.is_alive && !self.salvage.accepts_loss {
@@ -211,15 +214,15 @@ impl Splice<'_, '_> {
     }
 
     /// Appends a part of one chunk: by reference if the whole chunk can be reused, and otherwise by fetching its bytes.
-    async fn append_part(&mut self, piece: Piece, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
+    async fn append_part(&mut self, piece: FilePart, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
         let (chunk, from, to) = match piece {
-            Piece::Chunk { chunk, from, to } => (chunk, from, to),
-            Piece::Inline(bytes) => {
+            FilePart::Chunk { chunk, from, to } => (chunk, from, to),
+            FilePart::Inline(bytes) => {
                 self.run.push_bytes(&bytes);
                 return Ok(());
             }
         };
-        let moved = if is_alive { None } else { self.salvage.found.and_then(|found| found.chunk(&chunk)).cloned() };
+        let moved = if is_alive { None } else { self.salvage.locations.and_then(|found| found.chunk(&chunk)).cloned() };
         let is_alive = is_alive || moved.is_some();
         let chunk = moved.unwrap_or(chunk);
         let inner = self.writer.session.inner.clone();
@@ -230,7 +233,7 @@ impl Splice<'_, '_> {
         if self.run.fetched >= FETCHED_LIMIT {
             self.upload_pending().await?;
         }
-        match inner.fetcher.part(&chunk, from..to).await {
+        match inner.fetcher.chunk_range(&chunk, from..to).await {
             Ok(plain) => self.run.push_bytes(&plain),
             Err(error) => self.zero_fill_lost(error, is_alive, (to - from) as u64)?,
         }
@@ -245,7 +248,7 @@ impl Splice<'_, '_> {
         }
         let Ok(at) = chunk.pointer.sealed() else { return false };
         if self.last_checked.is_none_or(|(stripe, _)| stripe != at.stripe) {
-            let missing = self.writer.session.cluster().auditor().missing_among(&[at.stripe]).await;
+            let missing = self.writer.session.cluster().auditor().find_missing(&[at.stripe]).await;
             self.last_checked = Some((at.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
         }
         self.last_checked.is_some_and(|(_, is_missing)| is_missing)
@@ -253,12 +256,12 @@ impl Splice<'_, '_> {
 
     /// Substitutes zeros for unreadable bytes, if they are lost for good and the user accepts that. Fails otherwise.
     fn zero_fill_lost(&mut self, error: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
-        let is_dropped = !is_alive && self.salvage.found.is_some_and(Found::is_complete);
-        let may_return = !is_dropped && !self.writer.session.cluster().silent().is_empty();
+        let is_dropped = !is_alive && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
+        let may_return = !is_dropped && !self.writer.session.cluster().unresponsive_nodes().is_empty();
         if !self.salvage.accepts_loss || !is_loss(&error) || may_return {
             return Err(error);
         }
-        self.salvage.lost += len;
+        self.salvage.lost_bytes += len;
         self.run.parts.push_back((None, len));
         Ok(())
     }
@@ -278,8 +281,8 @@ impl Splice<'_, '_> {
                 let mut plain = Vec::new();
                 let read = inner.executor.run(move || run.read_to_end(&mut plain).map(|_| Bytes::from(plain)));
                 let plain = read.await?.map_err(SessionError::Source)?;
-                let chunk = self.writer.upload.chunk(plain.clone(), self.progress).await?;
-                inner.fetcher.keep(chunk.pointer.hash, plain);
+                let chunk = self.writer.upload.upload_chunk(plain.clone(), self.progress).await?;
+                inner.fetcher.cache(chunk.pointer.hash, plain);
                 Ok(self.file.push_ref(&mut self.writer.upload, chunk).await?)
             }
             _ => {

@@ -9,9 +9,9 @@ use potluck_proto::time_units::DAY_MS;
 use super::writer::Writer;
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::Entry;
-use crate::vault::merge::{Side, UNFINISHED_LABEL, copy_name};
+use crate::vault::merge::{MergeSide, UNFINISHED_LABEL, copy_name};
 use crate::vault::path::{self, PATH_LIMIT};
-use crate::vault::tree::{self, Change, Root, Scan};
+use crate::vault::tree::{self, Root, Scan, TreeChange};
 use crate::vault::{NodeStore, VaultError};
 
 const KEY_PREFIX: &str = "unpublished/";
@@ -88,7 +88,7 @@ pub(crate) async fn change_unpublished(
     added: Vec<UnpublishedUpload>,
     removed: impl IntoIterator<Item = Bytes>,
 ) -> Result<(), SessionError> {
-    let mut changes: Vec<Change> = added.into_iter().map(|record| (record.key, Some(record.entry))).collect();
+    let mut changes: Vec<TreeChange> = added.into_iter().map(|record| (record.key, Some(record.entry))).collect();
     changes.extend(removed.into_iter().map(|key| (key, None)));
     if changes.is_empty() {
         return Ok(());
@@ -104,21 +104,21 @@ pub(in crate::session) async fn publish_abandoned_uploads(writer: &mut Writer) -
 }
 
 async fn publish_uploads(writer: &mut Writer, is_due: impl Fn(&UnpublishedUpload) -> bool) -> Result<(), SessionError> {
-    let mut records = UnpublishedUpload::in_tree(&writer.session, &writer.upload, &writer.joined.snapshots).await?;
+    let mut records = UnpublishedUpload::in_tree(&writer.session, &writer.upload, &writer.working.snapshots).await?;
     records.retain(is_due);
     for record in &records {
         put_conflict_copy(writer, record, writer.session.now_ms()).await?;
     }
     change_unpublished(writer, Vec::new(), records.into_iter().map(|record| record.key)).await?;
-    writer.fold().await
+    writer.apply_changes().await
 }
 
 async fn put_conflict_copy(writer: &mut Writer, record: &UnpublishedUpload, now_ms: u64) -> Result<(), SessionError> {
-    let side = Side { files: None, device: UNFINISHED_LABEL.into(), time_ms: now_ms };
+    let side = MergeSide { files: None, device: UNFINISHED_LABEL.into(), time_ms: now_ms };
     let mut original = record.path().strip_suffix(b"/").unwrap_or(record.path());
     for number in 1.. {
         let copy = copy_name(original, &record.entry, &side, number);
-        match writer.place_for(&copy).await {
+        match writer.check_put(&copy).await {
             Ok(None) => return writer.put_entry(copy, record.entry.clone()).await,
             Ok(Some(_)) => {}
             // A file may have replaced its folder, so put the copy in the root.

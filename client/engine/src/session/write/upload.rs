@@ -1,7 +1,7 @@
 //! The upload pipeline: cuts, seals, packs, codes and places data concurrently.
 //!
-//! Each `Writer` has one `Upload`. To *seal* a chunk is to compress and encrypt it, to *pack* it is to append it to an
-//! open stripe, and to *place* a stripe is to store its shards on nodes.
+//! Each `StripeSigner` has one `Upload`. To *seal* a chunk is to compress and encrypt it, to *pack* it is to append it
+//! to an open stripe, and to *place* a stripe is to store its shards on nodes.
 //!
 //! Data and metadata go into separate stripes, because metadata has more parity. Small amounts of data share the
 //! metadata's stripe.
@@ -23,21 +23,21 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::chunks::Chunks;
-use super::destination::Destination;
-use super::intake::Named;
-use super::outcome::Stored;
-use super::recording::{Contents, Recording};
-use super::sealers::{LostStripes, Prepared, Preparer, Sealed, Sealers};
-use crate::cluster::{Departure, Flow, Placed};
-use crate::local::catalog::chunks::Index;
-use crate::session::capacity::Allowance;
-use crate::session::read::WINDOW;
-use crate::session::read::fetch::Source;
+use super::chunks::FileChunks;
+use super::destination::UploadDestination;
+use super::intake::HashedChunk;
+use super::outcome::UploadStats;
+use super::recording::{CatalogRecording, StripeContents};
+use super::sealers::{LostStripes, PreparedSource, SealOutcome, SealerPool, SourcePreparer};
+use crate::cluster::{SentTo, StripePlacement, UploadContext};
+use crate::local::catalog::chunks::ChunkIndex;
+use crate::session::capacity::QuotaAllowance;
+use crate::session::read::READ_WINDOW;
+use crate::session::read::fetch::MetadataSource;
 use crate::session::{Progress, SessionError};
-use crate::vault::content::{ContentBuilder, Piece, Pieces};
-use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
-use crate::vault::pack::{self, OpenStripe, Packer, Placed as Packed, SealedStripe};
+use crate::vault::content::{ContentBuilder, FilePart, FileParts};
+use crate::vault::entry::{ChunkRef, Content, Entry, EntryKind};
+use crate::vault::pack::{self, ClosedStripe, PackOutcome as Packed, Packer, SealedStripe};
 use crate::vault::pointer::{PendingPointer, Pointer, StripeRef, Unsealed};
 use crate::vault::seal::{self, ReadyChunk, Sealer};
 use crate::vault::tree::NodeCache;
@@ -50,9 +50,9 @@ const MAX_SEALING_BATCHES: usize = 3;
 const CODED_LIMIT: usize = 26 << 20;
 
 /// Maximum stripes that this device codes and sends at once. Further ones wait.
-pub(super) const STRIPES: usize = 3;
+pub(super) const MAX_SENDING_STRIPES: usize = 3;
 /// Maximum stripes in flight, including those that helper nodes are distributing.
-pub(super) const STRIPES_WITH_HELPERS: usize = 6;
+pub(super) const MAX_STRIPES_IN_FLIGHT: usize = 6;
 
 /// Most chunks of a file's previous version loaded for deduplication.
 const MAX_OLD_VERSION_CHUNKS: usize = 1 << 13;
@@ -75,7 +75,7 @@ struct StripeStatus {
     bytes_in_flight: usize,
     /// The first placement error, which ends the upload.
     failed: Option<SessionError>,
-    totals: Totals,
+    totals: UploadTotals,
 }
 
 /// The state that an upload shares with the tasks that place its stripes.
@@ -118,7 +118,7 @@ impl StripeTracker {
 
 /// Totals over an upload's stripes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Totals {
+pub(super) struct UploadTotals {
     pub(super) stripes: u64,
     pub(super) bytes: u64,
     /// The least number of losses that a stripe survives; `None` if there is no stripe.
@@ -134,7 +134,7 @@ struct Lane {
     stripe_limit: usize,
     packer: Packer,
     /// What to record in the catalog about the open stripe.
-    contents: Contents,
+    contents: StripeContents,
 }
 
 /// Selects a lane.
@@ -146,8 +146,8 @@ enum LaneKind {
 
 /// One upload, with its open stripes and those in flight.
 pub(in crate::session) struct Upload {
-    destination: Arc<Destination>,
-    signer: pack::Writer,
+    destination: Arc<UploadDestination>,
+    signer: pack::StripeSigner,
     scheme: Scheme,
     data: Lane,
     metadata: Lane,
@@ -156,7 +156,7 @@ pub(in crate::session) struct Upload {
     /// A known chunk has been reused since that live set.
     reused_after_prune: bool,
     sealer: Sealer,
-    sealers: Arc<Sealers>,
+    sealers: Arc<SealerPool>,
     tracker: Arc<StripeTracker>,
     /// One permit for each stripe in flight.
     in_flight_permits: Arc<Semaphore>,
@@ -167,38 +167,42 @@ pub(in crate::session) struct Upload {
     /// The bytes sent that have been added to the caller's `Progress`.
     reported: u64,
     /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
-    allowance: Allowance,
+    allowance: QuotaAllowance,
     /// The contents that are being stored may exceed the quota by a little.
-    pub(super) has_grace: bool,
+    pub(super) may_exceed_quota: bool,
     /// Bytes that the object store's bulk uploader has packed but not placed.
-    unplaced_bulk: Unplaced,
-    recording: Recording,
+    unplaced_bulk: UnplacedBytes,
+    recording: CatalogRecording,
     /// Where tree nodes are read from.
-    pub(in crate::session) source: Source,
+    pub(in crate::session) source: MetadataSource,
 }
 
 /// Bytes that are charged to an upload's quota, but sent separately and not placed yet.
-pub(super) type Unplaced = Arc<AtomicUsize>;
+pub(super) type UnplacedBytes = Arc<AtomicUsize>;
 
 /// A batch of chunks being sealed.
-pub(in crate::session) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionError>>;
+pub(in crate::session) type SealTask = JoinHandle<Result<Vec<SealOutcome>, SessionError>>;
 
 /// A chunk being fetched and sealed for another stripe.
-pub(in crate::session) type Moving = JoinHandle<Result<ReadyChunk, SessionError>>;
+pub(in crate::session) type MoveTask = JoinHandle<Result<ReadyChunk, SessionError>>;
 
 impl Upload {
     /// Creates an upload whose stripe headers name the `signed` scheme, while space is accounted by `scheme`.
     pub(super) fn new(
-        destination: Destination,
-        signer: pack::Writer,
+        destination: UploadDestination,
+        signer: pack::StripeSigner,
         scheme: Scheme,
         signed: Scheme,
     ) -> Result<Self, SessionError> {
         let keys = destination.keys.clone();
-        let schemes = [signed, pack::spine_scheme(signed)];
+        let schemes = [signed, pack::metadata_scheme(signed)];
         let [data, metadata] = Packer::pair(schemes[0], schemes[1]);
-        let lane =
-            |scheme, packer| Lane { scheme, stripe_limit: full_at(scheme), packer, contents: Contents::default() };
+        let lane = |scheme, packer| Lane {
+            scheme,
+            stripe_limit: stripe_data_limit(scheme),
+            packer,
+            contents: StripeContents::default(),
+        };
         Ok(Self {
             signer,
             scheme,
@@ -207,52 +211,52 @@ impl Upload {
             was_pruned: false,
             reused_after_prune: false,
             sealer: Sealer::new(&keys).map_err(VaultError::from)?,
-            sealers: Arc::new(Sealers::new(keys, destination.fetcher.clone())),
+            sealers: Arc::new(SealerPool::new(keys, destination.fetcher.clone())),
             tracker: Arc::default(),
-            in_flight_permits: Arc::new(Semaphore::new(STRIPES_WITH_HELPERS)),
-            uplink_permits: Arc::new(Semaphore::new(STRIPES)),
+            in_flight_permits: Arc::new(Semaphore::new(MAX_STRIPES_IN_FLIGHT)),
+            uplink_permits: Arc::new(Semaphore::new(MAX_SENDING_STRIPES)),
             tasks: JoinSet::new(),
             reported: 0,
-            allowance: Allowance::Unknown,
-            has_grace: false,
+            allowance: QuotaAllowance::Unknown,
+            may_exceed_quota: false,
             unplaced_bulk: Arc::default(),
-            recording: if destination.keeps_names { Recording::On } else { Recording::Off },
-            source: Source::Cluster,
+            recording: if destination.has_offline_state { CatalogRecording::On } else { CatalogRecording::Off },
+            source: MetadataSource::Cluster,
             destination: Arc::new(destination),
         })
     }
 
     /// Looks chunks up in an index, and keeps it up to date.
-    pub(super) fn use_index(&self, index: Arc<Index>) {
+    pub(super) fn use_index(&self, index: Arc<ChunkIndex>) {
         let _ = self.sealers.index.set(index);
     }
 
     /// Records all further stripes and their objects in the catalog. Short commands skip this.
     pub(in crate::session) fn write_to_catalog(&mut self) {
-        self.recording = self.recording.max(Recording::On);
+        self.recording = self.recording.max(CatalogRecording::On);
     }
 
     /// Sets whether the index has the chunks of all trees on which this upload builds.
-    pub(super) fn indexes_all(&mut self, all: bool) {
-        self.recording = if all { Recording::Covering } else { self.recording.min(Recording::On) };
+    pub(super) fn set_index_complete(&mut self, all: bool) {
+        self.recording = if all { CatalogRecording::Covering } else { self.recording.min(CatalogRecording::On) };
     }
 
-    /// See [`Source::Catalog`].
+    /// See [`MetadataSource::Catalog`].
     pub(in crate::session) fn read_through_catalog(&mut self) {
-        self.source = Source::Catalog;
+        self.source = MetadataSource::Catalog;
     }
 
     /// Sets the zstd level. Only the first call counts, and only before the first file.
-    pub(super) fn compress(&self, level: i32) {
+    pub(super) fn set_compression_level(&self, level: i32) {
         let _ = self.sealers.level.set(level);
     }
 
     /// Disables the quota check. Repacking needs this, and frees the old copy of everything that it stores.
     pub(in crate::session) fn ignore_quota(&mut self) {
-        self.allowance = Allowance::Any;
+        self.allowance = QuotaAllowance::Any;
     }
 
-    pub(super) fn index(&self) -> Option<&Arc<Index>> {
+    pub(super) fn index(&self) -> Option<&Arc<ChunkIndex>> {
         self.sealers.index.get()
     }
 
@@ -260,39 +264,39 @@ impl Upload {
         &self.sealers.lost
     }
 
-    pub(super) fn signer(&self) -> pack::Writer {
+    pub(super) fn signer(&self) -> pack::StripeSigner {
         self.signer.clone()
     }
 
-    pub(super) fn unplaced_beside(&self) -> Unplaced {
+    pub(super) fn unplaced_bulk_bytes(&self) -> UnplacedBytes {
         self.unplaced_bulk.clone()
     }
 
-    pub(super) fn preparer(&self) -> Preparer {
-        Preparer { executor: self.destination.executor.clone(), sealers: self.sealers.clone() }
+    pub(super) fn preparer(&self) -> SourcePreparer {
+        SourcePreparer { executor: self.destination.executor.clone(), sealers: self.sealers.clone() }
     }
 
     /// Uploads a file, skipping the known chunks of its `old` version.
-    pub(in crate::session) async fn file<R: Read + Send + 'static>(
+    pub(in crate::session) async fn upload_file<R: Read + Send + 'static>(
         &mut self,
-        source: Prepared<R>,
+        source: PreparedSource<R>,
         old: Option<&Entry>,
         progress: &Progress,
-    ) -> Result<(Entry, Stored), SessionError> {
-        self.admit(source.inline(), old, progress).await?;
-        if let Prepared::Inline(entry) = source {
-            let stored = Stored { size: entry.size, chunks: 0, new_bytes: entry.size };
+    ) -> Result<(Entry, UploadStats), SessionError> {
+        self.begin_file(source.inline(), old, progress).await?;
+        if let PreparedSource::Inline(entry) = source {
+            let stored = UploadStats { size: entry.size, chunks: 0, new_bytes: entry.size };
             return Ok((entry, stored));
         }
         let mut file = ContentBuilder::new();
         let stored = self.append(source, &mut file, progress).await?;
         let (size, content) = file.finish(self).await?;
-        Ok((Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) }, Stored { size, ..stored }))
+        Ok((Entry { size, content, ..Entry::inline(EntryKind::File, Bytes::new()) }, UploadStats { size, ..stored }))
     }
 
     /// Charges an `inline` file to the quota. For any other file, loads the chunks of its `old` version for
     /// deduplication.
-    pub(super) async fn admit(
+    pub(super) async fn begin_file(
         &mut self,
         inline: Option<&Entry>,
         old: Option<&Entry>,
@@ -301,7 +305,7 @@ impl Upload {
         match (inline, old) {
             (Some(entry), _) => {
                 if old.is_none_or(|old| old.content != entry.content) {
-                    self.make_room(entry.size).await?;
+                    self.charge_quota(entry.size).await?;
                 }
                 Progress::add(&progress.bytes_read, entry.size);
                 Progress::add(&progress.bytes_new, entry.size);
@@ -315,11 +319,11 @@ impl Upload {
     /// Uploads a source as the next chunks of a file.
     pub(in crate::session) async fn append<R: Read + Send + 'static>(
         &mut self,
-        source: Prepared<R>,
+        source: PreparedSource<R>,
         file: &mut ContentBuilder,
         progress: &Progress,
-    ) -> Result<Stored, SessionError> {
-        let mut chunks = Chunks::default();
+    ) -> Result<UploadStats, SessionError> {
+        let mut chunks = FileChunks::default();
         std::mem::swap(&mut chunks.content, file);
         let appended = self.append_until(source, &mut chunks, None, progress).await;
         *file = chunks.content;
@@ -329,27 +333,27 @@ impl Upload {
     /// Like `append`, but pauses soon after `until`, and then returns the rest of the source.
     pub(super) async fn append_until<R: Read + Send + 'static>(
         &mut self,
-        source: Prepared<R>,
-        file: &mut Chunks,
+        source: PreparedSource<R>,
+        file: &mut FileChunks,
         until: Option<Instant>,
         progress: &Progress,
-    ) -> Result<Option<Prepared<R>>, SessionError> {
+    ) -> Result<Option<PreparedSource<R>>, SessionError> {
         let mut intake = match source {
-            Prepared::Inline(_) => return Err(SessionError::Internal("a part of a file was made inline".into())),
-            Prepared::Single(chunk, length) => {
+            PreparedSource::Inline(_) => return Err(SessionError::Internal("a part of a file was made inline".into())),
+            PreparedSource::Single(chunk, length) => {
                 self.pack_all(vec![chunk], file, progress).await?;
                 Progress::add(&progress.bytes_read, length as u64);
                 return Ok(None);
             }
-            Prepared::Longer(intake) => intake,
+            PreparedSource::Longer(intake) => intake,
         };
         let mut sealing = VecDeque::new();
         loop {
             let part;
             (part, intake) = self.destination.executor.run(move || (intake.next(), intake)).await?;
             let part = part.map_err(SessionError::Source)?;
-            sealing.push_back((self.begin_sealing(part.chunks), part.read));
-            let pauses = part.last || until.is_some_and(|until| Instant::now() >= until);
+            sealing.push_back((self.begin_sealing(part.chunks), part.bytes_read));
+            let pauses = part.is_last || until.is_some_and(|until| Instant::now() >= until);
             while (pauses || sealing.len() >= MAX_SEALING_BATCHES)
                 && let Some((next, read)) = sealing.pop_front()
             {
@@ -360,7 +364,7 @@ impl Upload {
                 Progress::add(&progress.bytes_read, read as u64);
             }
             if pauses {
-                return Ok((!part.last).then_some(Prepared::Longer(intake)));
+                return Ok((!part.is_last).then_some(PreparedSource::Longer(intake)));
             }
         }
     }
@@ -371,12 +375,12 @@ impl Upload {
             return;
         }
         let keys = self.destination.keys.clone();
-        let mut pieces = Pieces::whole(old);
+        let mut pieces = FileParts::whole(old);
         for _ in 0..MAX_OLD_VERSION_CHUNKS {
             // An unreadable old version must not block the new one.
             match pieces.next(&*self, &keys).await {
-                Ok(Some(Piece::Chunk { chunk, .. })) => self.sealers.remember(&chunk),
-                Ok(Some(Piece::Inline(_))) => {}
+                Ok(Some(FilePart::Chunk { chunk, .. })) => self.sealers.remember(&chunk),
+                Ok(Some(FilePart::Inline(_))) => {}
                 Ok(None) => break,
                 Err(error) => {
                     tracing::debug!(%error, "the older version's chunks are not known");
@@ -387,20 +391,20 @@ impl Upload {
     }
 
     /// Uploads a few bytes as one chunk.
-    pub(in crate::session) async fn chunk(
+    pub(in crate::session) async fn upload_chunk(
         &mut self,
         plain: Bytes,
         progress: &Progress,
     ) -> Result<ChunkRef, SessionError> {
         Progress::add(&progress.bytes_read, plain.len() as u64);
-        let named = Named { id: seal::chunk_id(&self.destination.keys, &plain), plain };
+        let named = HashedChunk { id: seal::chunk_id(&self.destination.keys, &plain), plain };
         self.sealers.cache(std::slice::from_ref(&named));
         let sealed = self.sealers.seal_one(&mut self.sealer, named).map_err(VaultError::from)?;
-        self.pack_new(sealed, &mut Stored::default(), progress).await
+        self.pack_new(sealed, &mut UploadStats::default(), progress).await
     }
 
     /// Starts sealing chunks on another thread.
-    pub(super) fn begin_sealing(&self, chunks: Vec<Named>) -> Sealing {
+    pub(super) fn begin_sealing(&self, chunks: Vec<HashedChunk>) -> SealTask {
         let executor = self.destination.executor.clone();
         let sealers = self.sealers.clone();
         tokio::spawn(async move {
@@ -410,11 +414,11 @@ impl Upload {
     }
 
     /// Starts fetching a chunk and resealing it for another stripe.
-    pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> Moving {
+    pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> MoveTask {
         let destination = self.destination.clone();
         let sealers = self.sealers.clone();
         tokio::spawn(async move {
-            let plain = destination.fetcher.obtain(&chunk, WINDOW).await?;
+            let plain = destination.fetcher.fetch_uncached(&chunk, READ_WINDOW).await?;
             let sealed =
                 destination.executor.run(move || sealers.with_sealer(|it| it.seal_chunk(chunk.id, plain))).await?;
             sealed.map_err(|error| SessionError::Vault(error.into()))
@@ -460,42 +464,42 @@ impl Upload {
     /// Packs the next chunks of a file.
     async fn pack_all(
         &mut self,
-        sealed: Vec<Sealed>,
-        file: &mut Chunks,
+        sealed: Vec<SealOutcome>,
+        file: &mut FileChunks,
         progress: &Progress,
     ) -> Result<(), SessionError> {
         for chunk in sealed {
             let chunk = self.pack_new(chunk, &mut file.stored, progress).await?;
             file.push(self, chunk).await?;
         }
-        self.report(progress);
+        self.report_progress(progress);
         Ok(())
     }
 
     /// Packs a chunk unless it is a duplicate.
     pub(in crate::session) async fn pack_new(
         &mut self,
-        chunk: Sealed,
-        stored: &mut Stored,
+        chunk: SealOutcome,
+        stored: &mut UploadStats,
         progress: &Progress,
     ) -> Result<ChunkRef, SessionError> {
         stored.chunks += 1;
         let placed = |sequence| self.placed_stripe(sequence);
         let new = match self.sealers.verify(&self.destination, chunk, &placed).await? {
-            Sealed::Known { chunk, .. } => {
+            SealOutcome::Known { chunk, .. } => {
                 self.reused_after_prune |= self.was_pruned;
                 return Ok(chunk);
             }
-            Sealed::New(new) => new,
+            SealOutcome::New(new) => new,
         };
         // An equal chunk may have been packed since this one was sealed.
-        if let Some(known) = self.sealers.just_known(&new.id)
+        if let Some(known) = self.sealers.find_recent(&new.id)
             && self.sealers.confirm_readable(&self.destination.cluster, &known, &placed).await
         {
             self.reused_after_prune |= self.was_pruned;
             return Ok(known);
         }
-        self.make_room(new.stored_len() as u64).await?;
+        self.charge_quota(new.stored_len() as u64).await?;
         stored.new_bytes += u64::from(new.plain_len);
         Progress::add(&progress.bytes_new, new.plain_len.into());
         Progress::add(&progress.bytes_stored, new.stored_len() as u64);
@@ -509,19 +513,19 @@ impl Upload {
     }
 
     /// Charges `bytes` to the quota, or fails if they do not fit.
-    pub(super) async fn make_room(&mut self, bytes: u64) -> Result<(), SessionError> {
+    pub(super) async fn charge_quota(&mut self, bytes: u64) -> Result<(), SessionError> {
         if self.allowance.take(bytes) {
             return Ok(());
         }
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
         self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
-        let Destination { cluster, keys, .. } = &*self.destination;
+        let UploadDestination { cluster, keys, .. } = &*self.destination;
         let scheme = self.scheme;
         let open = self.data.packer.open_len() + self.unplaced_bulk.load(Ordering::Relaxed);
-        self.allowance = Allowance::ask(cluster, keys.vault(), scheme, open).await;
+        self.allowance = QuotaAllowance::ask(cluster, keys.vault(), scheme, open).await;
         if !self.allowance.take(bytes)
-            && let Allowance::Left(_, quota) = self.allowance
-            && !(self.has_grace && open as u64 + bytes <= quota.room_with_grace(scheme))
+            && let QuotaAllowance::Left(_, quota) = self.allowance
+            && !(self.may_exceed_quota && open as u64 + bytes <= quota.free_with_excess(scheme))
         {
             return Err(SessionError::OverQuota(quota));
         }
@@ -551,7 +555,7 @@ impl Upload {
     }
 
     /// Adds the bytes stored since the last call to `progress`.
-    pub(in crate::session) fn report(&mut self, progress: &Progress) {
+    pub(in crate::session) fn report_progress(&mut self, progress: &Progress) {
         let sent = self.tracker.sent.load(Ordering::Relaxed);
         Progress::add(&progress.bytes_sent, sent - self.reported);
         self.reported = sent;
@@ -572,9 +576,9 @@ impl Upload {
         self.close(kept, true).await
     }
 
-    /// Like `close_stripe`. `is_followed` says whether more stripes will follow at once, which affects the use of
+    /// Like `close_stripe`. `has_more_stripes` says whether more stripes will follow at once, which affects the use of
     /// helpers.
-    async fn close(&mut self, kept: LaneKind, is_followed: bool) -> Result<(), SessionError> {
+    async fn close(&mut self, kept: LaneKind, has_more_stripes: bool) -> Result<(), SessionError> {
         let len = self.lane(kept).packer.open_len();
         // Stop here if a stripe has failed, rather than wait for budget.
         self.tracker.wait(|_| Some(())).await?;
@@ -600,11 +604,11 @@ impl Upload {
             let record = |stripe| recording.record(&destination, index, stripe, contents);
             let left = |departure| {
                 // Once a helper has the data, this device can start sending the next stripe.
-                if departure == Departure::ToHelper {
+                if departure == SentTo::Helper {
                     *uplink_permit.lock() = None;
                 }
             };
-            let flow = Flow { is_followed, left: &left };
+            let flow = UploadContext { has_more_stripes, on_sent: &left };
             let result = place(&destination, signer, (open, len), flow, &tracker, record).await;
             drop((uplink_permit, in_flight_permit));
             tracker.change(|status| {
@@ -642,7 +646,7 @@ impl Upload {
         let mut left = usize::MAX;
         loop {
             left = self.tracker.wait(|status| (status.pending < left).then_some(status.pending)).await?;
-            self.report(progress);
+            self.report_progress(progress);
             if left == 0 {
                 self.collect_stripe_ids();
                 return Ok(());
@@ -651,7 +655,7 @@ impl Upload {
     }
 
     /// Stamps all further stripes with this live set.
-    pub(in crate::session) fn name_live_set(&mut self, live_set: u64) {
+    pub(in crate::session) fn set_live_set(&mut self, live_set: u64) {
         self.was_pruned |= self.signer.born != live_set;
         self.signer.born = live_set;
     }
@@ -663,7 +667,7 @@ impl Upload {
     }
 
     /// Whether a chunk that a newer live set may not list has been reused since the last call.
-    pub(super) fn take_doubt(&mut self) -> bool {
+    pub(super) fn take_reused_after_prune(&mut self) -> bool {
         std::mem::take(&mut self.reused_after_prune)
     }
 
@@ -682,7 +686,7 @@ impl Upload {
         self.destination
             .cluster
             .writer()
-            .put(&header, shards, live_set, true, Flow::ALONE)
+            .put(&header, shards, live_set, true, UploadContext::SINGLE)
             .await
             .map_err(SessionError::Put)?;
         Ok(header.id())
@@ -694,7 +698,7 @@ impl Upload {
     }
 
     /// The totals since the last call.
-    pub(super) fn take_totals(&mut self) -> Totals {
+    pub(super) fn take_totals(&mut self) -> UploadTotals {
         std::mem::take(&mut self.tracker.status.lock().totals)
     }
 
@@ -706,14 +710,14 @@ impl Upload {
     /// Passes the ids of newly coded stripes to the packers.
     fn collect_stripe_ids(&mut self) {
         for (sequence, id) in std::mem::take(&mut self.tracker.status.lock().coded) {
-            self.data.packer.finished(sequence, id);
-            self.metadata.packer.finished(sequence, id);
+            self.data.packer.record_id(sequence, id);
+            self.metadata.packer.record_id(sequence, id);
         }
     }
 }
 
 /// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
-pub(super) fn full_at(scheme: Scheme) -> usize {
+pub(super) fn stripe_data_limit(scheme: Scheme) -> usize {
     let most = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, stripe_target());
     // A length that needs no padding.
     most - most % (most.next_power_of_two() / 16)
@@ -721,10 +725,10 @@ pub(super) fn full_at(scheme: Scheme) -> usize {
 
 /// Codes a stripe and puts it on the ring. It counts as sent once it is recorded too.
 async fn place<F: Future<Output = Result<(), SessionError>>>(
-    destination: &Destination,
-    signer: pack::Writer,
-    (open, len): (OpenStripe, usize),
-    flow: Flow<'_>,
+    destination: &UploadDestination,
+    signer: pack::StripeSigner,
+    (open, len): (ClosedStripe, usize),
+    flow: UploadContext<'_>,
     tracker: &StripeTracker,
     record: impl FnOnce(SealedStripe) -> F,
 ) -> Result<(), SessionError> {
@@ -736,7 +740,7 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
         status.coded.insert(coded.sequence, coded.header.id());
     });
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
-    let Placed { nodes, losses_survived, degraded } =
+    let StripePlacement { nodes, losses_survived, degraded } =
         destination.put(&coded.header, &coded.shards, live_set, flow).await?;
     record(coded).await?;
     let bytes = shard * nodes.len() as u64;
@@ -799,13 +803,13 @@ impl NodeStore for Upload {
             let lane = if kept == LaneKind::Metadata { &mut self.metadata } else { &mut self.data };
             match lane.packer.place(&mut self.sealer, id, object)? {
                 Packed::At(pointer) => {
-                    if self.recording != Recording::Off {
+                    if self.recording != CatalogRecording::Off {
                         lane.contents.objects.push(pointer);
                     }
                     return Ok((id, pointer));
                 }
                 Packed::Full => self.close_stripe(kept).await?,
-                Packed::Waits(Unsealed(sequence)) => {
+                Packed::NeedsStripeId(Unsealed(sequence)) => {
                     // A stripe gets its id when closed. This adds no round trip, since both are sent concurrently.
                     for other in [LaneKind::Data, LaneKind::Metadata] {
                         if self.lane(other).packer.sequence() == sequence {
@@ -829,10 +833,10 @@ mod tests {
     fn no_scheme_fills_the_memory() {
         for (k, m) in [(1, 0), (1, 3), (2, 2), (4, 4), (1, 19), (1, 126), (29, 51), (64, 64)] {
             let scheme = Scheme::new(k, m).unwrap();
-            let coded = shard_len(padded_len(full_at(scheme)), k) * (k + m);
+            let coded = shard_len(padded_len(stripe_data_limit(scheme)), k) * (k + m);
             assert!(coded <= CODED_LIMIT + CODED_LIMIT / 4, "{scheme}: {coded}");
-            assert!(full_at(scheme) >= 1 << 18, "{scheme}");
+            assert!(stripe_data_limit(scheme) >= 1 << 18, "{scheme}");
         }
-        assert_eq!(full_at(Scheme::new(10, 4).unwrap()), DATA_LIMIT);
+        assert_eq!(stripe_data_limit(Scheme::new(10, 4).unwrap()), DATA_LIMIT);
     }
 }

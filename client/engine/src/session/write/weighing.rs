@@ -2,26 +2,26 @@
 
 use std::io::Read;
 
-use super::sealers::{Prepared, Sealed};
-use super::writer::{Preparing, Writer};
-use crate::local::catalog::journal::Journal;
+use super::sealers::{PreparedSource, SealOutcome};
+use super::writer::{PendingSource, Writer};
+use crate::local::catalog::journal::JobJournal;
 use crate::session::SessionError;
 
 /// A running total of the compressed size of new chunks.
-pub(crate) struct Weight<'a> {
+pub(crate) struct SizeEstimate<'a> {
     pub(crate) bytes: u64,
     /// Records the chunks already counted, so that each counts once. If the journal fails, all further chunks count as
     /// duplicates. Without a journal, none does.
-    journal: Option<&'a Journal>,
+    journal: Option<&'a JobJournal>,
 }
 
-impl<'a> Weight<'a> {
-    pub(crate) fn new(journal: Option<&'a Journal>) -> Self {
+impl<'a> SizeEstimate<'a> {
+    pub(crate) fn new(journal: Option<&'a JobJournal>) -> Self {
         Self { bytes: 0, journal }
     }
 
-    fn add(&mut self, chunk: &Sealed) {
-        let Sealed::New(new) = chunk else { return };
+    fn add(&mut self, chunk: &SealOutcome) {
+        let SealOutcome::New(new) = chunk else { return };
         let is_first = self.journal.is_none_or(|journal| {
             let name = journal.name(&[b"weighed", new.id.as_bytes()]);
             let is_first = !journal.has_failed() && !journal.has(name);
@@ -39,23 +39,23 @@ impl<'a> Weight<'a> {
 ///
 /// An estimate with a journal is a lower bound. It stays unchanged if there is no chunk index, since any chunk might
 /// then be in the vault already.
-pub(crate) async fn weigh<R: Read + Send + 'static>(
+pub(crate) async fn estimate_file<R: Read + Send + 'static>(
     writer: &Writer,
-    source: Preparing<R>,
-    estimate: &mut Weight<'_>,
+    source: PendingSource<R>,
+    estimate: &mut SizeEstimate<'_>,
     limit: u64,
 ) -> Result<(), SessionError> {
     match source.ready().await? {
         _ if writer.upload.index().is_none() && estimate.journal.is_some() => {}
-        Prepared::Inline(entry) => estimate.bytes += entry.size,
-        Prepared::Single(chunk, _) => estimate.add(&chunk),
-        Prepared::Longer(mut intake) => {
+        PreparedSource::Inline(entry) => estimate.bytes += entry.size,
+        PreparedSource::Single(chunk, _) => estimate.add(&chunk),
+        PreparedSource::Longer(mut intake) => {
             let mut has_ended = false;
             while !has_ended && estimate.bytes <= limit {
                 let part;
                 (part, intake) = writer.session.inner.executor.run(move || (intake.next(), intake)).await?;
                 let part = part.map_err(SessionError::Source)?;
-                has_ended = part.last;
+                has_ended = part.is_last;
                 let sealed = writer.upload.begin_sealing(part.chunks).await;
                 for chunk in &sealed.map_err(|error| SessionError::Internal(error.to_string()))?? {
                     estimate.add(chunk);

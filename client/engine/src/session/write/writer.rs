@@ -1,5 +1,5 @@
-//! The `Writer`, through which all changes to a vault are made. It uploads files as they come, and its commit makes
-//! them visible atomically.
+//! The `StripeSigner`, through which all changes to a vault are made. It uploads files as they come, and its commit
+//! makes them visible atomically.
 //!
 //! A writer dropped before that leaves the vault unchanged, apart from unreferenced stripes.
 //!
@@ -18,25 +18,25 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::planner::strength;
 use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
-use potluck_sys::executor::Started;
+use potluck_sys::executor::StartedWork;
 use tokio::time::Instant;
 
-use super::destination::Destination;
-use super::footing::{Footing, QUORUM_WAIT};
-use super::outcome::{Committed, Meta, Stored};
-use super::sealers::{Prepared, Preparer};
+use super::destination::UploadDestination;
+use super::footing::{QUORUM_TIMEOUT, RollbackGuard};
+use super::outcome::{CommitResult, Meta, UploadStats};
+use super::sealers::{PreparedSource, SourcePreparer};
 use super::upload::Upload;
-use crate::cluster::Stale;
-use crate::local::home::{Counter, HomeError, SEATS, Seat};
-use crate::session::history::merging::{GUEST_LIMIT, Joined, Link};
+use crate::cluster::StaleReason;
+use crate::local::home::{HomeError, MAX_WRITER_SEATS, WriterCounter, WriterSeat};
+use crate::session::history::merging::{CommitLink, GUEST_LIMIT, MergedState};
 use crate::session::history::state::Heads;
-use crate::session::{CommitStamp, Holes, LostState, Progress, Session, SessionError, State};
+use crate::session::{CommitStamp, LostState, Progress, Session, SessionError, SparseRead, State};
 use crate::vault::entry::Entry;
-use crate::vault::tree::{self, Change, Root};
+use crate::vault::tree::{self, Root, TreeChange};
 use crate::vault::{pack, path};
 
 /// Most changes buffered before they are applied to the tree.
-pub(super) const HELD_BACK: usize = 10_000;
+pub(super) const MAX_BUFFERED_CHANGES: usize = 10_000;
 
 /// How long a writer waits for any seat, and for the first seat. Each seat adds an entry to the version vector.
 const SEAT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,20 +51,20 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// Polling interval for a seat or a quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A file that is being read: see [`Writer::prepare`].
-pub struct Preparing<R>(Started<Result<Prepared<R>, SessionError>>);
+/// A file that is being read: see [`StripeSigner::prepare`].
+pub struct PendingSource<R>(StartedWork<Result<PreparedSource<R>, SessionError>>);
 
-impl<R> Preparing<R> {
+impl<R> PendingSource<R> {
     /// Waits until the start of the file has been read.
-    pub(super) async fn ready(self) -> Result<Prepared<R>, SessionError> {
+    pub(super) async fn ready(self) -> Result<PreparedSource<R>, SessionError> {
         self.0.result().await?
     }
 }
 
-impl Preparer {
-    pub(in crate::session) fn begin<R: Read + Send + 'static>(&self, source: R) -> Preparing<R> {
+impl SourcePreparer {
+    pub(in crate::session) fn begin<R: Read + Send + 'static>(&self, source: R) -> PendingSource<R> {
         let sealers = self.sealers.clone();
-        Preparing(self.executor.start(move || sealers.prepare(source)))
+        PendingSource(self.executor.start(move || sealers.prepare(source)))
     }
 }
 
@@ -73,22 +73,22 @@ type CommitHook = Box<dyn Fn(CommitStamp) -> std::io::Result<()> + Send + Sync>;
 /// A writer of a vault on this machine.
 pub struct Writer {
     pub(in crate::session) session: Session,
-    pub(super) seat: Seat,
+    pub(super) seat: WriterSeat,
     /// The state that changes are made to.
     pub(in crate::session) base: State,
-    pub(super) footing: Footing,
+    pub(super) rollback_guard: RollbackGuard,
     /// The working state: the merged heads, with the changes applied so far.
-    pub(in crate::session) joined: Joined,
+    pub(in crate::session) working: MergedState,
     /// There are applied but uncommitted changes.
     pub(in crate::session) dirty: bool,
     /// A head was sent, but too few replicas acknowledged it.
     pub(super) unacknowledged: bool,
     /// Data has moved to other stripes since the last commit, which ids do not show.
-    pub(in crate::session) moved: bool,
+    pub(in crate::session) has_moved_data: bool,
     /// A draft or a long job references older chunks, so any commit may reference old stripes.
-    pub(in crate::session) draws: bool,
+    pub(in crate::session) references_old_chunks: bool,
     /// The next commit may reference data that is lost for good, so that a later prune can report that loss.
-    pub(in crate::session) takes_remains: bool,
+    pub(in crate::session) allows_lost_data: bool,
     /// Buffered changes that are not in the tree yet. `None` is a removal.
     pub(in crate::session) changes: BTreeMap<Bytes, Option<Entry>>,
     /// A guest's changes to its snapshots since its last commit.
@@ -96,21 +96,21 @@ pub struct Writer {
     /// The directory of the last put. Neither it nor any ancestor is a file.
     pub(super) open_dir: Bytes,
     /// The totals of the checkpoints so far.
-    pub(super) before: Option<Committed>,
+    pub(super) checkpoint_totals: Option<CommitResult>,
     /// The counter of a head that most replicas refused, as another device had pruned the vault.
-    pub(super) refused: Option<Counter>,
+    pub(super) refused: Option<WriterCounter>,
     /// Another machine was seen to write with this guest's key.
-    pub(super) rival: bool,
+    pub(super) key_used_elsewhere: bool,
     /// The scheme choice that the pending commit records.
-    pub(super) noting: Option<Option<Scheme>>,
+    pub(super) staged_choice: Option<Option<Scheme>>,
     /// The last commit's counter, if it is acknowledged but not yet saved as clean.
-    pub(super) acknowledged: Option<Counter>,
+    pub(super) acknowledged: Option<WriterCounter>,
     /// The version vector and time of the newest seen state, if it is not saved yet.
-    pub(super) seen: Option<(VersionVector, u64)>,
+    pub(super) unsaved_seen: Option<(VersionVector, u64)>,
     /// When the newest seen state was last saved.
-    pub(super) remembered: Option<Instant>,
+    pub(super) seen_saved_at: Option<Instant>,
     /// When a quorum last answered, if no other device was writing then.
-    pub(in crate::session) heard: Option<Instant>,
+    pub(in crate::session) heads_read_at: Option<Instant>,
     /// Called before each commit is sent.
     pub(super) before_sending: Option<CommitHook>,
     /// When this writer started or last attempted a checkpoint.
@@ -121,20 +121,23 @@ pub struct Writer {
 
 /// Opens a writer on the vault's newest state.
 pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, SessionError> {
-    writer_within(session, QUORUM_WAIT).await
+    writer_with_timeout(session, QUORUM_TIMEOUT).await
 }
 
 /// Opens a writer whose commit abandons a lost state, and any newer one that only this device remembers. Warn the user
 /// first. Continue with `hold_all` and `prune`, because the list of the last live set may be lost too.
-pub fn writer_without<'a>(session: &'a Session, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
+pub(crate) fn writer_abandoning<'a>(
+    session: &'a Session,
+    lost: &'a LostState,
+) -> BoxFuture<'a, Result<Writer, SessionError>> {
     Box::pin(async {
         session.may_remove()?;
-        open_writer(session, QUORUM_WAIT, Some(lost)).await
+        open_writer(session, QUORUM_TIMEOUT, Some(lost)).await
     })
 }
 
 /// Like [`Session::writer`], with a different quorum timeout.
-pub(in crate::session) fn writer_within(
+pub(in crate::session) fn writer_with_timeout(
     session: &Session,
     quorum_timeout: Duration,
 ) -> BoxFuture<'_, Result<Writer, SessionError>> {
@@ -151,66 +154,70 @@ async fn open_writer(
         return Err(SessionError::NoRight("store anything"));
     }
     let seat = seat(session).await?;
-    let mut heads = quorum(session, quorum_timeout).await?;
+    let mut heads = read_quorum_heads(session, quorum_timeout).await?;
     match (heads.rollback.take(), lost) {
         (Some(rollback), None) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
-        (Some(_), Some(_)) => session.history().go_back_to(&heads)?,
+        (Some(_), Some(_)) => session.history().accept_heads(&heads)?,
         (None, _) => session.history().remember(&heads)?,
     }
-    let footing = Footing::on(session, &heads);
+    let rollback_guard = RollbackGuard::new(session, &heads);
     // Only the owner's heads decide the live set. New stripes survive all live sets up to this one.
-    let owners = heads.heads.iter().filter(|head| !head.is_guests());
+    let owners = heads.heads.iter().filter(|head| !head.is_from_guest());
     let live_set = owners.map(|head| head.live_set).max().unwrap_or(0);
     if let Some(lost) = lost {
-        lost.leave_out(&mut heads);
+        lost.remove_lost_heads(&mut heads);
     }
 
     // Choose the scheme, and fail early if the cluster cannot store it.
-    session.takes_changes()?;
+    session.ensure_writable()?;
     if session.scheme_choice().chosen().is_none() && session.scheme().m() > 2 {
         // The scheme depends on how many nodes are up.
-        session.cluster().look_for(session.scheme().degraded_minimum()).await;
+        session.cluster().probe_nodes(session.scheme().degraded_minimum()).await;
     }
     ensure_storable_as_recorded(session, &heads).await?;
     // A guest supersedes only its own head, so only its readers need the former ones.
-    let former = if session.is_guest() { Vec::new() } else { session.history().former(&heads.heads).await };
+    let former = if session.is_guest() { Vec::new() } else { session.history().former_heads(&heads.heads).await };
     let mut base = session.history().state_of(&heads).await?;
     session.scheme_choice().follow(&base).await?;
-    let scheme = session.scheme_choice().for_now();
+    let scheme = session.scheme_choice().effective();
     ensure_storable(session, scheme).await?;
-    let signer =
-        pack::Writer { cert: session.inner.cert.clone(), key: session.inner.secrets.device.clone(), born: live_set };
+    let signer = pack::StripeSigner {
+        cert: session.inner.cert.clone(),
+        key: session.inner.secrets.device.clone(),
+        born: live_set,
+    };
     let signed = session.scheme_choice().signed_as(scheme);
-    let mut upload = Upload::new(Destination::of(session), signer, scheme, signed)?;
+    let mut upload = Upload::new(UploadDestination::of(session), signer, scheme, signed)?;
 
     // Merge the heads that the next commit will supersede.
-    let mut own = session.history().own_lane(&heads.heads);
+    let mut own = session.history().superseded_heads(&heads.heads);
     own.splice(..0, former);
-    let mut joined = Joined { is_base: true, salvages: heads.salvages, ..Joined::default() };
+    let mut working =
+        MergedState { is_for_writer: true, drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
     let dirty = !session.is_guest() && own.len() != 1;
-    session.history().join(&mut upload, &mut joined, &own).await?;
+    session.history().merge(&mut upload, &mut working, &own).await?;
     if session.is_guest() {
-        session.history().follow_owners(&mut joined, &heads.heads).await;
+        session.history().follow_owners(&mut working, &heads.heads).await;
         // Earlier backups are already protected under their live set. They only need to be read again under a newer
         // one.
-        joined.mixed = base.live_set != Some(joined.live_set.1)
-            || own.iter().any(|head| (head.live_set, head.live_set_hash) != joined.live_set);
-        if joined.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
+        working.has_mixed_live_sets = base.live_set != Some(working.live_set.1)
+            || own.iter().any(|head| (head.live_set, head.live_set_hash) != working.live_set);
+        if working.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
             return Err(SessionError::TooManySnapshots);
         }
         // The chunks of the last backup may be gone with its commit.
-        if own.iter().any(|head| joined.unheard.iter().any(|unheard| unheard.link == Link::to(head))) {
-            seat.forget_chunks()?;
+        if own.iter().any(|head| working.unmerged_guests.iter().any(|unheard| unheard.link == CommitLink::to(head))) {
+            seat.reset_chunk_index()?;
         }
     }
-    if !joined.left_out.is_empty() {
+    if !working.skipped_heads.is_empty() {
         // The base must not contain heads that the next commit leaves out.
-        heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
+        heads.heads.retain(|head| !working.skipped_heads.contains(&head.id()));
         base = session.history().state_of(&heads).await?;
     }
     if let Some(lost) = lost {
-        lost.supersede(&mut joined);
-        seat.forget_chunks()?;
+        lost.supersede(&mut working);
+        seat.reset_chunk_index()?;
     }
 
     record_coded_scheme(session, &base, signed).await?;
@@ -218,24 +225,24 @@ async fn open_writer(
         session: session.clone(),
         seat,
         base,
-        footing,
-        joined,
+        rollback_guard,
+        working,
         dirty: dirty || lost.is_some(),
         unacknowledged: false,
-        moved: lost.is_some(),
-        draws: false,
-        takes_remains: false,
+        has_moved_data: lost.is_some(),
+        references_old_chunks: false,
+        allows_lost_data: false,
         changes: BTreeMap::new(),
         uncommitted: BTreeMap::new(),
         open_dir: Bytes::new(),
-        before: None,
+        checkpoint_totals: None,
         refused: None,
-        rival: false,
-        noting: None,
+        key_used_elsewhere: false,
+        staged_choice: None,
         acknowledged: None,
-        seen: None,
-        remembered: None,
-        heard: heads.stale.is_none().then(Instant::now),
+        unsaved_seen: None,
+        seen_saved_at: None,
+        heads_read_at: heads.stale.is_none().then(Instant::now),
         before_sending: None,
         last_checkpoint_at: Instant::now(),
         has_checkpointed: false,
@@ -247,7 +254,7 @@ async fn open_writer(
 async fn record_coded_scheme(session: &Session, base: &State, signed: Scheme) -> Result<(), SessionError> {
     let coded = session.inner.profile().coded.unwrap_or(session.scheme());
     let nodes = session.cluster().members().ring().len();
-    if strength(signed, nodes) < strength(coded, nodes) || session.scheme_choice().holds_nothing(base).await? {
+    if strength(signed, nodes) < strength(coded, nodes) || session.scheme_choice().is_vault_empty(base).await? {
         session.scheme_choice().set_coded(signed)?;
     }
     if signed.k() > session.folder().widest_coded().map_or(1, Scheme::k)
@@ -260,11 +267,11 @@ async fn record_coded_scheme(session: &Session, base: &State, signed: Scheme) ->
 
 /// Fails early if nothing can be stored with this device's scheme, unless the vault records another by now.
 async fn ensure_storable_as_recorded(session: &Session, heads: &Heads) -> Result<(), SessionError> {
-    let scheme = session.scheme_choice().for_now();
+    let scheme = session.scheme_choice().effective();
     let Err(refusal) = ensure_storable(session, scheme).await else { return Ok(()) };
     let follow = async { session.scheme_choice().follow(&session.history().state_of(heads).await?).await };
     match tokio::time::timeout(SCHEME_LOOKUP_TIMEOUT, follow).await {
-        Ok(Ok(())) if session.scheme_choice().for_now() != scheme => Ok(()),
+        Ok(Ok(())) if session.scheme_choice().effective() != scheme => Ok(()),
         _ => Err(refusal),
     }
 }
@@ -274,7 +281,7 @@ async fn ensure_storable(session: &Session, scheme: Scheme) -> Result<(), Sessio
     let cluster = &session.inner.cluster;
     let needed = scheme.degraded_minimum();
     let ring = cluster.members().ring();
-    scheme::fits(scheme, ring.len())?;
+    scheme::check_cluster_size(scheme, ring.len())?;
     let up = || ring.nodes().iter().filter(|node| !cluster.members().is_down(node)).count();
     if up() < needed {
         cluster.refresh().await?;
@@ -286,12 +293,12 @@ async fn ensure_storable(session: &Session, scheme: Scheme) -> Result<(), Sessio
 }
 
 /// Locks a seat, and waits if all are taken.
-async fn seat(session: &Session) -> Result<Seat, SessionError> {
+async fn seat(session: &Session) -> Result<WriterSeat, SessionError> {
     let began = Instant::now();
     loop {
         // A guest has one fixed number, and so only one seat.
         let first_only = session.is_guest() || began.elapsed() < FIRST_SEAT_TIMEOUT;
-        match session.inner.folder.seat(if first_only { 1 } else { SEATS }) {
+        match session.inner.folder.seat(if first_only { 1 } else { MAX_WRITER_SEATS }) {
             Err(HomeError::Busy(_)) if began.elapsed() < SEAT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             result => return Ok(result?),
         }
@@ -300,18 +307,25 @@ async fn seat(session: &Session) -> Result<Seat, SessionError> {
 
 /// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
 /// Any heads that it misses are merged later.
-pub(in crate::session) async fn quorum(session: &Session, quorum_timeout: Duration) -> Result<Heads, SessionError> {
+pub(in crate::session) async fn read_quorum_heads(
+    session: &Session,
+    quorum_timeout: Duration,
+) -> Result<Heads, SessionError> {
     let deadline = Instant::now() + quorum_timeout;
     loop {
         let heads = session.history().read_heads().await?;
         match &heads.stale {
             None => return Ok(heads),
-            Some(stale @ Stale::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= deadline => {
+            Some(stale @ StaleReason::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= deadline => {
                 return Err(SessionError::NoQuorum(stale.clone()));
             }
-            Some(Stale::Unsettled { .. } | Stale::NotWrittenBack) if heads.rollback.is_none() => return Ok(heads),
+            Some(StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack) if heads.rollback.is_none() => {
+                return Ok(heads);
+            }
             // Not a rollback yet: unsettled replicas may still learn the newer state.
-            Some(stale @ (Stale::Unsettled { .. } | Stale::NotWrittenBack)) if Instant::now() >= deadline => {
+            Some(stale @ (StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack))
+                if Instant::now() >= deadline =>
+            {
                 return Err(SessionError::NoQuorum(stale.clone()));
             }
             Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -345,71 +359,72 @@ impl Writer {
     }
 
     /// Returns the entry at exactly this key, including uncommitted changes.
-    pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
+    pub(crate) async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
         match self.changes.get(key) {
             Some(change) => Ok(change.clone()),
-            None => Ok(tree::get(&self.upload, &self.session.inner.keys, &self.joined.files, key).await?),
+            None => Ok(tree::get(&self.upload, &self.session.inner.keys, &self.working.files, key).await?),
         }
     }
 
-    /// Uploads a file to `key` ([`crate::vault::path::file`]), reading it on the executor. Skips chunks that this
-    /// upload or the file's previous version has. Fails with [`SessionError::WrongKind`] before reading if `key` is a
-    /// directory or one of its ancestors is a file.
+    /// Uploads a file to `key` ([`crate::vault::path::upload_file`]), reading it on the executor. Skips chunks that
+    /// this upload or the file's previous version has. Fails with [`SessionError::WrongKind`] before reading if `key`
+    /// is a directory or one of its ancestors is a file.
     pub async fn put_file(
         &mut self,
         key: Bytes,
         meta: Meta,
         source: impl Read + Send + 'static,
         progress: &Progress,
-    ) -> Result<Stored, SessionError> {
+    ) -> Result<UploadStats, SessionError> {
         let old = self.check_file_key(&key).await?;
         let source = self.upload.preparer().prepare(source).await?;
         put_at(self, key, meta, old, source, progress).await
     }
 
-    /// Starts reading a file on the executor, for [`Writer::put_prepared`]. A few dozen files may be prepared at once;
-    /// each holds up to 256 KiB.
-    pub fn prepare<R: Read + Send + 'static>(&self, source: R) -> Preparing<R> {
+    /// Starts reading a file on the executor, for [`StripeSigner::put_prepared`]. A few dozen files may be prepared at
+    /// once; each holds up to 256 KiB.
+    pub fn prepare<R: Read + Send + 'static>(&self, source: R) -> PendingSource<R> {
         self.preparer().begin(source)
     }
 
-    /// Like [`Writer::prepare`], but skips the file's holes.
-    pub fn prepare_sparse<R: Holes + Send + 'static>(&self, source: R) -> Preparing<R> {
-        let Preparer { executor, sealers } = self.preparer();
-        Preparing(executor.start(move || {
+    /// Like [`StripeSigner::prepare`], but skips the file's holes.
+    pub(crate) fn prepare_sparse<R: SparseRead + Send + 'static>(&self, source: R) -> PendingSource<R> {
+        let SourcePreparer { executor, sealers } = self.preparer();
+        PendingSource(executor.start(move || {
             let mut prepared = sealers.prepare(source)?;
-            if let Prepared::Longer(intake) = &mut prepared {
+            if let PreparedSource::Longer(intake) = &mut prepared {
                 intake.skip_holes();
             }
             Ok(prepared)
         }))
     }
 
-    pub(super) fn preparer(&self) -> Preparer {
+    pub(super) fn preparer(&self) -> SourcePreparer {
         self.upload.preparer()
     }
 
-    /// Like [`Writer::put_file`], for a prepared file.
-    pub async fn put_prepared<R: Read + Send + 'static>(
+    /// Like [`StripeSigner::put_file`], for a prepared file.
+    pub(crate) async fn put_prepared<R: Read + Send + 'static>(
         &mut self,
         key: Bytes,
         meta: Meta,
-        source: Preparing<R>,
+        source: PendingSource<R>,
         progress: &Progress,
-    ) -> Result<Stored, SessionError> {
+    ) -> Result<UploadStats, SessionError> {
         let old = self.check_file_key(&key).await?;
         let source = source.ready().await?;
         put_at(self, key, meta, old, source, progress).await
     }
 
-    /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like [`Writer::put_file`].
+    /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like [`StripeSigner::put_file`].
     pub async fn put_entry(&mut self, key: Bytes, entry: Entry) -> Result<(), SessionError> {
         path::check_key(&key)?;
-        self.place_for(&key).await?;
+        self.check_put(&key).await?;
         self.change(key, Some(entry)).await
     }
 
-    /// Like [`Writer::put_entry`], for a caller that makes sure itself that no name is both a file and a directory.
+    /// Like [`StripeSigner::put_entry`], for a caller that makes sure itself that no name is both a file and a
+    /// directory.
     pub(crate) async fn put_entry_unchecked(&mut self, key: Bytes, entry: Entry) -> Result<(), SessionError> {
         self.change(key, Some(entry)).await?;
         self.open_dir = Bytes::new();
@@ -422,21 +437,21 @@ impl Writer {
     }
 
     /// Removes the entry at exactly this key. A directory's contents stay.
-    pub async fn remove_entry(&mut self, key: Bytes) -> Result<(), SessionError> {
+    pub(crate) async fn remove_entry(&mut self, key: Bytes) -> Result<(), SessionError> {
         self.change(key, None).await
     }
 
-    /// Like [`Writer::place_for`], but rejects a directory's key.
+    /// Like [`StripeSigner::check_put`], but rejects a directory's key.
     async fn check_file_key(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         path::check_key(key)?;
         if key.ends_with(b"/") {
             return Err(SessionError::WrongKind { path: lossy(key), is: "a directory's name, not a file's" });
         }
-        self.place_for(key).await
+        self.check_put(key).await
     }
 
     /// Returns the existing entry at `key`. Fails if a new entry would make one name both a file and a directory.
-    pub(in crate::session) async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
+    pub(in crate::session) async fn check_put(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         let old = self.get(key).await?;
         if old.is_some() {
             return Ok(old);
@@ -460,7 +475,7 @@ impl Writer {
         if changed.any(|(_, change)| change.is_some()) {
             return Ok(true);
         }
-        let mut scan = tree::Scan::new(&self.session.inner.keys, &self.joined.files, dir.clone());
+        let mut scan = tree::Scan::new(&self.session.inner.keys, &self.working.files, dir.clone());
         while let Some((key, _)) = scan.next(&self.upload).await? {
             // Any buffered change in this directory is a removal.
             if !self.changes.contains_key(&key) {
@@ -470,15 +485,15 @@ impl Writer {
         Ok(false)
     }
 
-    /// Runs [`Writer::checkpoint`] if `interval` has passed since the last attempt; otherwise returns `None`. The first
-    /// is due after half the interval, so that short runs also save progress.
+    /// Runs [`StripeSigner::checkpoint`] if `interval` has passed since the last attempt; otherwise returns `None`. The
+    /// first is due after half the interval, so that short runs also save progress.
     ///
     /// Call it with [`CHECKPOINT_INTERVAL`] after each file of a long upload.
     pub async fn checkpoint_if_due(
         &mut self,
         interval: Duration,
         progress: &Progress,
-    ) -> Result<Option<Committed>, SessionError> {
+    ) -> Result<Option<CommitResult>, SessionError> {
         if !self.is_checkpoint_due(interval) {
             return Ok(None);
         }
@@ -488,9 +503,9 @@ impl Writer {
         committed.map(Some)
     }
 
-    /// Whether it is time for [`Writer::checkpoint_if_due`].
+    /// Whether it is time for [`StripeSigner::checkpoint_if_due`].
     #[must_use]
-    pub fn is_checkpoint_due(&self, interval: Duration) -> bool {
+    pub(crate) fn is_checkpoint_due(&self, interval: Duration) -> bool {
         self.last_checkpoint_at.elapsed() >= self.until_checkpoint(interval)
     }
 
@@ -507,24 +522,24 @@ impl Writer {
         self.session.may_change()?;
         self.open_dir = if entry.is_some() { key.slice(..path::parent(&key).len()) } else { Bytes::new() };
         self.changes.insert(key, entry);
-        if self.changes.len() >= HELD_BACK { self.fold().await } else { Ok(()) }
+        if self.changes.len() >= MAX_BUFFERED_CHANGES { self.apply_changes().await } else { Ok(()) }
     }
 
     /// Applies the buffered changes to the uncommitted tree.
-    pub(in crate::session) async fn fold(&mut self) -> Result<(), SessionError> {
+    pub(in crate::session) async fn apply_changes(&mut self) -> Result<(), SessionError> {
         if self.changes.is_empty() {
             return Ok(());
         }
         let changes = self.changes.iter().map(|(key, entry)| (key.clone(), entry.clone()));
-        let changes: Vec<Change> = changes.collect();
+        let changes: Vec<TreeChange> = changes.collect();
         let keys = self.session.inner.keys.clone();
-        let root = tree::apply(&mut self.upload, &keys, &self.joined.files, changes).await?;
-        if root != self.joined.files {
+        let root = tree::apply(&mut self.upload, &keys, &self.working.files, changes).await?;
+        if root != self.working.files {
             // The same files may have new locations, if their old stripes were lost.
             let id = |root: &Root| root.as_ref().map(|root| root.id);
-            self.moved |= id(&root) == id(&self.joined.files);
+            self.has_moved_data |= id(&root) == id(&self.working.files);
             self.dirty = true;
-            self.joined.files = root;
+            self.working.files = root;
         }
         self.changes.clear();
         Ok(())
@@ -532,8 +547,8 @@ impl Writer {
 
     /// The [`State::files_id`] that the commit will have, unless it has to merge another writer's.
     pub(crate) async fn files_id(&mut self) -> Result<Option<ChunkId>, SessionError> {
-        self.fold().await?;
-        Ok(self.joined.files.as_ref().map(|root| root.id))
+        self.apply_changes().await?;
+        Ok(self.working.files.as_ref().map(|root| root.id))
     }
 
     /// Removes a file or directory and returns the number of entries. A non-empty directory needs `recursive`.
@@ -566,10 +581,10 @@ async fn put_at<R: Read + Send + 'static>(
     key: Bytes,
     meta: Meta,
     old: Option<Entry>,
-    source: Prepared<R>,
+    source: PreparedSource<R>,
     progress: &Progress,
-) -> Result<Stored, SessionError> {
-    let (mut entry, stored) = writer.upload.file(source, old.as_ref(), progress).await?;
+) -> Result<UploadStats, SessionError> {
+    let (mut entry, stored) = writer.upload.upload_file(source, old.as_ref(), progress).await?;
     entry.mode = meta.mode;
     entry.mtime_ns = meta.mtime_ns;
     writer.change(key, Some(entry)).await?;
@@ -594,7 +609,7 @@ async fn resolve_path(writer: &Writer, path: &[u8]) -> Result<ResolvedPath, Sess
 }
 
 async fn entries_below(writer: &Writer, dir: &Bytes) -> Result<BTreeMap<Bytes, Entry>, SessionError> {
-    let mut scan = tree::Scan::new(&writer.session.inner.keys, &writer.joined.files, dir.clone());
+    let mut scan = tree::Scan::new(&writer.session.inner.keys, &writer.working.files, dir.clone());
     let mut entries = BTreeMap::new();
     while let Some((key, entry)) = scan.next(&writer.upload).await? {
         entries.insert(key, entry);
@@ -622,7 +637,7 @@ async fn transfer(writer: &mut Writer, from: &[u8], to: &[u8], mode: Transfer) -
     if !entries_below(writer, &path::dir(to)?).await?.is_empty() {
         return wrong(to, "a directory that already exists");
     }
-    writer.place_for(&target).await?;
+    writer.check_put(&target).await?;
     let count = resolved.entries.len() as u64;
     for (key, entry) in resolved.entries {
         let moved = Bytes::from([&target, &key[resolved.key.len()..]].concat());

@@ -1,7 +1,7 @@
 //! Restores a file or folder that the user has picked in the web UI, and chooses the local path for it.
 //!
 //! If a different file is already at that path, the restored one gets a dated name such as "cat (2026-12-22).jpg".
-//! Only [`Placing::Replace`] replaces existing files.
+//! Only [`RestorePlacement::Replace`] replaces existing files.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use potluck_proto::text::clip;
 
-use super::Source;
-use crate::archive::local::Bounded;
+use super::BrowseSource;
+use crate::archive::local::BoundedReader;
 use crate::archive::{Displacer, Reporter, Restore, RestoreError, RestoreOptions, RestoreStats, databases};
 use crate::dates;
 use crate::local::home::Home;
 use crate::os::{FileMetadata, names};
 use crate::session::Session;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path;
 
 /// The maximum length of a dated name, in bytes. File systems allow 255, and a database journal adds a suffix.
@@ -30,7 +30,7 @@ const NO_ORIGINAL_PATH: &str = "this has no place here: choose a folder";
 
 /// Where restored files are written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Placing {
+pub enum RestorePlacement {
     /// To the original path, or next to it under a dated name if something else is there.
     KeepBoth,
     /// To the original path. Files that are not in the backup stay; versions that are not in the vault are moved aside.
@@ -41,18 +41,18 @@ pub enum Placing {
 
 /// Restores selected entries from one source.
 #[expect(missing_docs, reason = "as in `Restore`")]
-pub struct PutBack<'a> {
+pub struct SelectionRestore<'a> {
     pub session: &'a Session,
     pub home: &'a Home,
-    pub source: &'a Source,
-    pub placing: &'a Placing,
+    pub source: &'a BrowseSource,
+    pub placement: &'a RestorePlacement,
 }
 
-impl Source {
+impl BrowseSource {
     /// Returns whether the files may be restored to their original paths on this computer. An untrusted guest's may
     /// not, because it could name any path, such as that of a login script.
     #[must_use]
-    pub fn has_places(&self, session: &Session) -> bool {
+    pub fn has_local_paths(&self, session: &Session) -> bool {
         let has_local_path = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
         self.origin.as_ref().is_some_and(|origin| !origin.has_foreign_home)
             && self
@@ -62,13 +62,13 @@ impl Source {
     }
 }
 
-impl PutBack<'_> {
+impl SelectionRestore<'_> {
     /// Returns the local path to which an entry would be restored, or a message that says why there is none.
     pub async fn target(&self, key: &[u8], entry: &Entry) -> Result<PathBuf, &'static str> {
-        let local_path = match self.placing {
+        let local_path = match self.placement {
             _ if path::check_key(key).is_err() => return Err("this is no name of a file"),
-            Placing::Into(folder) => folder.join(names::to_safe_name(path::name(key))),
-            _ if !self.source.has_places(self.session) => return Err(NO_ORIGINAL_PATH),
+            RestorePlacement::Into(folder) => folder.join(names::to_safe_name(path::name(key))),
+            _ if !self.source.has_local_paths(self.session) => return Err(NO_ORIGINAL_PATH),
             _ => names::local(&self.source.current_key(&Bytes::copy_from_slice(key))).ok_or(NO_ORIGINAL_PATH)?,
         };
         let canonical = local_path.ancestors().find_map(|above| above.canonicalize().ok());
@@ -81,7 +81,7 @@ impl PutBack<'_> {
 
         let existing = local_path.symlink_metadata();
         // A journal left by a deleted database also makes the path count as occupied.
-        if *self.placing == Placing::Replace || (existing.is_err() && !databases::has_log(&local_path)) {
+        if *self.placement == RestorePlacement::Replace || (existing.is_err() && !databases::has_log(&local_path)) {
             return Ok(local_path);
         }
 
@@ -90,10 +90,10 @@ impl PutBack<'_> {
             && existing.is_file()
             && !existing.is_placeholder()
             && existing.len() == entry.size
-            && entry.kind == Kind::File
+            && entry.kind == EntryKind::File
             && !databases::has_log(&local_path)
             && let Ok(file) = File::open(&local_path)
-            && self.source.reader.matches(entry, Bounded::new(file, &existing)).await.is_ok_and(|is_same| is_same)
+            && self.source.reader.matches(entry, BoundedReader::new(file, &existing)).await.is_ok_and(|is_same| is_same)
         {
             return Ok(local_path);
         }
@@ -103,7 +103,7 @@ impl PutBack<'_> {
         names.into_iter().find(|name| name.symlink_metadata().is_err()).ok_or("too many copies are there already")
     }
 
-    /// Restores an entry to its [`PutBack::target`]. Entries that are restored together share one `displacer`.
+    /// Restores an entry to its [`SelectionRestore::target`]. Entries that are restored together share one `displacer`.
     pub async fn run(
         &self,
         key: Bytes,
@@ -113,8 +113,9 @@ impl PutBack<'_> {
         reporter: &dyn Reporter,
     ) -> Result<RestoreStats, RestoreError> {
         let Self { session, home, source, .. } = self;
-        let keep = *self.placing != Placing::Replace;
-        let options = RestoreOptions { preserve_all: source.has_places(session), keep, ..RestoreOptions::default() };
+        let keep = *self.placement != RestorePlacement::Replace;
+        let options =
+            RestoreOptions { preserve_all: source.has_local_paths(session), keep, ..RestoreOptions::default() };
         Restore { session, reader: &source.reader, home, options, reporter }
             .get_with(key, entry, target, displacer)
             .await
@@ -122,8 +123,9 @@ impl PutBack<'_> {
 }
 
 /// Returns a dated variant of a path, such as "cat (2026-12-22).jpg". Truncates the stem if the name is too long.
-fn dated_name(local_path: &Path, kind: Kind, day: &str, number: u32) -> PathBuf {
-    let extension = local_path.extension().filter(|extension| kind != Kind::Dir && extension.len() <= EXTENSION_LIMIT);
+fn dated_name(local_path: &Path, kind: EntryKind, day: &str, number: u32) -> PathBuf {
+    let extension =
+        local_path.extension().filter(|extension| kind != EntryKind::Dir && extension.len() <= EXTENSION_LIMIT);
     let mut name = extension.and(local_path.file_stem()).or(local_path.file_name()).unwrap_or_default().to_owned();
     let mut ending = OsString::from(if number == 1 { format!(" ({day})") } else { format!(" ({day}, {number})") });
     ending.extend(extension.into_iter().flat_map(|extension| [OsStr::new("."), extension]));
@@ -142,7 +144,7 @@ mod tests {
     fn dated_names_of_long_files_fit_the_file_system() {
         let folder = tempfile::tempdir().unwrap();
         for name in [format!("{}.jpg", "ü".repeat(125)), format!("a.{}", "b".repeat(253))] {
-            let copy = dated_name(&folder.path().join(&name), Kind::File, "2026-12-22", 12);
+            let copy = dated_name(&folder.path().join(&name), EntryKind::File, "2026-12-22", 12);
             std::fs::write(&copy, "").unwrap();
             let copy = copy.to_str().unwrap();
             assert!(copy.contains(" (2026-12-22, 12)") && copy.ends_with(".jpg") == name.ends_with(".jpg"), "{copy}");

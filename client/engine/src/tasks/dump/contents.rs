@@ -85,7 +85,7 @@ impl ContentReader {
                 }
                 self.position = end;
                 self.pending_zeros = unreadable.len;
-                loss(unreadable.why).map(Some)
+                loss(unreadable.error).map(Some)
             }
         }
     }

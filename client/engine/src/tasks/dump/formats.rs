@@ -12,7 +12,7 @@ use super::zip_names::{ZipNames, link_target};
 use crate::os::metadata::device_numbers;
 use crate::os::{NameBytes, names};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// Files from this size on need ZIP64. The margin allows for data that does not compress.
 const ZIP64_THRESHOLD: u64 = 0xF000_0000;
@@ -34,7 +34,7 @@ pub(super) struct ArchiveMember {
 impl ArchiveMember {
     /// Returns the number of content bytes that follow the member's header.
     pub(super) fn bytes(&self) -> u64 {
-        if self.entry.kind == Kind::File && self.link.is_none() { self.entry.size } else { 0 }
+        if self.entry.kind == EntryKind::File && self.link.is_none() { self.entry.size } else { 0 }
     }
 }
 
@@ -65,7 +65,7 @@ impl Tar {
 
 impl Archive for Tar {
     fn hard_link_target(&mut self, key: &Bytes, entry: &Entry, attributes: &Attributes) -> Option<Bytes> {
-        let file_system = attributes.linked.filter(|_| entry.kind == Kind::File)?;
+        let file_system = attributes.linked.filter(|_| entry.kind == EntryKind::File)?;
         let first = self.linked.entry((file_system, attributes.inode));
         let (first, identity) = first.or_insert_with(|| (key.clone(), entry.identity()));
         (*first != key && *identity == entry.identity()).then(|| first.clone())
@@ -75,14 +75,14 @@ impl Archive for Tar {
         let ArchiveMember { key, entry, attributes, link } = member;
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(match entry.kind {
-            Kind::File if link.is_some() => tar::EntryType::Link,
-            Kind::File => tar::EntryType::Regular,
-            Kind::Dir => tar::EntryType::Directory,
-            Kind::Symlink => tar::EntryType::Symlink,
-            Kind::Fifo => tar::EntryType::Fifo,
-            Kind::CharDevice => tar::EntryType::Char,
-            Kind::BlockDevice => tar::EntryType::Block,
-            Kind::Socket | Kind::Snapshot | Kind::Other(_) => return Ok(false),
+            EntryKind::File if link.is_some() => tar::EntryType::Link,
+            EntryKind::File => tar::EntryType::Regular,
+            EntryKind::Dir => tar::EntryType::Directory,
+            EntryKind::Symlink => tar::EntryType::Symlink,
+            EntryKind::Fifo => tar::EntryType::Fifo,
+            EntryKind::CharDevice => tar::EntryType::Char,
+            EntryKind::BlockDevice => tar::EntryType::Block,
+            EntryKind::Socket | EntryKind::Snapshot | EntryKind::Other(_) => return Ok(false),
         });
         header.set_mode(entry.mode);
         header.set_size(member.bytes());
@@ -92,7 +92,7 @@ impl Archive for Tar {
         let (user, group) = attributes.owner.unwrap_or_default();
         header.set_uid(user.into());
         header.set_gid(group.into());
-        if matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice) {
+        if matches!(entry.kind, EntryKind::CharDevice | EntryKind::BlockDevice) {
             let (major, minor) = device_numbers(attributes.device);
             header.set_device_major(major)?;
             header.set_device_minor(minor)?;
@@ -147,12 +147,12 @@ impl Archive for Zip {
         }
         let name = self.names.member_name(key);
         match entry.kind {
-            Kind::File => {
+            EntryKind::File => {
                 self.writer.start_file(name, options)?;
                 io::copy(body, &mut self.writer)?;
             }
-            Kind::Dir => self.writer.add_directory(name, options)?,
-            Kind::Symlink => {
+            EntryKind::Dir => self.writer.add_directory(name, options)?,
+            EntryKind::Symlink => {
                 let target = link_target(link.as_deref().unwrap_or_default());
                 self.writer.add_symlink(name, target, options)?;
             }

@@ -1,29 +1,34 @@
 //! The first step of automatic maintenance: after the nodes or a sample have reported lost data, repairs older
 //! snapshots by pointing them to other stored copies of the same chunks.
 
-use super::{Chores, Housekeeping};
-use crate::session::Mended;
+use super::{AutoMaintenance, MaintenanceState};
+use crate::session::TreeRepairReport;
 use crate::tasks::TaskError;
 use crate::tasks::prune::mending;
 
-impl Housekeeping<'_> {
+impl AutoMaintenance<'_> {
     /// Runs the repair. Returns `None` if there is no sign of a loss, or if this key may not change snapshots.
-    pub(super) async fn mend(&self, saved_state: &Chores) -> Result<Option<Mended>, TaskError> {
+    pub(super) async fn repair_trees(
+        &self,
+        saved_state: &MaintenanceState,
+    ) -> Result<Option<TreeRepairReport>, TaskError> {
         let session = self.session;
         if session.may_remove().is_err() {
             return Ok(None);
         }
-        if saved_state.damaged.is_none() && !session.cluster().auditor().misses_data(session.vault_id()).await {
+        if saved_state.damaged_sample_seed.is_none()
+            && !session.cluster().auditor().has_lost_data(session.vault_id()).await
+        {
             return Ok(None);
         }
         let mut writer = session.writer().await?;
-        Ok(Some(mending::mend(&mut writer, self.observer).await?))
+        Ok(Some(mending::repair_trees(&mut writer, self.observer).await?))
     }
 
     /// Describes the repair for the log, or returns `None` if nothing was lost.
-    pub(super) fn tell_mended(&self, repaired: &Mended) -> Option<String> {
-        let mut text = mending::told(repaired)?;
-        if self.keep.is_none() && repaired.damaged.is_empty() {
+    pub(super) fn describe_repair(&self, repaired: &TreeRepairReport) -> Option<String> {
+        let mut text = mending::describe_repair(repaired)?;
+        if self.retention.is_none() && repaired.damaged.is_empty() {
             text += " Run 'potluck prune', so that the machines stop missing it.";
         }
         Some(text)

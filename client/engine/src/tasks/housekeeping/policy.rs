@@ -20,11 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::tz::TimeZone;
 use potluck_proto::time_units::DAY_MS;
 
-use super::chores::NOTICE_MS;
+use super::chores::NOTIFICATION_PERIOD_MS;
 use crate::computers::facts::series_of;
-use crate::computers::{ComputerRecord, Consent, Keep, LargeLoss, VANISHED_MS, Wish};
+use crate::computers::{
+    ComputerRecord, DELETED_FILE_RETENTION_MS, LargeLoss, RetentionConsent, RetentionPeriods, RetentionPreference,
+};
 use crate::session::ListedSnapshot;
-use crate::tasks::retention::{Dated, Policy};
+use crate::tasks::retention::{DatedSnapshot, RetentionPolicy};
 
 /// Snapshots are kept for at least this long.
 const MIN_AGE_MS: u64 = 2 * DAY_MS;
@@ -37,8 +39,9 @@ const DAILY_REMOVAL_DIVISOR: usize = 5;
 const INACTIVE_AFTER_MS: u64 = 30 * DAY_MS;
 
 /// Returns whether another computer is active and applies retention to its own backups.
-pub(super) fn thins_itself(computer: &ComputerRecord, now_ms: u64) -> bool {
-    computer.thins() && computer.backed_up_ms.is_some_and(|ms| now_ms.saturating_sub(ms) < INACTIVE_AFTER_MS)
+pub(super) fn applies_own_retention(computer: &ComputerRecord, now_ms: u64) -> bool {
+    computer.applies_retention()
+        && computer.backed_up_ms.is_some_and(|ms| now_ms.saturating_sub(ms) < INACTIVE_AFTER_MS)
 }
 
 /// A complete snapshot of the computer.
@@ -46,7 +49,7 @@ pub(super) fn thins_itself(computer: &ComputerRecord, now_ms: u64) -> bool {
 pub(super) struct KnownBackup<'a> {
     pub(super) listed: &'a ListedSnapshot,
     /// The retention preference stored in the backup, if a schedule made it.
-    pub(super) wish: Option<Wish>,
+    pub(super) preference: Option<RetentionPreference>,
     /// When this computer first saw it, and searched it for large losses.
     pub(super) seen_ms: Option<u64>,
     /// The backup was signed by a guest that has since been revoked. It is unknown since when a thief had that key.
@@ -55,12 +58,12 @@ pub(super) struct KnownBackup<'a> {
 
 /// All inputs of the policy for one computer, except for the backups themselves.
 #[derive(Clone)]
-pub(super) struct ThinningTerms<'a> {
+pub(super) struct RetentionContext<'a> {
     pub(super) computer: &'a ComputerRecord,
     /// All of the member's computers.
-    pub(super) household: &'a [ComputerRecord],
+    pub(super) all_computers: &'a [ComputerRecord],
     /// This agent's retention periods.
-    pub(super) keep: Keep,
+    pub(super) periods: RetentionPeriods,
     /// The series that the computer has recorded as scheduled, each with its end time if it has ended.
     pub(super) series: BTreeMap<String, Option<u64>>,
     /// When the member was notified that retention will be applied to the computer's backups.
@@ -68,20 +71,20 @@ pub(super) struct ThinningTerms<'a> {
     /// The large losses whose snapshots were promised to stay.
     pub(super) losses: &'a [LargeLoss],
     /// Space is short, and the member was warned that backups of deleted files are removed early.
-    pub(super) needs_room: bool,
+    pub(super) needs_space: bool,
     pub(super) now_ms: u64,
     pub(super) zone: TimeZone,
 }
 
 /// Which files keep a candidate from being forgotten, if the next backup of its series lacks them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protected {
+pub(super) enum ProtectedFiles {
     /// None, because the next backup is older than 90 days.
     Nothing,
     /// Files that were deleted or replaced.
     VanishedFiles,
     /// Deleted or replaced files are reported, but the candidate is forgotten anyway because space is short.
-    GivenUpForRoom,
+    SacrificedForSpace,
     /// Files that have changed at all, since a thief could ruin a file by many small changes. The first backup with
     /// each version is kept too, because a recovery after a theft uses no later one.
     EveryVersion,
@@ -91,69 +94,75 @@ pub(super) enum Protected {
 
 /// A backup that no rule keeps.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Candidate {
+pub(super) struct ForgetCandidate {
     /// The index of its series in the proposal, and its position in that series. It is never the last backup.
     pub(super) series: usize,
-    pub(super) place: usize,
-    pub(super) protected: Protected,
+    pub(super) position: usize,
+    pub(super) protected: ProtectedFiles,
     /// The next backup may have been made with a stolen guest key.
-    pub(super) is_doubted: bool,
+    pub(super) is_untrusted: bool,
 }
 
 /// The backups that the policy would forget. Their contents are still to be checked for protected files.
 #[derive(Debug, Default)]
-pub(super) struct ThinningProposal<'a> {
+pub(super) struct RetentionProposal<'a> {
     pub(super) series: Vec<Vec<&'a ListedSnapshot>>,
     /// Sorted oldest first.
-    pub(super) candidates: Vec<Candidate>,
+    pub(super) candidates: Vec<ForgetCandidate>,
     /// The maximum number of candidates that may be forgotten today.
-    pub(super) most: usize,
+    pub(super) daily_limit: usize,
     /// There will be more candidates 30 days after the member has been notified.
-    pub(super) awaits_notice: bool,
+    pub(super) awaits_notification: bool,
 }
 
 /// A backup in a series to which retention applies.
 struct EligibleBackup<'a> {
     listed: &'a ListedSnapshot,
     /// The preference that is in effect for this backup.
-    wish: Wish,
+    preference: RetentionPreference,
     /// This is the last backup to carry a longer preference, which would be lost if the backup were forgotten.
     carries_longer_preference: bool,
     /// The time since which the backup is known to have been in the vault.
     known_ms: u64,
 }
 
-impl ThinningTerms<'_> {
+impl RetentionContext<'_> {
     /// Proposes which of the `backups`, sorted oldest first, to forget.
-    pub(super) fn propose<'b>(&self, backups: &[KnownBackup<'b>]) -> ThinningProposal<'b> {
-        let mut proposal = ThinningProposal::default();
+    pub(super) fn propose<'b>(&self, backups: &[KnownBackup<'b>]) -> RetentionProposal<'b> {
+        let mut proposal = RetentionProposal::default();
         for series in self.eligible_series(backups) {
             // All versions of one backup have the same time, and are kept together.
             let time_ms = |backup: &EligibleBackup<'_>| backup.listed.snapshot.time_ms;
-            let kept = BTreeSet::from_iter(self.kept_by_calendar(&series).iter().map(|place| time_ms(&series[*place])));
-            for (place, (backup, next)) in series.iter().zip(&series[1..]).enumerate() {
+            let kept =
+                BTreeSet::from_iter(self.kept_by_calendar(&series).iter().map(|position| time_ms(&series[*position])));
+            for (position, (backup, next)) in series.iter().zip(&series[1..]).enumerate() {
                 let listed = backup.listed;
                 let age_from_ms = if self.is_untrusted(listed) { backup.known_ms } else { listed.snapshot.time_ms };
                 let is_young = self.now_ms.saturating_sub(age_from_ms) <= MIN_AGE_MS;
-                let is_spared = self.losses.iter().any(|loss| loss.follows(listed) && loss.is_promised(self.now_ms));
+                let is_spared = self.losses.iter().any(|loss| loss.follows(listed) && loss.is_protected(self.now_ms));
                 let has_fuller_version = time_ms(next) == time_ms(backup);
                 let is_kept = kept.contains(&time_ms(backup)) || is_young;
                 if is_spared || (is_kept && (!has_fuller_version || self.is_untrusted(listed))) {
                     continue;
                 }
 
-                proposal.awaits_notice |= backup.wish.thinning == Consent::Unsaid;
-                if backup.wish.thinning == Consent::Given && !backup.carries_longer_preference {
-                    let later = series[place..].iter().find(|it| time_ms(it) != time_ms(backup)).unwrap_or(next);
-                    let protected = if is_kept { Protected::OwnFiles } else { self.protected(backup, later) };
-                    let is_doubted = self.is_untrusted(listed);
-                    proposal.candidates.push(Candidate { series: proposal.series.len(), place, protected, is_doubted });
+                proposal.awaits_notification |= backup.preference.consent == RetentionConsent::Undecided;
+                if backup.preference.consent == RetentionConsent::Given && !backup.carries_longer_preference {
+                    let later = series[position..].iter().find(|it| time_ms(it) != time_ms(backup)).unwrap_or(next);
+                    let protected = if is_kept { ProtectedFiles::OwnFiles } else { self.protected(backup, later) };
+                    let is_untrusted = self.is_untrusted(listed);
+                    proposal.candidates.push(ForgetCandidate {
+                        series: proposal.series.len(),
+                        position,
+                        protected,
+                        is_untrusted,
+                    });
                 }
             }
             proposal.series.push(series.iter().map(|it| it.listed).collect());
         }
-        proposal.most = proposal.series.iter().map(Vec::len).sum::<usize>() / DAILY_REMOVAL_DIVISOR;
-        proposal.candidates.sort_by_key(|it| proposal.series[it.series][it.place].snapshot.made_ms(self.now_ms));
+        proposal.daily_limit = proposal.series.iter().map(Vec::len).sum::<usize>() / DAILY_REMOVAL_DIVISOR;
+        proposal.candidates.sort_by_key(|it| proposal.series[it.series][it.position].snapshot.made_ms(self.now_ms));
         proposal
     }
 
@@ -164,20 +173,29 @@ impl ThinningTerms<'_> {
 
     /// Groups the scheduled backups into series, oldest first, and determines the preference in effect for each backup.
     fn eligible_series<'b>(&self, backups: &[KnownBackup<'b>]) -> Vec<Vec<EligibleBackup<'b>>> {
-        let own = self.computer.is_this.then_some(Wish { thinning: Consent::Given, keep: self.keep });
-        let undecided = Wish { thinning: Consent::Unsaid, keep: self.keep };
-        let rule = own.or(self.computer.rule).unwrap_or(undecided);
-        let is_agreed = rule.thinning == Consent::Given
-            || self.announced_ms.is_some_and(|ms| self.now_ms.saturating_sub(ms) >= NOTICE_MS);
-        let with_implied_consent = |wish: Wish| match wish.thinning {
-            Consent::Unsaid if is_agreed => Wish { thinning: Consent::Given, ..wish },
-            _ => wish,
+        let own = self
+            .computer
+            .is_this
+            .then_some(RetentionPreference { consent: RetentionConsent::Given, keep: self.periods });
+        let undecided = RetentionPreference { consent: RetentionConsent::Undecided, keep: self.periods };
+        let rule = own.or(self.computer.signed_retention).unwrap_or(undecided);
+        let is_agreed = rule.consent == RetentionConsent::Given
+            || self.announced_ms.is_some_and(|ms| self.now_ms.saturating_sub(ms) >= NOTIFICATION_PERIOD_MS);
+        let with_implied_consent = |preference: RetentionPreference| match preference.consent {
+            RetentionConsent::Undecided if is_agreed => {
+                RetentionPreference { consent: RetentionConsent::Given, ..preference }
+            }
+            _ => preference,
         };
 
         // The backups are visited newest first. This is the longest preference of those visited so far.
-        let mut later = Wish {
-            thinning: if rule.thinning == Consent::Refused { Consent::Refused } else { Consent::Given },
-            keep: self.keep.longer(rule.keep),
+        let mut later = RetentionPreference {
+            consent: if rule.consent == RetentionConsent::Refused {
+                RetentionConsent::Refused
+            } else {
+                RetentionConsent::Given
+            },
+            keep: self.periods.longer(rule.keep),
         };
         let mut all = BTreeMap::<String, Vec<EligibleBackup<'b>>>::new();
         for backup in backups.iter().rev().filter(|it| !it.is_suspect && !it.listed.snapshot.is_ahead(self.now_ms)) {
@@ -187,17 +205,25 @@ impl ThinningTerms<'_> {
                 continue;
             }
             let made_ms = listed.snapshot.made_ms(self.now_ms);
-            later.keep = self.rules_of_agents(made_ms).fold(later.keep, Keep::longer);
+            later.keep = self.rules_of_agents(made_ms).fold(later.keep, RetentionPeriods::longer);
             let is_doubted = self.is_untrusted(listed);
-            let wish =
-                later.longer(with_implied_consent(if is_doubted { backup.wish.unwrap_or(undecided) } else { rule }));
-            let carries_longer_preference = is_doubted && wish != later;
-            later = wish;
+            let preference = later.longer(with_implied_consent(if is_doubted {
+                backup.preference.unwrap_or(undecided)
+            } else {
+                rule
+            }));
+            let carries_longer_preference = is_doubted && preference != later;
+            later = preference;
             // A guest's backup that has not been searched for losses is neither forgotten nor allowed to displace
             // another.
             let known_ms = if is_doubted { backup.seen_ms.map(|ms| ms.max(made_ms)) } else { Some(made_ms) };
             if let Some(known_ms) = known_ms {
-                all.entry(id).or_default().push(EligibleBackup { listed, wish, carries_longer_preference, known_ms });
+                all.entry(id).or_default().push(EligibleBackup {
+                    listed,
+                    preference,
+                    carries_longer_preference,
+                    known_ms,
+                });
             }
         }
         for series in all.values_mut() {
@@ -208,11 +234,14 @@ impl ThinningTerms<'_> {
 
     /// Returns the retention periods of the other agents that are responsible for another computer's backup made at
     /// `made_ms`. An agent that no longer applies retention still counts for the time before its last backup.
-    fn rules_of_agents(&self, made_ms: u64) -> impl Iterator<Item = Keep> {
-        let agents = self.household.iter().filter(|it| !self.computer.is_this && !it.is_this);
+    fn rules_of_agents(&self, made_ms: u64) -> impl Iterator<Item = RetentionPeriods> {
+        let agents = self.all_computers.iter().filter(|it| !self.computer.is_this && !it.is_this);
         let responsible =
-            agents.filter(move |it| it.thins() || it.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms));
-        responsible.filter_map(|it| it.rule).filter(|rule| rule.thinning == Consent::Given).map(|rule| rule.keep)
+            agents.filter(move |it| it.applies_retention() || it.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms));
+        responsible
+            .filter_map(|it| it.signed_retention)
+            .filter(|rule| rule.consent == RetentionConsent::Given)
+            .map(|rule| rule.keep)
     }
 
     /// Returns whether a backup appears to be scheduled. `has_later` means that its series has later scheduled backups.
@@ -220,23 +249,23 @@ impl ThinningTerms<'_> {
         let ListedSnapshot { by, snapshot, .. } = backup.listed;
         match self.series.get(series) {
             Some(until_ms) => until_ms.is_none_or(|until_ms| snapshot.time_ms <= until_ms),
-            None if backup.wish.is_some() => true,
-            None if by.is_none() => has_later || snapshot.is_of_present_files(),
+            None if backup.preference.is_some() => true,
+            None if by.is_none() => has_later || snapshot.is_of_live_files(),
             // Before version 0.4.0, only the device showed that a schedule had made a backup.
             None => !self.computer.is_this && *by == self.computer.nightly && snapshot.tags.is_empty(),
         }
     }
 
     /// Decides which of a candidate's files must survive in the `next` backup.
-    fn protected(&self, backup: &EligibleBackup<'_>, next: &EligibleBackup<'_>) -> Protected {
-        if self.now_ms.saturating_sub(backup.known_ms.max(next.known_ms)) >= VANISHED_MS {
-            Protected::Nothing
+    fn protected(&self, backup: &EligibleBackup<'_>, next: &EligibleBackup<'_>) -> ProtectedFiles {
+        if self.now_ms.saturating_sub(backup.known_ms.max(next.known_ms)) >= DELETED_FILE_RETENTION_MS {
+            ProtectedFiles::Nothing
         } else if self.is_untrusted(backup.listed) {
-            Protected::EveryVersion
-        } else if self.needs_room && self.computer.is_this {
-            Protected::GivenUpForRoom
+            ProtectedFiles::EveryVersion
+        } else if self.needs_space && self.computer.is_this {
+            ProtectedFiles::SacrificedForSpace
         } else {
-            Protected::VanishedFiles
+            ProtectedFiles::VanishedFiles
         }
     }
 
@@ -250,15 +279,18 @@ impl ThinningTerms<'_> {
             let dated = Vec::from_iter(positions.iter().map(|place| {
                 let ListedSnapshot { by, snapshot, .. } = series[*place].listed;
                 // Trust the dates of the owner's devices. After a fast clock, `made_ms` lumps later snapshots together.
-                Dated {
+                DatedSnapshot {
                     time_ms: if by.is_some() { snapshot.made_ms(self.now_ms) } else { snapshot.time_ms },
                     tags: &[],
                 }
             }));
             let mut first = 0;
-            for same_periods in positions.chunk_by(|one, other| series[*one].wish.keep == series[*other].wish.keep) {
+            for same_periods in
+                positions.chunk_by(|one, other| series[*one].preference.keep == series[*other].preference.keep)
+            {
                 for zone in zones.iter().flatten() {
-                    let reasons = calendar_policy(series[same_periods[0]].wish.keep).reasons(&dated[first..], zone);
+                    let reasons =
+                        calendar_policy(series[same_periods[0]].preference.keep).reasons(&dated[first..], zone);
                     kept.extend(
                         same_periods.iter().zip(reasons).filter(|(_, why)| !why.is_empty()).map(|(place, _)| *place),
                     );
@@ -270,14 +302,14 @@ impl ThinningTerms<'_> {
     }
 }
 
-fn calendar_policy(keep: Keep) -> Policy {
-    Policy {
+fn calendar_policy(keep: RetentionPeriods) -> RetentionPolicy {
+    RetentionPolicy {
         keep_last: Some(1),
         keep_daily: Some(keep.days.into()),
         keep_weekly: Some(keep.weeks.into()),
         keep_monthly: Some(keep.months.into()),
         keep_yearly: Some(keep.years.into()),
-        ..Policy::default()
+        ..RetentionPolicy::default()
     }
 }
 

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 
 use potluck_proto::time_units::DAY_MS;
 
-use super::{Chores, DAILY_MS, Housekeeping, PRUNING, WARNING_DAYS, WEEKLY_MS};
+use super::{AutoMaintenance, DAILY_MS, MaintenanceState, PRUNING, WARNING_DAYS, WEEKLY_MS};
 use crate::human;
-use crate::session::{Mended, Progress, Quota};
+use crate::session::{Progress, Quota, TreeRepairReport};
 use crate::tasks::TaskError;
 use crate::tasks::prune::{Prune, PruneOptions};
 
@@ -24,7 +24,7 @@ const MIN_GAIN_DIVISOR: u64 = 10;
 /// Offline nodes hide garbage from the estimate, so a prune runs at least this often.
 const MAX_PRUNE_INTERVAL_MS: u64 = 30 * DAY_MS;
 
-impl Chores {
+impl MaintenanceState {
     fn record_size(&mut self, bytes: u64, now_ms: u64) {
         if self.sizes.last().is_none_or(|(ms, _)| now_ms.abs_diff(*ms) >= DAILY_MS) {
             self.sizes.drain(..self.sizes.len().saturating_sub(GROWTH_DAYS));
@@ -46,24 +46,24 @@ impl Chores {
     }
 }
 
-impl Housekeeping<'_> {
+impl AutoMaintenance<'_> {
     /// Returns whether typical growth would use up the free space before data that is pruned today is released.
-    pub(super) async fn is_crowded(&self, state: &mut Chores) -> bool {
+    pub(super) async fn is_low_on_space(&self, state: &mut MaintenanceState) -> bool {
         let session = self.session;
         let scheme = self.session.scheme();
-        if let Some(bytes) = session.capacity().on_nodes().await {
-            state.record_size(bytes, self.begun_ms);
+        if let Some(bytes) = session.capacity().used_on_nodes().await {
+            state.record_size(bytes, self.started_ms);
         }
-        let days = session.access().guard().delay.as_millis() as u64 / DAY_MS + FORECAST_DAYS;
-        let without_parity = |bytes| Quota { limit: bytes, used: 0 }.room(scheme);
+        let days = session.access().lock_status().grace_period.as_millis() as u64 / DAY_MS + FORECAST_DAYS;
+        let without_parity = |bytes| Quota { limit: bytes, used: 0 }.free_bytes(scheme);
         let growth = without_parity(state.daily_growth().saturating_mul(days));
         let waiting = self.bytes_in_grace_period().await;
         match session.capacity().quota().await {
             Some(quota) => {
                 let soon = Quota { used: quota.used.saturating_sub(waiting), ..quota };
-                soon.room(scheme) < growth.max(2 * quota.reserve(scheme))
+                soon.free_bytes(scheme) < growth.max(2 * quota.reserve(scheme))
             }
-            None => session.capacity().room_for_puts(None).saturating_add(without_parity(waiting)) < growth,
+            None => session.capacity().free_for_puts(None).saturating_add(without_parity(waiting)) < growth,
         }
     }
 
@@ -76,14 +76,14 @@ impl Housekeeping<'_> {
     /// grown by half or space is short. An interrupted prune stays due.
     pub(super) async fn prune(
         &self,
-        state: &mut Chores,
+        state: &mut MaintenanceState,
         is_crowded: bool,
-        repaired: Option<&Mended>,
+        repaired: Option<&TreeRepairReport>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
-        let (last_plan_ms, last_needed_bytes) = state.weighed;
+        let (last_plan_ms, last_needed_bytes) = state.last_prune_plan;
         let waiting = self.bytes_in_grace_period().await;
-        let bytes = session.capacity().on_nodes().await.unwrap_or(0).saturating_sub(waiting);
+        let bytes = session.capacity().used_on_nodes().await.unwrap_or(0).saturating_sub(waiting);
         // The nodes report a lost stripe until a live set leaves it out, even if nothing needs it any more.
         let has_repaired = repaired.is_some_and(|repaired| repaired.bytes > 0);
         let may_end_loss = repaired.is_some_and(|repaired| repaired.damaged.is_empty());
@@ -101,20 +101,23 @@ impl Housekeeping<'_> {
         let is_worth_it = has_repaired
             || (may_end_loss && !prune.planned().lacks_data)
             || waste > min_waste
-            || self.is_due(state.pruned_ms.max(*state.first_ms.get_or_insert(self.begun_ms)), MAX_PRUNE_INTERVAL_MS);
+            || self.is_due(
+                state.pruned_ms.max(*state.first_prune_plan_ms.get_or_insert(self.started_ms)),
+                MAX_PRUNE_INTERVAL_MS,
+            );
         if is_worth_it {
             let progress = Arc::<Progress>::default();
             let _shown = self.observer.working_on(PRUNING, &progress, session);
             let pruned = prune.run(&progress, self.observer).await;
             if progress.bytes_sent.load(Ordering::Relaxed) > 0 {
-                state.note_progress(PRUNING, session.now_ms());
+                state.record_progress(PRUNING, session.now_ms());
             }
             pruned?;
-            state.pruned_ms = self.begun_ms;
+            state.pruned_ms = self.started_ms;
         }
-        state.weighed = (self.begun_ms, needed);
+        state.last_prune_plan = (self.started_ms, needed);
 
-        let grace_ms = session.access().guard().delay.as_millis() as u64;
+        let grace_ms = session.access().lock_status().grace_period.as_millis() as u64;
         let release_note = if grace_ms > 0 {
             format!(" That room returns on {}.", human::date(session.now_ms() + grace_ms))
         } else {

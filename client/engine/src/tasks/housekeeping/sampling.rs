@@ -2,45 +2,47 @@
 
 use std::sync::Arc;
 
-use super::{CHECKING, Chores, Housekeeping};
+use super::{AutoMaintenance, CHECKING, MaintenanceState};
 use crate::exit::ExitCode;
-use crate::session::{Mended, Portion};
+use crate::session::{StripeSample, TreeRepairReport};
 use crate::tasks::{TaskError, check};
 
 /// The approximate size of the weekly sample, in bytes of shards.
 const SAMPLE_BYTES: f64 = 200e6;
 
-impl Housekeeping<'_> {
+impl AutoMaintenance<'_> {
     /// Verifies a sample, records the result in `state`, and returns a sentence for the log.
-    pub(super) async fn sample(
+    pub(super) async fn verify_sample(
         &self,
-        state: &mut Chores,
-        repaired: Option<&Mended>,
+        state: &mut MaintenanceState,
+        repaired: Option<&TreeRepairReport>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
-        let seed = state.damaged.unwrap_or(self.begun_ms);
+        let seed = state.damaged_sample_seed.unwrap_or(self.started_ms);
         let fraction =
-            session.capacity().on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
+            session.capacity().used_on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
         let progress = Arc::default();
         let _shown = self.observer.working_on(CHECKING, &progress, session);
-        let mut report =
-            session.maintenance().sample(&session.state().await?, Portion::random(fraction, seed), &progress).await?;
+        let mut report = session
+            .maintenance()
+            .sample(&session.state().await?, StripeSample::random(fraction, seed), &progress)
+            .await?;
         // The nodes' verdict already reports an irreparable loss, which must not block the other steps forever.
         if let Some(repaired) = repaired {
-            repaired.explain(&mut report);
+            repaired.remove_explained_findings(&mut report);
         }
-        let is_partly_unreadable = !report.wrong.is_empty()
+        let is_partly_unreadable = !report.broken.is_empty()
             || !report.losses.all.is_empty()
-            || report.lacking.iter().any(|it| it.spare().is_none());
+            || report.degraded.iter().any(|it| it.tolerated_losses().is_none());
         Ok(Some(match check::severity(&report) {
             ExitCode::Damaged => {
-                state.damaged = Some(seed);
+                state.damaged_sample_seed = Some(seed);
                 "A sample came back damaged: 'potluck check --read-data' names the files.".into()
             }
             _ if is_partly_unreadable => "A part of the sample is on machines that are away.".into(),
             _ => {
-                state.sampled_ms = self.begun_ms;
-                state.damaged = None;
+                state.sampled_ms = self.started_ms;
+                state.damaged_sample_seed = None;
                 let has_lost = repaired.is_some_and(|repaired| !repaired.damaged.is_empty());
                 format!("Read a sample back: it is sound{}.", if has_lost { ", apart from the lost data" } else { "" })
             }

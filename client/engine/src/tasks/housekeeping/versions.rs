@@ -5,58 +5,63 @@
 
 use bytes::Bytes;
 
-use super::policy::{Protected, ThinningProposal};
-use crate::computers::VANISHED_MS;
+use super::policy::{ProtectedFiles, RetentionProposal};
+use crate::computers::DELETED_FILE_RETENTION_MS;
 use crate::computers::comparison::BackupPair;
 use crate::computers::coverage::Coverage;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::attributes::{Attributes, Provenance};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::GapKind;
 
 /// Checks the proposed backups of one vault state for last versions of files.
-pub(super) struct LastVersions<'a> {
+pub(super) struct LastVersionCheck<'a> {
     pub(super) session: &'a Session,
     pub(super) state: &'a State,
 }
 
 /// The backups of one computer that retention forgets.
 #[derive(Default)]
-pub(super) struct Thinned {
+pub(super) struct RetentionOutcome {
     /// The keys of the snapshots to forget.
-    pub(super) gone: Vec<Bytes>,
+    pub(super) to_forget: Vec<Bytes>,
     /// Some candidate is needed only for the deleted or replaced files that it contains.
     pub(super) has_vanished_files: bool,
 }
 
-impl LastVersions<'_> {
+impl LastVersionCheck<'_> {
     /// Selects the candidates that are safe to forget, up to the proposal's daily limit.
-    pub(super) async fn spare(&self, proposal: &ThinningProposal<'_>) -> Result<Thinned, SessionError> {
-        let choices = Choices::of(self.session.folder());
-        let mut outcome = Thinned::default();
+    pub(super) async fn select_forgettable(
+        &self,
+        proposal: &RetentionProposal<'_>,
+    ) -> Result<RetentionOutcome, SessionError> {
+        let choices = UserChoices::of(self.session.folder());
+        let mut outcome = RetentionOutcome::default();
         for candidate in &proposal.candidates {
             let series = &proposal.series[candidate.series];
-            let backup = series[candidate.place];
+            let backup = series[candidate.position];
             let versions =
-                series[candidate.place + 1..].chunk_by(|one, other| one.snapshot.time_ms == other.snapshot.time_ms);
+                series[candidate.position + 1..].chunk_by(|one, other| one.snapshot.time_ms == other.snapshot.time_ms);
             let later = &Vec::from_iter(versions.filter_map(|versions| versions.last().copied()));
             let next = later[0];
-            if outcome.gone.len() >= proposal.most || self.has_last_good_version(backup, next, later).await? {
+            if outcome.to_forget.len() >= proposal.daily_limit
+                || self.has_last_good_version(backup, next, later).await?
+            {
                 continue;
             }
             // The warning that deleted files are removed early does not cover excluded files.
-            let keeps_excluded = candidate.is_doubted || candidate.protected == Protected::GivenUpForRoom;
+            let keeps_excluded = candidate.is_untrusted || candidate.protected == ProtectedFiles::SacrificedForSpace;
             if keeps_excluded && self.has_excluded_files(backup, next).await? {
                 continue;
             }
 
             let is_needed = match candidate.protected {
-                Protected::Nothing => false,
-                Protected::OwnFiles if self.has_unique_files(backup, next).await? => continue,
-                Protected::OwnFiles => false,
-                Protected::VanishedFiles | Protected::GivenUpForRoom => {
-                    let previous = series[..candidate.place].last();
+                ProtectedFiles::Nothing => false,
+                ProtectedFiles::OwnFiles if self.has_unique_files(backup, next).await? => continue,
+                ProtectedFiles::OwnFiles => false,
+                ProtectedFiles::VanishedFiles | ProtectedFiles::SacrificedForSpace => {
+                    let previous = series[..candidate.position].last();
                     let pair = BackupPair {
                         previous: previous.map(|previous| self.reader(previous)),
                         older: self.reader(backup),
@@ -65,7 +70,7 @@ impl LastVersions<'_> {
                     };
                     self.has_last_version(backup, &pair, &choices).await?
                 }
-                Protected::EveryVersion => match series[..candidate.place].last() {
+                ProtectedFiles::EveryVersion => match series[..candidate.position].last() {
                     Some(earlier) => {
                         self.has_unique_content(backup, next).await? || self.has_unique_content(backup, earlier).await?
                     }
@@ -73,8 +78,8 @@ impl LastVersions<'_> {
                 },
             };
             outcome.has_vanished_files |= is_needed;
-            if !is_needed || candidate.protected == Protected::GivenUpForRoom {
-                outcome.gone.push(backup.key.clone());
+            if !is_needed || candidate.protected == ProtectedFiles::SacrificedForSpace {
+                outcome.to_forget.push(backup.key.clone());
             }
         }
         Ok(outcome)
@@ -86,7 +91,7 @@ impl LastVersions<'_> {
         let reader = self.reader(backup);
         let mut differences = reader.differences(&self.reader(other));
         while let Some(difference) = differences.next().await? {
-            if let Some(old) = difference.left.filter(|old| old.kind != Kind::Dir)
+            if let Some(old) = difference.left.filter(|old| old.kind != EntryKind::Dir)
                 && difference.right.is_none_or(|new| new.kind != old.kind || new.content != old.content)
             {
                 return Ok(true);
@@ -116,7 +121,7 @@ impl LastVersions<'_> {
     /// Returns whether the files whose deletion this snapshot first shows must still be kept.
     fn is_recent(&self, backup: &ListedSnapshot) -> bool {
         let now_ms = self.session.now_ms();
-        now_ms.saturating_sub(backup.snapshot.made_ms(now_ms)) < VANISHED_MS
+        now_ms.saturating_sub(backup.snapshot.made_ms(now_ms)) < DELETED_FILE_RETENTION_MS
     }
 
     /// Returns whether the older backup of `pair` has a file that the newer one has deleted, replaced or excluded.
@@ -124,12 +129,12 @@ impl LastVersions<'_> {
         &self,
         backup: &ListedSnapshot,
         pair: &BackupPair,
-        choices: &Choices,
+        choices: &UserChoices,
     ) -> Result<bool, SessionError> {
         let mut differences = pair.older.differences(&pair.newer);
         while let Some(difference) = differences.next().await? {
-            let rotates = backup.snapshot.is_of_present_files() && choices.rotates(&difference.key);
-            if !rotates && pair.has_vanished(self.session, &difference).await? {
+            let rotates = backup.snapshot.is_of_live_files() && choices.is_in_rotating_folder(&difference.key);
+            if !rotates && pair.is_deleted_or_rewritten(self.session, &difference).await? {
                 return Ok(true);
             }
         }
@@ -158,7 +163,11 @@ impl LastVersions<'_> {
     ) -> Result<bool, SessionError> {
         let gaps = self.session.snapshot_list().recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
         // A suspect version may also have been carried over for a file that could not be read.
-        if gaps.all().iter().all(|gap| !matches!(gap.kind, GapKind::Changed | GapKind::Altered) && gap.stand_ins == 0) {
+        if gaps
+            .all()
+            .iter()
+            .all(|gap| !matches!(gap.kind, GapKind::Changed | GapKind::Altered) && gap.earlier_versions == 0)
+        {
             return Ok(false);
         }
         let older = self.reader(backup);
@@ -169,11 +178,12 @@ impl LastVersions<'_> {
             // An altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
             let altered_ns = |entry: &Entry| Provenance::of(entry).altered_ns;
-            let changed_while_read = old.map(Attributes::doubt) == Some(None) && Attributes::doubt(new) == Some(true);
+            let changed_while_read = old.map(Attributes::changed_while_read) == Some(None)
+                && Attributes::changed_while_read(new) == Some(true);
             let is_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
             if (changed_while_read || is_altered)
                 && let Some(last) = self.last_version(&difference.key, later).await?
-                && ((changed_while_read && Attributes::doubt(&last).is_some())
+                && ((changed_while_read && Attributes::changed_while_read(&last).is_some())
                     || (is_altered && altered_ns(&last).is_some()))
             {
                 return Ok(true);

@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use potluck_proto::id::VaultId;
 
-use super::Move;
+use super::VaultMove;
 use crate::session::{Session, SessionError, State};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::tree::Scan;
 
 /// The key prefix of the records in the snapshot tree. The rest of each key is a vault id.
@@ -24,12 +24,12 @@ pub async fn predecessors(session: &Session, state: &State) -> Result<Vec<VaultI
     Ok(vaults)
 }
 
-impl Move<'_> {
+impl VaultMove<'_> {
     /// Records that the new vault replaces the old one. Call this before deleting the old vault.
     pub async fn record_predecessor(&self) -> Result<(), SessionError> {
         let mut vaults = predecessors(self.from, self.state).await?;
         vaults.push(self.from.vault_id());
-        let record = |vault| (Bytes::from(format!("{KEY_PREFIX}{vault}")), Some(Entry::inline(Kind::File, "")));
+        let record = |vault| (Bytes::from(format!("{KEY_PREFIX}{vault}")), Some(Entry::inline(EntryKind::File, "")));
         let mut writer = self.to.writer().await?;
         writer.change_snapshots(vaults.into_iter().map(record).collect()).await?;
         writer.commit().await.map(drop)

@@ -6,24 +6,27 @@ use std::sync::Arc;
 
 use crate::human;
 use crate::session::maintenance::mending;
-use crate::session::{Mended, SessionError, Writer};
+use crate::session::{SessionError, TreeRepairReport, Writer};
 use crate::tasks::Observer;
 
 /// The step name that is passed to [`Observer::working_on`].
-pub(in crate::tasks) const MENDING: &str = "mending";
+pub(in crate::tasks) const REPAIR_STEP: &str = "mending";
 
 /// The maximum number of damaged snapshots that the summary names.
 const MAX_NAMED_SNAPSHOTS: usize = 10;
 
 /// Repairs the writer's trees, and shows the progress through `observer`.
-pub(in crate::tasks) async fn mend(writer: &mut Writer, observer: &dyn Observer) -> Result<Mended, SessionError> {
+pub(in crate::tasks) async fn repair_trees(
+    writer: &mut Writer,
+    observer: &dyn Observer,
+) -> Result<TreeRepairReport, SessionError> {
     let progress = Arc::default();
-    let _progress_bar = observer.working_on(MENDING, &progress, writer.session());
-    mending::mend(writer, &progress).await
+    let _progress_bar = observer.working_on(REPAIR_STEP, &progress, writer.session());
+    mending::repair(writer, &progress).await
 }
 
 /// Describes what was repaired and what is still lost. Returns `None` if nothing was lost.
-pub(in crate::tasks) fn told(report: &Mended) -> Option<String> {
+pub(in crate::tasks) fn describe_repair(report: &TreeRepairReport) -> Option<String> {
     let mut sentences = Vec::new();
     if report.bytes > 0 {
         sentences.push(format!("Mended {} of lost data from other copies of it.", human::size(report.bytes)));

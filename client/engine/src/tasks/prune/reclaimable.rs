@@ -18,9 +18,9 @@ const SIGNIFICANCE_DIVISOR: u64 = 100;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct ReclaimableSpace {
     /// Bytes of files, without parity.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The vault has a deletion grace period, so an ordinary prune frees nothing at once.
-    pub has_grace_period: bool,
+    pub(crate) has_grace_period: bool,
 }
 
 impl ReclaimableSpace {
@@ -28,7 +28,7 @@ impl ReclaimableSpace {
     /// bytes that may be on the nodes for a future commit, and must not count as deleted.
     pub(crate) async fn estimate(session: &Session, state: &State, uploading: u64) -> Option<Self> {
         let plan = Box::pin(session.maintenance().plan_prune(state, f64::from(MAX_UNUSED) / 100.0));
-        let both = async { tokio::join!(plan, session.capacity().on_nodes()) };
+        let both = async { tokio::join!(plan, session.capacity().used_on_nodes()) };
         let (plan, on_nodes) = tokio::time::timeout(ESTIMATE_TIMEOUT, both).await.ok()?;
         let plan = plan.ok()?;
         // The data that an unreadable part refers to is unknown, and would count as deleted.
@@ -41,7 +41,7 @@ impl ReclaimableSpace {
         let unneeded = stored.saturating_sub(without_parity(plan.on_nodes));
         let bytes = unneeded.saturating_sub(uploading).saturating_add(plan.freed);
         (bytes > stored / SIGNIFICANCE_DIVISOR)
-            .then(|| Self { bytes, has_grace_period: !session.access().guard().delay.is_zero() })
+            .then(|| Self { bytes, has_grace_period: !session.access().lock_status().grace_period.is_zero() })
     }
 
     /// Returns the amount and the command that frees it, as a sentence fragment.
@@ -60,7 +60,7 @@ const FREE_NOW_ADVICE: &str = "'potluck prune --now' frees it at once, with your
 
 /// Returns advice on freeing space by removing files, as a sentence fragment.
 pub(crate) fn removal_advice(session: &Session) -> String {
-    if session.access().guard().delay.is_zero() {
+    if session.access().lock_status().grace_period.is_zero() {
         "remove files and run 'potluck prune'".into()
     } else {
         format!("remove files. Deleted data holds its space until its grace period ends, but {FREE_NOW_ADVICE}")

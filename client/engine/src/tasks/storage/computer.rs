@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::session::{Reader, SessionError};
-use crate::tasks::browse::Source;
+use crate::tasks::browse::BrowseSource;
 use crate::vault::path;
 
 /// The maximum numbers of a folder's children that are examined, and that are listed by name.
@@ -19,7 +19,7 @@ const MAX_LISTED_CHILDREN: usize = 40;
 /// A file or folder with its size.
 pub struct SizedPath<'a> {
     /// The backup that contains it.
-    pub source: &'a Source,
+    pub source: &'a BrowseSource,
     /// Its current key.
     pub key: Bytes,
     /// Its size, including all files below it.
@@ -36,7 +36,7 @@ pub struct LargestChildren<'a> {
 
 /// A backed-up path, with the newest backup that covers it.
 struct BackupRoot<'a> {
-    source: &'a Source,
+    source: &'a BrowseSource,
     /// Its current key.
     root: Bytes,
 }
@@ -47,12 +47,12 @@ pub struct LastBackups<'a> {
     roots: Vec<BackupRoot<'a>>,
 }
 
-fn reader_of(source: &Source) -> Reader {
+fn reader_of(source: &BrowseSource) -> Reader {
     source.reader.clone().with_catalog()
 }
 
 /// Returns the bytes at or below a current key in one backup.
-async fn size_in(source: &Source, key: &Bytes) -> Result<u64, SessionError> {
+async fn size_in(source: &BrowseSource, key: &Bytes) -> Result<u64, SessionError> {
     match source.stored_key(key) {
         Some(key) if key.is_empty() || key.ends_with(b"/") => source.size_of(&key).await,
         Some(key) => Ok(reader_of(source).get(&key).await?.map_or(0, |entry| entry.size)),
@@ -63,12 +63,12 @@ async fn size_in(source: &Source, key: &Bytes) -> Result<u64, SessionError> {
 impl<'a> LastBackups<'a> {
     /// Selects the latest backups from one computer's `history`, sorted newest first. Returns `None` if it has no
     /// files.
-    pub(super) async fn of(history: &[&'a Source]) -> Result<Option<Self>, SessionError> {
+    pub(super) async fn of(history: &[&'a BrowseSource]) -> Result<Option<Self>, SessionError> {
         let mut roots = Vec::<BackupRoot<'a>>::new();
         let mut seen = Vec::<Bytes>::new();
         for source in history {
             let paths = match &source.snapshot {
-                Some(listed) if listed.snapshot.is_of_present_files() => continue,
+                Some(listed) if listed.snapshot.is_of_live_files() => continue,
                 Some(listed) => &listed.snapshot.paths[..],
                 None => &[Bytes::new()],
             };
@@ -87,14 +87,14 @@ impl<'a> LastBackups<'a> {
     }
 
     /// Returns the backups from which the files are taken, newest first.
-    pub(super) fn sources(&self) -> Vec<&'a Source> {
+    pub(super) fn sources(&self) -> Vec<&'a BrowseSource> {
         let mut sources = Vec::from_iter(self.roots.iter().map(|backup| backup.source));
         sources.dedup_by_key(|source| &source.id);
         sources
     }
 
     /// Returns the deepest folder that contains all files.
-    pub async fn top(&self) -> Result<SizedPath<'a>, SessionError> {
+    pub async fn common_folder(&self) -> Result<SizedPath<'a>, SessionError> {
         let newest = &self.roots[0];
         let is_top = |key: &Bytes| {
             (key.is_empty() || key.ends_with(b"/")) && self.roots.iter().all(|backup| backup.root.starts_with(key))
@@ -151,7 +151,7 @@ impl<'a> LastBackups<'a> {
     /// Adds the children that one backup has in a folder, unless newer backups have them.
     async fn add_children(
         &self,
-        source: &'a Source,
+        source: &'a BrowseSource,
         folder: &Bytes,
         children: &mut BTreeMap<Bytes, SizedPath<'a>>,
     ) -> Result<(), SessionError> {

@@ -11,9 +11,9 @@ use futures_util::stream::{self, StreamExt};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
-use crate::archive::{SEARCHED, Secret, Secrets};
+use crate::archive::{SEARCHED_FILE_SIZES, SecretFinder, SecretKind};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::snapshot::Snapshot;
 use crate::{human, vault};
 
@@ -29,7 +29,7 @@ const NAME_HINTS: [&str; 8] = ["potluck", "sheet", "recover", "words", "phrase",
 
 /// A file that contains the recovery phrase.
 #[derive(Debug, Serialize)]
-pub struct Exposed {
+pub struct ExposedFile {
     /// The path, formatted for display.
     pub path: String,
     /// The ids of the snapshots that have it.
@@ -40,9 +40,9 @@ pub struct Exposed {
 
 /// The result of a search for the recovery phrase.
 #[derive(Debug, Default, Serialize)]
-pub struct Exposure {
+pub struct PhraseExposure {
     /// The files that contain the phrase.
-    pub files: Vec<Exposed>,
+    pub files: Vec<ExposedFile>,
     /// Whether every file that might contain the phrase was read.
     pub complete: bool,
 }
@@ -72,7 +72,10 @@ async fn collect_candidates(
             let is_new = |new: &Entry| {
                 difference.left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
             };
-            let new = difference.right.clone().filter(|new| new.kind == Kind::File && SEARCHED.contains(&new.size));
+            let new = difference
+                .right
+                .clone()
+                .filter(|new| new.kind == EntryKind::File && SEARCHED_FILE_SIZES.contains(&new.size));
             if let Some(new) = new.filter(is_new) {
                 number += 1;
                 candidates.insert((search_rank(&difference.key), difference.key, number), new);
@@ -93,7 +96,7 @@ async fn locate(
     all_snapshots: &[ListedSnapshot],
     key: &Bytes,
     entry: &Entry,
-) -> Exposed {
+) -> ExposedFile {
     // A snapshot that cannot be read now may have it.
     let has = async |state: &State| match session.reader(state).with_catalog().get(key).await {
         Ok(stored) => stored.is_some_and(|stored| session.snapshot_list().same_content(&stored, entry)),
@@ -105,10 +108,10 @@ async fn locate(
             snapshots.push(one.id.clone());
         }
     }
-    Exposed { path: human::name(key).to_string(), snapshots, present: has(state).await }
+    ExposedFile { path: human::name(key).to_string(), snapshots, present: has(state).await }
 }
 
-impl Exposure {
+impl PhraseExposure {
     /// Searches the small files of all snapshots and the live files. Gives up after about four minutes.
     pub async fn search(session: &Session) -> Result<Self, SessionError> {
         let state = session.state().await?;
@@ -123,7 +126,7 @@ impl Exposure {
         let mut complete = unlisted.lost == 0 && matches!(listed, Ok(Ok(true)));
 
         let reader = session.reader(&state);
-        let secrets = Secrets::of(session);
+        let secrets = SecretFinder::of(session);
         let deadline = Instant::now() + PHASE_TIMEOUT;
         let read = |((_, key, _), entry): ((u8, Bytes, u64), Entry)| {
             let file = reader.open(entry.clone());
@@ -137,7 +140,7 @@ impl Exposure {
             complete &= bytes.is_ok();
             let is_known =
                 found.iter().any(|(other, known)| *other == key && session.snapshot_list().same_content(known, &entry));
-            if !is_known && bytes.is_ok_and(|bytes| secrets.find(&bytes) == Some(Secret::Words)) {
+            if !is_known && bytes.is_ok_and(|bytes| secrets.find(&bytes) == Some(SecretKind::RecoveryPhrase)) {
                 found.push((key, entry));
             }
         }

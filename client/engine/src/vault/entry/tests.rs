@@ -4,9 +4,9 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 use proptest::prelude::{Strategy, any, prop, prop_assert_eq, proptest};
 
-use super::{ChunkRef, Content, DIRECT_LIMIT, Entry, Kind};
+use super::{ChunkRef, Content, DIRECT_LIMIT, Entry, EntryKind};
 use crate::vault::keys::VaultSecret;
-use crate::vault::pointer::{Anywhere, PendingPointer, StripeRef};
+use crate::vault::pointer::{PendingPointer, PlaceholderTarget, StripeRef};
 
 const HERE: StripeRef = StripeRef::Sealed(StripeId([1; 32]));
 
@@ -32,23 +32,23 @@ fn entry() -> impl Strategy<Value = Entry> {
     let other = prop::collection::btree_map(100u64..200, prop::collection::vec(any::<u8>(), 0..9), 0..3);
     (1u8..9, content(), any::<u32>(), any::<i64>(), other).prop_map(|(kind, (size, content), mode, mtime_ns, other)| {
         let other = other.into_iter().map(|(tag, value)| (tag, Bytes::from(value))).collect();
-        Entry { kind: Kind::from_code(kind), size, mode, mtime_ns, content, other }
+        Entry { kind: EntryKind::from_code(kind), size, mode, mtime_ns, content, other }
     })
 }
 
 proptest! {
     #[test]
     fn entries_round_trip(entry in entry()) {
-        let bytes = entry.encode(&Anywhere).unwrap();
+        let bytes = entry.encode(&PlaceholderTarget).unwrap();
         let read = Entry::decode(&bytes, HERE).unwrap();
         prop_assert_eq!(&read, &entry);
-        prop_assert_eq!(read.encode(&Anywhere).unwrap(), bytes);
+        prop_assert_eq!(read.encode(&PlaceholderTarget).unwrap(), bytes);
     }
 
     #[test]
     fn any_bytes_are_read_without_panic_and_in_one_form(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
         if let Ok(entry) = Entry::decode(&bytes, HERE) {
-            prop_assert_eq!(entry.encode(&Anywhere).unwrap(), bytes);
+            prop_assert_eq!(entry.encode(&PlaceholderTarget).unwrap(), bytes);
         }
     }
 }
@@ -56,13 +56,13 @@ proptest! {
 #[test]
 fn identity_ignores_locations_and_content_id_ignores_times() {
     let keys = VaultSecret::from_bytes([3; 32]).keys();
-    let mut entry = Entry::inline(Kind::File, Bytes::new());
+    let mut entry = Entry::inline(EntryKind::File, Bytes::new());
     (entry.size, entry.content) = (9, Content::Chunks(vec![chunk_ref(4, 9)]));
     let mut moved = entry.clone();
     let Content::Chunks(chunks) = &mut moved.content else { unreachable!() };
     chunks[0].pointer.offset = 77;
     assert_eq!(moved.identity(), entry.identity());
-    assert_ne!(moved.encode(&Anywhere), entry.encode(&Anywhere));
+    assert_ne!(moved.encode(&PlaceholderTarget), entry.encode(&PlaceholderTarget));
     moved.mtime_ns = 5;
     assert_ne!(moved.identity(), entry.identity());
     assert_eq!(moved.content_id(&keys), entry.content_id(&keys));
@@ -82,8 +82,8 @@ fn sizes_must_agree() {
 /// Golden: FORMAT.md, "Entry".
 #[test]
 fn bytes_are_as_documented() {
-    let mut entry = Entry::inline(Kind::File, &b"hi"[..]);
+    let mut entry = Entry::inline(EntryKind::File, &b"hi"[..]);
     (entry.mode, entry.mtime_ns) = (0o644, -2);
     let golden = [&[1, 1, 1, 2, 1, 2, 3, 2, 0xa4, 0x03, 4, 8, 0xfe][..], &[0xff; 7], &[5, 2, b'h', b'i']].concat();
-    assert_eq!(entry.encode(&Anywhere).unwrap(), golden);
+    assert_eq!(entry.encode(&PlaceholderTarget).unwrap(), golden);
 }

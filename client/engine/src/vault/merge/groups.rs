@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::renames::OrphanedEdit;
-use super::{Base, Conflict, History, Side, Winner, copy_name, is_free};
+use super::{CommitHistory, Conflict, MergeBase, MergeSide, Winner, copy_name, is_free};
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
@@ -29,7 +29,7 @@ enum GroupResolution {
 /// The losing side's version of a group, which becomes a conflict copy.
 pub(super) struct DisplacedGroup<'a> {
     state: GroupState,
-    side: &'a Side,
+    side: &'a MergeSide,
     /// One of the members that this side has written.
     written: (Bytes, Entry),
 }
@@ -38,8 +38,8 @@ pub(super) struct DisplacedGroup<'a> {
 pub(super) struct GroupMerger<'a, S> {
     store: &'a S,
     keys: &'a VaultKeys,
-    base: &'a Base,
-    sides: [&'a Side; 2],
+    base: &'a MergeBase,
+    sides: [&'a MergeSide; 2],
     resolved: BTreeMap<FileGroup, GroupResolution>,
     pub(super) displaced: Vec<DisplacedGroup<'a>>,
     /// The groups that one side has changed and the other has deleted or renamed.
@@ -47,7 +47,7 @@ pub(super) struct GroupMerger<'a, S> {
 }
 
 impl<'a, S: NodeStore> GroupMerger<'a, S> {
-    pub(super) fn new(store: &'a S, keys: &'a VaultKeys, base: &'a Base, sides: [&'a Side; 2]) -> Self {
+    pub(super) fn new(store: &'a S, keys: &'a VaultKeys, base: &'a MergeBase, sides: [&'a MergeSide; 2]) -> Self {
         Self { store, keys, base, sides, resolved: BTreeMap::new(), displaced: Vec::new(), orphans: Vec::new() }
     }
 
@@ -127,14 +127,14 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
     }
 
     /// Ranks a version of a group. The greater one keeps the name, whichever side is ours.
-    fn rank(&self, state: &GroupState, side: &Side) -> impl Ord + use<S> {
+    fn rank(&self, state: &GroupState, side: &MergeSide) -> impl Ord + use<S> {
         let contents =
             Vec::from_iter(state.significant().map(|(key, entry)| (key.clone(), entry.content_id(self.keys))));
         (state.newest().map(|(_, entry)| entry.mtime_ns), side.time_ms, contents)
     }
 
     /// Records the losing version of a group, so that it becomes a conflict copy.
-    fn displace(&mut self, state: GroupState, side: &'a Side, changes: &[Bytes]) {
+    fn displace(&mut self, state: GroupState, side: &'a MergeSide, changes: &[Bytes]) {
         let written = changes.iter().find_map(|key| state.members.get_key_value(key)).or(state.newest());
         if let Some((key, entry)) = written {
             let written = (key.clone(), entry.clone());
@@ -161,7 +161,7 @@ impl DisplacedGroup<'_> {
         store: &S,
         keys: &VaultKeys,
         trees: [&Root; 2],
-        history: Option<&History<'_>>,
+        history: Option<&CommitHistory<'_>>,
     ) -> Result<(Conflict, BTreeMap<Bytes, Entry>), VaultError> {
         let (key, entry) = &self.written;
         let mut side = self.side.clone();

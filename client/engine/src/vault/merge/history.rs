@@ -4,11 +4,10 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use crate::vault::NodeStore;
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
-use crate::vault::tree;
+use crate::vault::{NodeStore, tree};
 
 /// Most commits that one search reads.
 const MAX_COMMITS_SEARCHED: usize = 1000;
@@ -17,14 +16,14 @@ const MAX_COMMITS_SEARCHED: usize = 1000;
 pub(crate) const UNKNOWN_WRITER: &str = "unknown";
 
 /// The commits that lead to a state.
-pub(crate) struct History<'a> {
+pub(crate) struct CommitHistory<'a> {
     /// The newest commits.
     pub(crate) tips: Vec<RootPointer>,
     /// The host that made the uncommitted changes, if there can be any.
-    pub(crate) own: Option<&'a str>,
+    pub(crate) uncommitted_host: Option<&'a str>,
 }
 
-impl History<'_> {
+impl CommitHistory<'_> {
     /// Returns the host whose commit gave a file this content.
     pub(crate) async fn writer_of<S: NodeStore>(
         &self,
@@ -34,7 +33,7 @@ impl History<'_> {
         file: &Entry,
     ) -> String {
         let content = Some(file.content_id(keys));
-        let mut host = self.own.unwrap_or(UNKNOWN_WRITER).to_string();
+        let mut host = self.uncommitted_host.unwrap_or(UNKNOWN_WRITER).to_string();
         let mut queue = VecDeque::from(self.tips.clone());
         let mut all_readable = true;
         for _ in 0..MAX_COMMITS_SEARCHED {

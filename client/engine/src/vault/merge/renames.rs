@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
-use super::{Base, Conflict, Side};
+use super::{Conflict, MergeBase, MergeSide};
 use crate::file_group::FileGroup;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::tree::{Diff, Difference};
 use crate::vault::{NodeStore, VaultError, path};
@@ -101,8 +101,8 @@ impl OrphanedEdit {
 pub(super) async fn conflicts<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
-    base: &Base,
-    [ours, theirs]: [&Side; 2],
+    base: &MergeBase,
+    [ours, theirs]: [&MergeSide; 2],
     edits: Vec<OrphanedEdit>,
 ) -> Result<Vec<Conflict>, VaultError> {
     let (our_edits, their_edits): (Vec<_>, Vec<_>) = edits.into_iter().partition(|edit| edit.is_ours);
@@ -115,7 +115,7 @@ pub(super) async fn conflicts<S: NodeStore>(
         let mut diff = Diff::new(keys, &editing.files, &renaming.files);
         while let Some(Difference { key, left, right }) = diff.next(store).await? {
             if let (None, Some(added)) = (left, right)
-                && added.kind != Kind::Dir
+                && added.kind != EntryKind::Dir
                 && base.get(store, keys, &key).await?.is_none()
             {
                 search.offer(&key, added.content_id(keys));

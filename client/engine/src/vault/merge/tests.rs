@@ -6,14 +6,14 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest, HeadId, StripeId};
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use super::{Conflict, History, Merged, Side, copy_name, merge, merge_by, original_of};
+use super::{CommitHistory, Conflict, MergeResult, MergeSide, copy_name, merge, merge_with_history, original_of};
 use crate::vault::NodeStore;
-use crate::vault::commit::{Commit, Parent, RootPointer};
-use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
+use crate::vault::commit::{Commit, CommitParent, RootPointer};
+use crate::vault::entry::{ChunkRef, Content, Entry, EntryKind};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::memory::{MemoryStore, now};
 use crate::vault::pointer::{PendingPointer, StripeRef};
-use crate::vault::tree::{Change, Root, Scan, apply};
+use crate::vault::tree::{Root, Scan, TreeChange, apply};
 
 /// A path's number, then its content and time; `None` removes it.
 type Edits = BTreeMap<u8, Option<(u8, u8)>>;
@@ -30,17 +30,19 @@ impl World {
     }
 
     fn edit(&mut self, root: &Root, edits: &Edits) -> Root {
-        let entry =
-            |(content, time): (u8, u8)| Entry { mtime_ns: time.into(), ..Entry::inline(Kind::File, vec![content]) };
+        let entry = |(content, time): (u8, u8)| Entry {
+            mtime_ns: time.into(),
+            ..Entry::inline(EntryKind::File, vec![content])
+        };
         let change = |(number, edit): (&u8, &Option<(u8, u8)>)| (Bytes::from(vec![b'f', *number]), edit.map(entry));
-        let changes: Vec<Change> = edits.iter().map(change).collect();
+        let changes: Vec<TreeChange> = edits.iter().map(change).collect();
         now(apply(&mut self.store, &self.keys, root, changes)).unwrap()
     }
 
-    fn merge(&mut self, base: &Root, ours: &Side, theirs: &Side) -> (Side, Merged) {
+    fn merge(&mut self, base: &Root, ours: &MergeSide, theirs: &MergeSide) -> (MergeSide, MergeResult) {
         let merged = now(merge(&self.store, &self.keys, base, ours, theirs)).unwrap();
         let files = now(apply(&mut self.store, &self.keys, &ours.files, merged.changes.clone())).unwrap();
-        let side = Side { files, device: "merger".into(), time_ms: ours.time_ms.max(theirs.time_ms) + 1 };
+        let side = MergeSide { files, device: "merger".into(), time_ms: ours.time_ms.max(theirs.time_ms) + 1 };
         (side, merged)
     }
 
@@ -50,8 +52,8 @@ impl World {
     }
 }
 
-fn side(files: Root, device: &str, time_ms: u64) -> Side {
-    Side { files, device: device.into(), time_ms }
+fn side(files: Root, device: &str, time_ms: u64) -> MergeSide {
+    MergeSide { files, device: device.into(), time_ms }
 }
 
 fn id(root: &Root) -> Option<ChunkId> {
@@ -112,13 +114,13 @@ proptest! {
         let base = world.edit(&None, &start);
         let ours = side(world.edit(&base, &left), "left", 1);
         let theirs = side(world.edit(&base, &right), "right", 2);
-        prop_assert_eq!(world.merge(&base, &ours, &ours.clone()).1, Merged::default());
+        prop_assert_eq!(world.merge(&base, &ours, &ours.clone()).1, MergeResult::default());
         let (merged, _) = world.merge(&base, &ours, &theirs);
         // In a second merge with either side, that side is the ancestor.
         for side in [&ours, &theirs] {
             let (again, report) = world.merge(&side.files, &merged, side);
             prop_assert_eq!(id(&again.files), id(&merged.files));
-            prop_assert_eq!(report, Merged::default());
+            prop_assert_eq!(report, MergeResult::default());
         }
     }
 
@@ -163,7 +165,7 @@ proptest! {
         let mut state = |mask: u8, content: u8| {
             let mut files = BTreeMap::new();
             for (bit, name) in NESTED.iter().enumerate().filter(|(bit, _)| mask & (1 << bit) != 0) {
-                let file = Entry { mtime_ns: 1, ..Entry::inline(Kind::File, vec![bit as u8, content % 2]) };
+                let file = Entry { mtime_ns: 1, ..Entry::inline(EntryKind::File, vec![bit as u8, content % 2]) };
                 let entry = if name.ends_with('/') { Entry::dir() } else { file };
                 let key = Bytes::from(*name);
                 files.insert(key.clone(), entry);
@@ -171,7 +173,7 @@ proptest! {
                     files.remove(&key);
                 }
             }
-            let changes: Vec<Change> = files.into_iter().map(|(key, entry)| (key, Some(entry))).collect();
+            let changes: Vec<TreeChange> = files.into_iter().map(|(key, entry)| (key, Some(entry))).collect();
             now(apply(&mut world.store, &world.keys, &None, changes)).unwrap()
         };
         let base = state(start, 0);
@@ -191,14 +193,14 @@ proptest! {
             }
         }
         let (again, report) = world.merge(&ours.files, &merged, &ours);
-        prop_assert_eq!((id(&again.files), report), (id(&merged.files), Merged::default()));
+        prop_assert_eq!((id(&again.files), report), (id(&merged.files), MergeResult::default()));
     }
 }
 
 #[test]
 fn conflict_copies_have_clear_names() {
     let side = side(None, "anna's/laptop", 1_700_000_000_000);
-    let entry = Entry { mtime_ns: 1_795_253_000_000_000_000, ..Entry::inline(Kind::File, &b"x"[..]) };
+    let entry = Entry { mtime_ns: 1_795_253_000_000_000_000, ..Entry::inline(EntryKind::File, &b"x"[..]) };
     let name =
         |path: &str, number| String::from_utf8(copy_name(path.as_bytes(), &entry, &side, number).to_vec()).unwrap();
     assert_eq!(name("a/b.tar", 1), "a/b (conflict anna's-laptop 2026-11-21).tar");
@@ -220,7 +222,7 @@ fn conflict_copies_have_clear_names() {
 fn a_removed_directory_that_the_other_side_has_written_into_keeps_its_mode() {
     let mut world = World::new();
     let dir = Entry { mode: 0o700, ..Entry::dir() };
-    let file = |text| Entry::inline(Kind::File, text);
+    let file = |text| Entry::inline(EntryKind::File, text);
     let mut tree = |entries: &[(&'static str, &Entry)]| {
         let changes = entries.iter().map(|(key, entry)| (Bytes::from(*key), Some((*entry).clone())));
         now(apply(&mut world.store, &world.keys, &None, changes)).unwrap()
@@ -244,7 +246,7 @@ fn a_conflict_copy_is_named_after_its_writer_and_not_after_the_last_commit() {
     let by_nas = world.edit(&by_desk, &[(b'2', Some((0, 1)))].into());
     let mut tips: Vec<RootPointer> = Vec::new();
     for (files, host) in [(&base, "first"), (&by_desk, "desk"), (&by_nas, "nas")] {
-        let parents = tips.iter().map(|commit| Parent { head: HeadId([0; 32]), commit: *commit }).collect();
+        let parents = tips.iter().map(|commit| CommitParent { head: HeadId([0; 32]), commit: *commit }).collect();
         let files = files.clone();
         let vector = Default::default();
         let commit = Commit { files, snapshots: None, parents, vector, time_ms: 0, host: host.into() };
@@ -252,10 +254,10 @@ fn a_conflict_copy_is_named_after_its_writer_and_not_after_the_last_commit() {
         world.store.finish_stripe().unwrap();
         tips = vec![RootPointer { id, pointer: world.store.resolve(&pointer).unwrap() }];
     }
-    let history = History { tips, own: Some("laptop") };
+    let history = CommitHistory { tips, uncommitted_host: Some("laptop") };
     let copy = |uncommitted: Root| {
         let sides = [&side(uncommitted, "first", 0), &side(by_nas.clone(), "nas", 0)];
-        let merged = now(merge_by(&world.store, &world.keys, (&base).into(), sides, Some(&history)));
+        let merged = now(merge_with_history(&world.store, &world.keys, (&base).into(), sides, Some(&history)));
         merged.unwrap().conflicts.remove(0).copy
     };
     assert_eq!(copy(by_laptop), "f1 (conflict desk 1970-01-01)");
@@ -293,9 +295,9 @@ proptest! {
             let file = |key: &str, content| {
                 let id = ChunkId(*blake3::keyed_hash(&[content; 32], key.as_bytes()).as_bytes());
                 let chunk = ChunkRef { id, size: 512, pointer: NOWHERE };
-                Some(Entry { size: 512, content: Content::Chunks(vec![chunk]), ..Entry::inline(Kind::File, "") })
+                Some(Entry { size: 512, content: Content::Chunks(vec![chunk]), ..Entry::inline(EntryKind::File, "") })
             };
-            let changes: Vec<Change> = present.map(|(key, content)| (Bytes::from(*key), file(key, content))).collect();
+            let changes: Vec<TreeChange> = present.map(|(key, content)| (Bytes::from(*key), file(key, content))).collect();
             now(apply(&mut world.store, &world.keys, &None, changes)).unwrap()
         };
         let base = state(start);
@@ -327,7 +329,7 @@ proptest! {
 fn an_edit_of_a_file_that_the_other_side_has_renamed_is_reported() {
     let mut world = World::new();
     let mut tree = |key: &'static str, text: &'static str| {
-        let file = (Bytes::from(key), Some(Entry::inline(Kind::File, text)));
+        let file = (Bytes::from(key), Some(Entry::inline(EntryKind::File, text)));
         now(apply(&mut world.store, &world.keys, &None, [file])).unwrap()
     };
     let base = tree("drafts/book", "one");

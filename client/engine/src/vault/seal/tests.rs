@@ -72,7 +72,7 @@ fn seal_form(form: &[u8]) -> (Digest, Vec<u8>) {
 
 fn seal_form_under(hash: Digest, form: &[u8]) -> (Digest, Vec<u8>) {
     let (sealer, _) = both();
-    let (key, nonce) = super::key_and_nonce(&sealer.keys.newest(), &hash);
+    let (key, nonce) = super::key_and_nonce(&sealer.keys.newest_epoch(), &hash);
     let mut bytes = form.to_vec();
     let tag = crate::vault::cipher::encrypt(&key, nonce, &[], &mut bytes).unwrap();
     bytes.extend_from_slice(&tag);

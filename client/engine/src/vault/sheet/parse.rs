@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use potluck_proto::human::{Address, HumanError, NODE_PORT};
+use potluck_proto::human::{Address, NODE_PORT, ParseValueError};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::text::{phrase, plain};
 use zeroize::Zeroizing;
@@ -137,7 +137,7 @@ fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, 
 }
 
 /// Parses a node's addresses from the start of a text, and returns the rest too. Only the first may be a name.
-fn node(key: NodeId, text: &str) -> Result<(SheetNode, &str), HumanError> {
+fn node(key: NodeId, text: &str) -> Result<(SheetNode, &str), ParseValueError> {
     let (first, mut rest) = address(text)?;
     let mut node = SheetNode::at(key, Vec::new());
     match first {
@@ -152,7 +152,7 @@ fn node(key: NodeId, text: &str) -> Result<(SheetNode, &str), HumanError> {
 }
 
 /// Parses one address from the start of a text, and returns the rest too.
-fn address(text: &str) -> Result<(Address, &str), HumanError> {
+fn address(text: &str) -> Result<(Address, &str), ParseValueError> {
     let is_delimiter = |letter: char| letter.is_whitespace() || ADDRESS_DELIMITERS.contains(letter);
     let text = text.trim_start_matches(is_delimiter);
     let (written, rest) = text.split_at(text.find(is_delimiter).unwrap_or(text.len()));

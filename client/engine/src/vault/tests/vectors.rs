@@ -5,10 +5,10 @@ use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 
 use crate::vault::commit::{Commit, RootPointer};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultSecret;
 use crate::vault::memory::{MemoryStore, now};
-use crate::vault::pointer::{Anywhere, Pointer};
+use crate::vault::pointer::{PlaceholderTarget, Pointer};
 use crate::vault::roster::Roster;
 use crate::vault::seal::Sealer;
 use crate::vault::tree::{Subtree, apply};
@@ -37,14 +37,14 @@ fn vectors_are_as_documented() {
     }
 
     let mut store = MemoryStore::new(&keys);
-    let file = Entry { mode: 0o644, ..Entry::inline(Kind::File, "hi") };
+    let file = Entry { mode: 0o644, ..Entry::inline(EntryKind::File, "hi") };
     let leaf = now(apply(&mut store, &keys, &None, vec![("a".into(), Some(file))])).unwrap().unwrap();
     blocks.push(block("leaf", &[&leaf.id.0[..], &now(store.load(&leaf.pointer)).unwrap()].concat()));
     let files = Some(Subtree { pointer: pointer.into(), ..leaf });
     let mut vector = VersionVector::default();
     vector.set(3, 4);
     let commit = Commit { files, snapshots: None, parents: Vec::new(), vector, time_ms: 5, host: "h".into() };
-    blocks.push(block("commit", &[&commit.id(&keys).0[..], &commit.encode(&Anywhere).unwrap()].concat()));
+    blocks.push(block("commit", &[&commit.id(&keys).0[..], &commit.encode(&PlaceholderTarget).unwrap()].concat()));
 
     let device = secret.device("laptop");
     let mut roster = Roster::default();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
 use super::Root;
-use super::node::{Items, Node, level};
+use super::node::{NodeItems, TreeNode, level};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::check_key;
@@ -18,7 +18,7 @@ use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
 /// A key and its new entry; `None` removes it.
-pub type Change = (Bytes, Option<Entry>);
+pub type TreeChange = (Bytes, Option<Entry>);
 
 /// Applies changes, which must be sorted by key and unique, and returns the new root.
 ///
@@ -27,7 +27,7 @@ pub type Change = (Bytes, Option<Entry>);
 pub async fn apply<S, C>(store: &mut S, keys: &VaultKeys, root: &Root, changes: C) -> Result<Root, VaultError>
 where
     S: NodeStore + Send,
-    C: IntoIterator<Item = Change>,
+    C: IntoIterator<Item = TreeChange>,
     C::IntoIter: Send,
 {
     rebuild(store, keys, root, changes, &[]).await
@@ -44,7 +44,7 @@ pub(super) async fn rebuild<S, C>(
 ) -> Result<Root, VaultError>
 where
     S: NodeStore + Send,
-    C: IntoIterator<Item = Change>,
+    C: IntoIterator<Item = TreeChange>,
     C::IntoIter: Send,
 {
     let mut changes = SortedChanges { source: changes.into_iter().peekable(), last: Bytes::new() };
@@ -69,15 +69,15 @@ where
             continue;
         }
 
-        let node = Node::load(&*builder.store, keys, &subtree).await?;
+        let node = TreeNode::load(&*builder.store, keys, &subtree).await?;
         builder.remember(&node, &subtree);
         match node.items {
-            Items::Children(children) => {
+            NodeItems::Children(children) => {
                 let edge = children.len() - 1;
                 let parts = children.into_iter().enumerate();
                 pending.extend(parts.map(|(index, (last, child))| (last, child, at_edge && index == edge)).rev());
             }
-            Items::Entries(entries) => {
+            NodeItems::Entries(entries) => {
                 for (key, entry) in entries {
                     while let Some((new, change)) = changes.take_if(|next| *next < key)? {
                         builder.change(new, change).await?;
@@ -97,17 +97,17 @@ where
 }
 
 /// The remaining changes. Their order is checked as they are taken.
-struct SortedChanges<C: Iterator<Item = Change>> {
+struct SortedChanges<C: Iterator<Item = TreeChange>> {
     source: Peekable<C>,
     last: Bytes,
 }
 
-impl<C: Iterator<Item = Change>> SortedChanges<C> {
+impl<C: Iterator<Item = TreeChange>> SortedChanges<C> {
     fn next_key(&mut self) -> Option<&Bytes> {
         self.source.peek().map(|(key, _)| key)
     }
 
-    fn take_if(&mut self, wanted: impl Fn(&Bytes) -> bool) -> Result<Option<Change>, VaultError> {
+    fn take_if(&mut self, wanted: impl Fn(&Bytes) -> bool) -> Result<Option<TreeChange>, VaultError> {
         let Some((key, entry)) = self.source.next_if(|(key, _)| wanted(key)) else { return Ok(None) };
         check_key(&key)?;
         if key <= self.last {
@@ -134,7 +134,7 @@ struct TreeBuilder<'a, S> {
     /// At index h, the children of the node of height h + 1 that is being filled.
     children: Vec<Vec<(Bytes, Subtree)>>,
     /// The last node loaded at each height, which is the only one that a new node can equal.
-    old: Vec<Option<(Node, Subtree)>>,
+    old: Vec<Option<(TreeNode, Subtree)>>,
     /// The node last written at each height, and its child, if it has just one.
     written: Vec<Option<(ChunkId, Option<Subtree>)>>,
 }
@@ -150,7 +150,7 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
     }
 
     /// Records an old node, so that an identical new one is not stored again.
-    fn remember(&mut self, node: &Node, subtree: &Subtree) {
+    fn remember(&mut self, node: &TreeNode, subtree: &Subtree) {
         set_at_height(&mut self.old, node.height, (node.clone(), subtree.clone()));
     }
 
@@ -195,13 +195,13 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
     async fn write(&mut self, height: u8) -> Result<(), VaultError> {
         let (last, items) = if height == 0 {
             let entries = std::mem::take(&mut self.entries);
-            (entries.last().map(|(key, _)| key.clone()), Items::Entries(entries))
+            (entries.last().map(|(key, _)| key.clone()), NodeItems::Entries(entries))
         } else {
             let children = self.children.get_mut(usize::from(height) - 1).map(std::mem::take).unwrap_or_default();
-            (children.last().map(|(key, _)| key.clone()), Items::Children(children))
+            (children.last().map(|(key, _)| key.clone()), NodeItems::Children(children))
         };
         let Some(last) = last else { return Ok(()) };
-        let node = Node { height, items };
+        let node = TreeNode { height, items };
         let unchanged = self.old.get(usize::from(height)).and_then(Option::as_ref).filter(|(old, _)| *old == node);
         let subtree = match unchanged {
             Some((_, subtree)) => subtree.clone(),
@@ -211,7 +211,7 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
             }
         };
         let single = match node.items {
-            Items::Children(mut children) if children.len() == 1 => children.pop().map(|(_, child)| child),
+            NodeItems::Children(mut children) if children.len() == 1 => children.pop().map(|(_, child)| child),
             _ => None,
         };
         set_at_height(&mut self.written, height, (subtree.id, single));
@@ -243,8 +243,8 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
                 Some((_, Some(child))) => child.clone(),
                 Some((_, None)) => break,
                 // Reused from the old tree.
-                None => match Node::load(&*self.store, self.keys, &root).await?.items {
-                    Items::Children(mut children) if children.len() == 1 => children.remove(0).1,
+                None => match TreeNode::load(&*self.store, self.keys, &root).await?.items {
+                    NodeItems::Children(mut children) if children.len() == 1 => children.remove(0).1,
                     _ => break,
                 },
             };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::sync::Mutex;
 
-use super::node::Node;
+use super::node::TreeNode;
 use super::outline::Outline;
 use crate::lru::Lru;
 use crate::vault::keys::VaultKeys;
@@ -27,7 +27,7 @@ type NodeKey = (ChunkId, Digest, StripeId);
 /// Recently used tree nodes.
 #[derive(Debug)]
 pub struct NodeCache {
-    nodes: Mutex<Lru<NodeKey, Arc<Node>>>,
+    nodes: Mutex<Lru<NodeKey, Arc<TreeNode>>>,
     /// Keyed by the leaf's id alone, since outlines hold no pointers.
     outlines: Mutex<Lru<ChunkId, Arc<Outline>>>,
 }
@@ -39,7 +39,7 @@ impl Default for NodeCache {
 }
 
 impl NodeCache {
-    pub(super) fn get(&self, subtree: &Subtree) -> Option<Arc<Node>> {
+    pub(super) fn get(&self, subtree: &Subtree) -> Option<Arc<TreeNode>> {
         let StripeRef::Sealed(stripe) = subtree.pointer.stripe else { return None };
         self.nodes.lock().get(&(subtree.id, subtree.pointer.hash, stripe)).cloned()
     }
@@ -60,15 +60,15 @@ pub(super) async fn load<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     subtree: &Subtree,
-) -> Result<Arc<Node>, VaultError> {
+) -> Result<Arc<TreeNode>, VaultError> {
     let (StripeRef::Sealed(stripe), Some(cache)) = (subtree.pointer.stripe, store.node_cache()) else {
-        return Ok(Arc::new(Node::load(store, keys, subtree).await?));
+        return Ok(Arc::new(TreeNode::load(store, keys, subtree).await?));
     };
     let key = (subtree.id, subtree.pointer.hash, stripe);
     if let Some(node) = cache.get(subtree) {
         return Ok(node);
     }
-    let node = Arc::new(Node::load(store, keys, subtree).await?);
+    let node = Arc::new(TreeNode::load(store, keys, subtree).await?);
     cache.nodes.lock().insert(key, node.clone(), node.items.len());
     Ok(node)
 }

@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::scan::{Part, Walker};
-use super::{Root, Skipped};
+use super::scan::{TreeItem, Walker};
+use super::{Root, SkippedSubtree};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError};
@@ -24,7 +24,7 @@ pub struct Difference {
 
 /// Iterates over the differences between two trees, in key order.
 #[derive(Debug, Clone)]
-pub struct Diff<'k> {
+pub(crate) struct Diff<'k> {
     left: Walker<'k>,
     right: Walker<'k>,
     /// The side of the last attempted load.
@@ -41,7 +41,7 @@ enum Side {
 impl<'k> Diff<'k> {
     /// Compares two trees of one vault.
     #[must_use]
-    pub fn new(keys: &'k VaultKeys, left: &Root, right: &Root) -> Self {
+    pub(crate) fn new(keys: &'k VaultKeys, left: &Root, right: &Root) -> Self {
         let [left, right] = [left, right].map(|root| Walker::new(keys, root, Bytes::new()));
         Self { left, right, opening: Side::Left, has_moved: false }
     }
@@ -53,11 +53,11 @@ impl<'k> Diff<'k> {
     }
 
     /// Returns the next difference, or `None` at the end. May be retried after an error.
-    pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Difference>, VaultError> {
+    pub(crate) async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Difference>, VaultError> {
         loop {
             match (self.left.peek(), self.right.peek()) {
                 (None, None) => return Ok(None),
-                (Some(Part::Subtree(_, left)), Some(Part::Subtree(_, right))) => {
+                (Some(TreeItem::Subtree(_, left)), Some(TreeItem::Subtree(_, right))) => {
                     if left.id == right.id {
                         self.has_moved |= left.pointer != right.pointer;
                         self.left.pop();
@@ -73,29 +73,29 @@ impl<'k> Diff<'k> {
                         self.open(Side::Right, store).await?;
                     }
                 }
-                (Some(Part::Subtree(..)), _) => self.open(Side::Left, store).await?,
-                (_, Some(Part::Subtree(..))) => self.open(Side::Right, store).await?,
-                (Some(Part::Entry(left, _)), Some(Part::Entry(right, _))) => {
+                (Some(TreeItem::Subtree(..)), _) => self.open(Side::Left, store).await?,
+                (_, Some(TreeItem::Subtree(..))) => self.open(Side::Right, store).await?,
+                (Some(TreeItem::Entry(left, _)), Some(TreeItem::Entry(right, _))) => {
                     let order = left.cmp(right);
                     let difference = self.step(order != Ordering::Greater, order != Ordering::Less);
                     if difference.is_some() {
                         return Ok(difference);
                     }
                 }
-                (Some(Part::Entry(..)), None) => return Ok(self.step(true, false)),
-                (None, Some(Part::Entry(..))) => return Ok(self.step(false, true)),
+                (Some(TreeItem::Entry(..)), None) => return Ok(self.step(true, false)),
+                (None, Some(TreeItem::Entry(..))) => return Ok(self.step(false, true)),
             }
         }
     }
 
     /// After an error, skips the unreadable part and returns its size. Skips the same keys in the other tree, since
     /// they cannot be compared.
-    pub fn skip(&mut self) -> Option<Skipped> {
+    pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
         let (broken, other) = self.sides();
         match broken.peek()? {
-            Part::Subtree(Some(last), _) => other.seek([last, &[0][..]].concat().into()),
-            Part::Subtree(None, _) => while other.pop().is_some() {},
-            Part::Entry(..) => {}
+            TreeItem::Subtree(Some(last), _) => other.seek([last, &[0][..]].concat().into()),
+            TreeItem::Subtree(None, _) => while other.pop().is_some() {},
+            TreeItem::Entry(..) => {}
         }
         broken.skip()
     }
@@ -130,9 +130,9 @@ impl<'k> Diff<'k> {
     }
 }
 
-fn into_entry(part: Part) -> Option<(Bytes, Entry)> {
+fn into_entry(part: TreeItem) -> Option<(Bytes, Entry)> {
     match part {
-        Part::Entry(key, entry) => Some((key, entry)),
-        Part::Subtree(..) => None,
+        TreeItem::Entry(key, entry) => Some((key, entry)),
+        TreeItem::Subtree(..) => None,
     }
 }

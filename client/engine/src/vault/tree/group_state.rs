@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{Root, Scan, get};
 use crate::file_group::FileGroup;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::{NodeStore, VaultError};
@@ -61,7 +61,7 @@ impl GroupState {
 
     /// Whether the group is a repository, or its root is a file that can be a database.
     pub(crate) fn has_plausible_root(&self) -> bool {
-        let may_be_database = |root: &Entry| root.kind == Kind::File && self.group.allows_root_size(root.size);
+        let may_be_database = |root: &Entry| root.kind == EntryKind::File && self.group.allows_root_size(root.size);
         matches!(self.group, FileGroup::Repository(_))
             || self.members.get(self.group.root()).is_some_and(may_be_database)
     }

@@ -9,9 +9,9 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::Root;
-use super::apply::{Change, rebuild};
-use super::node::{Items, Node};
-use crate::vault::entry::{Content, Kind};
+use super::apply::{TreeChange, rebuild};
+use super::node::{NodeItems, TreeNode};
+use crate::vault::entry::{Content, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
@@ -20,21 +20,21 @@ use crate::vault::{NodeStore, VaultError};
 
 /// The unreadable parts of one tree, in key order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Missing {
+pub(crate) struct LostEntries {
     /// Lost nodes, each with its last key (unknown for the root).
     pub(super) nodes: Vec<(Bytes, Subtree)>,
     /// Files with a lost chunk list, and undecodable snapshots.
     files: Vec<Bytes>,
     /// The number of entries that are missing.
-    pub entries: u64,
+    pub(crate) entries: u64,
     /// Their total size, in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
 }
 
-impl Missing {
+impl LostEntries {
     /// Finds the parts affected by the `lost` tree nodes and top chunk lists. Subtrees without a loss are added to
     /// `intact`, so that other trees that share them are searched quickly.
-    pub async fn of<S: NodeStore>(
+    pub(crate) async fn of<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
         root: &Root,
@@ -50,7 +50,7 @@ impl Missing {
 
     /// Whether nothing is missing.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty() && self.files.is_empty()
     }
 
@@ -73,17 +73,17 @@ impl Missing {
                 return Ok(());
             }
             let before = self.nodes.len() + self.files.len();
-            match &Node::load(store, keys, subtree).await?.items {
-                Items::Children(children) => {
+            match &TreeNode::load(store, keys, subtree).await?.items {
+                NodeItems::Children(children) => {
                     for (last, child) in children {
                         self.visit(store, keys, (last, child), lost, intact).await?;
                     }
                 }
-                Items::Entries(entries) => {
+                NodeItems::Entries(entries) => {
                     for (key, entry) in entries {
                         let has_lost_list =
                             matches!(&entry.content, Content::List { list, .. } if lost.contains(&list.pointer));
-                        let is_broken_snapshot = entry.kind == Kind::Snapshot && Snapshot::of(entry).is_err();
+                        let is_broken_snapshot = entry.kind == EntryKind::Snapshot && Snapshot::of(entry).is_err();
                         if has_lost_list || is_broken_snapshot {
                             self.files.push(key.clone());
                             self.entries += 1;
@@ -102,12 +102,12 @@ impl Missing {
 }
 
 /// Rebuilds the tree without its missing parts.
-pub async fn without<S: NodeStore + Send>(
+pub(crate) async fn without_lost<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
     root: &Root,
-    missing: &Missing,
+    missing: &LostEntries,
 ) -> Result<Root, VaultError> {
-    let gone: Vec<Change> = missing.files.iter().map(|key| (key.clone(), None)).collect();
+    let gone: Vec<TreeChange> = missing.files.iter().map(|key| (key.clone(), None)).collect();
     rebuild(store, keys, root, gone, &missing.nodes).await
 }

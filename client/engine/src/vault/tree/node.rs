@@ -7,15 +7,15 @@ use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::ChunkId;
 
-use crate::vault::entry::{ENTRY_LIMIT, Entry, Scratch};
+use crate::vault::entry::{ENTRY_LIMIT, Entry, EntryBuffers};
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::PATH_LIMIT;
-use crate::vault::pointer::{PendingPointer, Place, StripeRef, Unsealed};
+use crate::vault::pointer::{EncodingTarget, PendingPointer, StripeRef, Unsealed};
 use crate::vault::subtree::{HEIGHT_LIMIT, Subtree};
 use crate::vault::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 
 /// Newest format version of a tree node.
-pub const NODE_VERSION: u16 = 1;
+pub(crate) const NODE_VERSION: u16 = 1;
 
 /// Limit on a node's keys after prefix expansion, 16 MiB, so that a small node cannot expand without bound. Real nodes
 /// stay far below it.
@@ -38,19 +38,19 @@ pub(super) fn level(keys: &VaultKeys, key: &[u8]) -> u8 {
 
 /// The contents of a node, sorted by key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Items {
+pub(super) enum NodeItems {
     Entries(Vec<(Bytes, Entry)>),
     /// Each with its last key.
     Children(Vec<(Bytes, Subtree)>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Node {
+pub(super) struct TreeNode {
     pub(super) height: u8,
-    pub(super) items: Items,
+    pub(super) items: NodeItems,
 }
 
-impl Items {
+impl NodeItems {
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Entries(entries) => entries.len(),
@@ -59,7 +59,7 @@ impl Items {
     }
 }
 
-impl Node {
+impl TreeNode {
     /// Loads a subtree's node and verifies its height and id.
     pub(super) async fn load<S: NodeStore>(store: &S, keys: &VaultKeys, subtree: &Subtree) -> Result<Self, VaultError> {
         Self::verified(&store.load(&subtree.pointer).await?, keys, subtree)
@@ -93,10 +93,10 @@ impl Node {
     /// Returns the reference that the node's parent stores.
     pub(super) fn subtree(&self, id: ChunkId, pointer: PendingPointer) -> Subtree {
         let (count, size) = match &self.items {
-            Items::Entries(entries) => {
+            NodeItems::Entries(entries) => {
                 (entries.len() as u64, entries.iter().fold(0u64, |sum, (_, entry)| sum.saturating_add(entry.size)))
             }
-            Items::Children(children) => children.iter().fold((0u64, 0u64), |(count, size), (_, child)| {
+            NodeItems::Children(children) => children.iter().fold((0u64, 0u64), |(count, size), (_, child)| {
                 (count.saturating_add(child.count), size.saturating_add(child.size))
             }),
         };
@@ -137,7 +137,7 @@ impl Node {
             }
         }
         decoder.finish()?;
-        let items = if height == 0 { Items::Entries(entries) } else { Items::Children(children) };
+        let items = if height == 0 { NodeItems::Entries(entries) } else { NodeItems::Children(children) };
         Ok(Self { height, items })
     }
 }
@@ -159,18 +159,18 @@ fn read_key(decoder: &mut Decoder<'_>, previous: &[u8]) -> Result<Vec<u8>, Decod
     Ok(key)
 }
 
-impl StoredObject for Node {
+impl StoredObject for TreeNode {
     fn id(&self, keys: &VaultKeys) -> ChunkId {
         let mut encoder = Encoder::with_capacity(TYPICAL_NODE_LEN);
-        let mut scratch = Scratch::default();
+        let mut scratch = EntryBuffers::default();
         encoder.raw(b"node").u8(self.height);
         match &self.items {
-            Items::Entries(entries) => {
+            NodeItems::Entries(entries) => {
                 for (key, entry) in entries {
                     encoder.bytes(key).bytes(entry.identity_in(&mut scratch));
                 }
             }
-            Items::Children(children) => {
+            NodeItems::Children(children) => {
                 for (last, child) in children {
                     encoder.bytes(last).raw(child.id.as_bytes()).varint(child.count).varint(child.size);
                 }
@@ -179,12 +179,12 @@ impl StoredObject for Node {
         ChunkId(*blake3::keyed_hash(&keys.tree_id, encoder.as_slice()).as_bytes())
     }
 
-    fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
+    fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         let mut encoder = Encoder::new();
         encoder.u16(NODE_VERSION).u8(self.height);
         let mut previous: &[u8] = &[];
         match &self.items {
-            Items::Entries(entries) => {
+            NodeItems::Entries(entries) => {
                 encoder.varint(entries.len() as u64);
                 for (key, entry) in entries {
                     write_key(&mut encoder, previous, key);
@@ -192,7 +192,7 @@ impl StoredObject for Node {
                     previous = key;
                 }
             }
-            Items::Children(children) => {
+            NodeItems::Children(children) => {
                 encoder.varint(children.len() as u64);
                 for (last, child) in children {
                     write_key(&mut encoder, previous, last);

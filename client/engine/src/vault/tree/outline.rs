@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// Approximate bytes that an outline and its cache slot take besides the keys.
 const OVERHEAD: usize = 256;
@@ -15,7 +15,7 @@ pub(super) struct Outline {
     /// All keys, one after another. A node's keys have at most 16 MiB.
     keys: Bytes,
     /// Each entry's range in `keys`, and its kind.
-    items: Box<[(Range<u32>, Kind)]>,
+    items: Box<[(Range<u32>, EntryKind)]>,
 }
 
 impl Outline {

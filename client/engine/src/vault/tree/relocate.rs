@@ -10,9 +10,9 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::Root;
-use super::node::{Items, Node};
+use super::node::{NodeItems, TreeNode};
 use crate::vault::content::{relocate_chunks, relocate_list};
-use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
+use crate::vault::entry::{ChunkRef, Content, Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
@@ -20,13 +20,13 @@ use crate::vault::subtree::Subtree;
 use crate::vault::{Relocate, VaultError, unreadable};
 
 /// Maps the old location of each visited node, and of each moved list, to its new one.
-pub type Relocated = HashMap<PendingPointer, PendingPointer>;
+pub(crate) type Relocated = HashMap<PendingPointer, PendingPointer>;
 
 /// Relocates a tree and its snapshots' trees as needed.
 ///
 /// Once the store has moved enough for one round, this only points the other snapshots to the nodes that have moved.
 /// Each snapshot would otherwise get copies of its own in a later round.
-pub async fn relocate<S: Relocate + Send>(
+pub(crate) async fn relocate<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
     root: &Root,
@@ -53,7 +53,7 @@ fn relocate_subtree<'a, S: Relocate + Send>(
         if (is_enough && in_snapshot && old.height == 0) || store.stays(old) {
             return Ok(old.pointer);
         }
-        let mut loaded = match Node::load(&*store, keys, old).await {
+        let mut loaded = match TreeNode::load(&*store, keys, old).await {
             Ok(loaded) => loaded,
             Err(why) => {
                 store.leave(why)?;
@@ -64,14 +64,14 @@ fn relocate_subtree<'a, S: Relocate + Send>(
 
         let mut moved = !is_enough && store.must_move_object(&old.pointer);
         match &mut loaded.items {
-            Items::Children(children) => {
+            NodeItems::Children(children) => {
                 for (_, child) in children {
                     let pointer = relocate_subtree(store, keys, child, in_snapshot, known).await?;
                     moved |= pointer != child.pointer;
                     child.pointer = pointer;
                 }
             }
-            Items::Entries(items) => moved |= relocate_entries(store, keys, items, known).await?,
+            NodeItems::Entries(items) => moved |= relocate_entries(store, keys, items, known).await?,
         }
         let pointer = if moved { store.store(&loaded).await?.1 } else { old.pointer };
         known.insert(old.pointer, pointer);
@@ -91,7 +91,7 @@ async fn relocate_entries<S: Relocate + Send>(
     let is_enough = store.is_enough();
     let mut chunks: Vec<&mut ChunkRef> = Vec::new();
     for (_, entry) in items {
-        if entry.kind == Kind::Snapshot {
+        if entry.kind == EntryKind::Snapshot {
             let snapshot = match Snapshot::of(entry) {
                 Ok(snapshot) => snapshot,
                 Err(why) => {
@@ -180,7 +180,7 @@ mod tests {
         let mut root = None;
         for night in 0..10 {
             let file =
-                |number| (Bytes::from(format!("{number:05}-{night}")), Some(Entry::inline(Kind::File, &b"x"[..])));
+                |number| (Bytes::from(format!("{number:05}-{night}")), Some(Entry::inline(EntryKind::File, &b"x"[..])));
             let new = Vec::from_iter((0..if night == 0 { 20_000 } else { 1 }).map(file));
             files = now(apply(&mut store, &keys, &files, new)).unwrap();
             store.finish_stripe().unwrap();

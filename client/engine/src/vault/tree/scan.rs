@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::Root;
-use super::node::{Items, Node};
+use super::node::{NodeItems, TreeNode};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::after_prefix;
@@ -16,7 +16,7 @@ use crate::vault::{NodeStore, VaultError};
 
 /// An entry or a subtree.
 #[derive(Debug, Clone)]
-pub enum Part {
+pub(crate) enum TreeItem {
     /// An entry with its key.
     Entry(Bytes, Entry),
     /// A subtree with its last key, which is unknown for the root.
@@ -25,20 +25,20 @@ pub enum Part {
 
 /// An unreadable subtree that a walk skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Skipped {
+pub struct SkippedSubtree {
     /// The location of the subtree's node.
     pub(crate) pointer: PendingPointer,
     /// The number of entries in the subtree.
-    pub entries: u64,
+    pub(crate) entries: u64,
     /// Their total size, in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// A position in a tree: a stack of the remaining parts.
 #[derive(Debug, Clone)]
 pub(super) struct Walker<'k> {
     keys: &'k VaultKeys,
-    parts: Vec<Part>,
+    parts: Vec<TreeItem>,
     /// Keys before this one are skipped.
     from: Bytes,
     /// Nodes are prefetched only for keys with this prefix.
@@ -49,21 +49,21 @@ pub(super) struct Walker<'k> {
 
 impl<'k> Walker<'k> {
     pub(super) fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
-        let parts = root.iter().map(|subtree| Part::Subtree(None, subtree.clone())).collect();
+        let parts = root.iter().map(|subtree| TreeItem::Subtree(None, subtree.clone())).collect();
         Self { keys, parts, from: prefix.clone(), prefix, reads_all: false }
     }
 
-    pub(super) fn peek(&self) -> Option<&Part> {
+    pub(super) fn peek(&self) -> Option<&TreeItem> {
         self.parts.last()
     }
 
-    pub(super) fn pop(&mut self) -> Option<Part> {
+    pub(super) fn pop(&mut self) -> Option<TreeItem> {
         self.parts.pop()
     }
 
     /// Advances to the first key that is at least `key`. Never moves backwards.
     pub(super) fn seek(&mut self, key: Bytes) {
-        while let Some(Part::Entry(last, _) | Part::Subtree(Some(last), _)) = self.parts.last()
+        while let Some(TreeItem::Entry(last, _) | TreeItem::Subtree(Some(last), _)) = self.parts.last()
             && *last < key
         {
             self.parts.pop();
@@ -72,10 +72,10 @@ impl<'k> Walker<'k> {
     }
 
     /// Skips the unreadable subtree on top.
-    pub(super) fn skip(&mut self) -> Option<Skipped> {
-        match self.parts.pop_if(|part| matches!(part, Part::Subtree(..))) {
-            Some(Part::Subtree(_, Subtree { pointer, count, size, .. })) => {
-                Some(Skipped { pointer, entries: count, bytes: size })
+    pub(super) fn skip(&mut self) -> Option<SkippedSubtree> {
+        match self.parts.pop_if(|part| matches!(part, TreeItem::Subtree(..))) {
+            Some(TreeItem::Subtree(_, Subtree { pointer, count, size, .. })) => {
+                Some(SkippedSubtree { pointer, entries: count, bytes: size })
             }
             _ => None,
         }
@@ -89,16 +89,18 @@ impl<'k> Walker<'k> {
 
     /// Replaces the subtree on top with its items. After an error it stays on top.
     pub(super) async fn open<S: NodeStore>(&mut self, store: &S) -> Result<(), VaultError> {
-        let Some(Part::Subtree(_, subtree)) = self.parts.last() else { return Ok(()) };
-        let node = Node::load(store, self.keys, subtree).await?;
+        let Some(TreeItem::Subtree(_, subtree)) = self.parts.last() else { return Ok(()) };
+        let node = TreeNode::load(store, self.keys, subtree).await?;
         let from = &self.from;
-        if let Items::Children(children) = &node.items {
+        if let NodeItems::Children(children) = &node.items {
             let children = self.ahead(children);
             store.prefetch(&Vec::from_iter(children.iter().map(|child| child.pointer))).await;
             let mut grandchildren = Vec::new();
             for child in children.iter().filter(|child| self.reads_all && child.height > 0) {
                 // The error recurs when the walk reaches this child.
-                let Ok(Node { items: Items::Children(below), .. }) = Node::load(store, self.keys, child).await else {
+                let Ok(TreeNode { items: NodeItems::Children(below), .. }) =
+                    TreeNode::load(store, self.keys, child).await
+                else {
                     break;
                 };
                 grandchildren.extend(self.ahead(&below).iter().map(|grandchild| grandchild.pointer));
@@ -108,24 +110,24 @@ impl<'k> Walker<'k> {
 
         self.parts.pop();
         match node.items {
-            Items::Entries(entries) => {
+            NodeItems::Entries(entries) => {
                 let parts = entries.into_iter().rev().take_while(|(key, _)| key >= from);
-                self.parts.extend(parts.map(|(key, entry)| Part::Entry(key, entry)));
+                self.parts.extend(parts.map(|(key, entry)| TreeItem::Entry(key, entry)));
             }
-            Items::Children(children) => {
+            NodeItems::Children(children) => {
                 let parts = children.into_iter().rev().take_while(|(last, _)| last >= from);
-                self.parts.extend(parts.map(|(last, child)| Part::Subtree(Some(last), child)));
+                self.parts.extend(parts.map(|(last, child)| TreeItem::Subtree(Some(last), child)));
             }
         }
         Ok(())
     }
 
     async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<(Bytes, Entry)>, VaultError> {
-        while let Some(Part::Subtree(..)) = self.peek() {
+        while let Some(TreeItem::Subtree(..)) = self.peek() {
             self.open(store).await?;
         }
         Ok(match self.pop() {
-            Some(Part::Entry(key, entry)) => Some((key, entry)),
+            Some(TreeItem::Entry(key, entry)) => Some((key, entry)),
             _ => None,
         })
     }
@@ -133,34 +135,34 @@ impl<'k> Walker<'k> {
 
 /// Iterates over all nodes and entries of a tree, in pre-order.
 #[derive(Debug, Clone)]
-pub struct Walk<'k>(Walker<'k>);
+pub(crate) struct Walk<'k>(Walker<'k>);
 
 impl<'k> Walk<'k> {
     /// Starts at the root.
     #[must_use]
-    pub fn new(keys: &'k VaultKeys, root: &Root) -> Self {
+    pub(crate) fn new(keys: &'k VaultKeys, root: &Root) -> Self {
         Self(Walker::new(keys, root, Bytes::new()))
     }
 
     /// Returns the next node or entry, or `None` at the end. May be retried after an error.
-    pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Part>, VaultError> {
-        let Some(node @ Part::Subtree(..)) = self.0.peek().cloned() else { return Ok(self.0.pop()) };
+    pub(crate) async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<TreeItem>, VaultError> {
+        let Some(node @ TreeItem::Subtree(..)) = self.0.peek().cloned() else { return Ok(self.0.pop()) };
         self.0.open(store).await?;
         Ok(Some(node))
     }
 
     /// After an error, skips the unreadable subtree.
-    pub fn skip(&mut self) -> Option<Skipped> {
+    pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
         self.0.skip()
     }
 
     /// Like [`Walk::next`], but skips `known` subtrees.
-    pub async fn next_new<S: NodeStore>(
+    pub(crate) async fn next_new<S: NodeStore>(
         &mut self,
         store: &S,
         mut known: impl FnMut(&Subtree) -> bool,
-    ) -> Result<Option<Part>, VaultError> {
-        while let Some(Part::Subtree(_, subtree)) = self.0.peek()
+    ) -> Result<Option<TreeItem>, VaultError> {
+        while let Some(TreeItem::Subtree(_, subtree)) = self.0.peek()
             && known(subtree)
         {
             self.0.pop();
@@ -194,14 +196,14 @@ impl<'k> Scan<'k> {
     }
 
     /// Skips everything before `key`.
-    pub fn seek(&mut self, key: Bytes) {
+    pub(crate) fn seek(&mut self, key: Bytes) {
         self.walker.seek(key);
     }
 
     /// After an error, skips the unreadable part and returns its size. If it extends past the prefix, the scan ends.
-    pub fn skip(&mut self) -> Option<Skipped> {
+    pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
         let is_beyond = |last: &Bytes| *last > self.walker.prefix && !last.starts_with(&self.walker.prefix);
-        let ends = matches!(self.walker.peek(), Some(Part::Subtree(Some(last), _)) if is_beyond(last));
+        let ends = matches!(self.walker.peek(), Some(TreeItem::Subtree(Some(last), _)) if is_beyond(last));
         let skipped = self.walker.skip();
         if ends {
             self.walker.parts.clear();
@@ -212,7 +214,7 @@ impl<'k> Scan<'k> {
 
 /// A child of a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedChild {
     /// Its full key; a directory's ends in `/`.
     pub key: Bytes,
     /// Its entry; `None` for a directory that only its contents imply.
@@ -221,41 +223,41 @@ pub struct Listed {
 
 /// Iterates over a directory's children in order. The contents of subdirectories are skipped.
 #[derive(Debug, Clone)]
-pub struct Listing<'k>(Scan<'k>);
+pub(crate) struct Listing<'k>(Scan<'k>);
 
 impl<'k> Listing<'k> {
     /// Starts a listing of the directory with this key, which is empty for the root.
     #[must_use]
-    pub fn new(keys: &'k VaultKeys, root: &Root, dir: Bytes) -> Self {
+    pub(crate) fn new(keys: &'k VaultKeys, root: &Root, dir: Bytes) -> Self {
         Self(Scan::new(keys, root, dir))
     }
 
     /// After an error, skips the unreadable part and returns its size.
-    pub fn skip(&mut self) -> Option<Skipped> {
+    pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
         self.0.skip()
     }
 
     /// Skips all children up to and including this one.
-    pub fn resume_after(&mut self, child: &[u8]) {
+    pub(crate) fn resume_after(&mut self, child: &[u8]) {
         let next = if child.ends_with(b"/") { after_prefix(child) } else { None };
         self.0.seek(next.unwrap_or_else(|| [child, &[0]].concat().into()).max(self.0.walker.prefix.clone()));
     }
 
     /// Returns the next child, or `None` at the end.
-    pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Listed>, VaultError> {
+    pub(crate) async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<ListedChild>, VaultError> {
         let dir = self.0.walker.prefix.len();
         loop {
             let Some((key, entry)) = self.0.next(store).await? else { return Ok(None) };
             match key[dir..].iter().position(|&byte| byte == b'/') {
                 // The directory itself.
                 None if key.len() == dir => {}
-                None => return Ok(Some(Listed { key, entry: Some(entry) })),
+                None => return Ok(Some(ListedChild { key, entry: Some(entry) })),
                 Some(slash) => {
                     let subdir = key.slice(..=dir + slash);
                     // There is always such a key, as the prefix ends in a slash.
                     self.0.seek(after_prefix(&subdir).unwrap_or_default());
                     let entry = (subdir == key).then_some(entry);
-                    return Ok(Some(Listed { key: subdir, entry }));
+                    return Ok(Some(ListedChild { key: subdir, entry }));
                 }
             }
         }

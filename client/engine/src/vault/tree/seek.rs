@@ -12,7 +12,7 @@ use potluck_proto::id::ChunkId;
 
 use super::Root;
 use super::cache::{self, NodeCache};
-use super::node::{Items, Node};
+use super::node::{NodeItems, TreeNode};
 use super::outline::Outline;
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
@@ -22,15 +22,15 @@ use crate::vault::{NodeStore, VaultError};
 
 /// A tree node that must be loaded before a search can continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Absent {
+pub struct UnloadedNode {
     subtree: Subtree,
     /// The last key below it, unless it is the root.
-    pub last: Option<Bytes>,
+    pub(crate) last: Option<Bytes>,
 }
 
 /// How much of an entry a search needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Detail {
+pub(crate) enum EntryDetail {
     /// The whole entry.
     Whole,
     /// Only the entry's kind, with the rest blank. The cache holds many more such entries.
@@ -39,23 +39,23 @@ pub enum Detail {
 
 /// The nodes that one task has used. They stay whatever the cache evicts, so a repeated search always gets further.
 #[derive(Debug, Default)]
-pub struct Loaded {
-    nodes: BTreeMap<(ChunkId, PendingPointer), Arc<Node>>,
+pub(crate) struct PinnedNodes {
+    nodes: BTreeMap<(ChunkId, PendingPointer), Arc<TreeNode>>,
     /// The leaf of the last search for a kind, with the id of its tree. The next search usually ends there too.
     latest: Option<(ChunkId, Arc<Outline>)>,
 }
 
-impl Loaded {
+impl PinnedNodes {
     /// Returns the first entry whose key is at least `key`, or the node that must be loaded first.
-    pub fn seek(
+    pub(crate) fn seek(
         &mut self,
         cache: &NodeCache,
         root: &Root,
         key: &[u8],
-        detail: Detail,
-    ) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
+        detail: EntryDetail,
+    ) -> Result<Option<(Bytes, Entry)>, Box<UnloadedNode>> {
         let Some(root) = root else { return Ok(None) };
-        if let (Detail::Kind, Some((tree, outline))) = (detail, &self.latest)
+        if let (EntryDetail::Kind, Some((tree, outline))) = (detail, &self.latest)
             && *tree == root.id
             && outline.spans(key)
         {
@@ -65,7 +65,7 @@ impl Loaded {
         let mut last = None;
         let mut subtree = root.clone();
         let outline = loop {
-            if detail == Detail::Kind
+            if detail == EntryDetail::Kind
                 && let Some(outline) = cache.outline(&subtree.id)
             {
                 break outline;
@@ -73,12 +73,12 @@ impl Loaded {
             let id = subtree.id;
             let node = match self.nodes.entry((id, subtree.pointer)) {
                 Occupied(loaded) => loaded.into_mut(),
-                Vacant(slot) => slot.insert(cache.get(&subtree).ok_or(Absent { subtree, last })?),
+                Vacant(slot) => slot.insert(cache.get(&subtree).ok_or(UnloadedNode { subtree, last })?),
             };
             match &node.items {
-                Items::Entries(entries) if detail == Detail::Whole => return Ok(first_from(entries, key)),
-                Items::Entries(entries) => break cache.keep_outline(id, Outline::of(entries)),
-                Items::Children(children) => match first_from(children, key) {
+                NodeItems::Entries(entries) if detail == EntryDetail::Whole => return Ok(first_from(entries, key)),
+                NodeItems::Entries(entries) => break cache.keep_outline(id, Outline::of(entries)),
+                NodeItems::Children(children) => match first_from(children, key) {
                     Some((key, child)) => {
                         last = Some(key);
                         subtree = child;
@@ -91,7 +91,12 @@ impl Loaded {
     }
 
     /// Loads a node that a search has asked for.
-    pub async fn load<S: NodeStore>(&mut self, store: &S, keys: &VaultKeys, node: &Absent) -> Result<(), VaultError> {
+    pub(crate) async fn load<S: NodeStore>(
+        &mut self,
+        store: &S,
+        keys: &VaultKeys,
+        node: &UnloadedNode,
+    ) -> Result<(), VaultError> {
         let subtree = &node.subtree;
         self.nodes.insert((subtree.id, subtree.pointer), cache::load(store, keys, subtree).await?);
         Ok(())

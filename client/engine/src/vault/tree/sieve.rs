@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use potluck_proto::id::ChunkId;
 
-use super::node::{Items, Node};
-use super::{Root, Skipped};
-use crate::vault::entry::{Entry, Kind};
+use super::node::{NodeItems, TreeNode};
+use super::{Root, SkippedSubtree};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError, unreadable};
@@ -23,10 +23,10 @@ const MAX_CONCURRENT_LOADS: usize = 32;
 const MAX_VISITED: usize = 1 << 20;
 
 /// A matching entry, or a part of the tree that cannot be read.
-pub(crate) type Sifted = Result<(Bytes, Entry), (Skipped, VaultError)>;
+pub(crate) type SearchResult = Result<(Bytes, Entry), (SkippedSubtree, VaultError)>;
 
 /// A search among the keys with one prefix.
-pub(crate) struct Sieve {
+pub(crate) struct TreeSearch {
     prefix: Bytes,
     visited: HashSet<ChunkId>,
     /// The unvisited subtrees of the current tree, the next on top.
@@ -34,7 +34,7 @@ pub(crate) struct Sieve {
     reads_leaves: bool,
 }
 
-impl Sieve {
+impl TreeSearch {
     pub(crate) fn new(prefix: Bytes) -> Self {
         Self { prefix, visited: HashSet::new(), stack: Vec::new(), reads_leaves: true }
     }
@@ -66,7 +66,7 @@ impl Sieve {
         store: &S,
         keys: &VaultKeys,
         matches: &(dyn Fn(&[u8]) -> bool + Sync),
-    ) -> Option<Vec<Sifted>> {
+    ) -> Option<Vec<SearchResult>> {
         let height = self.stack.last()?.height;
         let prefix = self.prefix.clone();
         let count = self.stack.iter().rev().take(MAX_CONCURRENT_LOADS).take_while(|node| node.height == height).count();
@@ -78,14 +78,21 @@ impl Sieve {
         for (node, bytes) in nodes.iter().zip(loaded) {
             // Check a leaf's keys first. Decoding and verifying its entries would take most of the time.
             let items = bytes.and_then(|bytes| {
-                let is_wanted = height > 0 || Node::leaf_has(&bytes, matches).map_err(unreadable("a tree node"))?;
-                Ok(if is_wanted { Node::verified(&bytes, keys, node)?.items } else { Items::Entries(Vec::new()) })
+                let is_wanted = height > 0 || TreeNode::leaf_has(&bytes, matches).map_err(unreadable("a tree node"))?;
+                Ok(if is_wanted {
+                    TreeNode::verified(&bytes, keys, node)?.items
+                } else {
+                    NodeItems::Entries(Vec::new())
+                })
             });
             match items {
-                Ok(Items::Entries(all)) => found.extend(
-                    all.into_iter().rev().filter(|(key, entry)| matches(key) && entry.kind != Kind::HALF_SENT).map(Ok),
+                Ok(NodeItems::Entries(all)) => found.extend(
+                    all.into_iter()
+                        .rev()
+                        .filter(|(key, entry)| matches(key) && entry.kind != EntryKind::HALF_SENT)
+                        .map(Ok),
                 ),
-                Ok(Items::Children(mut all)) => {
+                Ok(NodeItems::Children(mut all)) => {
                     all.truncate(all.partition_point(|(last, _)| *last < prefix || last.starts_with(&prefix)) + 1);
                     for (_, child) in all.into_iter().rev().take_while(|(last, _)| *last >= prefix) {
                         self.push(child);
@@ -94,7 +101,10 @@ impl Sieve {
                 Err(why) => {
                     // Another tree may have a copy elsewhere.
                     self.visited.remove(&node.id);
-                    found.push(Err((Skipped { pointer: node.pointer, entries: node.count, bytes: node.size }, why)));
+                    found.push(Err((
+                        SkippedSubtree { pointer: node.pointer, entries: node.count, bytes: node.size },
+                        why,
+                    )));
                 }
             }
         }

@@ -6,8 +6,10 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use super::{Change, Detail, Diff, Listed, Listing, Loaded, NodeCache, Root, Scan, apply, get, lookup};
-use crate::vault::entry::{Entry, Kind};
+use super::{
+    Diff, EntryDetail, ListedChild, Listing, NodeCache, PinnedNodes, Root, Scan, TreeChange, apply, get, lookup,
+};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::memory::{MemoryStore, now};
 use crate::vault::pointer::PendingPointer;
@@ -24,10 +26,10 @@ fn key(number: u32) -> Bytes {
 }
 
 fn entry(number: u32) -> Entry {
-    Entry { mtime_ns: number.into(), ..Entry::inline(Kind::File, number.to_le_bytes().to_vec()) }
+    Entry { mtime_ns: number.into(), ..Entry::inline(EntryKind::File, number.to_le_bytes().to_vec()) }
 }
 
-fn insertions(model: &Model) -> Vec<Change> {
+fn insertions(model: &Model) -> Vec<TreeChange> {
     model.iter().map(|(key, entry)| (key.clone(), Some(entry.clone()))).collect()
 }
 
@@ -95,7 +97,7 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
     let mut walk = super::Walk::new(&keys, &root);
     let mut nodes = Vec::new();
     while let Some(part) = now(walk.next(&store)).unwrap() {
-        if let super::Part::Subtree(_, node) = part {
+        if let super::TreeItem::Subtree(_, node) = part {
             nodes.push(node.pointer);
         }
     }
@@ -105,7 +107,7 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
         let is_lost = |at: usize| if turn < 40 { at == turn } else { at % (turn - 36) == 3 };
         let lost: HashSet<_> =
             nodes.iter().enumerate().filter(|(at, _)| is_lost(*at)).map(|(_, pointer)| *pointer).collect();
-        let missing = now(super::Missing::of(&store, &keys, &root, &lost, &mut HashSet::new())).unwrap();
+        let missing = now(super::LostEntries::of(&store, &keys, &root, &lost, &mut HashSet::new())).unwrap();
         let mut scan = Scan::new(&keys, &root, Bytes::new());
         let mut left = Model::new();
         let lossy = Lossy { store: &store, lost: &lost };
@@ -117,7 +119,7 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
             }
         }
         assert_eq!(missing.entries as usize, model.len() - left.len(), "{turn}");
-        let rest = now(super::without(&mut store, &keys, &root, &missing)).unwrap();
+        let rest = now(super::without_lost(&mut store, &keys, &root, &missing)).unwrap();
         let fresh = now(apply(&mut store, &keys, &None, insertions(&left))).unwrap();
         assert_eq!(rest.map(|root| root.id), fresh.map(|root| root.id), "{turn}");
     }
@@ -131,7 +133,7 @@ fn a_sieve_finds_what_a_scan_does_and_skips_what_trees_share() {
     let older = now(apply(&mut store, &keys, &None, insertions(&many(9000)))).unwrap();
     let newer = now(apply(&mut store, &keys, &older, [(key(17), None)])).unwrap();
     for (prefix, reads_leaves) in [("", true), ("", false), ("dir3/", true), ("dir3/sub2/file1", true), ("e", true)] {
-        let mut sieve = super::Sieve::new(prefix.into());
+        let mut sieve = super::TreeSearch::new(prefix.into());
         let [first, second] = [(&newer, reads_leaves), (&older, true)].map(|(root, reads_leaves)| {
             sieve.begin(root, reads_leaves);
             Vec::from_iter(std::iter::from_fn(|| now(sieve.next(&store, &keys, &fits))).flatten().map(Result::unwrap))
@@ -146,13 +148,13 @@ fn a_sieve_finds_what_a_scan_does_and_skips_what_trees_share() {
 /// Searches as a mount does: it loads what the search lacks, and tries again.
 fn seek(
     store: &MemoryStore,
-    loaded: &mut Loaded,
+    loaded: &mut PinnedNodes,
     cache: &NodeCache,
     root: &Root,
     from: &[u8],
-) -> Option<(Bytes, Kind)> {
+) -> Option<(Bytes, EntryKind)> {
     loop {
-        match loaded.seek(cache, root, from, Detail::Kind) {
+        match loaded.seek(cache, root, from, EntryDetail::Kind) {
             Ok(found) => return found.map(|(key, entry)| (key, entry.kind)),
             Err(node) => now(loaded.load(store, &keys(), &node)).unwrap(),
         }
@@ -172,7 +174,7 @@ fn names_are_found_again_without_their_leaves_and_only_in_their_own_tree() {
     let places = trees[0].1.keys().flat_map(|key| [key.clone(), [key, &b"\0"[..]].concat().into()]);
     let places: Vec<Bytes> = [Bytes::new()].into_iter().chain(places).collect();
     let [first, second] = [(); 2].map(|()| {
-        let mut loaded = Loaded::default();
+        let mut loaded = PinnedNodes::default();
         store.take_counts();
         for (from, (root, model)) in places.iter().flat_map(|from| trees.iter().map(move |tree| (from, tree))) {
             let expected = model.range(from.clone()..).next().map(|(key, entry)| (key.clone(), entry.kind));
@@ -198,7 +200,7 @@ proptest! {
         let mut store = MemoryStore::new(&keys);
         let (mut root, mut model): (Root, Model) = (None, Model::new());
         for step in &steps {
-            let mut changes: Vec<Change> = step.iter().map(|(&n, value)| (key(n), value.map(entry))).collect();
+            let mut changes: Vec<TreeChange> = step.iter().map(|(&n, value)| (key(n), value.map(entry))).collect();
             changes.sort_by(|a, b| a.0.cmp(&b.0));
             for (key, change) in &changes {
                 match change {
@@ -236,7 +238,7 @@ proptest! {
         let keys = keys();
         let mut store = MemoryStore::new(&keys);
         let left = now(apply(&mut store, &keys, &None, insertions(&many(left)))).unwrap();
-        let mut changes: Vec<Change> = picks.iter().map(|(&n, &set)| (key(n), set.then(|| entry(n + 9)))).collect();
+        let mut changes: Vec<TreeChange> = picks.iter().map(|(&n, &set)| (key(n), set.then(|| entry(n + 9)))).collect();
         changes.sort_by(|a, b| a.0.cmp(&b.0));
         let right = now(apply(&mut store, &keys, &left, changes)).unwrap();
         let (mut diff, mut changes) = (Diff::new(&keys, &right, &left), Vec::new());
@@ -311,7 +313,7 @@ fn listings_jump_over_subdirectories() {
     store.take_counts();
     let mut listing = Listing::new(&keys, &root, Bytes::new());
     let mut listed = Vec::new();
-    while let Some(Listed { key, entry }) = now(listing.next(&store)).unwrap() {
+    while let Some(ListedChild { key, entry }) = now(listing.next(&store)).unwrap() {
         listed.push((String::from_utf8(key.to_vec()).unwrap(), entry.is_some()));
     }
     let top = [("a", true), ("a-b", true), ("a/", true), ("b/", false), ("big/", false), ("c/", true), ("z", true)];
@@ -333,7 +335,7 @@ fn listings_jump_over_subdirectories() {
 fn bad_changes_leave_an_error() {
     let keys = keys();
     let mut store = MemoryStore::new(&keys);
-    let mut fails = |changes: Vec<Change>| now(apply(&mut store, &keys, &None, changes)).unwrap_err();
+    let mut fails = |changes: Vec<TreeChange>| now(apply(&mut store, &keys, &None, changes)).unwrap_err();
     let a = (Bytes::from("a"), Some(entry(1)));
     let b = (Bytes::from("b"), Some(entry(1)));
     assert!(matches!(fails(vec![b.clone(), a.clone()]), VaultError::Unsorted(_)));
@@ -347,10 +349,10 @@ fn bad_changes_leave_an_error() {
 #[test]
 fn a_leaf_is_as_documented() {
     use crate::vault::StoredObject;
-    let items = super::Items::Entries(vec![("ab".into(), Entry::dir()), ("ac".into(), Entry::dir())]);
-    let node = super::node::Node { height: 0, items };
+    let items = super::NodeItems::Entries(vec![("ab".into(), Entry::dir()), ("ac".into(), Entry::dir())]);
+    let node = super::node::TreeNode { height: 0, items };
     let golden = [1, 0, 0, 2, 0, 2, b'a', b'b', 3, 1, 1, 2, 1, 1, b'c', 3, 1, 1, 2];
-    assert_eq!(node.encode(&crate::vault::pointer::Anywhere).unwrap(), golden);
+    assert_eq!(node.encode(&crate::vault::pointer::PlaceholderTarget).unwrap(), golden);
     assert_eq!(node.id(&keys()).to_string(), "7a334335935025b3ea5419092f772e77dee6456d87a25687249b45aea6c6d603");
     let level = super::node::level;
     assert_eq!((0..100).filter(|&n| level(&keys(), &key(n)) > 0).collect::<Vec<_>>(), [22, 30]);
@@ -359,27 +361,28 @@ fn a_leaf_is_as_documented() {
 /// Golden: FORMAT.md, "Tree node".
 #[test]
 fn an_inner_node_is_as_documented() {
-    use crate::vault::StoredObject;
-    use crate::vault::pointer::{Anywhere, PendingPointer, StripeRef};
     use potluck_proto::id::{ChunkId, Digest, StripeId};
+
+    use crate::vault::StoredObject;
+    use crate::vault::pointer::{PendingPointer, PlaceholderTarget, StripeRef};
     let stripe = StripeRef::Sealed(StripeId([7; 32]));
     let pointer = PendingPointer { stripe, offset: 1, len: 2, hash: Digest([8; 32]) };
     let child = super::Subtree { id: ChunkId([6; 32]), height: 0, pointer, count: 3, size: 300 };
-    let node = super::node::Node { height: 1, items: super::Items::Children(vec![("z".into(), child)]) };
+    let node = super::node::TreeNode { height: 1, items: super::NodeItems::Children(vec![("z".into(), child)]) };
     let head = [1, 0, 1, 1, 0, 1, b'z', 0];
     let golden = [&head[..], &[6; 32], &[3, 0xac, 2], &[1], &[7; 32], &[1, 0, 0, 0, 2, 0, 0, 0], &[8; 32]].concat();
-    let bytes = node.encode(&Anywhere).unwrap();
+    let bytes = node.encode(&PlaceholderTarget).unwrap();
     assert_eq!(bytes, golden);
-    assert_eq!(super::node::Node::decode(&bytes, stripe), Ok(node));
+    assert_eq!(super::node::TreeNode::decode(&bytes, stripe), Ok(node));
 }
 
 proptest! {
     #[test]
     fn any_bytes_are_read_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         let stripe = crate::vault::pointer::StripeRef::Open(0);
-        let _ = super::node::Node::decode(&bytes, stripe);
+        let _ = super::node::TreeNode::decode(&bytes, stripe);
         // Past the version too.
-        let _ = super::node::Node::decode(&[&[1, 0][..], &bytes].concat(), stripe);
+        let _ = super::node::TreeNode::decode(&[&[1, 0][..], &bytes].concat(), stripe);
     }
 }
 

@@ -72,7 +72,7 @@ fn cause(error: &SessionError) -> String {
 }
 
 impl UploadError {
-    pub(in crate::volume) fn is_for_room(&self) -> bool {
+    pub(in crate::volume) fn is_out_of_space(&self) -> bool {
         matches!(self, Self::OverQuota(_) | Self::Full(_))
     }
 }

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Preparing, Step};
+use super::{CommitBuilder, CommitStep};
 use crate::file_group::FileGroup;
 use crate::session::{SessionError, is_loss};
 use crate::vault::entry::Entry;
-use crate::vault::merge::{Conflict, Side, copy_name};
-use crate::volume::staging::{Change, Version};
+use crate::vault::merge::{Conflict, MergeSide, copy_name};
+use crate::volume::staging::{ContentVersion, StagedChange};
 
 /// Whose version of a group keeps the original name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum GroupOutcome {
     Conflict,
 }
 
-impl Preparing<'_> {
+impl CommitBuilder<'_> {
     /// Returns the outcome for the group that contains `key`, or `None` for an ordinary file.
     pub(super) fn outcome_of(&self, key: &Bytes) -> Option<GroupOutcome> {
         self.groups.get(&FileGroup::of(key)?).copied()
@@ -82,19 +82,23 @@ impl Preparing<'_> {
     }
 
     /// Whether another device has created, changed or deleted a significant member.
-    fn is_foreign_member(&self, group: &FileGroup, key: &Bytes, change: &Change, stored: Option<&Entry>) -> bool {
-        let stored = stored.map(Version::of);
-        let significant = |version: Option<Version>| version.filter(|version| version.is_significant_in(group, key));
-        significant(stored) != significant(change.based)
-            && !self.frozen.has_sent(key, stored.unwrap_or(Version::ABSENT))
+    fn is_foreign_member(&self, group: &FileGroup, key: &Bytes, change: &StagedChange, stored: Option<&Entry>) -> bool {
+        let stored = stored.map(ContentVersion::of);
+        let significant =
+            |version: Option<ContentVersion>| version.filter(|version| version.is_significant_in(group, key));
+        significant(stored) != significant(change.base_version)
+            && !self.frozen.has_sent(key, stored.unwrap_or(ContentVersion::ABSENT))
     }
 
     /// Saves the other device's version of each conflicting group as a conflict copy, before `steps` replace it.
-    pub(super) async fn copy_conflicting_groups(&mut self, steps: &BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
+    pub(super) async fn copy_conflicting_groups(
+        &mut self,
+        steps: &BTreeMap<Bytes, CommitStep>,
+    ) -> Result<(), SessionError> {
         let conflicting = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Conflict);
         for group in Vec::from_iter(conflicting.map(|(group, _)| group.clone())) {
             let changes_something =
-                |key: &Bytes| matches!(steps.get(key), Some(Step::Remove | Step::Put { is_new: true, .. }));
+                |key: &Bytes| matches!(steps.get(key), Some(CommitStep::Remove | CommitStep::Put { is_new: true, .. }));
             if group.members_in(&self.frozen.changes).iter().any(|(key, _)| changes_something(key)) {
                 self.copy_group(&group).await?;
             }
@@ -105,11 +109,11 @@ impl Preparing<'_> {
     async fn copy_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
         let theirs = self.before.group_state(group).await?;
         let is_theirs = |(key, entry): &(&Bytes, &Entry)| {
-            self.frozen.changes.get(*key).is_some_and(|change| change.based != Some(Version::of(entry)))
+            self.frozen.changes.get(*key).is_some_and(|change| change.base_version != Some(ContentVersion::of(entry)))
         };
         let Some((key, written)) = theirs.significant().find(is_theirs).or(theirs.newest()) else { return Ok(()) };
         let device = self.writer_of(key, written).await;
-        let side = Side { files: None, device, time_ms: self.session.now_ms() };
+        let side = MergeSide { files: None, device, time_ms: self.session.now_ms() };
         let mut number = 0;
         loop {
             number += 1;

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 
-use super::Preparing;
+use super::CommitBuilder;
 use crate::session::{SessionError, is_loss};
 use crate::vault::merge::{Conflict, original_of};
 use crate::vault::path::{self, PATH_LIMIT};
@@ -14,7 +14,7 @@ use crate::volume::redirects::MovedEntry;
 
 /// Returns the key under which to store an entry. A move can make a path longer than the vault allows. Such entries go
 /// into `paths too long/`, with one subfolder for each original parent folder.
-pub(super) fn storable(key: &Bytes) -> Bytes {
+pub(super) fn storable_key(key: &Bytes) -> Bytes {
     if key.len() <= PATH_LIMIT {
         return key.clone();
     }
@@ -31,7 +31,7 @@ enum Pass {
     Put,
 }
 
-impl Preparing<'_> {
+impl CommitBuilder<'_> {
     /// Applies the frozen folder moves to the writer.
     ///
     /// The tree cannot be edited next to a lost tree node. A folder that contains one therefore stays at its old path,
@@ -45,7 +45,9 @@ impl Preparing<'_> {
                 let MovedEntry { key, stored_key, entry } = match scan.next().await {
                     Ok(Some(moved)) => moved,
                     Ok(None) => break,
-                    Err(error) if is_loss(&error) && self.session.cluster().silent().is_empty() && scan.skip() => {
+                    Err(error)
+                        if is_loss(&error) && self.session.cluster().unresponsive_nodes().is_empty() && scan.skip() =>
+                    {
                         damaged.extend(scan.source().cloned());
                         continue;
                     }
@@ -56,7 +58,7 @@ impl Preparing<'_> {
                     Pass::Remove if scan.source().is_some_and(|source| damaged.contains(source)) => {}
                     Pass::Remove => self.writer.remove_entry(stored_key).await?,
                     Pass::Put => {
-                        let place = storable(&key);
+                        let place = storable_key(&key);
                         self.writer.put_entry_unchecked(place.clone(), entry).await?;
                         // Only the first overlong path is reported.
                         if place != key && !is_reported {
@@ -78,8 +80,8 @@ impl Preparing<'_> {
             if !self.writer.has_below(&target).await? {
                 continue;
             }
-            self.put_aside_file_above(&target).await?;
-            self.revive_folders(&target, &mut revived).await?;
+            self.displace_file_above(&target).await?;
+            self.recreate_parents(&target, &mut revived).await?;
             if let Some(path) = original_of(&target)
                 && path::name(&source) != path::name(&target)
             {

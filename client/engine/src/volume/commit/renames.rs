@@ -9,35 +9,35 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::groups::GroupOutcome;
-use super::{Preparing, Step};
+use super::{CommitBuilder, CommitStep};
 use crate::known_paths::is_in_trash;
 use crate::session::SessionError;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::merge::RenameSearch;
-use crate::volume::staging::{Change, Version};
+use crate::volume::staging::{ContentVersion, StagedChange};
 
-impl Preparing<'_> {
+impl CommitBuilder<'_> {
     /// Changes `steps` so that other devices' edits follow plain renames, and reports the other cases as conflicts.
-    pub(super) async fn follow_renames(&mut self, steps: &mut BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
+    pub(super) async fn follow_renames(&mut self, steps: &mut BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
         let mut edited = self.edited_elsewhere(steps).await?;
         if edited.is_empty() {
             return Ok(());
         }
         let mut rename_candidates = Vec::new();
         for (key, change) in &self.frozen.changes {
-            let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != Kind::Dir) else { continue };
+            let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != EntryKind::Dir) else { continue };
             let source = &self.before.shown_key(&draft.origin.key);
-            let original_version = Version::of(&draft.origin.entry);
+            let original_version = ContentVersion::of(&draft.origin.entry);
             let is_plain_rename = draft.is_unwritten()
                 && !is_in_trash(key)
-                && matches!(steps.get(key), Some(Step::Put { foreign: None, .. }))
+                && matches!(steps.get(key), Some(CommitStep::Put { foreign: None, .. }))
                 && self.outcome_of(key).is_none()
                 && self.outcome_of(source).is_none()
                 && edited.get(source).is_some_and(|(based, _)| *based == original_version);
             if is_plain_rename && let Some((_, theirs)) = edited.remove(source) {
-                steps.insert(source.clone(), Step::Remove);
-                steps.insert(key.clone(), Step::Follow(theirs));
-            } else if change.based != Some(original_version) {
+                steps.insert(source.clone(), CommitStep::Remove);
+                steps.insert(key.clone(), CommitStep::FollowRename(theirs));
+            } else if change.base_version != Some(original_version) {
                 rename_candidates.push((key, original_version));
             }
         }
@@ -52,13 +52,15 @@ impl Preparing<'_> {
     /// Returns the files that were removed here but edited elsewhere, each with the removed version and the new entry.
     async fn edited_elsewhere(
         &self,
-        steps: &BTreeMap<Bytes, Step>,
-    ) -> Result<BTreeMap<Bytes, (Version, Entry)>, SessionError> {
+        steps: &BTreeMap<Bytes, CommitStep>,
+    ) -> Result<BTreeMap<Bytes, (ContentVersion, Entry)>, SessionError> {
         let mut edited = BTreeMap::new();
-        for (key, _) in steps.iter().filter(|(key, step)| matches!(step, Step::Yield) && !key.ends_with(b"/")) {
-            if let Change { draft: None, based: Some(based), .. } = &self.frozen.changes[key]
+        for (key, _) in
+            steps.iter().filter(|(key, step)| matches!(step, CommitStep::KeepTheirs) && !key.ends_with(b"/"))
+        {
+            if let StagedChange { draft: None, base_version: Some(based), .. } = &self.frozen.changes[key]
                 && let Some(theirs) = self.before.get(key).await?
-                && (Version::of(&theirs) != *based || self.outcome_of(key) == Some(GroupOutcome::Theirs))
+                && (ContentVersion::of(&theirs) != *based || self.outcome_of(key) == Some(GroupOutcome::Theirs))
             {
                 edited.insert(key.clone(), (*based, theirs));
             }

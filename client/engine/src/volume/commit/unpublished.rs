@@ -8,11 +8,11 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 
-use super::{Preparing, UploadError};
+use super::{CommitBuilder, UploadError};
 use crate::file_group::FileGroup;
 use crate::session::UnpublishedUpload;
 use crate::session::write::unpublished;
-use crate::volume::staging::{Draft, Version, unpublished_key};
+use crate::volume::staging::{ContentVersion, Draft, unpublished_key};
 
 /// A draft whose contents are in an unpublished upload.
 pub(super) struct UploadedDraft {
@@ -23,11 +23,11 @@ pub(super) struct UploadedDraft {
     pub(super) record: Bytes,
 }
 
-impl Preparing<'_> {
+impl CommitBuilder<'_> {
     /// Returns the groups with an unfinished member. Committing part of one would publish a state that never existed.
     pub(super) fn unfinished_groups(&self) -> HashSet<FileGroup> {
         let unfinished = self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some());
-        let group_of = |(key, change): (&Bytes, &super::Change)| {
+        let group_of = |(key, change): (&Bytes, &super::StagedChange)| {
             let group = FileGroup::of(key).filter(|group| self.groups.contains_key(group))?;
             change.drafts().any(|draft| group.is_significant(key, draft.size)).then_some(group)
         };
@@ -42,11 +42,11 @@ impl Preparing<'_> {
         for (key, change) in &frozen.changes {
             let held = if self.commit.held.contains(key) { change.draft.as_ref() } else { None };
             for draft in held.into_iter().chain(&change.unfinished) {
-                let is_due = draft.has_data() && !self.commit.stuck.contains(key);
+                let is_due = draft.has_data() && !self.commit.failed.contains(key);
                 let record = if is_due { self.upload_draft(key, draft).await? } else { None };
                 match record {
                     Some(record) => added.push(record),
-                    None => _ = still_needed.insert(Version::of(&draft.origin.entry)),
+                    None => _ = still_needed.insert(ContentVersion::of(&draft.origin.entry)),
                 }
             }
         }
@@ -64,17 +64,17 @@ impl Preparing<'_> {
     /// Returns the new record, or `None` if the data cannot be uploaded and stays in the staging.
     async fn upload_draft(&mut self, key: &Bytes, draft: &Draft) -> Result<Option<UnpublishedUpload>, UploadError> {
         let previous = self.before.get(key).await.ok().flatten();
-        let entry = match self.entry(key, draft, previous.as_ref()).await {
-            Ok(Some(entry)) => draft.metadata.onto(entry),
+        let entry = match self.upload_content(key, draft, previous.as_ref()).await {
+            Ok(Some(entry)) => draft.metadata.apply_to(entry),
             Ok(None) => {
-                self.commit.stuck.insert(key.clone());
+                self.commit.failed.insert(key.clone());
                 return Ok(None);
             }
-            Err(error) => return self.note_failure(key, Some(draft), error).await.map(|()| None),
+            Err(error) => return self.record_failure(key, Some(draft), error).await.map(|()| None),
         };
-        let version = Version::of(&entry);
+        let version = ContentVersion::of(&entry);
         let record = UnpublishedUpload::new(key, entry, version.number(), self.session.now_ms());
-        self.commit.news.push((unpublished_key(&record.key), version));
+        self.commit.new_versions.push((unpublished_key(&record.key), version));
         self.commit.unpublished.insert(record.key.clone());
         let source = self.before.shown_key(&draft.origin.key);
         self.commit.uploaded.push(UploadedDraft { id: draft.id, source, record: record.key.clone() });

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::plan::RebasePlan;
-use crate::archive::databases::HEADER;
+use crate::archive::databases::SQLITE_HEADER;
 use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, State};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::merge::RenameSearch;
 use crate::vault::tree::GroupState;
 use crate::volume::Volume;
 use crate::volume::redirects::MovedTree;
-use crate::volume::staging::{Change, Draft, Origin, Put, Version};
+use crate::volume::staging::{ContentVersion, Draft, DraftOrigin, StagedChange, StagedPut};
 
 /// One side of the comparison: a state of the vault with the staged folder moves applied.
 pub(super) struct ComparedBase<'a> {
@@ -28,10 +28,10 @@ pub(super) struct ComparedBase<'a> {
 
 impl ComparedBase<'_> {
     /// Returns the put that stages an entry of this base at `key`, unchanged.
-    pub(super) fn pin(&self, key: Bytes, entry: Entry) -> Put {
+    pub(super) fn pin(&self, key: Bytes, entry: Entry) -> StagedPut {
         let stored_key = self.tree.stored_key(&key).unwrap_or_default();
-        let draft = Draft::of(Origin { key: stored_key, live_set: self.state.live_set, entry });
-        Put::of(key, Some(draft.version), Some(Arc::new(draft)))
+        let draft = Draft::of(DraftOrigin { key: stored_key, live_set: self.state.live_set, entry });
+        StagedPut::new(key, Some(draft.version), Some(Arc::new(draft)))
     }
 }
 
@@ -42,7 +42,7 @@ pub(super) struct Comparison<'a> {
     pub(super) new: ComparedBase<'a>,
     pub(super) plan: RebasePlan,
     /// The files that were edited here and are missing from the new base, each with its version before the edit.
-    pub(super) vanished: Vec<(Bytes, Version)>,
+    pub(super) vanished: Vec<(Bytes, ContentVersion)>,
 }
 
 /// How this mount uses a group that another device has changed.
@@ -84,7 +84,7 @@ impl Comparison<'_> {
         let new = self.new.tree.group_state(group).await?;
         let usage = self.usage_of(&old, &new);
         if usage.is_edited && new.is_empty() {
-            self.vanished.extend(old.significant().map(|(key, entry)| (key.clone(), Version::of(entry))));
+            self.vanished.extend(old.significant().map(|(key, entry)| (key.clone(), ContentVersion::of(entry))));
         }
         let needs_pins = match usage.need {
             PinNeed::No => false,
@@ -103,7 +103,8 @@ impl Comparison<'_> {
         let group = &old.group;
         let view = self.volume.view();
         let is_open = view.is_open_group(group);
-        let version = |state: &GroupState, key: &Bytes| state.members.get(key).map_or(Version::ABSENT, Version::of);
+        let version =
+            |state: &GroupState, key: &Bytes| state.members.get(key).map_or(ContentVersion::ABSENT, ContentVersion::of);
         let is_foreign = |key: &Bytes| {
             view.overlay.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version(new, key)))
         };
@@ -115,7 +116,7 @@ impl Comparison<'_> {
         }
         let changes = group.members_in(view.overlay.changes());
         let is_edited = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
-        let staged_root = view.overlay.changes().get(group.root()).and_then(Change::shown);
+        let staged_root = view.overlay.changes().get(group.root()).and_then(StagedChange::visible_draft);
         let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
             || old.has_plausible_root()
             || new.has_plausible_root();
@@ -149,12 +150,12 @@ impl Comparison<'_> {
         }
         self.plan.uncertain.insert(group.clone());
         // The vault's journals may belong to another version than the database that was written here.
-        let is_written = |root: &Change| root.draft.is_some() && root.alters(group, group.root());
+        let is_written = |root: &StagedChange| root.draft.is_some() && root.alters(group, group.root());
         if let Some(new) = new
             && self.volume.view().overlay.changes().get(group.root()).is_some_and(is_written)
         {
             let journals = group.companions().filter(|key| new.members.contains_key(key));
-            self.plan.pins.insert(group.clone(), journals.map(|key| Put::of(key, None, None)).collect());
+            self.plan.pins.insert(group.clone(), journals.map(|key| StagedPut::new(key, None, None)).collect());
         }
     }
 
@@ -170,9 +171,9 @@ impl Comparison<'_> {
             match differences.next().await {
                 Ok(Some(difference)) => {
                     if let (None, Some(added)) = (&difference.left, &difference.right)
-                        && added.kind != Kind::Dir
+                        && added.kind != EntryKind::Dir
                     {
-                        search.offer(&self.new.tree.shown_key(&difference.key), Version::of(added));
+                        search.offer(&self.new.tree.shown_key(&difference.key), ContentVersion::of(added));
                     }
                 }
                 Err(_) if differences.skip().is_some() => {}
@@ -188,13 +189,13 @@ impl Comparison<'_> {
 /// Whether a group's main file has a SQLite header. An unreadable file counts as a database.
 async fn is_database(reader: &Reader, state: &GroupState) -> bool {
     let Some(root) = state.members.get(state.group.root()) else { return false };
-    !reader.open(root.clone()).read_at(0, HEADER.len()).await.is_ok_and(|start| start != HEADER)
+    !reader.open(root.clone()).read_at(0, SQLITE_HEADER.len()).await.is_ok_and(|start| start != SQLITE_HEADER)
 }
 
 /// Returns the puts that preserve the `old` state of a group: its members, and removals of those added in `new`.
-fn pins(base: &ComparedBase<'_>, old: GroupState, new: &GroupState) -> Vec<Put> {
+fn pins(base: &ComparedBase<'_>, old: GroupState, new: &GroupState) -> Vec<StagedPut> {
     let added = new.members.keys().filter(|key| !old.members.contains_key(*key));
-    let mut pins = Vec::from_iter(added.map(|key| Put::of(key.clone(), None, None)));
+    let mut pins = Vec::from_iter(added.map(|key| StagedPut::new(key.clone(), None, None)));
     pins.extend(old.members.into_iter().map(|(key, entry)| base.pin(key, entry)));
     pins
 }

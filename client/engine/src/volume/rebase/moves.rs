@@ -12,11 +12,11 @@ use super::comparison::{ComparedBase, Comparison};
 use crate::file_group::FileGroup;
 use crate::known_paths::is_in_trash;
 use crate::session::{SessionError, State, is_loss};
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 use crate::vault::merge::Conflict;
 use crate::volume::Volume;
 use crate::volume::redirects::MovedTree;
-use crate::volume::staging::{FolderMove, Put};
+use crate::volume::staging::{FolderMove, StagedPut};
 
 impl<'a> ComparedBase<'a> {
     pub(super) fn new(volume: &Volume, state: &'a State) -> Self {
@@ -53,7 +53,7 @@ impl Comparison<'_> {
                     Err(error) => return Err(error),
                 };
                 let remains = self.new.tree.get(&found.key).await?.is_some();
-                if remains && found.entry.kind != Kind::Dir {
+                if remains && found.entry.kind != EntryKind::Dir {
                     break false;
                 }
                 if !remains {
@@ -85,7 +85,7 @@ impl Comparison<'_> {
         for group in groups {
             for (key, entry) in new.stored.group_state(&group).await?.members {
                 let pin = self.new.pin(new.shown_key(&key), entry);
-                self.plan.rescued.push(Put::of(key, None, pin.draft));
+                self.plan.rescued.push(StagedPut::new(key, None, pin.draft));
             }
             self.volume
                 .notifier

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use crate::file_group::FileGroup;
-use crate::volume::staging::{FolderMove, Put, Staging};
+use crate::volume::staging::{FolderMove, StagedPut, Staging};
 use crate::volume::view::View;
 
 #[derive(Default)]
 pub(in crate::volume) struct RebasePlan {
     /// The groups that another device has changed, each with the puts that preserve this mount's version.
-    pub(super) pins: BTreeMap<FileGroup, Vec<Put>>,
+    pub(super) pins: BTreeMap<FileGroup, Vec<StagedPut>>,
     /// The groups that could not be compared. The commit treats them as conflicts.
     pub(super) uncertain: BTreeSet<FileGroup>,
     /// Entries that a staged move would lose on the new base.
-    pub(super) rescued: Vec<Put>,
+    pub(super) rescued: Vec<StagedPut>,
     /// The keys in this plan reflect all folder moves before this journal position.
     pub(super) position: u64,
 }
@@ -37,11 +37,11 @@ impl RebasePlan {
 
     fn follow(&mut self, folder_move: &FolderMove) {
         for put in self.pins.values_mut().flatten().chain(&mut self.rescued) {
-            put.key = folder_move.follow(put.key.clone());
+            put.key = folder_move.moved_key(put.key.clone());
         }
         let pins = std::mem::take(&mut self.pins);
-        self.pins = pins.into_iter().map(|(group, pins)| (folder_move.follow_group(&group), pins)).collect();
-        self.uncertain = self.uncertain.iter().map(|group| folder_move.follow_group(group)).collect();
+        self.pins = pins.into_iter().map(|(group, pins)| (folder_move.moved_group(&group), pins)).collect();
+        self.uncertain = self.uncertain.iter().map(|group| folder_move.moved_group(group)).collect();
     }
 
     /// Stages the pins of groups with staged changes, and retains those of open databases in memory.

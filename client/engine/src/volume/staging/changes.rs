@@ -1,16 +1,16 @@
 //! The in-memory state of the staging: one `StagedChange` for each changed key, and the journal records that modify it.
 //!
-//! Live operations and the replay of the journal both go through [`Changes::apply`], so they cannot diverge.
+//! Live operations and the replay of the journal both go through [`ChangeSet::apply`], so they cannot diverge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Frozen;
-use super::draft::{Draft, Fill, Metadata, Version};
+use super::FrozenChanges;
+use super::draft::{ContentVersion, Draft, DraftMetadata, RangeUpdate};
 use super::folder_move::FolderMove;
-use super::journal::Data;
+use super::journal::JournalData;
 use crate::file_group::FileGroup;
 
 /// The approximate memory that a change, a draft and an extent use, in bytes.
@@ -20,9 +20,9 @@ const EXTENT_COST: usize = 80;
 
 /// The uncommitted change to one key.
 #[derive(Clone)]
-pub(in crate::volume) struct Change {
+pub(in crate::volume) struct StagedChange {
     /// The vault's version when the change began. If the commit finds a different one, another device wrote it.
-    pub(in crate::volume) based: Option<Version>,
+    pub(in crate::volume) base_version: Option<ContentVersion>,
     /// What a commit publishes. `None` removes the key.
     pub(in crate::volume) draft: Option<Arc<Draft>>,
     /// A new or truncated file that is still open for writing. This mount shows it instead of `draft`.
@@ -33,9 +33,9 @@ pub(in crate::volume) struct Change {
     pub(super) frame_position: u64,
 }
 
-impl Change {
+impl StagedChange {
     /// Returns the draft that the mount shows, or `None` for a removal.
-    pub(in crate::volume) fn shown(&self) -> Option<&Arc<Draft>> {
+    pub(in crate::volume) fn visible_draft(&self) -> Option<&Arc<Draft>> {
         self.unfinished.as_ref().or(self.draft.as_ref())
     }
 
@@ -44,11 +44,11 @@ impl Change {
     }
 
     pub(in crate::volume) fn bytes(&self) -> u64 {
-        self.drafts().map(|draft| draft.staged).sum()
+        self.drafts().map(|draft| draft.staged_bytes).sum()
     }
 
     /// Whether part of this change stays staged after a commit of `frozen`.
-    pub(in crate::volume) fn outlasts(&self, frozen: &Frozen) -> bool {
+    pub(in crate::volume) fn outlasts(&self, frozen: &FrozenChanges) -> bool {
         self.frame_position >= frozen.position || self.unfinished.is_some()
     }
 
@@ -61,9 +61,9 @@ impl Change {
     pub(in crate::volume) fn alters(&self, group: &FileGroup, key: &[u8]) -> bool {
         match &self.draft {
             Some(draft) if group.is_significant(key, draft.size) => {
-                !draft.is_unwritten() || self.based != Some(Version::of(&draft.origin.entry))
+                !draft.is_unwritten() || self.base_version != Some(ContentVersion::of(&draft.origin.entry))
             }
-            _ => self.based.is_some_and(|based| based.is_significant_in(group, key)),
+            _ => self.base_version.is_some_and(|based| based.is_significant_in(group, key)),
         }
     }
 
@@ -74,14 +74,14 @@ impl Change {
 
 /// One step of an operation, on one key.
 #[derive(Clone)]
-pub(super) enum Record {
+pub(super) enum JournalRecord {
     /// Replaces the key's change.
-    Set(Change),
+    Set(StagedChange),
     /// Replaces the draft's metadata.
-    Describe(Metadata),
+    SetMetadata(DraftMetadata),
     /// Writes the frame's data to the draft.
-    Write(Fill),
-    Zero(Fill),
+    Write(RangeUpdate),
+    Zero(RangeUpdate),
     /// Sets the heads of the base for all further changes. The key is empty.
     Base(Bytes),
     /// The unfinished file becomes the draft.
@@ -90,23 +90,23 @@ pub(super) enum Record {
     Move(FolderMove),
 }
 
-impl Record {
-    pub(super) fn edit(self, draft: &mut Draft, frame_position: u64, data: &Data) {
+impl JournalRecord {
+    pub(super) fn edit(self, draft: &mut Draft, frame_position: u64, data: &JournalData) {
         match self {
             Self::Set(_) | Self::Base(_) | Self::Finish | Self::Move(_) => {}
-            Self::Describe(metadata) => draft.metadata = metadata,
-            Self::Write(fill) => draft.fill(&fill, frame_position, Some(data.clone())),
-            Self::Zero(fill) => draft.fill(&fill, frame_position, None),
+            Self::SetMetadata(metadata) => draft.metadata = metadata,
+            Self::Write(fill) => draft.apply_update(&fill, frame_position, Some(data.clone())),
+            Self::Zero(fill) => draft.apply_update(&fill, frame_position, None),
         }
     }
 }
 
 /// All staged changes, with indexes and totals.
 #[derive(Default)]
-pub(super) struct Changes {
-    pub(super) by_key: BTreeMap<Bytes, Change>,
+pub(super) struct ChangeSet {
+    pub(super) by_key: BTreeMap<Bytes, StagedChange>,
     /// The keys that have a draft, as opposed to a removal.
-    pub(super) shown: BTreeSet<Bytes>,
+    pub(super) visible: BTreeSet<Bytes>,
     /// The keys of the unfinished files.
     pub(super) unfinished: BTreeSet<Bytes>,
     /// The folder moves, in order. The keys of all changes are those after the last one.
@@ -120,26 +120,32 @@ pub(super) struct Changes {
     pub(super) base: Option<Bytes>,
 }
 
-impl Changes {
+impl ChangeSet {
     /// Applies a record from the frame at `frame_position`. Returns `None` if it edits a key that has no draft.
     ///
     /// Only a write needs the frame's `data`.
-    pub(super) fn apply(&mut self, key: Bytes, record: Record, frame_position: u64, data: Option<&Data>) -> Option<()> {
+    pub(super) fn apply(
+        &mut self,
+        key: Bytes,
+        record: JournalRecord,
+        frame_position: u64,
+        data: Option<&JournalData>,
+    ) -> Option<()> {
         match record {
-            Record::Set(change) => self.insert(key, Change { frame_position, ..change }),
-            Record::Base(heads) => self.base = Some(heads),
-            Record::Move(folder_move) => {
+            JournalRecord::Set(change) => self.insert(key, StagedChange { frame_position, ..change }),
+            JournalRecord::Base(heads) => self.base = Some(heads),
+            JournalRecord::Move(folder_move) => {
                 folder_move.rekey(&mut self.by_key);
-                folder_move.rekey_set(&mut self.shown);
+                folder_move.rekey_set(&mut self.visible);
                 folder_move.rekey_set(&mut self.unfinished);
                 self.moves.push(FolderMove { position: frame_position, ..folder_move });
             }
-            Record::Finish => {
+            JournalRecord::Finish => {
                 self.unfinished.take(&key)?;
                 self.update(&key, frame_position, |change| change.draft = change.unfinished.take())?;
             }
             edit => {
-                self.shown.get(&key)?;
+                self.visible.get(&key)?;
                 let data = data?;
                 self.update(&key, frame_position, |change| {
                     if let Some(draft) = change.unfinished.as_mut().or(change.draft.as_mut()) {
@@ -156,7 +162,7 @@ impl Changes {
         if self.by_key.is_empty() { None } else { self.base.as_ref() }
     }
 
-    fn update(&mut self, key: &[u8], frame_position: u64, update: impl FnOnce(&mut Change)) -> Option<()> {
+    fn update(&mut self, key: &[u8], frame_position: u64, update: impl FnOnce(&mut StagedChange)) -> Option<()> {
         let change = self.by_key.get_mut(key)?;
         self.bytes -= change.bytes();
         self.memory -= change.memory();
@@ -167,9 +173,9 @@ impl Changes {
         Some(())
     }
 
-    pub(super) fn insert(&mut self, key: Bytes, change: Change) {
+    pub(super) fn insert(&mut self, key: Bytes, change: StagedChange) {
         for (keys, is_member) in
-            [(&mut self.shown, change.shown().is_some()), (&mut self.unfinished, change.unfinished.is_some())]
+            [(&mut self.visible, change.visible_draft().is_some()), (&mut self.unfinished, change.unfinished.is_some())]
         {
             if is_member {
                 keys.insert(key.clone());

@@ -38,12 +38,12 @@ pub(super) trait DiskFile: Send + Sync {
 }
 
 /// A folder on the real disk, locked against other processes.
-pub(super) struct Locked {
+pub(super) struct LockedFolder {
     path: PathBuf,
     lock: File,
 }
 
-impl Locked {
+impl LockedFolder {
     /// Creates and locks the folder. Returns `None` if another process holds the lock.
     pub(super) fn take(path: &Path) -> io::Result<Option<Self>> {
         if !path.exists() {
@@ -59,7 +59,7 @@ impl Locked {
     }
 }
 
-impl Disk for Locked {
+impl Disk for LockedFolder {
     fn names(&self) -> io::Result<Vec<String>> {
         fs::read_dir(&self.path)?.map(|item| Ok(item?.file_name().to_string_lossy().into_owned())).collect()
     }
@@ -81,7 +81,7 @@ impl Disk for Locked {
         let file = self.path.join(name);
         let kept = self.path.join(name).with_extension("kept");
         if !kept.exists() && fs::hard_link(&file, &kept).is_err() {
-            durable::replace_by(&kept, |copy| io::copy(&mut File::open(&file)?, copy).map(drop))?;
+            durable::replace_streaming(&kept, |copy| io::copy(&mut File::open(&file)?, copy).map(drop))?;
         }
         // The new name must be durable before the journal deletes the original.
         self.sync()

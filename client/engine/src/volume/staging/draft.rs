@@ -10,17 +10,17 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
-use super::journal::Data;
+use super::journal::JournalData;
 use crate::file_group::FileGroup;
-use crate::session::Span;
+use crate::session::FileSpan;
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// A hash that identifies an entry's content, independent of its metadata and of where its chunks are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::volume) struct Version(pub(super) u64);
+pub(in crate::volume) struct ContentVersion(pub(super) u64);
 
-impl Version {
+impl ContentVersion {
     /// All folders have the same version, as their entries have no content.
     pub(in crate::volume) const FOLDER: Self = Self(0);
 
@@ -32,7 +32,8 @@ impl Version {
 
     /// Calls [`FileGroup::is_significant`], which only needs to know whether the file is empty.
     pub(in crate::volume) fn is_significant_in(self, group: &FileGroup, member: &[u8]) -> bool {
-        static EMPTY: LazyLock<Version> = LazyLock::new(|| Version::of(&Entry::inline(Kind::File, "")));
+        static EMPTY: LazyLock<ContentVersion> =
+            LazyLock::new(|| ContentVersion::of(&Entry::inline(EntryKind::File, "")));
         group.is_significant(member, u64::from(self != *EMPTY))
     }
 
@@ -41,7 +42,7 @@ impl Version {
     }
 
     pub(in crate::volume) fn of(entry: &Entry) -> Self {
-        if entry.kind == Kind::Dir {
+        if entry.kind == EntryKind::Dir {
             return Self::FOLDER;
         }
         let bare = Entry { size: entry.size, content: entry.content.clone(), ..Entry::inline(entry.kind, "") };
@@ -50,7 +51,7 @@ impl Version {
 }
 
 /// The stored entry that a draft is based on.
-pub(in crate::volume) struct Origin {
+pub(in crate::volume) struct DraftOrigin {
     /// The entry's key in the vault. After a prune has moved the chunks, the entry at this key has their new location.
     pub(in crate::volume) key: Bytes,
     /// The live set of the state that the entry was read from.
@@ -60,22 +61,22 @@ pub(in crate::volume) struct Origin {
 
 /// The fields of an entry other than its kind and content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::volume) struct Metadata {
+pub(in crate::volume) struct DraftMetadata {
     pub(in crate::volume) mode: u32,
     pub(in crate::volume) mtime_ns: i64,
     pub(in crate::volume) attributes: Attributes,
 }
 
-impl Metadata {
+impl DraftMetadata {
     pub(super) fn of(entry: &Entry) -> Self {
         // Attributes that cannot be decoded must not hide the file.
         Self { mode: entry.mode, mtime_ns: entry.mtime_ns, attributes: Attributes::of(entry).unwrap_or_default() }
     }
 
     /// Returns `entry` with this metadata.
-    pub(in crate::volume) fn onto(&self, entry: Entry) -> Entry {
+    pub(in crate::volume) fn apply_to(&self, entry: Entry) -> Entry {
         let mut entry = Entry { mode: self.mode, mtime_ns: self.mtime_ns, ..entry };
-        self.attributes.give(&mut entry);
+        self.attributes.write_to(&mut entry);
         entry
     }
 
@@ -88,7 +89,7 @@ impl Metadata {
 
 /// The range and the new file size of a write, a hole or a truncation.
 #[derive(Debug, Clone)]
-pub(in crate::volume) struct Fill {
+pub(in crate::volume) struct RangeUpdate {
     /// The bytes that change. A truncation zeroes everything from the new size on.
     pub(in crate::volume) range: Range<u64>,
     /// The file's size afterwards.
@@ -103,7 +104,7 @@ pub(super) struct Extent {
     /// The position of the frame that wrote it.
     pub(super) frame_position: u64,
     /// `None` for zeros.
-    pub(super) data: Option<Data>,
+    pub(super) data: Option<JournalData>,
 }
 
 /// A file, folder or symlink with its local modifications.
@@ -112,32 +113,32 @@ pub(in crate::volume) struct Draft {
     /// Identifies the draft across renames. It is 0 until the draft is staged.
     pub(in crate::volume) id: u64,
     /// The original version. Writes do not change it, since the kernel's page cache already reflects them.
-    pub(in crate::volume) version: Version,
-    pub(in crate::volume) origin: Arc<Origin>,
-    pub(in crate::volume) metadata: Metadata,
+    pub(in crate::volume) version: ContentVersion,
+    pub(in crate::volume) origin: Arc<DraftOrigin>,
+    pub(in crate::volume) metadata: DraftMetadata,
     pub(in crate::volume) size: u64,
     /// Non-overlapping extents, by their start offsets.
     pub(super) extents: BTreeMap<u64, Extent>,
     /// Bytes in the extents that have data.
-    pub(super) staged: u64,
+    pub(super) staged_bytes: u64,
 }
 
 impl Draft {
     /// Creates an unmodified draft of a stored entry.
-    pub(in crate::volume) fn of(origin: Origin) -> Self {
+    pub(in crate::volume) fn of(origin: DraftOrigin) -> Self {
         let entry = &origin.entry;
-        let version = Version::of(entry);
-        let metadata = Metadata::of(entry);
+        let version = ContentVersion::of(entry);
+        let metadata = DraftMetadata::of(entry);
         let size = entry.size;
-        Self { id: 0, version, origin: Arc::new(origin), metadata, size, extents: BTreeMap::new(), staged: 0 }
+        Self { id: 0, version, origin: Arc::new(origin), metadata, size, extents: BTreeMap::new(), staged_bytes: 0 }
     }
 
     /// Creates a draft of an entry that is not in the vault.
     pub(in crate::volume) fn new(entry: Entry) -> Self {
-        Self::of(Origin { key: Bytes::new(), live_set: None, entry })
+        Self::of(DraftOrigin { key: Bytes::new(), live_set: None, entry })
     }
 
-    pub(in crate::volume) fn kind(&self) -> Kind {
+    pub(in crate::volume) fn kind(&self) -> EntryKind {
         self.origin.entry.kind
     }
 
@@ -148,33 +149,33 @@ impl Draft {
 
     /// Whether any of its bytes are in the journal.
     pub(in crate::volume) fn has_data(&self) -> bool {
-        self.staged > 0
+        self.staged_bytes > 0
     }
 
     /// Whether any of its bytes are those of its origin.
     pub(in crate::volume) fn needs_origin(&self) -> bool {
-        self.spans(0..self.size).iter().any(|span| matches!(span, Span::Stored(_)))
+        self.spans(0..self.size).iter().any(|span| matches!(span, FileSpan::Stored(_)))
     }
 
     /// Applies an update from the frame at `frame_position`.
-    pub(super) fn fill(&mut self, fill: &Fill, frame_position: u64, data: Option<Data>) {
-        self.cover(fill.range.start, Extent { end: fill.range.end, frame_position, data });
+    pub(super) fn apply_update(&mut self, fill: &RangeUpdate, frame_position: u64, data: Option<JournalData>) {
+        self.insert_extent(fill.range.start, Extent { end: fill.range.end, frame_position, data });
         self.size = fill.size;
         self.metadata.touch(fill.now_ns);
     }
 
     /// Inserts an extent, replacing what it overlaps.
-    pub(super) fn cover(&mut self, start: u64, new: Extent) {
+    pub(super) fn insert_extent(&mut self, start: u64, new: Extent) {
         if start >= new.end {
             return;
         }
         self.split_at(start);
         self.split_at(new.end);
         while let Some((&hidden, old)) = self.extents.range(start..new.end).next() {
-            self.staged -= staged(hidden, old);
+            self.staged_bytes -= staged(hidden, old);
             self.extents.remove(&hidden);
         }
-        self.staged += staged(start, &new);
+        self.staged_bytes += staged(start, &new);
         self.extents.insert(start, new);
     }
 
@@ -189,14 +190,14 @@ impl Draft {
     }
 
     /// Switches to a new origin, which has this draft's content as of journal position `frozen`.
-    pub(super) fn rebase(&mut self, origin: Arc<Origin>, frozen: u64) {
+    pub(super) fn rebase(&mut self, origin: Arc<DraftOrigin>, frozen: u64) {
         self.origin = origin;
         self.extents.retain(|_, extent| extent.frame_position >= frozen);
-        self.staged = self.extents.iter().map(|(start, extent)| staged(*start, extent)).sum();
+        self.staged_bytes = self.extents.iter().map(|(start, extent)| staged(*start, extent)).sum();
     }
 
     /// Returns where the bytes of a range are, in order. The range is clipped to the file's size.
-    pub(in crate::volume) fn spans(&self, range: Range<u64>) -> Vec<Span<Data>> {
+    pub(in crate::volume) fn spans(&self, range: Range<u64>) -> Vec<FileSpan<JournalData>> {
         let mut at = range.start;
         let end = range.end.min(self.size);
         let mut spans = Vec::new();
@@ -211,9 +212,9 @@ impl Draft {
             };
             let to = next_extent.min(source_end);
             spans.push(match covering {
-                Some((start, Extent { data: Some(data), .. })) => Span::Local(data.skip(at - start), to - at),
-                None if at < stored => Span::Stored(at..to),
-                _ => Span::Zeros(to - at),
+                Some((start, Extent { data: Some(data), .. })) => FileSpan::Local(data.skip(at - start), to - at),
+                None if at < stored => FileSpan::Stored(at..to),
+                _ => FileSpan::Zeros(to - at),
             });
             at = to;
         }

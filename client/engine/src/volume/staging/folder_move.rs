@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
-use crate::vault::merge::{Side, UNKNOWN_WRITER, copy_name};
+use crate::vault::merge::{MergeSide, UNKNOWN_WRITER, copy_name};
 use crate::vault::path;
 
 /// The rename of a folder. Both keys are as the mount showed them at that moment.
@@ -24,30 +24,30 @@ pub(in crate::volume) struct FolderMove {
 
 impl FolderMove {
     /// Returns the key that `key` has after the move.
-    pub(in crate::volume) fn follow(&self, key: Bytes) -> Bytes {
+    pub(in crate::volume) fn moved_key(&self, key: Bytes) -> Bytes {
         match key.strip_prefix(&self.source[..]) {
             Some(rest) => [&self.target, rest].concat().into(),
             None => key,
         }
     }
 
-    pub(in crate::volume) fn follow_group(&self, group: &FileGroup) -> FileGroup {
-        group.at(self.follow(group.root().clone()))
+    pub(in crate::volume) fn moved_group(&self, group: &FileGroup) -> FileGroup {
+        group.at(self.moved_key(group.root().clone()))
     }
 
     pub(in crate::volume) fn rekey<V>(&self, map: &mut BTreeMap<Bytes, V>) {
         let moved = Vec::from_iter(map.extract_if(path::range_of(&self.source), |_, _| true));
-        map.extend(moved.into_iter().map(|(key, value)| (self.follow(key), value)));
+        map.extend(moved.into_iter().map(|(key, value)| (self.moved_key(key), value)));
     }
 
     pub(in crate::volume) fn rekey_set(&self, set: &mut BTreeSet<Bytes>) {
         let moved = Vec::from_iter(set.extract_if(path::range_of(&self.source), |_| true));
-        set.extend(moved.into_iter().map(|key| self.follow(key)));
+        set.extend(moved.into_iter().map(|key| self.moved_key(key)));
     }
 
     /// Returns a conflict copy's name for a folder that another device has created at the target.
     pub(in crate::volume) fn conflict_name(&self, number: u64) -> Bytes {
-        let side = Side { files: None, device: UNKNOWN_WRITER.into(), time_ms: self.time_ms };
+        let side = MergeSide { files: None, device: UNKNOWN_WRITER.into(), time_ms: self.time_ms };
         copy_name(&self.target, &Entry::dir(), &side, number)
     }
 }

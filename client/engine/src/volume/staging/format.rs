@@ -1,5 +1,5 @@
-//! Encodes and decodes the staging's files: the journal's records, the checkpoint `state`, and the list `sent`.
-//! LOCAL-STATE.md, "Staging", specifies the layout.
+//! Encodes and decodes the staging's files: the journal's records, the checkpoint `decode_state`, and the list
+//! `decode_sent`. LOCAL-STATE.md, "Staging", specifies the layout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 
-use super::changes::{Change, Changes, Record};
-use super::draft::{Draft, Extent, Fill, Metadata, Origin, Version};
+use super::changes::{ChangeSet, JournalRecord, StagedChange};
+use super::draft::{ContentVersion, Draft, DraftMetadata, DraftOrigin, Extent, RangeUpdate};
 use super::folder_move::FolderMove;
 use super::journal::{Frame, Journal, POSITION_LIMIT};
 use crate::vault::entry::{ENTRY_LIMIT, Entry};
-use crate::vault::pointer::{Anywhere, StripeRef};
+use crate::vault::pointer::{PlaceholderTarget, StripeRef};
 
 /// Version 1 lacks the base, folder moves and unfinished files.
 const VERSION: u16 = 2;
@@ -28,7 +28,7 @@ const FINISH: u8 = 7;
 const MOVE: u8 = 8;
 
 /// The versions that commits have sent, by key, each with the journal position at which it was frozen.
-pub(super) type Sent = BTreeMap<Bytes, Vec<(Version, u64)>>;
+pub(super) type SentVersions = BTreeMap<Bytes, Vec<(ContentVersion, u64)>>;
 
 type Decoded<T> = Result<T, DecodeError>;
 
@@ -36,41 +36,41 @@ fn invalid(field: &'static str) -> DecodeError {
     DecodeError::Invalid { field, why: "out of range, or the journal lacks it" }
 }
 
-pub(super) fn put_records(records: &[(Bytes, Record)]) -> Vec<u8> {
+pub(super) fn encode_records(records: &[(Bytes, JournalRecord)]) -> Vec<u8> {
     let mut out = Encoder::new();
     for (key, record) in records {
         out.bytes(key);
         match record {
-            Record::Set(change) => encode_change(&mut out, change),
-            Record::Describe(metadata) => encode_entry(out.u8(DESCRIBE), &metadata.onto(Entry::dir())),
-            Record::Write(fill) => encode_fill(out.u8(WRITE), fill),
-            Record::Zero(fill) => encode_fill(out.u8(ZERO), fill),
-            Record::Base(heads) => _ = out.u8(BASE).bytes(heads),
-            Record::Finish => _ = out.u8(FINISH),
-            Record::Move(moved) => encode_move(out.u8(MOVE), moved),
+            JournalRecord::Set(change) => encode_change(&mut out, change),
+            JournalRecord::SetMetadata(metadata) => encode_entry(out.u8(DESCRIBE), &metadata.apply_to(Entry::dir())),
+            JournalRecord::Write(fill) => encode_fill(out.u8(WRITE), fill),
+            JournalRecord::Zero(fill) => encode_fill(out.u8(ZERO), fill),
+            JournalRecord::Base(heads) => _ = out.u8(BASE).bytes(heads),
+            JournalRecord::Finish => _ = out.u8(FINISH),
+            JournalRecord::Move(moved) => encode_move(out.u8(MOVE), moved),
         }
     }
     out.into_bytes()
 }
 
 /// Decodes the frame at `frame_position` and applies it to `changes`.
-pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, changes: &mut Changes) -> Decoded<()> {
+pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, changes: &mut ChangeSet) -> Decoded<()> {
     let input = &mut Decoder::new(&frame.records);
     while input.left() > 0 {
         let key = key(input)?;
         let record = match input.u8("record")? {
-            tag @ (SET | SET_UNFINISHED) => Record::Set(change(tag, input, journal)?),
-            FINISH => Record::Finish,
-            MOVE => Record::Move(decode_move(key.clone(), frame_position, input)?),
-            DESCRIBE => Record::Describe(Metadata::of(&entry(input)?)),
+            tag @ (SET | SET_UNFINISHED) => JournalRecord::Set(change(tag, input, journal)?),
+            FINISH => JournalRecord::Finish,
+            MOVE => JournalRecord::Move(decode_move(key.clone(), frame_position, input)?),
+            DESCRIBE => JournalRecord::SetMetadata(DraftMetadata::of(&entry(input)?)),
             WRITE => match fill(input)? {
                 fill if fill.range.end.checked_sub(fill.range.start) == Some(frame.end - frame.data.at) => {
-                    Record::Write(fill)
+                    JournalRecord::Write(fill)
                 }
                 _ => return Err(invalid("written range")),
             },
-            ZERO => Record::Zero(fill(input)?),
-            BASE => Record::Base(heads(input)?),
+            ZERO => JournalRecord::Zero(fill(input)?),
+            BASE => JournalRecord::Base(heads(input)?),
             _ => return Err(invalid("record")),
         };
         changes.apply(key, record, frame_position, Some(&frame.data)).ok_or(invalid("edited file"))?;
@@ -78,8 +78,8 @@ pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, chan
     Ok(())
 }
 
-pub(super) fn put_state(position: u64, changes: &Changes) -> Vec<u8> {
-    sealed(|out| {
+pub(super) fn encode_state(position: u64, changes: &ChangeSet) -> Vec<u8> {
+    with_checksum(|out| {
         out.varint(position);
         encode_optional(out, changes.base_in_use(), |out, heads| _ = out.bytes(heads));
         out.varint(changes.moves.len() as u64);
@@ -93,10 +93,10 @@ pub(super) fn put_state(position: u64, changes: &Changes) -> Vec<u8> {
 }
 
 /// Decodes a checkpoint: the position at which the replay begins, and the changes before it.
-pub(super) fn state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Changes)> {
+pub(super) fn decode_state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, ChangeSet)> {
     let (version, input) = &mut open_checked(bytes)?;
     let position = position(input)?;
-    let mut changes = Changes::default();
+    let mut changes = ChangeSet::default();
     if *version >= 2 {
         changes.base = decode_optional(input, heads)?;
         for _ in 0..input.count("moves", input.left())? {
@@ -117,8 +117,8 @@ pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
 }
 
 /// Encodes the sent versions. Their keys reflect the folder moves before journal position `keys_at`.
-pub(super) fn put_sent(keys_at: u64, sent: &Sent) -> Vec<u8> {
-    sealed(|out| {
+pub(super) fn encode_sent(keys_at: u64, sent: &SentVersions) -> Vec<u8> {
+    with_checksum(|out| {
         out.varint(keys_at);
         for (key, versions) in sent {
             for (version, frozen) in versions {
@@ -129,10 +129,10 @@ pub(super) fn put_sent(keys_at: u64, sent: &Sent) -> Vec<u8> {
 }
 
 /// Decodes the sent versions, and the position at which their keys were valid.
-pub(super) fn sent(bytes: &[u8]) -> Decoded<(u64, Sent)> {
+pub(super) fn decode_sent(bytes: &[u8]) -> Decoded<(u64, SentVersions)> {
     let (format, input) = &mut open_checked(bytes)?;
     let keys_at = if *format >= 2 { position(input)? } else { 0 };
-    let mut sent = Sent::new();
+    let mut sent = SentVersions::new();
     while input.left() > 0 {
         sent.entry(key(input)?).or_default().push((version(input)?, position(input)?));
     }
@@ -140,7 +140,7 @@ pub(super) fn sent(bytes: &[u8]) -> Decoded<(u64, Sent)> {
 }
 
 /// Encodes a file: the format version, the body, and a CRC-32.
-pub(super) fn sealed(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
+pub(super) fn with_checksum(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     let mut out = Encoder::new();
     body(out.u16(VERSION));
     let sum = crc32fast::hash(out.as_slice());
@@ -155,21 +155,21 @@ fn open_checked(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
     Ok((input.version("staging", VERSION)?, input))
 }
 
-fn encode_change(out: &mut Encoder, change: &Change) {
+fn encode_change(out: &mut Encoder, change: &StagedChange) {
     out.u8(if change.unfinished.is_some() { SET_UNFINISHED } else { SET });
     out.varint(change.since_ms).varint(change.frame_position);
-    encode_optional(out, change.based, |out, based| _ = out.u64(based.0));
+    encode_optional(out, change.base_version, |out, based| _ = out.u64(based.0));
     encode_optional(out, change.draft.as_deref(), encode_draft);
     if let Some(unfinished) = &change.unfinished {
         encode_draft(out, unfinished);
     }
 }
 
-fn change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Change> {
-    Ok(Change {
+fn change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded<StagedChange> {
+    Ok(StagedChange {
         since_ms: input.varint("time")?,
         frame_position: position(input)?,
-        based: decode_optional(input, version)?,
+        base_version: decode_optional(input, version)?,
         draft: decode_optional(input, |input| draft(input, journal))?.map(Arc::new),
         unfinished: (tag == SET_UNFINISHED).then(|| draft(input, journal)).transpose()?.map(Arc::new),
     })
@@ -191,7 +191,7 @@ fn encode_draft(out: &mut Encoder, draft: &Draft) {
     encode_optional(out.bytes(&draft.origin.key), draft.origin.live_set, |out, live_set| {
         _ = out.raw(live_set.as_bytes())
     });
-    encode_entry(out, &draft.metadata.onto(draft.origin.entry.clone()));
+    encode_entry(out, &draft.metadata.apply_to(draft.origin.entry.clone()));
     out.varint(draft.id).varint(draft.size).varint(draft.extents.len() as u64);
     for (start, extent) in &draft.extents {
         out.varint(*start).varint(extent.end).varint(extent.frame_position);
@@ -200,8 +200,11 @@ fn encode_draft(out: &mut Encoder, draft: &Draft) {
 }
 
 fn draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
-    let origin =
-        Origin { key: key(input)?, live_set: decode_optional(input, |input| input.id("sweep"))?, entry: entry(input)? };
+    let origin = DraftOrigin {
+        key: key(input)?,
+        live_set: decode_optional(input, |input| input.id("sweep"))?,
+        entry: entry(input)?,
+    };
     let mut draft = Draft { id: position(input)?, size: input.varint("size")?, ..Draft::of(origin) };
     for _ in 0..input.count("extents", input.left())? {
         let start = input.varint("start")?;
@@ -209,23 +212,23 @@ fn draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
         let frame_position = position(input)?;
         let at = decode_optional(input, position)?;
         let data = at.map(|at| journal.data(at, end.saturating_sub(start)).ok_or(invalid("a file's data")));
-        draft.cover(start, Extent { end, frame_position, data: data.transpose()? });
+        draft.insert_extent(start, Extent { end, frame_position, data: data.transpose()? });
     }
     Ok(draft)
 }
 
-fn encode_fill(out: &mut Encoder, fill: &Fill) {
+fn encode_fill(out: &mut Encoder, fill: &RangeUpdate) {
     out.varint(fill.range.start).varint(fill.range.end).varint(fill.size).u64(fill.now_ns as u64);
 }
 
-fn fill(input: &mut Decoder<'_>) -> Decoded<Fill> {
+fn fill(input: &mut Decoder<'_>) -> Decoded<RangeUpdate> {
     let range = input.varint("start")?..input.varint("end")?;
-    Ok(Fill { range, size: input.varint("size")?, now_ns: input.u64("time")? as i64 })
+    Ok(RangeUpdate { range, size: input.varint("size")?, now_ns: input.u64("time")? as i64 })
 }
 
 fn encode_entry(out: &mut Encoder, entry: &Entry) {
-    // Cannot fail: `Anywhere` names every stripe.
-    out.bytes(&entry.encode(&Anywhere).unwrap_or_default());
+    // Cannot fail: `PlaceholderTarget` names every stripe.
+    out.bytes(&entry.encode(&PlaceholderTarget).unwrap_or_default());
 }
 
 fn entry(input: &mut Decoder<'_>) -> Decoded<Entry> {
@@ -256,8 +259,8 @@ fn heads(input: &mut Decoder<'_>) -> Decoded<Bytes> {
     input.bytes("heads", input.left()).map(Bytes::copy_from_slice)
 }
 
-fn version(input: &mut Decoder<'_>) -> Decoded<Version> {
-    input.u64("version").map(Version)
+fn version(input: &mut Decoder<'_>) -> Decoded<ContentVersion> {
+    input.u64("version").map(ContentVersion)
 }
 
 fn position(input: &mut Decoder<'_>) -> Decoded<u64> {

@@ -5,8 +5,8 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::changes::Record;
-use super::{Change, PATHS_SHOWN, Put, Staging, Version};
+use super::changes::JournalRecord;
+use super::{ContentVersion, PATHS_SHOWN, StagedChange, StagedPut, Staging};
 use crate::file_group::FileGroup;
 
 impl Staging {
@@ -23,7 +23,7 @@ impl Staging {
     pub(super) fn held_back(&self) -> BTreeSet<Bytes> {
         let mut keys = BTreeSet::new();
         for key in self.unfinished().iter().take(PATHS_SHOWN) {
-            let size = self.changes().get(key).and_then(Change::shown).map_or(0, |draft| draft.size);
+            let size = self.changes().get(key).and_then(StagedChange::visible_draft).map_or(0, |draft| draft.size);
             if let Some(group) = FileGroup::of(key).filter(|group| !group.is_reader_trace(key, size)) {
                 keys.extend([group.root().clone(), key.clone()]);
             }
@@ -32,7 +32,7 @@ impl Staging {
     }
 
     /// Stages members of a group unchanged, so that a new base does not replace them.
-    pub(in crate::volume) fn pin(&mut self, pins: Vec<Put>, now_ms: u64) -> io::Result<()> {
+    pub(in crate::volume) fn pin(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if pins.is_empty() {
             return Ok(());
         }
@@ -47,7 +47,10 @@ impl Staging {
         let Some((key, change)) = members.into_iter().find(|(key, change)| change.alters(group, key)) else {
             return Ok(());
         };
-        let record = (key.clone(), Record::Set(Change { based: Some(Version::UNKNOWN), ..change.clone() }));
+        let record = (
+            key.clone(),
+            JournalRecord::Set(StagedChange { base_version: Some(ContentVersion::UNKNOWN), ..change.clone() }),
+        );
         self.small_save = None;
         self.append(vec![record], &[])
     }

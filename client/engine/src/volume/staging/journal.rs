@@ -67,24 +67,24 @@ impl Segment {
     }
 }
 
-pub(super) fn name(start: u64) -> String {
+pub(super) fn segment_name(start: u64) -> String {
     format!("{start:016x}.log")
 }
 
 /// A reader of the journal from a position on. It keeps its segment on the disk.
 #[derive(Clone)]
-pub(in crate::volume) struct Data {
+pub(in crate::volume) struct JournalData {
     segment: Arc<Segment>,
     pub(super) at: u64,
 }
 
-impl Data {
+impl JournalData {
     pub(super) fn skip(&self, bytes: u64) -> Self {
         Self { segment: self.segment.clone(), at: self.at + bytes }
     }
 }
 
-impl Read for Data {
+impl Read for JournalData {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.segment.file.read(buffer, self.at - self.segment.start)?;
         self.at += buffer.len() as u64;
@@ -95,7 +95,7 @@ impl Read for Data {
 /// A complete frame with a valid checksum.
 pub(super) struct Frame {
     pub(super) records: Vec<u8>,
-    pub(super) data: Data,
+    pub(super) data: JournalData,
     pub(super) end: u64,
 }
 
@@ -119,7 +119,7 @@ impl Journal {
         let mut segments = BTreeMap::new();
         for found in disk.names()? {
             let start = found.strip_suffix(".log").and_then(|digits| u64::from_str_radix(digits, 16).ok());
-            if let Some(start) = start.filter(|start| *start < POSITION_LIMIT && name(*start) == found) {
+            if let Some(start) = start.filter(|start| *start < POSITION_LIMIT && segment_name(*start) == found) {
                 segments.insert(start, Segment::open(&*disk, &found, start)?);
             }
         }
@@ -135,13 +135,13 @@ impl Journal {
     }
 
     /// Returns a reader at position `at`, if the journal has `len` bytes there.
-    pub(super) fn data(&self, at: u64, len: u64) -> Option<Data> {
+    pub(super) fn data(&self, at: u64, len: u64) -> Option<JournalData> {
         let (_, segment) = self.segments.range(..=at).next_back()?;
-        (at.checked_add(len)? <= segment.end()).then(|| Data { segment: segment.clone(), at })
+        (at.checked_add(len)? <= segment.end()).then(|| JournalData { segment: segment.clone(), at })
     }
 
     /// Reads the frame header at a position, if the whole frame fits into its segment. Also returns a reader after it.
-    fn header(&self, at: u64) -> io::Result<Option<([u8; HEADER_LEN], Data)>> {
+    fn header(&self, at: u64) -> io::Result<Option<([u8; HEADER_LEN], JournalData)>> {
         let Some(mut rest) = self.data(at, HEADER_LEN as u64) else { return Ok(None) };
         let mut header = [0; HEADER_LEN];
         rest.read_exact(&mut header)?;
@@ -150,12 +150,12 @@ impl Journal {
 
     /// Preserves the segments after `at`, where the replay ended, unless they only hold the partial frame of a killed
     /// process. Disk corruption looks like a power failure, and the data after it may be someone's only copy.
-    pub(super) fn keep_rest(&self, at: u64) -> io::Result<()> {
+    pub(super) fn preserve_tail(&self, at: u64) -> io::Result<()> {
         if self.end <= at + WRITE_LIMIT && self.header(at)?.is_none() {
             return Ok(());
         }
         let mut rest = self.segments.values().filter(|segment| segment.end() > at);
-        rest.try_for_each(|segment| self.disk.keep(&name(segment.start)))
+        rest.try_for_each(|segment| self.disk.keep(&segment_name(segment.start)))
     }
 
     /// Reads the frame at a position. Returns `None` if it is incomplete or corrupt.
@@ -172,10 +172,10 @@ impl Journal {
     }
 
     /// Appends a frame and returns its data. After an error the journal is unchanged.
-    pub(super) fn append(&mut self, records: &[u8], data: &[u8]) -> io::Result<Data> {
+    pub(super) fn append(&mut self, records: &[u8], data: &[u8]) -> io::Result<JournalData> {
         self.end_segment_from(self.segment_len);
         if !self.segments.contains_key(&self.current) {
-            self.segments.insert(self.current, Segment::open(&*self.disk, &name(self.current), self.current)?);
+            self.segments.insert(self.current, Segment::open(&*self.disk, &segment_name(self.current), self.current)?);
         }
         let segment = self.segments[&self.current].clone();
         let header = [&frame_header(self.end, records, data)?, records].concat();
@@ -185,18 +185,18 @@ impl Journal {
         segment.len.fetch_add(len, Ordering::Release);
         self.end += len;
         self.bytes += len;
-        Ok(Data { segment, at })
+        Ok(JournalData { segment, at })
     }
 
     /// Stores bytes that need not survive a crash. They go into an unlinked file, so that they keep no segment alive.
-    pub(super) fn scratch(&mut self, data: &[u8]) -> io::Result<Data> {
+    pub(super) fn scratch(&mut self, data: &[u8]) -> io::Result<JournalData> {
         let segment = match self.scratch.upgrade().filter(|segment| segment.len() < MAX_SCRATCH_LEN) {
             Some(segment) => segment,
             None => Segment::open(&*self.disk, SCRATCH, 0).and_then(|new| self.disk.remove(SCRATCH).map(|()| new))?,
         };
         self.scratch = Arc::downgrade(&segment);
         segment.file.append(segment.len(), &[], data)?;
-        Ok(Data { at: segment.len.fetch_add(data.len() as u64, Ordering::Release), segment })
+        Ok(JournalData { at: segment.len.fetch_add(data.len() as u64, Ordering::Release), segment })
     }
 
     /// Ends the current segment if it has at least `len` bytes.

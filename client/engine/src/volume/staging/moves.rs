@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use potluck_proto::sync::Mutex;
 
-use super::changes::Record;
+use super::changes::JournalRecord;
 use super::disk::Disk;
 use super::folder_move::FolderMove;
-use super::{Frozen, Put, Staging};
+use super::{FrozenChanges, StagedPut, Staging};
 use crate::session::{CommitStamp, State};
 
 /// The suffix of the file that records an attempt. All data is in its name, so it can be created on a full disk.
@@ -79,7 +79,7 @@ impl Staging {
 
     /// Whether there are no moves, or an attempt has been recorded.
     #[cfg(test)]
-    pub(in crate::volume) fn has_announced_moves(&self) -> bool {
+    pub(in crate::volume) fn has_recorded_move_attempt(&self) -> bool {
         self.changes.moves.is_empty() || self.move_attempts.last_position().is_some()
     }
 
@@ -91,12 +91,14 @@ impl Staging {
     /// Stages the puts and then the moves, atomically.
     pub(in crate::volume) fn put_and_move(
         &mut self,
-        puts: Vec<Put>,
+        puts: Vec<StagedPut>,
         moves: Vec<FolderMove>,
         now_ms: u64,
     ) -> io::Result<()> {
-        let mut records = self.sets(puts, now_ms);
-        records.extend(moves.iter().map(|folder_move| (folder_move.source.clone(), Record::Move(folder_move.clone()))));
+        let mut records = self.records_for_puts(puts, now_ms);
+        records.extend(
+            moves.iter().map(|folder_move| (folder_move.source.clone(), JournalRecord::Move(folder_move.clone()))),
+        );
         self.append(records, &[])?;
         for folder_move in &moves {
             folder_move.rekey(&mut self.sent);
@@ -107,9 +109,9 @@ impl Staging {
     }
 
     /// Returns a job that records an attempt to commit the frozen moves. It must succeed before the commit is sent.
-    pub(in crate::volume) fn announce_moves(
+    pub(in crate::volume) fn record_move_attempt(
         &self,
-        frozen: &Frozen,
+        frozen: &FrozenChanges,
     ) -> impl Fn(CommitStamp) -> io::Result<()> + Send + Sync + use<> {
         let disk = self.journal.disk.clone();
         let attempts = self.move_attempts.clone();

@@ -8,35 +8,35 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::format::Sent;
-use super::{Change, Frozen, SENT, Staging, Version, format};
+use super::format::SentVersions;
+use super::{ContentVersion, FrozenChanges, SENT, StagedChange, Staging, format};
 use crate::local::home::is_full;
 
-/// The prefix of an unpublished upload's key in [`Sent`]. No file's key begins with it.
+/// The prefix of an unpublished upload's key in [`SentVersions`]. No file's key begins with it.
 const UNPUBLISHED_PREFIX: &[u8] = b"\0";
 
-/// Returns the key in [`Sent`] of an unpublished upload. It stays there until a commit has removed the upload.
+/// Returns the key in [`SentVersions`] of an unpublished upload. It stays there until a commit has removed the upload.
 pub(in crate::volume) fn unpublished_key(record: &[u8]) -> Bytes {
     [UNPUBLISHED_PREFIX, record].concat().into()
 }
 
-fn position_of(sent: &Sent, key: &[u8], version: Version) -> Option<u64> {
+fn position_of(sent: &SentVersions, key: &[u8], version: ContentVersion) -> Option<u64> {
     sent.get(key)?.iter().find(|(other, _)| *other == version).map(|(_, position)| *position)
 }
 
-impl Frozen {
+impl FrozenChanges {
     /// Whether an earlier commit attempt has sent this version for `key`.
-    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
+    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: ContentVersion) -> bool {
         position_of(&self.sent, key, version).is_some()
     }
 
     /// Whether an earlier attempt has sent this version, and `change` has not been modified since.
-    pub(in crate::volume) fn has_sent_all(&self, key: &Bytes, change: &Change, version: Version) -> bool {
+    pub(in crate::volume) fn has_sent_all(&self, key: &Bytes, change: &StagedChange, version: ContentVersion) -> bool {
         position_of(&self.sent, key, version).is_some_and(|frozen| change.frame_position < frozen)
     }
 
     /// Returns the keys of the unpublished uploads that this staging has made, each with its version.
-    pub(in crate::volume) fn unpublished(&self) -> impl Iterator<Item = (Bytes, Version)> {
+    pub(in crate::volume) fn unpublished(&self) -> impl Iterator<Item = (Bytes, ContentVersion)> {
         let records = self.sent.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED_PREFIX));
         records.filter_map(|(key, versions)| Some((key.slice(UNPUBLISHED_PREFIX.len()..), versions.first()?.0)))
     }
@@ -44,17 +44,17 @@ impl Frozen {
 
 impl Staging {
     /// Whether a commit whose outcome is not recorded yet has sent this version for `key`.
-    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
+    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: ContentVersion) -> bool {
         position_of(&self.sent, key, version).is_some()
     }
 
     /// Returns a job that records the versions that are about to be committed.
     ///
     /// A full disk does not stop the commit. A crash right after it may then make needless conflict copies.
-    pub(in crate::volume) fn announce(
+    pub(in crate::volume) fn record_sent(
         &mut self,
-        frozen: &Frozen,
-        versions: Vec<(Bytes, Version)>,
+        frozen: &FrozenChanges,
+        versions: Vec<(Bytes, ContentVersion)>,
     ) -> impl FnOnce() -> io::Result<()> + use<> {
         self.sent.clone_from(&frozen.sent);
         for (key, version) in versions {
@@ -62,7 +62,7 @@ impl Staging {
                 self.sent.entry(key).or_default().push((version, frozen.position));
             }
         }
-        let bytes = format::put_sent(frozen.position, &self.sent);
+        let bytes = format::encode_sent(frozen.position, &self.sent);
         self.rekey_sent(frozen.position);
         let disk = self.journal.disk.clone();
         move || disk.replace(SENT, &bytes).or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })

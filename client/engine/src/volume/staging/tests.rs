@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::disk::DiskFile;
 use super::*;
-use crate::session::Span;
-use crate::vault::entry::{Content, Entry, Kind};
+use crate::session::FileSpan;
+use crate::vault::entry::{Content, Entry, EntryKind};
 
 /// A file's bytes, and how many of them are synced.
 type SimulatedFile = (Vec<u8>, usize);
@@ -65,7 +65,7 @@ impl FaultyDisk {
 
     fn staging(&self) -> Result<Staging, StagingError> {
         let mut staging = Staging::recover(Arc::new(self.clone()), Path::new("staging"))?;
-        staging.limit_to(SEGMENTS * 400);
+        staging.set_limit(SEGMENTS * 400);
         Ok(staging)
     }
 }
@@ -143,10 +143,12 @@ fn bytes_of(draft: &Draft) -> Vec<u8> {
     let mut bytes = Vec::new();
     for span in draft.spans(0..10_000) {
         match (span, &draft.origin.entry.content) {
-            (Span::Stored(range), Content::Inline(all)) => bytes.extend(&all[range.start as usize..range.end as usize]),
-            (Span::Stored(_), _) => panic!("only inline files are staged here"),
-            (Span::Zeros(len), _) => bytes.resize(bytes.len() + len as usize, 0),
-            (Span::Local(data, len), _) => _ = data.take(len).read_to_end(&mut bytes).unwrap(),
+            (FileSpan::Stored(range), Content::Inline(all)) => {
+                bytes.extend(&all[range.start as usize..range.end as usize])
+            }
+            (FileSpan::Stored(_), _) => panic!("only inline files are staged here"),
+            (FileSpan::Zeros(len), _) => bytes.resize(bytes.len() + len as usize, 0),
+            (FileSpan::Local(data, len), _) => _ = data.take(len).read_to_end(&mut bytes).unwrap(),
         }
     }
     bytes
@@ -159,14 +161,14 @@ fn files_of(staging: &Staging) -> Files {
 
 fn draft_at(staging: &Staging, key: &[u8]) -> Arc<Draft> {
     let staged = staging.changes().get(key).and_then(|change| change.draft.clone());
-    staged.unwrap_or_else(|| Arc::new(Draft::new(Entry::inline(Kind::File, "stored"))))
+    staged.unwrap_or_else(|| Arc::new(Draft::new(Entry::inline(EntryKind::File, "stored"))))
 }
 
 fn write(staging: &mut Staging, key: &Bytes, start: u64, bytes: &[u8]) -> io::Result<()> {
     let draft = draft_at(staging, key);
     let range = start..start + bytes.len() as u64;
-    let fill = Fill { size: draft.size.max(range.end), range, now_ns: 1 };
-    staging.edit(key.clone(), draft, Edit::Write(fill, bytes), 2)
+    let fill = RangeUpdate { size: draft.size.max(range.end), range, now_ns: 1 };
+    staging.edit(key.clone(), draft, DraftEdit::Write(fill, bytes), 2)
 }
 
 /// Applies one random operation to the staging and the model. Returns whether everything is durable afterwards.
@@ -184,15 +186,15 @@ fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Resul
             return Ok(true);
         }
         2 | 3 => {
-            let moved = Put::of(other.clone(), None, Some(draft_at(staging, &key)));
-            staging.put(vec![Put::of(key.clone(), None, None), moved], 2)?;
+            let moved = StagedPut::new(other.clone(), None, Some(draft_at(staging, &key)));
+            staging.put(vec![StagedPut::new(key.clone(), None, None), moved], 2)?;
             files.remove(&key);
             files.insert(other, file);
             return Ok(false);
         }
         4 | 5 => {
-            let fill = Fill { range: at as u64..u64::MAX, size: at as u64, now_ns: 1 };
-            staging.edit(key.clone(), draft_at(staging, &key), Edit::Zero(fill), 2)?;
+            let fill = RangeUpdate { range: at as u64..u64::MAX, size: at as u64, now_ns: 1 };
+            staging.edit(key.clone(), draft_at(staging, &key), DraftEdit::Zero(fill), 2)?;
             file.resize(at, 0);
         }
         _ => {
@@ -244,16 +246,16 @@ fn power_failure_keeps_synced_changes_and_a_kill_keeps_all() {
 fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
     let disk = FaultyDisk::default();
     let key = Bytes::from("a");
-    let sent = Version(7);
+    let sent = ContentVersion(7);
     let mut staging = disk.staging().unwrap();
     write(&mut staging, &key, 0, b"first").and_then(|()| write(&mut staging, &key, 0, b"later")).unwrap();
     let frozen = staging.freeze(0);
-    staging.announce(&frozen, vec![(key.clone(), sent)])().unwrap();
+    staging.record_sent(&frozen, vec![(key.clone(), sent)])().unwrap();
     assert!(staging.freeze(0).has_sent(&key, sent));
 
-    let mut bytes = disk.read(&journal::name(1)).unwrap().unwrap();
+    let mut bytes = disk.read(&journal::segment_name(1)).unwrap().unwrap();
     bytes[20] ^= 1;
-    disk.replace(&journal::name(1), &bytes).unwrap();
+    disk.replace(&journal::segment_name(1), &bytes).unwrap();
     assert_eq!(disk.staging().unwrap().torn(), bytes.len() as u64);
     assert!(!disk.staging().unwrap().freeze(0).has_sent(&key, sent));
     assert_eq!(disk.read("0000000000000001.kept").unwrap(), Some(bytes));
@@ -268,7 +270,7 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
     write(&mut staging, &key, 0, b"staged").and_then(|()| staging.sync()()).unwrap();
     disk.disk_state().is_full = true;
     let mut staging = disk.staging().unwrap();
-    assert_eq!(staging.waiting().bytes, 6);
+    assert_eq!(staging.pending_changes().bytes, 6);
     assert!(is_full(&write(&mut staging, &key, 6, b"!").unwrap_err()));
     disk.disk_state().is_full = false;
     write(&mut staging, &key, 6, b" later").and_then(|()| staging.sync()()).unwrap();
@@ -277,13 +279,13 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
     let mut staging = disk.staging().unwrap();
     assert_eq!(files_of(&staging)[&key], b"staged later");
     let frozen = staging.freeze(0);
-    staging.announce(&frozen, vec![(key.clone(), Version(7))])().unwrap();
-    drop(staging.settle(frozen, &Landed::default()));
+    staging.record_sent(&frozen, vec![(key.clone(), ContentVersion(7))])().unwrap();
+    drop(staging.settle(frozen, &CommitOutcome::default()));
     staging.checkpoint()().unwrap();
     assert!(!disk.names().unwrap().iter().any(|name| name.ends_with(".log")));
     disk.cut_power(rng);
     let mut staging = disk.staging().unwrap();
-    assert_eq!((staging.waiting().changes, staging.torn()), (0, 0));
+    assert_eq!((staging.pending_changes().changes, staging.torn()), (0, 0));
 
     disk.disk_state().is_full = false;
     write(&mut staging, &key, 0, b"afresh").unwrap();
@@ -296,9 +298,11 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
 #[test]
 fn a_removed_file_that_is_still_written_keeps_no_segment() {
     let mut staging = FaultyDisk::default().staging().unwrap();
-    let mut draft = Draft::new(Entry::inline(Kind::File, ""));
+    let mut draft = Draft::new(Entry::inline(EntryKind::File, ""));
     for (at, byte) in [(0, b"x"), (1, b"y")] {
-        staging.edit_unnamed(&mut draft, Edit::Write(Fill { range: at..at + 1, size: 2, now_ns: 0 }, byte)).unwrap();
+        staging
+            .edit_unnamed(&mut draft, DraftEdit::Write(RangeUpdate { range: at..at + 1, size: 2, now_ns: 0 }, byte))
+            .unwrap();
     }
     assert_eq!((bytes_of(&draft), staging.usage().unwrap().0), (b"xy".into(), 0));
 }
@@ -329,7 +333,7 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
         assert_eq!(disk.names().unwrap(), names);
         // With a fitting checksum, it still names no bytes that the journal lacks.
         if let Ok((_, changes)) =
-            format::state(&format::sealed(|out| _ = out.raw(&wrong[2..state.len() - 4])), &journal)
+            format::decode_state(&format::with_checksum(|out| _ = out.raw(&wrong[2..state.len() - 4])), &journal)
         {
             changes.by_key.values().flat_map(|change| &change.draft).for_each(|draft| _ = bytes_of(draft));
         }
@@ -341,7 +345,7 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
 fn a_frame_and_a_state_are_as_documented() {
     let disk = FaultyDisk::default();
     write(&mut disk.staging().unwrap(), &"a".into(), 3, b"xy").unwrap();
-    let entry = Entry::inline(Kind::File, "stored").identity();
+    let entry = Entry::inline(EntryKind::File, "stored").identity();
     let version = blake3::hash(&entry).as_bytes()[..8].to_vec();
     let set = [&[1, b'a', 1, 2, 1, 1][..], &version, &[1, 0, 0, entry.len() as u8], &entry, &[1, 6, 0]].concat();
     let records = [&set[..], &[1, b'a', 3, 3, 5, 6], &1u64.to_le_bytes()].concat();

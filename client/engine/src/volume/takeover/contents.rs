@@ -12,25 +12,25 @@ use bytes::Bytes;
 use super::{Takeover, TakeoverError, is_copy};
 use crate::file_group::FileGroup;
 use crate::human;
-use crate::session::read::reader::Found;
+use crate::session::read::reader::ChunkLocations;
 use crate::session::write::splice;
-use crate::session::{Former, Progress, Reader, Span, Writer};
-use crate::vault::content::Pieces;
+use crate::session::{FileSpan, Progress, Reader, StoredVersion, Writer};
+use crate::vault::content::FileParts;
 use crate::vault::entry::{Content, Entry};
-use crate::volume::Event;
-use crate::volume::staging::{Draft, Scope, Version};
+use crate::volume::VolumeEvent;
+use crate::volume::staging::{ContentVersion, Draft, UploadScope};
 
-type LocalSpan = Span<Box<dyn Read + Send>>;
+type LocalSpan = FileSpan<Box<dyn Read + Send>>;
 
-pub(super) struct Contents<'a> {
+pub(super) struct ContentUploader<'a> {
     takeover: &'a Takeover,
     /// The new vault's files.
     theirs: &'a Reader,
     /// The keys that the mount has changed or removed, by their versions in the base.
-    sources: BTreeMap<Version, Vec<&'a Bytes>>,
-    scope: Scope,
+    sources: BTreeMap<ContentVersion, Vec<&'a Bytes>>,
+    scope: UploadScope,
     /// An event for each file in which missing bytes were replaced by zeros.
-    pub(super) zeroed: Vec<Event>,
+    pub(super) zeroed: Vec<VolumeEvent>,
 }
 
 /// A file's spans, after its stored ranges have been copied from the cache into a temporary file.
@@ -42,11 +42,11 @@ struct SpooledFile {
     lost: u64,
 }
 
-impl<'a> Contents<'a> {
-    pub(super) fn new(takeover: &'a Takeover, theirs: &'a Reader, scope: Scope) -> Self {
+impl<'a> ContentUploader<'a> {
+    pub(super) fn new(takeover: &'a Takeover, theirs: &'a Reader, scope: UploadScope) -> Self {
         let mut sources = BTreeMap::<_, Vec<_>>::new();
         for (key, entry) in &takeover.replaced {
-            sources.entry(Version::of(entry)).or_default().push(key);
+            sources.entry(ContentVersion::of(entry)).or_default().push(key);
         }
         Self { takeover, theirs, sources, scope, zeroed: Vec::new() }
     }
@@ -64,7 +64,7 @@ impl<'a> Contents<'a> {
         let (size, content) = match self.copy_of_origin(draft).await? {
             Some(copy) if draft.is_unwritten() => (copy.size, copy.content),
             Some(copy) => {
-                splice::splice(writer, Former { entry: &copy, is_alive: true }, spans, None, progress).await?
+                splice::splice(writer, StoredVersion { entry: &copy, is_alive: true }, spans, None, progress).await?
             }
             None => {
                 let spooled = self.spool(draft).await?;
@@ -72,16 +72,16 @@ impl<'a> Contents<'a> {
                     if draft.is_unwritten() && self.is_single_file(key) {
                         return Ok(None);
                     }
-                    if self.scope != Scope::AcceptLoss {
+                    if self.scope != UploadScope::AcceptLoss {
                         return Err(TakeoverError::Incomplete(human::name(&draft.origin.key)));
                     }
-                    self.zeroed.push(Event::Zeroed(human::name(key), spooled.lost));
+                    self.zeroed.push(VolumeEvent::Zeroed(human::name(key), spooled.lost));
                 }
-                let unused = Former { entry: &Entry::dir(), is_alive: true };
+                let unused = StoredVersion { entry: &Entry::dir(), is_alive: true };
                 splice::splice(writer, unused, spooled.spans, None, progress).await?
             }
         };
-        Ok(Some(draft.metadata.onto(Entry { size, content, ..draft.origin.entry.clone() })))
+        Ok(Some(draft.metadata.apply_to(Entry { size, content, ..draft.origin.entry.clone() })))
     }
 
     fn is_single_file(&self, key: &Bytes) -> bool {
@@ -95,11 +95,11 @@ impl<'a> Contents<'a> {
         if matches!(origin.entry.content, Content::Inline(_)) {
             return Ok(Some(origin.entry.clone()));
         }
-        let version = Version::of(&origin.entry);
+        let version = ContentVersion::of(&origin.entry);
         let base = self.takeover.volume.base();
         for key in self.sources.get(&version).into_iter().flatten().copied().chain([&origin.key]) {
             // A staged origin has lost its metadata, so the base's entry is compared.
-            if let Some(stored) = base.reader.get(key).await?.filter(|stored| Version::of(stored) == version)
+            if let Some(stored) = base.reader.get(key).await?.filter(|stored| ContentVersion::of(stored) == version)
                 && let Some(copy) = self.theirs.get(key).await?.filter(|copy| is_copy(&stored, copy))
             {
                 return Ok(Some(copy));
@@ -113,9 +113,9 @@ impl<'a> Contents<'a> {
         let mut spooled = SpooledFile { spans: Vec::new(), file, lost: 0 };
         for span in draft.spans(0..draft.size) {
             match span {
-                Span::Stored(range) => self.spool_range(&draft.origin.entry, range, &mut spooled).await?,
-                Span::Zeros(len) => spooled.spans.push(Span::Zeros(len)),
-                Span::Local(data, len) => spooled.spans.push(Span::Local(Box::new(data), len)),
+                FileSpan::Stored(range) => self.spool_range(&draft.origin.entry, range, &mut spooled).await?,
+                FileSpan::Zeros(len) => spooled.spans.push(FileSpan::Zeros(len)),
+                FileSpan::Local(data, len) => spooled.spans.push(FileSpan::Local(Box::new(data), len)),
             }
         }
         spooled.file.rewind()?;
@@ -131,22 +131,23 @@ impl<'a> Contents<'a> {
         let base = self.takeover.volume.base();
         let reader = &base.reader;
         let mut offset = range.start;
-        let mut pieces = Pieces::new(entry, range);
+        let mut pieces = FileParts::new(entry, range);
         loop {
             let (len, bytes) = match pieces.next(reader, reader.keys()).await {
                 Ok(None) => return Ok(()),
-                Ok(Some(piece)) => {
-                    (piece.size() as u64, Found::default().read(reader, entry, offset, piece.size()).await.ok())
-                }
+                Ok(Some(piece)) => (
+                    piece.size() as u64,
+                    ChunkLocations::default().read(reader, entry, offset, piece.size()).await.ok(),
+                ),
                 Err(_) => (pieces.skip(), None),
             };
             offset += len;
             if let Some(bytes) = bytes {
                 spooled.file.write_all(&bytes)?;
-                spooled.spans.push(Span::Local(Box::new(spooled.file.clone()), len));
+                spooled.spans.push(FileSpan::Local(Box::new(spooled.file.clone()), len));
             } else {
                 spooled.lost += len;
-                spooled.spans.push(Span::Zeros(len));
+                spooled.spans.push(FileSpan::Zeros(len));
             }
         }
     }

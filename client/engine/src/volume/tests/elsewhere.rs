@@ -9,7 +9,7 @@ use super::*;
 use crate::cluster::tests::fake::Fake;
 use crate::session::maintenance::pruning;
 use crate::session::{Meta, Progress, Writer};
-use crate::volume::staging::Scope;
+use crate::volume::staging::UploadScope;
 
 async fn change(session: &Session, change: impl AsyncFnOnce(&mut Writer)) {
     let mut writer = session.writer().await.unwrap();
@@ -60,11 +60,11 @@ async fn a_commit_of_another_device_appears_within_the_refresh_time() {
     let arrives = async {
         change(&setup.device, async |writer| put(writer, "new", b"new").await).await;
         // The kernel may answer from its cache for the rest of the time.
-        tokio::time::sleep(mount.settings.refresh - mount.settings.valid()).await;
+        tokio::time::sleep(mount.settings.refresh - mount.settings.kernel_cache_ttl()).await;
         mount.find(TOP, "new").await.unwrap();
     };
     tokio::select! {
-        () = mount.follow() => unreachable!("it runs until it is dropped"),
+        () = mount.follow_vault() => unreachable!("it runs until it is dropped"),
         () = arrives => {}
     }
 }
@@ -116,12 +116,12 @@ async fn a_change_that_cannot_be_completed_is_kept_and_named_and_holds_back_no_o
         expected.insert(name.into(), b"work".into());
         let why = mount.flush().await.unwrap_err();
         assert!(matches!(&why, UploadError::Pruned { path } if path == "file"), "{why}");
-        assert_eq!((stored(&setup.device).await, mount.waiting().changes), (expected.clone(), 1));
-        assert_eq!(mount.news(), None);
+        assert_eq!((stored(&setup.device).await, mount.pending_changes().changes), (expected.clone(), 1));
+        assert_eq!(mount.unhandled_position(), None);
     }
-    mount.flush_as(Scope::AcceptLoss).await.unwrap();
+    mount.flush_scope(UploadScope::AcceptLoss).await.unwrap();
     expected.insert("file".into(), [&vec![0; len][..], b"ours"].concat());
-    assert!(stored_afresh(&setup).await == expected && mount.waiting() == Default::default());
+    assert!(stored_afresh(&setup).await == expected && mount.pending_changes() == Default::default());
 }
 
 #[tokio::test]
@@ -130,11 +130,11 @@ async fn a_renamed_file_keeps_its_old_name_in_the_vault_while_its_change_is_held
     let (setup, mount, _home) = shared(&bytes).await;
     let Content::Chunks(chunks) = mount.base().reader.get(b"file").await.unwrap().unwrap().content else { panic!() };
     let data = chunks[0].pointer.sealed().unwrap().stripe;
-    mount.with(|view| view.rename((TOP, b"file"), (TOP, b"moved"), false)).await.unwrap();
+    mount.with_view(|view| view.rename((TOP, b"file"), (TOP, b"moved"), false)).await.unwrap();
     mount.write("moved", 5, b"!").await;
     mount.write("other", 0, b"work").await;
-    let folder = New { parent: TOP, name: "file".into(), entry: Entry::dir(), caller: Caller::default() };
-    mount.with(|view| view.create(&folder)).await.unwrap();
+    let folder = NewEntry { parent: TOP, name: "file".into(), entry: Entry::dir(), caller: Caller::default() };
+    mount.with_view(|view| view.create(&folder)).await.unwrap();
     bytes[5] = b'!';
 
     let nodes = || setup.world.nodes.values().map(|(_, node)| node.state());
@@ -160,7 +160,7 @@ async fn a_good_copy_of_a_lost_file_is_uploaded_again() {
         let bytes = noise(1, len);
         let setup = Setup::new().await;
         change(&setup.device, async |writer| {
-            writer.know_chunks(true).await.unwrap();
+            writer.load_chunk_index(true).await.unwrap();
             put(writer, "file", &bytes).await;
         })
         .await;
@@ -171,7 +171,7 @@ async fn a_good_copy_of_a_lost_file_is_uploaded_again() {
         delete(&setup, &[chunks[0].pointer.sealed().unwrap().stripe].into());
         mount.write(name, 0, &bytes).await;
         if name != "file" {
-            mount.with(|view| view.remove(TOP, b"file", false)).await.unwrap();
+            mount.with_view(|view| view.remove(TOP, b"file", false)).await.unwrap();
         }
         mount.flush().await.unwrap();
         assert!(stored_afresh(&setup).await == Files::from([(name.into(), bytes)]));
@@ -190,12 +190,12 @@ async fn folders_that_one_device_removes_while_another_writes_there_keep_their_m
         let mount = volume_of(&setup.device).await;
         let folder = mount.find(TOP, "a").await.unwrap();
         if mount_removes {
-            mount.with(|view| view.remove(folder, b"f", false)).await.unwrap();
-            mount.with(|view| view.remove(TOP, b"a", true)).await.unwrap();
+            mount.with_view(|view| view.remove(folder, b"f", false)).await.unwrap();
+            mount.with_view(|view| view.remove(TOP, b"a", true)).await.unwrap();
             change(&setup.device, async |writer| put(writer, "a/f", b"new").await).await;
         } else {
             let file = mount.find(folder, "f").await.unwrap();
-            mount.with(|view| view.write(file, 0, b"new")).await.unwrap();
+            mount.with_view(|view| view.write(file, 0, b"new")).await.unwrap();
             change(&setup.device, async |writer| _ = writer.remove("a", true).await.unwrap()).await;
         }
         mount.flush().await.unwrap();
@@ -216,7 +216,7 @@ async fn a_mount_falls_back_to_the_last_state_whose_names_are_all_here() {
     change(&setup.device, async |writer| {
         // These are more than a refresh reads, with all their neighbours.
         for number in 0..40_000 {
-            let entry = Entry::inline(Kind::File, noise(number, 250));
+            let entry = Entry::inline(EntryKind::File, noise(number, 250));
             writer.put_entry(format!("theirs/{number:05}").into(), entry).await.unwrap();
         }
     })
@@ -225,7 +225,7 @@ async fn a_mount_falls_back_to_the_last_state_whose_names_are_all_here() {
     let theirs = mount.find(TOP, "theirs").await.unwrap();
 
     delete(&setup, &stripes(&setup));
-    mount.line.note_contact(false);
+    mount.connectivity.record_contact(false);
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(121)).await;
     tokio::time::resume();

@@ -51,7 +51,7 @@ impl Pair {
                 Some(text) => self.mount.save(path, &contents(path, text)).await,
                 None => {
                     let (folder, name) = self.mount.place(path).await;
-                    self.mount.with(|view| view.remove(folder, name.as_bytes(), false)).await.unwrap();
+                    self.mount.with_view(|view| view.remove(folder, name.as_bytes(), false)).await.unwrap();
                 }
             }
         }
@@ -60,7 +60,7 @@ impl Pair {
     /// The vault's files after an upload, as `path=text`. The mark of a conflict copy is written as `!`.
     async fn uploaded(&self) -> String {
         self.mount.flush().await.unwrap();
-        assert_eq!(self.mount.waiting().changes, 0);
+        assert_eq!(self.mount.pending_changes().changes, 0);
         let files = stored(&self.setup.device).await.into_iter().filter(|(path, _)| !path.ends_with('/'));
         let lines = files.map(|(path, bytes)| format!("{}={}", short(&path), String::from_utf8_lossy(&bytes).trim()));
         Vec::from_iter(lines).join(" ")
@@ -185,7 +185,7 @@ async fn an_open_database_stays_with_its_journal_when_another_computer_replaces_
             if looks_names_up {
                 pair.mount.find(TOP, "a.db").await.unwrap();
             }
-            pair.mount.with(|view| view.write(journal, 0, b"log")).await.unwrap();
+            pair.mount.with_view(|view| view.write(journal, 0, b"log")).await.unwrap();
             assert_eq!(pair.uploaded().await, files);
         }
     }
@@ -200,13 +200,13 @@ async fn closing_a_database_does_not_delete_the_journal_of_another_computer() {
         pair.mount.flush().await.unwrap();
         commit(&pair.setup.device, &[("a.db-wal", Some("log")), ("a.db-shm", Some("written"))]).await;
         pair.mount.refresh().await.unwrap();
-        assert_eq!(pair.mount.waiting().changes, 0);
+        assert_eq!(pair.mount.pending_changes().changes, 0);
         if reads_again {
             pair.edit(&[("a.db-shm", Some("again"))]).await;
             pair.uploaded().await;
         }
         pair.edit(&[("a.db-shm", None), ("a.db-wal", None)]).await;
-        pair.mount.close(database, 0, Access::Writes);
+        pair.mount.close(database, 0, OpenMode::Write);
         assert_eq!(pair.uploaded().await, "a.db=base a.db-shm=written a.db-wal=log");
         assert_eq!(pair.mount.read(pair.mount.file("a.db-wal").await, None, 0..9).await.unwrap(), "log");
     }
@@ -229,7 +229,7 @@ async fn a_closed_database_shows_the_other_computers_version() {
     commit(&pair.setup.device, &[("a.db", Some("new")), ("a.db-wal", Some("log"))]).await;
     pair.mount.refresh().await.unwrap();
     assert_eq!(pair.mount.find(TOP, "a.db-wal").await, Err(VolumeError::NotFound));
-    pair.mount.close(database, 0, Access::Writes);
+    pair.mount.close(database, 0, OpenMode::Write);
     assert_eq!(pair.mount.read(pair.mount.file("a.db").await, None, 0..3).await.unwrap(), "new");
     assert_eq!(pair.mount.read(pair.mount.file("a.db-wal").await, None, 0..3).await.unwrap(), "log");
 }
@@ -326,7 +326,7 @@ async fn renaming_a_folder_stages_one_change() {
     let names = Vec::from_iter((0..500).map(|number| format!("a/{number}")));
     let pair = Pair::with(&Vec::from_iter(names.iter().map(|name| (&name[..], Some("text"))))).await;
     pair.mount.rename("a", "b").await;
-    assert_eq!(pair.mount.waiting().changes, 1);
+    assert_eq!(pair.mount.pending_changes().changes, 1);
     let shown = pair.mount.shown().await;
     pair.uploaded().await;
     assert!(shown.len() == 501 && stored(&pair.setup.device).await == shown);
@@ -347,6 +347,6 @@ async fn paths_that_a_rename_makes_too_long_are_kept() {
 async fn a_group_is_held_back_as_a_whole() {
     let pair = Pair::with(&[("a.db", Some("base")), ("a.db-wal", Some("log")), ("other", Some("base"))]).await;
     pair.edit(&[("a.db", Some("new")), ("a.db-wal", None), ("other", None)]).await;
-    pair.mount.flush_as(staging::Scope::NoData).await.unwrap();
+    pair.mount.flush_scope(staging::UploadScope::NoData).await.unwrap();
     assert!(stored(&pair.setup.device).await.keys().eq(["a.db", "a.db-wal"]));
 }

@@ -77,19 +77,19 @@ impl Model {
             if choice < 7 {
                 self.move_folder(mount, &path, &self.random_path(rng)).await;
             } else if self.is_empty_or_absent(&folder) {
-                mount.with(|view| view.remove(parent, name.as_bytes(), true)).await.unwrap();
+                mount.with_view(|view| view.remove(parent, name.as_bytes(), true)).await.unwrap();
                 self.0.remove(&folder);
             }
         } else if !self.0.contains_key(&path) {
             if choice < 4 {
-                mount.with(|view| view.create(&new(parent, name, Kind::Dir))).await.unwrap();
+                mount.with_view(|view| view.create(&new(parent, name, EntryKind::Dir))).await.unwrap();
                 self.0.insert(folder, ModelFile::default());
             } else {
                 let open = Some(mount.create(&path).await);
                 self.0.insert(path, ModelFile { bytes: Vec::new(), published: Published::Previous(None), open });
             }
         } else if choice == 0 {
-            mount.with(|view| view.remove(parent, name.as_bytes(), false)).await.unwrap();
+            mount.with_view(|view| view.remove(parent, name.as_bytes(), false)).await.unwrap();
             self.0.remove(&path);
         } else if choice == 1 {
             self.move_file(mount, &path, &self.random_path(rng)).await;
@@ -135,7 +135,7 @@ impl ModelFile {
         let [at, len] = [(); 2].map(|()| rng.random_range(1..600_000) >> (5 * rng.random_range(0..3)));
         match rng.random_range(0..10) {
             0 | 1 => {
-                mount.close(ino, 0, Access::Writes);
+                mount.close(ino, 0, OpenMode::Write);
                 self.open = None;
                 self.published = Published::Current;
             }
@@ -153,7 +153,7 @@ impl ModelFile {
             }
             _ => {
                 let bytes = noise(rng.random(), len);
-                mount.with(|view| view.write(ino, at as u64, &bytes)).await.unwrap();
+                mount.with_view(|view| view.write(ino, at as u64, &bytes)).await.unwrap();
                 self.bytes.resize(self.bytes.len().max(at + len), 0);
                 self.bytes[at..at + len].copy_from_slice(&bytes);
             }
@@ -167,7 +167,7 @@ async fn take_conflict_copies(mount: &Volume) -> Files {
     for (key, bytes) in mount.shown().await {
         if let Some(original) = original_of(key.as_bytes()) {
             let (parent, name) = mount.place(&key).await;
-            mount.with(|view| view.remove(parent, name.as_bytes(), false)).await.unwrap();
+            mount.with_view(|view| view.remove(parent, name.as_bytes(), false)).await.unwrap();
             copies.insert(String::from_utf8_lossy(&original).into(), bytes);
         }
     }
@@ -225,9 +225,9 @@ async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_publish
                 }
                 moments.push(model.published());
                 // What a kill would leave once the commit is being sent. This upload goes on, so the nodes get it.
-                if let Ok(_no_job) = mount.recording.try_lock()
+                if let Ok(_no_job) = mount.state_file_lock.try_lock()
                     && sent().is_some_and(|sent| Some(sent) != earlier)
-                    && mount.view().overlay.staging.as_ref().unwrap().has_announced_moves()
+                    && mount.view().overlay.staging.as_ref().unwrap().has_recorded_move_attempt()
                 {
                     let copy = tempfile::tempdir().unwrap();
                     for file in std::fs::read_dir(folder.path()).unwrap().map(Result::unwrap) {
@@ -251,7 +251,7 @@ async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_publish
     mount.close_all();
     mount.flush().await.unwrap();
     assert_same(&stored(&setup.device).await, &model.shown());
-    assert_eq!(mount.waiting().changes, 0);
+    assert_eq!(mount.pending_changes().changes, 0);
     let state = setup.device.state().await.unwrap();
     assert!(UnpublishedUpload::all(&setup.device, &state).await.unwrap().is_empty());
 }

@@ -16,7 +16,7 @@ async fn saving(setup: &Setup) -> (Arc<Volume>, [u64; 2]) {
     let files = [mount.file("old").await, mount.create("new").await];
     for ino in files {
         mount.truncate(ino, 0).await;
-        mount.with(|view| view.write(ino, 0, b"part")).await.unwrap();
+        mount.with_view(|view| view.write(ino, 0, b"part")).await.unwrap();
     }
     mount.flush().await.unwrap();
     (mount, files)
@@ -27,16 +27,16 @@ async fn a_file_is_published_at_its_last_close_or_an_fsync() {
     let setup = Setup::new().await;
     let (mount, [old, new]) = saving(&setup).await;
     assert_eq!(texts(&setup.device).await, "old=complete");
-    assert_eq!(mount.waiting().open_files, ["new", "old"]);
-    assert_eq!(mount.waiting().bytes, 0, "their data is on the nodes");
-    assert_eq!(mount.news(), None, "no further upload is due");
+    assert_eq!(mount.pending_changes().open_files, ["new", "old"]);
+    assert_eq!(mount.pending_changes().bytes, 0, "their data is on the nodes");
+    assert_eq!(mount.unhandled_position(), None, "no further upload is due");
 
     mount.file("old").await;
-    mount.close(old, 0, Access::Writes);
+    mount.close(old, 0, OpenMode::Write);
     mount.fsync(new).await.unwrap();
     mount.flush().await.unwrap();
     assert_eq!(texts(&setup.device).await, "new=part old=complete");
-    mount.close(old, 0, Access::Writes);
+    mount.close(old, 0, OpenMode::Write);
     mount.flush().await.unwrap();
     assert_eq!(texts(&setup.device).await, "new=part old=part");
 }
@@ -45,7 +45,7 @@ async fn a_file_is_published_at_its_last_close_or_an_fsync() {
 async fn only_a_new_file_is_published_by_time_alone() {
     let setup = Setup::new().await;
     let (mount, _) = saving(&setup).await;
-    let begun_ms = mount.waiting().since_ms.unwrap();
+    let begun_ms = mount.pending_changes().since_ms.unwrap();
     for (minutes, published) in [(45, "old=complete"), (55, "new=part old=complete"), (99_000, "new=part old=complete")]
     {
         mount.view().overlay.finish_overdue(begun_ms + minutes * 60_000).unwrap();
@@ -78,15 +78,15 @@ async fn an_open_temporary_file_does_not_empty_the_file_that_it_replaces() {
 async fn a_group_waits_for_its_unfinished_member() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
-    mount.with(|view| view.create(&new(TOP, ".git", Kind::Dir))).await.unwrap();
+    mount.with_view(|view| view.create(&new(TOP, ".git", EntryKind::Dir))).await.unwrap();
     let pack = mount.create(".git/pack").await;
-    mount.with(|view| view.write(pack, 0, b"objects")).await.unwrap();
+    mount.with_view(|view| view.write(pack, 0, b"objects")).await.unwrap();
     mount.save(".git/main", b"commit").await;
     mount.save("other", b"file").await;
     mount.flush().await.unwrap();
     assert_eq!(texts(&setup.device).await, "other=file");
-    assert_eq!(mount.waiting().open_files, [".git/", ".git/pack"]);
-    mount.close(pack, 0, Access::Writes);
+    assert_eq!(mount.pending_changes().open_files, [".git/", ".git/pack"]);
+    mount.close(pack, 0, OpenMode::Write);
     mount.flush().await.unwrap();
     assert_eq!(texts(&setup.device).await, ".git/main=commit .git/pack=objects other=file");
 }

@@ -12,13 +12,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::{HeldChanges, MAX_RETRY_DELAY, PLENTY, QUIET_PERIOD, UNAVAILABLE_EXIT_CODE, UploadFailure};
+use super::{HeldChanges, LARGE_BACKLOG_BYTES, MAX_RETRY_DELAY, QUIET_PERIOD, UNAVAILABLE_EXIT_CODE, UploadFailure};
 use crate::human;
 use crate::session::{Progress, State};
-use crate::volume::commit::{Commit, UploadError};
+use crate::volume::commit::{PreparedCommit, UploadError};
 use crate::volume::rebase::{IfUnreadable, OldBase, RebasePlan};
-use crate::volume::staging::{Change, Frozen, Scope, Staging, Version};
-use crate::volume::{Event, Volume, off_thread};
+use crate::volume::staging::{ContentVersion, FrozenChanges, StagedChange, Staging, UploadScope};
+use crate::volume::{Volume, VolumeEvent, run_blocking};
 
 /// How long a failed upload waits to learn whether the nodes have revoked this device.
 const REVOCATION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,22 +43,22 @@ pub(super) struct UploadAttempt<'a> {
 
 impl UploadAttempt<'_> {
     /// Uploads the changes in `scope`. If they do not fit, commits at least those without data.
-    pub(super) async fn run(&self, scope: Scope) -> UploadOutcome {
+    pub(super) async fn run(&self, scope: UploadScope) -> UploadOutcome {
         let failed = |error| UploadOutcome { held: BTreeSet::new(), error: Some(error) };
         match self.upload_in_order(scope).await {
             Ok(outcome) => outcome,
             // Only removals can free space.
-            Err(error) if error.is_for_room() => match self.upload(Scope::NoData, Staging::freeze).await {
+            Err(error) if error.is_out_of_space() => match self.upload(UploadScope::NoData, Staging::freeze).await {
                 Ok(outcome) if outcome.held.is_empty() => UploadOutcome::default(),
                 Ok(outcome) => UploadOutcome { held: outcome.held, error: Some(error) },
                 Err(_) => failed(error),
             },
             Err(UploadError::Session(error)) => {
                 let cluster = self.volume.session.cluster();
-                if error.exit_code() == UNAVAILABLE_EXIT_CODE && cluster.members().cut_off().is_none() {
+                if error.exit_code() == UNAVAILABLE_EXIT_CODE && cluster.members().disconnection().is_none() {
                     let _ = tokio::time::timeout(REVOCATION_CHECK_TIMEOUT, cluster.connect()).await;
                 }
-                failed(self.volume.cause(error).into())
+                failed(self.volume.explain_revocation(error).into())
             }
             Err(error) => failed(error),
         }
@@ -68,7 +68,7 @@ impl UploadAttempt<'_> {
     pub(super) fn record_outcome(&self, position: u64, held: BTreeSet<Bytes>, error: Option<&UploadError>) {
         let held_bytes = {
             let view = self.volume.view();
-            held.iter().filter_map(|key| view.overlay.changes().get(key)).map(Change::bytes).sum()
+            held.iter().filter_map(|key| view.overlay.changes().get(key)).map(StagedChange::bytes).sum()
         };
 
         let mut uploads = self.volume.uploads.lock();
@@ -79,24 +79,31 @@ impl UploadAttempt<'_> {
             let reason = error.to_string();
             // A held file fails again with every upload of other files, so report it only once.
             if held.is_empty() || previous.is_none_or(|previous| previous.reason != reason) {
-                self.volume.notifier.send(Event::UploadFailed(reason.clone()));
+                self.volume.notifier.send(VolumeEvent::UploadFailed(reason.clone()));
             }
             uploads.failure = Some(UploadFailure { reason, since });
         } else if previous.is_some() {
-            self.volume.notifier.send(Event::Uploaded);
+            self.volume.notifier.send(VolumeEvent::Uploaded);
         }
 
         let has_committed = error.is_none() || !held.is_empty();
         let retry = now + (now - since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
         uploads.covered = has_committed.then_some(position);
         uploads.held = if held.is_empty() { None } else { Some(HeldChanges { keys: held, bytes: held_bytes, retry }) };
-        uploads.lacks_room = error.is_some_and(UploadError::is_for_room);
+        uploads.is_out_of_space = error.is_some_and(UploadError::is_out_of_space);
     }
 
     /// Commits a small save that preceded a large copy on its own, and then the rest. A later save cannot go first:
     /// each commit shows one point in time, and the save may depend on the copy, as a Git branch does on its pack.
-    async fn upload_in_order(&self, scope: Scope) -> Result<UploadOutcome, UploadError> {
-        if self.volume.view().overlay.staging.as_ref().is_some_and(|staging| staging.has_small_save_before(PLENTY)) {
+    async fn upload_in_order(&self, scope: UploadScope) -> Result<UploadOutcome, UploadError> {
+        if self
+            .volume
+            .view()
+            .overlay
+            .staging
+            .as_ref()
+            .is_some_and(|staging| staging.has_small_save_before(LARGE_BACKLOG_BYTES))
+        {
             self.upload(scope, Staging::freeze_small_save).await?;
         }
         self.upload(scope, Staging::freeze).await
@@ -106,9 +113,9 @@ impl UploadAttempt<'_> {
     async fn freeze_for(
         &self,
         base: &State,
-        freeze: fn(&mut Staging, u64) -> Frozen,
-    ) -> Result<Option<Frozen>, UploadError> {
-        let _guard = self.volume.rebasing.lock().await;
+        freeze: fn(&mut Staging, u64) -> FrozenChanges,
+    ) -> Result<Option<FrozenChanges>, UploadError> {
+        let _guard = self.volume.rebase_lock.lock().await;
         let shown = self.volume.base();
         let rebaser = self.volume.rebaser();
         let plan = rebaser.plan_rebase(OldBase::Known(&shown.state), base, 0, IfUnreadable::Fail).await?;
@@ -122,11 +129,11 @@ impl UploadAttempt<'_> {
     }
 
     /// Writes down the versions that a commit is about to send, so that a retry recognizes them as its own.
-    async fn record_versions(&self, frozen: &Frozen, versions: Vec<(Bytes, Version)>) -> io::Result<()> {
+    async fn record_versions(&self, frozen: &FrozenChanges, versions: Vec<(Bytes, ContentVersion)>) -> io::Result<()> {
         // The job owns the guard, because it keeps running if this future is dropped.
-        let guard = self.volume.recording.clone().lock_owned().await;
-        let job = self.volume.view().overlay.staging.as_mut().map(|staging| staging.announce(frozen, versions));
-        off_thread(move || {
+        let guard = self.volume.state_file_lock.clone().lock_owned().await;
+        let job = self.volume.view().overlay.staging.as_mut().map(|staging| staging.record_sent(frozen, versions));
+        run_blocking(move || {
             let _guard = guard;
             job.map_or(Ok(()), |job| job())
         })
@@ -136,8 +143,8 @@ impl UploadAttempt<'_> {
     /// Uploads and commits the changes that `freeze` selects.
     fn upload(
         &self,
-        scope: Scope,
-        freeze: fn(&mut Staging, u64) -> Frozen,
+        scope: UploadScope,
+        freeze: fn(&mut Staging, u64) -> FrozenChanges,
     ) -> BoxFuture<'_, Result<UploadOutcome, UploadError>> {
         Box::pin(async move {
             let volume = self.volume;
@@ -154,46 +161,46 @@ impl UploadAttempt<'_> {
             if let Some(staging) = &volume.view().overlay.staging
                 && !frozen.moves.is_empty()
             {
-                writer.before_sending(staging.announce_moves(&frozen));
+                writer.before_sending(staging.record_move_attempt(&frozen));
             }
             let is_on_shown_base = writer.base().files_id() == volume.base().state.files_id();
-            let bytes: u64 = frozen.changes.values().map(Change::bytes).sum();
+            let bytes: u64 = frozen.changes.values().map(StagedChange::bytes).sum();
             if bytes >= MIN_BYTES_FOR_CHUNK_INDEX || is_retry {
-                writer.know_chunks(false).await?;
+                writer.load_chunk_index(false).await?;
             }
 
             // Upload the data, and sync the journal meanwhile. The vault must never be ahead of the journal: after a
             // power failure, older changes would undo the commit.
             let search = volume.view().upload_search.clone();
-            let commit = Commit::prepare(session, &search, &mut writer, &frozen, scope, self.progress);
+            let commit = PreparedCommit::prepare(session, &search, &mut writer, &frozen, scope, self.progress);
             let (commit, synced) = tokio::join!(commit, volume.sync());
             synced?;
             let mut commit = commit?;
 
-            self.record_versions(&frozen, std::mem::take(&mut commit.news)).await?;
+            self.record_versions(&frozen, std::mem::take(&mut commit.new_versions)).await?;
             let own_files = writer.files_id().await?;
             let committed = writer.commit().await?;
             for conflict in commit.conflicts.drain(..).chain(committed.conflicts) {
                 volume.notifier.report_conflict(conflict);
             }
             for (key, bytes) in commit.zeroed.drain(..) {
-                volume.notifier.send(Event::Zeroed(human::name(&key), bytes));
+                volume.notifier.send(VolumeEvent::Zeroed(human::name(&key), bytes));
             }
 
             let space = *volume.space.lock();
-            let space = space.after(session, committed.bytes_stored).await;
-            let base = volume.base_after(&volume.base()).await?;
-            let error = commit.why.take();
+            let space = space.after_upload(session, committed.bytes_stored).await;
+            let base = volume.fetch_next_base(&volume.base()).await?;
+            let error = commit.first_error.take();
             // Changes that only wait for an unfinished file do not count as a failure.
-            let mut held = std::mem::take(&mut commit.stuck);
+            let mut held = std::mem::take(&mut commit.failed);
             if !held.is_empty() {
                 held.extend(commit.held.iter().cloned());
             }
-            let landed = commit.landed(session, &frozen, &base).await?;
+            let landed = commit.into_outcome(session, &frozen, &base).await?;
 
             // Switch to the new base. It only needs a comparison if it also has another device's commit.
             let rebaser = volume.rebaser();
-            let guard = volume.rebasing.lock().await;
+            let guard = volume.rebase_lock.lock().await;
             let plan = if is_on_shown_base && base.state.files_id() == own_files {
                 RebasePlan::default()
             } else {
@@ -201,7 +208,7 @@ impl UploadAttempt<'_> {
                 let since = if landed.held.is_empty() { frozen.position } else { 0 };
                 rebaser.plan_rebase(OldBase::Known(&shown.state), &base.state, since, IfUnreadable::Fail).await?
             };
-            session.offline().keep_own_commit(&base.state);
+            session.offline().save_own_commit(&base.state);
             rebaser.settle(frozen, landed, plan, base)?;
             drop(guard);
             *volume.space.lock() = space;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{MAX_RETRY_DELAY, PLENTY, QUIET_PERIOD};
+use super::{LARGE_BACKLOG_BYTES, MAX_RETRY_DELAY, QUIET_PERIOD};
 use crate::volume::Volume;
 use crate::volume::staging::Staging;
 
@@ -38,7 +38,7 @@ impl UploadScheduler<'_> {
     /// Whether enough data is staged to start an upload immediately.
     fn has_large_backlog(&self) -> bool {
         let held = self.volume.uploads.lock().held.as_ref().map_or(0, |held| held.bytes);
-        self.volume.view().overlay.staging.as_ref().is_some_and(|staging| staging.bytes() >= held + PLENTY)
+        self.volume.view().overlay.staging.as_ref().is_some_and(|staging| staging.bytes() >= held + LARGE_BACKLOG_BYTES)
     }
 
     fn finish_overdue(&self) {
@@ -52,15 +52,15 @@ impl UploadScheduler<'_> {
     pub(in crate::volume) async fn write_behind(&self) {
         let mut synced = self.volume.view().overlay.staging.as_ref().map_or(0, Staging::position);
         loop {
-            self.volume.growing.notified().await;
+            self.volume.write_admitted.notified().await;
             tokio::time::sleep(WRITE_BEHIND_DELAY).await;
-            let Some(position) = self.volume.position() else { continue };
+            let Some(position) = self.volume.staged_position() else { continue };
             if position < synced + WRITE_BEHIND_BYTES {
                 continue;
             }
             synced = position;
             if self.has_large_backlog() {
-                self.volume.pressed.notify_waiters();
+                self.volume.upload_requested.notify_waiters();
             }
             if let Err(error) = self.volume.sync().await {
                 self.volume.notifier.disk_failed(&error);
@@ -89,9 +89,10 @@ impl UploadScheduler<'_> {
         let mut last_change = Instant::now();
         self.finish_overdue();
         while !self.has_large_backlog() {
-            let is_requested = tokio::time::timeout(POLL_INTERVAL, self.volume.pressed.notified()).await.is_ok();
+            let is_requested =
+                tokio::time::timeout(POLL_INTERVAL, self.volume.upload_requested.notified()).await.is_ok();
             self.finish_overdue();
-            let position = self.volume.news();
+            let position = self.volume.unhandled_position();
             let now = Instant::now();
             if self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry) {
                 return;

@@ -1,7 +1,7 @@
 //! The *base* is the committed state below a mount's changes: the vault's files, plus a virtual folder for each
 //! snapshot and for each earlier version of the live files.
 //!
-//! Searches never wait. One that needs a tree node returns an `Interruption`, and [`Base::load`] fetches the node.
+//! Searches never wait. One that needs a tree node returns an `Interruption`, and [`BaseState::load`] fetches the node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::versions::Versions;
+use super::versions::FileHistory;
 use crate::dates;
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State, is_loss, latest};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
-use crate::vault::tree::{Absent, Detail, Loaded, Root};
+use crate::vault::tree::{EntryDetail, PinnedNodes, Root, UnloadedNode};
 use crate::volume::VolumeError;
-use crate::volume::staging::Origin;
+use crate::volume::staging::DraftOrigin;
 
 /// The key of the folder of snapshots. No file can have it.
 pub(super) const SNAPSHOTS: &[u8] = b"\0/";
@@ -30,26 +30,26 @@ const ID_DIGITS: usize = 8;
 
 /// Why an operation on the view did not finish. It has changed nothing.
 #[derive(Debug)]
-pub enum Stop {
+pub enum Interruption {
     /// The operation fails with this error.
     Refused(VolumeError),
     /// The staging's disk failed.
     Disk(io::Error),
     /// The operation must be retried after this tree node has been fetched.
-    Needs(Box<Absent>),
+    NeedsTreeNode(Box<UnloadedNode>),
     /// The operation must be retried after the list of earlier versions has been loaded.
     NeedsVersions,
     /// A tree node is lost. The value is the first key after it, if there is one.
-    Lost(Option<Bytes>),
+    LostTreeNode(Option<Bytes>),
 }
 
-impl From<VolumeError> for Stop {
+impl From<VolumeError> for Interruption {
     fn from(refusal: VolumeError) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<io::Error> for Stop {
+impl From<io::Error> for Interruption {
     fn from(error: io::Error) -> Self {
         Self::Disk(error)
     }
@@ -57,16 +57,16 @@ impl From<io::Error> for Stop {
 
 /// The tree nodes that have been fetched, or found to be lost, for one request.
 #[derive(Default)]
-pub struct Nodes {
-    loaded: Loaded,
-    lost: Vec<Absent>,
+pub struct TreeNodes {
+    loaded: PinnedNodes,
+    lost: Vec<UnloadedNode>,
     /// The history was loaded for this request, so it does not expire during it.
     pub(in crate::volume) has_versions: bool,
 }
 
 /// A committed state of the vault, with its snapshots as folders.
 #[derive(Clone)]
-pub struct Base {
+pub struct BaseState {
     pub(in crate::volume) state: State,
     pub(in crate::volume) reader: Reader,
     /// Each snapshot's files and time in milliseconds, by the key of its folder.
@@ -74,15 +74,15 @@ pub struct Base {
     /// The tree that `snapshots` was read from.
     listed: Root,
     /// The earlier versions of the live files; `None` until a program has asked for them.
-    versions: Option<Arc<Versions>>,
+    versions: Option<Arc<FileHistory>>,
 }
 
 /// Returns the smallest key that is greater than `key`.
-pub(super) fn after(key: &[u8]) -> Bytes {
+pub(super) fn next_key(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
 
-impl Base {
+impl BaseState {
     /// Creates a base from a state. It reuses the snapshot list of the base `before` if that has not changed.
     pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
         let versions = before.and_then(|old| old.versions.clone());
@@ -101,7 +101,7 @@ impl Base {
     }
 
     /// Returns a copy of this base with the given history.
-    pub(in crate::volume) fn with_versions(&self, versions: Versions) -> Self {
+    pub(in crate::volume) fn with_versions(&self, versions: FileHistory) -> Self {
         let mut base = self.clone();
         show_history(Arc::make_mut(&mut base.snapshots), Some(&versions), self.state.committed_ms);
         Self { versions: Some(Arc::new(versions)), ..base }
@@ -136,14 +136,23 @@ impl Base {
 
     /// Returns the first entry whose key is at least `from`, within the tree that `from` belongs to. The folders of the
     /// snapshots, without their contents, count as one tree.
-    pub(super) fn seek(&self, nodes: &mut Nodes, from: &[u8], detail: Detail) -> Result<Option<Origin>, Stop> {
-        let are_known = nodes.has_versions || self.versions.as_ref().is_some_and(|versions| versions.fit(&self.state));
+    pub(super) fn seek(
+        &self,
+        nodes: &mut TreeNodes,
+        from: &[u8],
+        detail: EntryDetail,
+    ) -> Result<Option<DraftOrigin>, Interruption> {
+        let are_known =
+            nodes.has_versions || self.versions.as_ref().is_some_and(|versions| versions.is_valid_for(&self.state));
         if from.starts_with(HISTORY) && from != HISTORY && !are_known {
-            return Err(Stop::NeedsVersions);
+            return Err(Interruption::NeedsVersions);
         }
         // The current live set does not cover chunks that only the history refers to.
-        let origin =
-            |key, entry| Origin { key, live_set: self.state.live_set.filter(|_| !from.starts_with(HISTORY)), entry };
+        let origin = |key, entry| DraftOrigin {
+            key,
+            live_set: self.state.live_set.filter(|_| !from.starts_with(HISTORY)),
+            entry,
+        };
         let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
         let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
             None => (&b""[..], &self.state.root),
@@ -159,13 +168,15 @@ impl Base {
         let whole = |key: Bytes| if folder.is_empty() { key } else { [folder, &key].concat().into() };
         match self.reader.seek(&mut nodes.loaded, root, &from[folder.len()..], detail) {
             Ok(found) => Ok(found.map(|(key, entry)| origin(whole(key), entry))),
-            Err(node) if nodes.lost.contains(&node) => Err(Stop::Lost(node.last.map(|last| after(&whole(last))))),
-            Err(node) => Err(Stop::Needs(node)),
+            Err(node) if nodes.lost.contains(&node) => {
+                Err(Interruption::LostTreeNode(node.last.map(|last| next_key(&whole(last)))))
+            }
+            Err(node) => Err(Interruption::NeedsTreeNode(node)),
         }
     }
 
     /// Fetches a tree node. If it cannot be read, it counts as lost for this request.
-    pub(in crate::volume) async fn load(&self, nodes: &mut Nodes, node: Absent) -> Result<(), SessionError> {
+    pub(in crate::volume) async fn load(&self, nodes: &mut TreeNodes, node: UnloadedNode) -> Result<(), SessionError> {
         let loaded = self.reader.load_node(&mut nodes.loaded, &node).await;
         if loaded.as_ref().is_err_and(is_loss) {
             nodes.lost.push(node);
@@ -176,7 +187,7 @@ impl Base {
 
 /// Adds a folder `history/DATE/` for each version, with milliseconds if a second has several. `history/` itself exists
 /// even before the versions are loaded.
-fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: Option<&Versions>, changed_ms: u64) {
+fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: Option<&FileHistory>, changed_ms: u64) {
     folders.retain(|folder, _| !folder.starts_with(HISTORY));
     folders.insert(HISTORY.into(), (None, changed_ms));
     let mut last = None;

@@ -3,26 +3,26 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::base::{SNAPSHOTS, Stop};
-use super::inodes::{Link, ROOT};
-use super::{Held, View};
-use crate::session::Span;
+use super::base::{Interruption, SNAPSHOTS};
+use super::inodes::{NameStatus, ROOT};
+use super::{OpenFile, View};
+use crate::session::FileSpan;
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MIN};
 use crate::volume::VolumeError;
-use crate::volume::staging::{Data, Draft, Edit, Fill, Origin};
+use crate::volume::staging::{Draft, DraftEdit, DraftOrigin, JournalData, RangeUpdate};
 
 /// The maximum file size in bytes, as on ext4. Even a hole costs a chunk reference for every 2 MiB.
 const SIZE_LIMIT: u64 = 16 << 40;
 
 /// What a program may do with an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
+pub enum OpenMode {
     /// It can only read.
-    Reads,
+    Read,
     /// It can write, and perhaps read.
-    Writes,
+    Write,
     /// It has created the file, and can only write.
-    Fills,
+    CreateWriteOnly,
 }
 
 fn range(offset: u64, len: u64) -> Result<Range<u64>, VolumeError> {
@@ -43,40 +43,45 @@ impl View {
     ///
     /// Returns whether the handle is a *stream*: the kernel should neither cache its bytes nor read ahead. Most
     /// files are read once, or only at their start, and the kernel's read-ahead would then fetch a second chunk.
-    pub fn open(&mut self, ino: u64, access: Access) -> Result<bool, Stop> {
+    pub fn open(&mut self, ino: u64, access: OpenMode) -> Result<bool, Interruption> {
         let (key, draft) = self.resolve(ino)?;
-        let is_past = self.is_past(ino, key.as_deref());
-        if access != Access::Reads && (is_past || self.overlay.staging.is_none()) {
+        let is_in_snapshot = self.is_in_snapshot(ino, key.as_deref());
+        if access != OpenMode::Read && (is_in_snapshot || self.overlay.staging.is_none()) {
             return Err(VolumeError::ReadOnly.into());
         }
         let is_unused = self.inodes.get(ino).is_some_and(|inode| {
-            inode.was_used |= access != Access::Reads;
+            inode.was_used |= access != OpenMode::Read;
             !inode.was_used
         });
         let is_stream = is_unused && draft.size > CHUNK_MIN as u64;
         // A second reference to a staged draft would make the next write copy it.
         let draft = Some(draft).filter(|draft| draft.id == 0);
-        let is_filled = access == Access::Fills;
-        let held = self.held.entry(ino).or_insert(Held { draft, is_past, is_filled, ..Held::default() });
+        let is_write_only = access == OpenMode::CreateWriteOnly;
+        let held = self.open_files.entry(ino).or_insert(OpenFile {
+            draft,
+            is_in_snapshot,
+            is_write_only,
+            ..OpenFile::default()
+        });
         held.handles += 1;
-        held.writers += u64::from(access != Access::Reads);
-        let is_stream = is_stream || held.is_filled;
+        held.writers += u64::from(access != OpenMode::Read);
+        let is_stream = is_stream || held.is_write_only;
         if let Some(key) = key
-            && access != Access::Reads
+            && access != OpenMode::Read
         {
-            self.note_journal(ino, &key);
+            self.mark_database_journal(ino, &key);
         }
         Ok(is_stream)
     }
 
     /// Releases a handle that was opened with this `access`.
-    pub(in crate::volume) fn close(&mut self, ino: u64, access: Access) {
-        let Some(held) = self.held.get_mut(&ino) else { return };
+    pub(in crate::volume) fn close(&mut self, ino: u64, access: OpenMode) {
+        let Some(held) = self.open_files.get_mut(&ino) else { return };
         held.handles = held.handles.saturating_sub(1);
-        held.writers = held.writers.saturating_sub(u64::from(access != Access::Reads));
-        let was_last_writer = access != Access::Reads && held.writers == 0;
-        if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
-            self.held.remove(&ino);
+        held.writers = held.writers.saturating_sub(u64::from(access != OpenMode::Read));
+        let was_last_writer = access != OpenMode::Read && held.writers == 0;
+        if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != NameStatus::Removed) {
+            self.open_files.remove(&ino);
         }
         if !was_last_writer {
             return;
@@ -88,8 +93,11 @@ impl View {
     }
 
     /// Whether an inode, whose key is `key`, belongs to a snapshot.
-    pub(super) fn is_past(&self, ino: u64, key: Option<&[u8]>) -> bool {
-        key.map_or_else(|| self.held.get(&ino).is_some_and(|held| held.is_past), |key| key.starts_with(SNAPSHOTS))
+    pub(super) fn is_in_snapshot(&self, ino: u64, key: Option<&[u8]>) -> bool {
+        key.map_or_else(
+            || self.open_files.get(&ino).is_some_and(|held| held.is_in_snapshot),
+            |key| key.starts_with(SNAPSHOTS),
+        )
     }
 
     /// Returns where the bytes of a range are, and the origin that has the stored ones.
@@ -97,7 +105,7 @@ impl View {
         &mut self,
         ino: u64,
         range: Range<u64>,
-    ) -> Result<(Vec<Span<Data>>, Arc<Origin>), Stop> {
+    ) -> Result<(Vec<FileSpan<JournalData>>, Arc<DraftOrigin>), Interruption> {
         let (_, draft) = self.resolve(ino)?;
         if let Some(inode) = self.inodes.get(ino) {
             inode.was_used |= range.end > CHUNK_FIRST as u64;
@@ -109,33 +117,34 @@ impl View {
     pub(super) fn edit<'a>(
         &mut self,
         ino: u64,
-        make: impl FnOnce(&Self, &Draft) -> Result<Option<Edit<'a>>, VolumeError>,
-    ) -> Result<(), Stop> {
+        make: impl FnOnce(&Self, &Draft) -> Result<Option<DraftEdit<'a>>, VolumeError>,
+    ) -> Result<(), Interruption> {
         let (mut key, mut draft) = self.resolve(ino)?;
-        if self.overlay.staging.is_none() || self.is_past(ino, key.as_deref()) {
+        if self.overlay.staging.is_none() || self.is_in_snapshot(ino, key.as_deref()) {
             return Err(VolumeError::ReadOnly.into());
         }
         let Some(edit) = make(self, &draft)? else { return Ok(()) };
-        let is_content = !matches!(edit, Edit::Describe(_));
+        let is_content = !matches!(edit, DraftEdit::SetMetadata(_));
         if let Some(named) = &key
             && self.overlay.stage_retained(named)?
         {
             (key, draft) = self.resolve(ino)?;
         }
-        if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
-            key = Some(self.rescue(ino, draft.clone())?);
+        if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != NameStatus::Removed) {
+            key = Some(self.restore_name(ino, draft.clone())?);
         }
         let now_ms = self.overlay.now_ms();
         let staging = self.overlay.staging.as_mut().ok_or(VolumeError::ReadOnly)?;
         match (key, edit) {
-            (_, Edit::Describe(metadata)) if ino == ROOT => Arc::make_mut(&mut self.top).metadata = metadata,
+            (_, DraftEdit::SetMetadata(metadata)) if ino == ROOT => Arc::make_mut(&mut self.root).metadata = metadata,
             (Some(key), edit) => {
                 staging.edit(key, draft, edit, now_ms)?;
-                self.held.entry(ino).and_modify(|held| held.draft = None);
+                self.open_files.entry(ino).and_modify(|held| held.draft = None);
             }
             (None, edit) => {
                 drop(draft);
-                let held = self.held.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(VolumeError::Stale)?;
+                let held =
+                    self.open_files.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(VolumeError::Stale)?;
                 staging.edit_unnamed(Arc::make_mut(held), edit)?;
             }
         }
@@ -143,30 +152,36 @@ impl View {
     }
 
     /// Stages a write.
-    pub fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
+    pub fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Interruption> {
         let range = range(offset, bytes.len() as u64)?;
         let now_ns = self.overlay.now_ns;
-        self.edit(ino, |_, draft| Ok(Some(Edit::Write(Fill { size: draft.size.max(range.end), range, now_ns }, bytes))))
+        self.edit(ino, |_, draft| {
+            Ok(Some(DraftEdit::Write(RangeUpdate { size: draft.size.max(range.end), range, now_ns }, bytes)))
+        })
     }
 
-    pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Stop> {
+    pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Interruption> {
         let size = range(0, size)?.end;
         let now_ns = self.overlay.now_ns;
-        let fill = Fill { range: size..u64::MAX, size, now_ns };
+        let fill = RangeUpdate { range: size..u64::MAX, size, now_ns };
         self.edit(ino, |view, draft| {
             let begins_version = (size < draft.size || size == 0) && view.is_being_replaced(ino);
-            Ok(Some(if begins_version { Edit::Replace(fill) } else { Edit::Zero(fill) }))
+            Ok(Some(if begins_version { DraftEdit::Replace(fill) } else { DraftEdit::Zero(fill) }))
         })
     }
 
     /// Extends a file or zeroes a range. It reserves no space.
-    pub fn allocate(&mut self, ino: u64, offset: u64, len: u64, how: Allocation) -> Result<(), Stop> {
+    pub fn allocate(&mut self, ino: u64, offset: u64, len: u64, how: Allocation) -> Result<(), Interruption> {
         let range = range(offset, len)?;
         let now_ns = self.overlay.now_ns;
         self.edit(ino, |_, draft| {
             let size = if how.keeps_size { draft.size } else { draft.size.max(range.end) };
             let range = if how.zeroes { range } else { 0..0 };
-            Ok((size != draft.size || !range.is_empty()).then_some(Edit::Zero(Fill { range, size, now_ns })))
+            Ok((size != draft.size || !range.is_empty()).then_some(DraftEdit::Zero(RangeUpdate {
+                range,
+                size,
+                now_ns,
+            })))
         })
     }
 }

@@ -15,36 +15,36 @@ use super::View;
 use super::overlay::{EmptyRanges, Overlay};
 use crate::file_group::FileGroup;
 use crate::vault::path;
-use crate::volume::staging::{Change, Put};
+use crate::volume::staging::{StagedChange, StagedPut};
 
 impl View {
     /// Returns the groups of possible databases that are open for writing. SQLite opens them that way even to read.
     pub(in crate::volume) fn open_groups(&self) -> BTreeSet<FileGroup> {
-        let writable = self.held.iter().filter(|(_, held)| held.writers > 0);
+        let writable = self.open_files.iter().filter(|(_, held)| held.writers > 0);
         let keys = writable.filter_map(|(ino, _)| self.key(*ino));
         keys.filter_map(|key| FileGroup::of(&key).filter(|group| *group == FileGroup::Database(key))).collect()
     }
 
     pub(in crate::volume) fn is_open_group(&self, group: &FileGroup) -> bool {
         let FileGroup::Database(database) = group else { return false };
-        self.inodes.at(database).and_then(|ino| self.held.get(&ino)).is_some_and(|held| held.writers > 0)
+        self.inodes.at(database).and_then(|ino| self.open_files.get(&ino)).is_some_and(|held| held.writers > 0)
     }
 
     /// Keeps showing a staged member that a commit has dropped in favour of another computer's.
-    pub(super) fn retain_again(&mut self, key: Bytes, change: Change) {
-        self.overlay.retain(Put::of(key.clone(), change.based, change.shown().cloned()));
-        if let Some(held) = self.inodes.at(&key).and_then(|ino| self.held.get_mut(&ino)) {
+    pub(super) fn retain_again(&mut self, key: Bytes, change: StagedChange) {
+        self.overlay.retain(StagedPut::new(key.clone(), change.base_version, change.visible_draft().cloned()));
+        if let Some(held) = self.inodes.at(&key).and_then(|ino| self.open_files.get_mut(&ino)) {
             held.draft = self.overlay.retained[&key].draft.clone();
         }
     }
 
     /// Called when a file is opened for writing. If it is the journal of an open database, marks both as SQLite's.
-    pub(super) fn note_journal(&mut self, ino: u64, key: &Bytes) {
+    pub(super) fn mark_database_journal(&mut self, ino: u64, key: &Bytes) {
         let Some(group) = FileGroup::of(key).filter(|group| group.root() != key && self.is_open_group(group)) else {
             return;
         };
         for member in self.inodes.at(group.root()).into_iter().chain([ino]) {
-            self.held.entry(member).and_modify(|held| held.is_database = true);
+            self.open_files.entry(member).and_modify(|held| held.is_database = true);
         }
     }
 
@@ -66,7 +66,7 @@ impl Overlay {
     }
 
     /// Keeps showing a member of an open database, unless it is retained already.
-    pub(in crate::volume) fn retain(&mut self, mut member: Put) {
+    pub(in crate::volume) fn retain(&mut self, mut member: StagedPut) {
         if let Some(draft) = &mut member.draft {
             Arc::make_mut(draft).id = 0;
         }

@@ -12,7 +12,7 @@ use crate::file_group::FileGroup;
 
 impl View {
     pub(in crate::volume) fn revoke(&mut self, ino: u64) {
-        self.held.remove(&ino);
+        self.open_files.remove(&ino);
     }
 
     /// Revokes the open files that are at `path`, or were there until they were removed or replaced.
@@ -22,7 +22,7 @@ impl View {
             |key: &Bytes| path.covers(key) || FileGroup::of(key).is_some_and(|group| path.covers(group.root()));
         let retained: BTreeSet<Bytes> = self.overlay.retained.keys().filter(|key| is_erased(key)).cloned().collect();
         self.overlay.retained.retain(|key, _| !retained.contains(key));
-        for ino in Vec::from_iter(self.held.keys().copied()) {
+        for ino in Vec::from_iter(self.open_files.keys().copied()) {
             if self.inodes.last_key(ino).is_some_and(|key| path.covers(&key) || retained.contains(&key)) {
                 self.revoke(ino);
             }

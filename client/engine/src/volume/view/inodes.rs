@@ -10,14 +10,14 @@ use std::ops::Deref;
 use bytes::Bytes;
 
 use crate::vault::path::PATH_LIMIT;
-use crate::volume::staging::Version;
+use crate::volume::staging::ContentVersion;
 
 /// The inode number of the root folder.
 pub(in crate::volume) const ROOT: u64 = 1;
 
 /// Whether an inode's name still leads to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Link {
+pub(super) enum NameStatus {
     Named,
     /// It was removed through this mount.
     Removed,
@@ -59,8 +59,8 @@ pub(super) struct Inode {
     pub(super) parent: u64,
     pub(super) name: Name,
     /// The content that the kernel's cached pages belong to. Different content gets a different inode.
-    pub(super) version: Version,
-    pub(super) link: Link,
+    pub(super) version: ContentVersion,
+    pub(super) link: NameStatus,
     /// The file was opened for writing, or read beyond its first chunk.
     pub(super) was_used: bool,
     /// The kernel's lookup count. Once it saturates, the inode is never freed.
@@ -90,7 +90,9 @@ impl Inodes {
     pub(super) fn named(&self, parent: u64, name: &[u8]) -> Option<u64> {
         let usual = usual_number(parent, name);
         match self.by_number.get(&usual) {
-            Some(inode) if inode.link == Link::Named && inode.parent == parent && *inode.name == *name => Some(usual),
+            Some(inode) if inode.link == NameStatus::Named && inode.parent == parent && *inode.name == *name => {
+                Some(usual)
+            }
             _ if self.displaced.is_empty() => None,
             _ => self.displaced.get(&(parent, name.into())).copied(),
         }
@@ -107,10 +109,10 @@ impl Inodes {
         let mut parts: Vec<&[u8]> = Vec::new();
         while number != ROOT {
             let inode = self.by_number.get(&number)?;
-            if inode.link != Link::Named || parts.len() > 2 * PATH_LIMIT {
+            if inode.link != NameStatus::Named || parts.len() > 2 * PATH_LIMIT {
                 return None;
             }
-            parts.extend([if inode.version == Version::FOLDER { &b"/"[..] } else { b"" }, &inode.name]);
+            parts.extend([if inode.version == ContentVersion::FOLDER { &b"/"[..] } else { b"" }, &inode.name]);
             number = inode.parent;
         }
         parts.push(top);
@@ -130,7 +132,7 @@ impl Inodes {
         Some(names.join(&b'/').into())
     }
     /// Returns the inode for this name and version, creating it if necessary, and increments its lookup count.
-    pub(super) fn remember(&mut self, parent: u64, name: &[u8], version: Version) -> u64 {
+    pub(super) fn remember(&mut self, parent: u64, name: &[u8], version: ContentVersion) -> u64 {
         if let Some(number) = self.named(parent, name)
             && let Some(inode) = self.get(number)
         {
@@ -138,14 +140,14 @@ impl Inodes {
                 inode.lookups = inode.lookups.saturating_add(1);
                 return number;
             }
-            self.unname(number, Link::Superseded);
+            self.detach_name(number, NameStatus::Superseded);
         }
         let mut number = usual_number(parent, name);
         while self.by_number.contains_key(&number) {
             number += 1;
         }
         let none = Name::Short(0, [0; MAX_INLINE_NAME]);
-        let inode = Inode { parent, name: none, version, link: Link::Removed, was_used: false, lookups: 1 };
+        let inode = Inode { parent, name: none, version, link: NameStatus::Removed, was_used: false, lookups: 1 };
         self.by_number.insert(number, inode);
         self.rename(number, parent, name);
         number
@@ -154,19 +156,19 @@ impl Inodes {
     /// Gives an inode a name. An inode that had this name counts as superseded.
     pub(super) fn rename(&mut self, number: u64, parent: u64, name: &[u8]) {
         for old in self.named(parent, name).into_iter().chain([number]) {
-            self.unname(old, Link::Superseded);
+            self.detach_name(old, NameStatus::Superseded);
         }
         let Some(inode) = self.get(number) else { return };
         inode.parent = parent;
         inode.name = name.into();
-        inode.link = Link::Named;
+        inode.link = NameStatus::Named;
         if number != usual_number(parent, name) {
             self.displaced.insert((parent, name.into()), number);
         }
     }
 
-    pub(super) fn unname(&mut self, number: u64, why: Link) {
-        if let Some(inode) = self.by_number.get_mut(&number).filter(|inode| inode.link == Link::Named) {
+    pub(super) fn detach_name(&mut self, number: u64, why: NameStatus) {
+        if let Some(inode) = self.by_number.get_mut(&number).filter(|inode| inode.link == NameStatus::Named) {
             inode.link = why;
             self.displaced.remove(&(inode.parent, inode.name[..].into()));
         }
@@ -179,7 +181,7 @@ impl Inodes {
         if inode.lookups > 0 {
             return false;
         }
-        self.unname(number, Link::Removed);
+        self.detach_name(number, NameStatus::Removed);
         self.by_number.remove(&number).is_some()
     }
 }
@@ -198,15 +200,15 @@ mod tests {
     #[test]
     fn a_number_follows_its_file_and_other_content_gets_another() {
         let mut inodes = Inodes::default();
-        let [old, new] = ["old", "new"].map(|to| Version::of(&Entry::symlink(to)));
-        let folder = inodes.remember(ROOT, b"a", Version::FOLDER);
+        let [old, new] = ["old", "new"].map(|to| ContentVersion::of(&Entry::symlink(to)));
+        let folder = inodes.remember(ROOT, b"a", ContentVersion::FOLDER);
         let file = inodes.remember(folder, b"f", old);
         inodes.rename(folder, ROOT, b"b");
         assert_eq!(
             (inodes.key(b"", file), inodes.at(b"b/f"), inodes.at(b"a/")),
             (Some("b/f".into()), Some(file), None)
         );
-        assert_ne!(inodes.remember(ROOT, b"a", Version::FOLDER), folder);
+        assert_ne!(inodes.remember(ROOT, b"a", ContentVersion::FOLDER), folder);
 
         assert_eq!(inodes.remember(folder, b"f", old), file);
         let other = inodes.remember(folder, b"f", new);

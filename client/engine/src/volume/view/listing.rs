@@ -4,14 +4,14 @@
 
 use bytes::Bytes;
 
-use super::base::{Stop, after};
+use super::base::{Interruption, next_key};
 use super::inodes::{ROOT, usual_number};
-use super::overlay::{Met, Overlay, implied};
-use super::stat::shown;
+use super::overlay::{Overlay, ScanItem, implied_folder};
+use super::stat::visible_kind;
 use super::{Stat, View};
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 use crate::vault::path;
-use crate::vault::tree::Detail;
+use crate::vault::tree::EntryDetail;
 use crate::volume::VolumeError;
 
 /// The offset after `.` and `..`.
@@ -25,14 +25,14 @@ const MAX_NAMES_PER_REPLY: u64 = 1024;
 const SHORT_REPLY_NAMES: u64 = 32;
 
 /// After a program has looked up a file, this many folders are listed without that cut.
-pub(super) const WATCHED_FOLDERS: u8 = 64;
+pub(super) const FULL_STAT_FOLDERS: u8 = 64;
 
 /// The longest name that the kernel accepts, in bytes. A longer one would fail its whole folder's listing.
 const NAME_LIMIT: usize = 1024;
 
 /// The position of an open folder's listing.
 #[derive(Default)]
-pub(super) struct Cursor {
+pub(super) struct ListCursor {
     /// The offsets in the last reply, each with the relative key at which the listing resumes. The kernel may resume
     /// from any of them.
     resume_points: Vec<(u64, Bytes)>,
@@ -41,7 +41,7 @@ pub(super) struct Cursor {
 }
 
 /// One request for names.
-pub struct Listing {
+pub struct ListRequest {
     ino: u64,
     handle: u64,
     /// The request is for the names after this offset.
@@ -52,7 +52,7 @@ pub struct Listing {
     with_attributes: bool,
 }
 
-impl Listing {
+impl ListRequest {
     /// Creates a request for the names after `offset` in the folder `ino`.
     pub fn new(ino: u64, handle: u64, offset: u64, with_attributes: bool) -> Self {
         Self { ino, handle, start: offset, returned: offset, with_attributes }
@@ -64,7 +64,7 @@ impl Listing {
 }
 
 /// One name of a listing.
-pub struct Line<'a> {
+pub struct DirEntry<'a> {
     /// The offset from which a listing resumes after this name.
     pub offset: u64,
     /// The file's name.
@@ -78,16 +78,16 @@ impl View {
     /// If part of the folder is lost, the other names are followed by an error, so the listing does not look complete.
     pub(in crate::volume) fn list(
         &mut self,
-        listing: &mut Listing,
-        add: &mut dyn FnMut(Line<'_>) -> bool,
-    ) -> Result<(), Stop> {
-        let Listing { ino, handle, start, returned: offset, with_attributes } = *listing;
+        listing: &mut ListRequest,
+        add: &mut dyn FnMut(DirEntry<'_>) -> bool,
+    ) -> Result<(), Interruption> {
+        let ListRequest { ino, handle, start, returned: offset, with_attributes } = *listing;
         let Some(folder) = self.key(ino) else { return Ok(()) };
         let parent = self.inodes.get(ino).map_or(ROOT, |inode| inode.parent);
-        let blank = self.stat_of(ino, Some(&folder), &self.top);
+        let blank = self.stat_of(ino, Some(&folder), &self.root);
         for (at, name, ino) in [(1, ".", ino), (OFFSET_AFTER_DOTS, "..", parent)] {
             let stat = Stat { ino, ..blank };
-            if at > offset && add(Line { offset: at, name: name.as_bytes(), stat }) {
+            if at > offset && add(DirEntry { offset: at, name: name.as_bytes(), stat }) {
                 return Ok(());
             }
             listing.returned = offset.max(at);
@@ -99,11 +99,14 @@ impl View {
         let (mut at, mut from) =
             resumed.map_or((OFFSET_AFTER_DOTS, Bytes::from_static(b"\x01")), |(at, from)| (*at, from.clone()));
         if offset == 0 {
-            self.watched = self.watched.saturating_sub(1);
+            self.full_stat_folders = self.full_stat_folders.saturating_sub(1);
         }
-        let limit =
-            if with_attributes && start == 0 && self.watched == 0 { SHORT_REPLY_NAMES } else { MAX_NAMES_PER_REPLY };
-        let detail = if with_attributes { Detail::Whole } else { Detail::Kind };
+        let limit = if with_attributes && start == 0 && self.full_stat_folders == 0 {
+            SHORT_REPLY_NAMES
+        } else {
+            MAX_NAMES_PER_REPLY
+        };
+        let detail = if with_attributes { EntryDetail::Whole } else { EntryDetail::Kind };
 
         let ended = loop {
             if at <= start {
@@ -122,12 +125,12 @@ impl View {
             }
             let name = path::name(&key);
             let stat = if with_attributes {
-                self.remember(ino, (key.clone(), item.draft()))
+                self.register_lookup(ino, (key.clone(), item.into_draft()))
             } else {
                 let number = self.inodes.named(ino, name).unwrap_or_else(|| usual_number(ino, name));
-                Stat { ino: number, kind: shown(item.kind()).unwrap_or(Kind::File), ..blank }
+                Stat { ino: number, kind: visible_kind(item.kind()).unwrap_or(EntryKind::File), ..blank }
             };
-            if at - start > limit || add(Line { offset: at, name, stat }) {
+            if at - start > limit || add(DirEntry { offset: at, name, stat }) {
                 self.forget(stat.ino, with_attributes.into());
                 break Ok(());
             }
@@ -150,12 +153,12 @@ impl Overlay {
         folder: &[u8],
         from: &mut Bytes,
         is_incomplete: &mut bool,
-        detail: Detail,
-    ) -> Result<Option<(Bytes, Met)>, Stop> {
+        detail: EntryDetail,
+    ) -> Result<Option<(Bytes, ScanItem)>, Interruption> {
         loop {
-            let (key, item) = match self.meet(folder, [folder, from].concat().into(), detail) {
+            let (key, item) = match self.seek(folder, [folder, from].concat().into(), detail) {
                 Ok(Some(found)) => found,
-                Err(Stop::Lost(next)) => {
+                Err(Interruption::LostTreeNode(next)) => {
                     *is_incomplete = true;
                     let Some(next) = next.filter(|next| next.starts_with(folder)) else { return Ok(None) };
                     *from = next.slice(folder.len()..);
@@ -165,12 +168,12 @@ impl Overlay {
             };
             let slash = key[folder.len()..].iter().position(|byte| *byte == b'/');
             let child = slash.map_or(key.clone(), |slash| key.slice(..=folder.len() + slash));
-            let item = if child == key { item } else { Met::Staged(implied()) };
+            let item = if child == key { item } else { ScanItem::Staged(implied_folder()) };
             let within = &child[folder.len()..];
-            *from = slash.and_then(|_| path::after_prefix(within)).unwrap_or_else(|| after(within));
+            *from = slash.and_then(|_| path::after_prefix(within)).unwrap_or_else(|| next_key(within));
             let name = path::name(within);
             let is_valid = !matches!(name, b"" | b"." | b"..") && name.len() <= NAME_LIMIT && !name.contains(&0);
-            if is_valid && shown(item.kind()).is_some() && !self.is_hidden(&child) {
+            if is_valid && visible_kind(item.kind()).is_some() && !self.is_hidden(&child) {
                 return Ok(Some((child, item)));
             }
         }

@@ -7,19 +7,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::base::{SNAPSHOTS, Stop, after};
-use super::inodes::{Link, ROOT};
+use super::base::{Interruption, SNAPSHOTS, next_key};
+use super::inodes::{NameStatus, ROOT};
 use super::overlay::Overlay;
 use super::stat::{Caller, SETGID, permissions, stored_mode};
-use super::{Access, Found, Held, NAME_MAX, Stat, View};
-use crate::vault::entry::{Entry, Kind};
-use crate::vault::merge::{Conflict, Side, copy_name};
+use super::{KeyedDraft, NAME_MAX, OpenFile, OpenMode, Stat, View};
+use crate::vault::entry::{Entry, EntryKind};
+use crate::vault::merge::{Conflict, MergeSide, copy_name};
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::volume::VolumeError;
-use crate::volume::staging::{Draft, Put};
+use crate::volume::staging::{Draft, StagedPut};
 
 /// A request to create a file, folder, symlink, pipe or socket.
-pub struct New {
+pub struct NewEntry {
     /// The inode of the parent folder.
     pub parent: u64,
     /// The name in that folder.
@@ -30,18 +30,18 @@ pub struct New {
     pub caller: Caller,
 }
 
-fn key_for(folder: &[u8], name: &[u8], kind: Kind) -> Result<Bytes, VolumeError> {
-    let key = [folder, name, if kind == Kind::Dir { b"/" } else { b"" }].concat();
+fn key_for(folder: &[u8], name: &[u8], kind: EntryKind) -> Result<Bytes, VolumeError> {
+    let key = [folder, name, if kind == EntryKind::Dir { b"/" } else { b"" }].concat();
     if name.len() > NAME_MAX || key.len() > PATH_LIMIT { Err(VolumeError::NameTooLong) } else { Ok(key.into()) }
 }
 
-fn removal((key, draft): &Found) -> Put {
-    Put::of(key.clone(), Some(draft.version), None)
+fn removal((key, draft): &KeyedDraft) -> StagedPut {
+    StagedPut::new(key.clone(), Some(draft.version), None)
 }
 
 impl View {
     /// Resolves a folder whose entries are about to change. Fails if it is in a snapshot or has been removed.
-    fn parent(&mut self, ino: u64) -> Result<Found, Stop> {
+    fn parent(&mut self, ino: u64) -> Result<KeyedDraft, Interruption> {
         match self.resolve(ino)? {
             (Some(key), _) if key.starts_with(SNAPSHOTS) => Err(VolumeError::ReadOnly.into()),
             (Some(key), draft) => Ok((key, draft)),
@@ -50,49 +50,58 @@ impl View {
     }
 
     /// Stages the puts, and new times for the folders that they change.
-    fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
+    fn stage(
+        &mut self,
+        mut puts: Vec<StagedPut>,
+        folders: impl IntoIterator<Item = KeyedDraft>,
+    ) -> Result<(), Interruption> {
         let top = self.touch_folders(&mut puts, folders);
         for put in &puts {
             self.overlay.stage_retained(&put.key)?;
             if !self.overlay.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
-                self.overlay.empty_ranges.remove(put.key.clone()..after(&put.key));
+                self.overlay.empty_ranges.remove(put.key.clone()..next_key(&put.key));
             }
         }
         let now_ms = self.overlay.now_ms();
         self.overlay.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
-        self.top = top;
+        self.root = top;
         Ok(())
     }
 
     /// Adds the puts that update the folders' times. Returns the root folder's new draft, which is never staged.
-    fn touch_folders(&self, puts: &mut Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Arc<Draft> {
-        let mut top = self.top.clone();
+    fn touch_folders(&self, puts: &mut Vec<StagedPut>, folders: impl IntoIterator<Item = KeyedDraft>) -> Arc<Draft> {
+        let mut top = self.root.clone();
         for (key, mut draft) in folders {
             Arc::make_mut(&mut draft).metadata.touch(self.overlay.now_ns);
             if key.is_empty() {
                 top = draft;
             } else {
-                puts.push(Put::of(key, Some(draft.version), Some(draft)));
+                puts.push(StagedPut::new(key, Some(draft.version), Some(draft)));
             }
         }
         top
     }
 
     /// Creates a file, folder, symlink, pipe or socket, and increments its lookup count.
-    pub fn create(&mut self, new: &New) -> Result<Stat, Stop> {
-        self.create_with(new, |key, draft| Put::of(key, None, Some(draft)))
+    pub fn create(&mut self, new: &NewEntry) -> Result<Stat, Interruption> {
+        self.create_with(new, |key, draft| StagedPut::new(key, None, Some(draft)))
     }
 
     /// Creates a file and [opens](View::open) it. If the handle can write, the file is unfinished.
-    pub fn create_open(&mut self, new: &New, access: Access) -> Result<(Stat, bool), Stop> {
+    pub fn create_open(&mut self, new: &NewEntry, access: OpenMode) -> Result<(Stat, bool), Interruption> {
         let stat = match access {
-            Access::Reads => self.create(new)?,
-            _ => self.create_with(new, |key, draft| Put { key, shown: None, draft: None, unfinished: Some(draft) })?,
+            OpenMode::Read => self.create(new)?,
+            _ => self.create_with(new, |key, draft| StagedPut {
+                key,
+                previous_version: None,
+                draft: None,
+                unfinished: Some(draft),
+            })?,
         };
         Ok((stat, self.open(stat.ino, access)?))
     }
 
-    fn create_with(&mut self, new: &New, put: fn(Bytes, Arc<Draft>) -> Put) -> Result<Stat, Stop> {
+    fn create_with(&mut self, new: &NewEntry, put: fn(Bytes, Arc<Draft>) -> StagedPut) -> Result<Stat, Interruption> {
         let (folder, folder_draft) = self.parent(new.parent)?;
         let key = key_for(&folder, &new.name, new.entry.kind)?;
         if self.overlay.find(&folder, &new.name)?.is_some() {
@@ -102,41 +111,43 @@ impl View {
         let mut draft = Draft::new(new.entry.clone());
         let inherited = permissions(&folder_draft) & SETGID;
         let group = if inherited == 0 { new.caller.gid } else { self.owner(&folder_draft).1 };
-        draft.metadata.mode = stored_mode(new.entry.mode | if new.entry.kind == Kind::Dir { inherited } else { 0 });
+        draft.metadata.mode =
+            stored_mode(new.entry.mode | if new.entry.kind == EntryKind::Dir { inherited } else { 0 });
         draft.metadata.attributes.owner = self.stored_owner(new.caller.uid, group);
         draft.metadata.touch(self.overlay.now_ns);
         let draft = Arc::new(draft);
         self.stage(vec![put(key.clone(), draft.clone())], [(folder, folder_draft)])?;
         // The kernel may still know a file of this name that another device has removed.
         if let Some(old) = self.inodes.named(new.parent, &new.name) {
-            self.inodes.unname(old, Link::Superseded);
+            self.inodes.detach_name(old, NameStatus::Superseded);
         }
-        Ok(self.remember(new.parent, (key, draft)))
+        Ok(self.register_lookup(new.parent, (key, draft)))
     }
 
     /// Removes a file, or an empty folder if `is_folder` is set.
-    pub fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Stop> {
+    pub fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Interruption> {
         let folder = self.parent(parent)?;
         let found = self.overlay.find(&folder.0, name)?.ok_or(VolumeError::NotFound)?;
-        self.overlay.may_go(&found, is_folder)?;
+        self.overlay.check_removable(&found, is_folder)?;
         self.stage(vec![removal(&found)], [folder])?;
         self.orphan(parent, found);
         Ok(())
     }
 
     /// Keeps a removed draft for programs that have it open, until the kernel forgets its inode.
-    fn orphan(&mut self, parent: u64, (key, mut draft): Found) {
+    fn orphan(&mut self, parent: u64, (key, mut draft): KeyedDraft) {
         let Some(ino) = self.inodes.named(parent, path::name(&key)) else { return };
-        self.inodes.unname(ino, Link::Removed);
+        self.inodes.detach_name(ino, NameStatus::Removed);
         if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
             Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.overlay.now_ns;
-            let held = self.held.entry(ino).or_default();
-            *held = Held { draft: Some(draft), handles: held.handles, writers: held.writers, ..Held::default() };
+            let held = self.open_files.entry(ino).or_default();
+            *held =
+                OpenFile { draft: Some(draft), handles: held.handles, writers: held.writers, ..OpenFile::default() };
         }
     }
 
     /// Renames an entry. `from` and `to` are a parent inode and a name. An existing target needs `replace`.
-    pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Stop> {
+    pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Interruption> {
         let (old_parent, old_name) = from;
         let (new_parent, new_name) = to;
         let (old_folder, old_folder_draft) = self.parent(old_parent)?;
@@ -150,7 +161,7 @@ impl View {
             Some(_) if !replace => return Err(VolumeError::Exists.into()),
             _ if source == target => return Ok(()),
             _ if is_folder && target.starts_with(&source) => return Err(VolumeError::Invalid.into()),
-            Some(replaced) => self.overlay.may_go(replaced, is_folder)?,
+            Some(replaced) => self.overlay.check_removable(replaced, is_folder)?,
             None => {}
         }
 
@@ -160,7 +171,7 @@ impl View {
             let mut puts = Vec::new();
             let top = self.touch_folders(&mut puts, folders);
             self.overlay.move_folder((source, draft), target, replaced.as_ref(), puts)?;
-            self.top = top;
+            self.root = top;
         } else {
             let puts = self.overlay.file_move((source, draft), target, replaced.as_ref());
             self.stage(puts, folders)?;
@@ -177,13 +188,13 @@ impl View {
 
     /// Gives a name back to an open file that another device has replaced or removed, because a program is writing to
     /// it. If the old name is taken, the file becomes a conflict copy.
-    pub(super) fn rescue(&mut self, ino: u64, mut draft: Arc<Draft>) -> Result<Bytes, Stop> {
+    pub(super) fn restore_name(&mut self, ino: u64, mut draft: Arc<Draft>) -> Result<Bytes, Interruption> {
         let inode = self.inodes.get(ino).ok_or(VolumeError::Stale)?;
         let parent = inode.parent;
         let name = inode.name.clone();
         let folder = self.key(parent).filter(|folder| folder.len() + name.len().max(NAME_MAX) <= PATH_LIMIT);
         let (parent, folder) = folder.map_or((ROOT, Bytes::new()), |folder| (parent, folder));
-        let ours = Side { files: None, device: self.host.clone(), time_ms: self.overlay.now_ms() };
+        let ours = MergeSide { files: None, device: self.host.clone(), time_ms: self.overlay.now_ms() };
         let path = Bytes::from([&folder[..], &name].concat());
         let mut key = path.clone();
         let mut number = 0;
@@ -192,7 +203,7 @@ impl View {
             key = copy_name(&path, &draft.origin.entry, &ours, number);
         }
         Arc::make_mut(&mut draft).id = 0;
-        self.stage(vec![Put::of(key.clone(), None, Some(draft))], [])?;
+        self.stage(vec![StagedPut::new(key.clone(), None, Some(draft))], [])?;
         self.inodes.rename(ino, parent, path::name(&key));
         if key != path {
             self.conflicts.push(Conflict { path, copy: key.clone() });
@@ -203,7 +214,7 @@ impl View {
 
 impl Overlay {
     /// Checks that an entry can be removed or replaced: it is of the expected kind and, if it is a folder, empty.
-    fn may_go(&mut self, (key, _): &Found, expects_folder: bool) -> Result<(), Stop> {
+    fn check_removable(&mut self, (key, _): &KeyedDraft, expects_folder: bool) -> Result<(), Interruption> {
         let is_folder = key.ends_with(b"/");
         let error = if key == SNAPSHOTS {
             VolumeError::ReadOnly
@@ -211,20 +222,25 @@ impl Overlay {
             VolumeError::IsFolder
         } else if !is_folder && expects_folder {
             VolumeError::NotFolder
-        } else if is_folder && self.first(key, after(key))?.is_some() {
+        } else if is_folder && self.first_draft(key, next_key(key))?.is_some() {
             VolumeError::NotEmpty
         } else {
             return Ok(());
         };
-        Err(Stop::Refused(error))
+        Err(Interruption::Refused(error))
     }
 
     /// Returns the puts that rename a file. Until an unfinished file is closed, commits publish its previous content at
     /// the target or, if it has none, the content that it replaces.
-    fn file_move(&self, (source, mut draft): Found, target: Bytes, replaced: Option<&Found>) -> Vec<Put> {
-        let removal = Put::of(source.clone(), Some(draft.version), None);
+    fn file_move(
+        &self,
+        (source, mut draft): KeyedDraft,
+        target: Bytes,
+        replaced: Option<&KeyedDraft>,
+    ) -> Vec<StagedPut> {
+        let removal = StagedPut::new(source.clone(), Some(draft.version), None);
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
-        let mut put = Put::of(target, replaced.map(|(_, old)| old.version), Some(draft));
+        let mut put = StagedPut::new(target, replaced.map(|(_, old)| old.version), Some(draft));
         if let Some(change) = self.changes().get(&source).filter(|change| change.unfinished.is_some()) {
             let staged = self.changes().get(&put.key).map(|change| change.draft.clone());
             let of_target = staged.unwrap_or_else(|| replaced.map(|(_, old)| old.clone()));

@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 
 use super::View;
-use super::base::Stop;
-use crate::vault::entry::{ENTRY_LIMIT, Kind, TARGET_LIMIT};
+use super::base::Interruption;
+use crate::vault::entry::{ENTRY_LIMIT, EntryKind, TARGET_LIMIT};
 use crate::volume::VolumeError;
-use crate::volume::settings::Shows;
-use crate::volume::staging::{Draft, Edit, Metadata};
+use crate::volume::settings::VolumeContent;
+use crate::volume::staging::{Draft, DraftEdit, DraftMetadata};
 
 const PERMISSIONS: u32 = 0o7777;
 const SETUID: u32 = 0o4000;
@@ -40,7 +40,7 @@ pub struct Stat {
     /// The inode number.
     pub ino: u64,
     /// A file, a folder, a link, a pipe or a socket.
-    pub kind: Kind,
+    pub kind: EntryKind,
     /// The size in bytes.
     pub size: u64,
     /// The time of the last access.
@@ -95,14 +95,15 @@ pub struct SetStat {
 }
 
 /// Returns `None` for a kind that the mount hides. A vault must not give access to this computer's device files.
-pub(super) fn shown(kind: Kind) -> Option<Kind> {
-    matches!(kind, Kind::File | Kind::Dir | Kind::Symlink | Kind::Fifo | Kind::Socket).then_some(kind)
+pub(super) fn visible_kind(kind: EntryKind) -> Option<EntryKind> {
+    matches!(kind, EntryKind::File | EntryKind::Dir | EntryKind::Symlink | EntryKind::Fifo | EntryKind::Socket)
+        .then_some(kind)
 }
 
 pub(super) fn permissions(draft: &Draft) -> u32 {
     match (draft.kind(), draft.metadata.mode) {
-        (Kind::Symlink, _) => 0o777,
-        (Kind::Dir, 0) => 0o755,
+        (EntryKind::Symlink, _) => 0o777,
+        (EntryKind::Dir, 0) => 0o755,
         (_, 0) => 0o644,
         (_, mode) => mode & PERMISSIONS,
     }
@@ -138,16 +139,16 @@ impl View {
     }
 
     pub(super) fn stat_of(&self, ino: u64, key: Option<&[u8]>, draft: &Draft) -> Stat {
-        let Metadata { mtime_ns, attributes, .. } = &draft.metadata;
+        let DraftMetadata { mtime_ns, attributes, .. } = &draft.metadata;
         let mut mode = permissions(draft);
         let mut owner = self.owner(draft);
-        if self.settings.shows == Shows::Snapshot || self.is_past(ino, key) {
+        if self.settings.content == VolumeContent::Snapshot || self.is_in_snapshot(ino, key) {
             mode &= 0o777;
             owner = self.settings.owner;
         }
         Stat {
             ino,
-            kind: shown(draft.kind()).unwrap_or(Kind::File),
+            kind: visible_kind(draft.kind()).unwrap_or(EntryKind::File),
             size: draft.size,
             atime_ns: attributes.atime_ns.unwrap_or(*mtime_ns),
             mtime_ns: *mtime_ns,
@@ -160,7 +161,7 @@ impl View {
     }
 
     /// Returns an inode's attributes.
-    pub fn stat(&mut self, ino: u64) -> Result<Stat, Stop> {
+    pub fn stat(&mut self, ino: u64) -> Result<Stat, Interruption> {
         let (key, draft) = self.resolve(ino)?;
         Ok(self.stat_of(ino, key.as_deref(), &draft))
     }
@@ -169,18 +170,18 @@ impl View {
     fn update_metadata(
         &mut self,
         ino: u64,
-        change: impl FnOnce(&Self, &Draft, &mut Metadata) -> Result<(), VolumeError>,
-    ) -> Result<(), Stop> {
+        change: impl FnOnce(&Self, &Draft, &mut DraftMetadata) -> Result<(), VolumeError>,
+    ) -> Result<(), Interruption> {
         self.edit(ino, |view, draft| {
             let mut metadata = draft.metadata.clone();
             metadata.attributes.ctime_ns = view.overlay.now_ns;
             change(view, draft, &mut metadata)?;
-            Ok((metadata != draft.metadata).then_some(Edit::Describe(metadata)))
+            Ok((metadata != draft.metadata).then_some(DraftEdit::SetMetadata(metadata)))
         })
     }
 
     /// Changes an inode's attributes, and returns the new ones.
-    pub fn set_stat(&mut self, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, Stop> {
+    pub fn set_stat(&mut self, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, Interruption> {
         let is_chown = set.uid.or(set.gid).is_some();
         if let Some(size) = set.size {
             self.truncate(ino, size)?;
@@ -210,17 +211,18 @@ impl View {
     }
 
     /// Clears a program's setuid and setgid bits, because its content or its owner changes.
-    pub fn drop_privileges(&mut self, ino: u64) -> Result<(), Stop> {
+    pub fn drop_privileges(&mut self, ino: u64) -> Result<(), Interruption> {
         self.edit(ino, |_, draft| {
             let mode = permissions(draft);
             let bits = mode & if mode & GROUP_EXECUTE == 0 { SETUID } else { SETUID | SETGID };
-            let without = || Edit::Describe(Metadata { mode: stored_mode(mode & !bits), ..draft.metadata.clone() });
-            Ok((bits != 0 && draft.kind() != Kind::Dir).then(without))
+            let without =
+                || DraftEdit::SetMetadata(DraftMetadata { mode: stored_mode(mode & !bits), ..draft.metadata.clone() });
+            Ok((bits != 0 && draft.kind() != EntryKind::Dir).then(without))
         })
     }
 
     /// Returns the value of an extended attribute.
-    pub fn xattr(&mut self, ino: u64, name: &[u8]) -> Result<Bytes, Stop> {
+    pub fn xattr(&mut self, ino: u64, name: &[u8]) -> Result<Bytes, Interruption> {
         if !is_supported(name) {
             return Err(VolumeError::Unsupported.into());
         }
@@ -230,14 +232,20 @@ impl View {
     }
 
     /// Returns the names of the extended attributes, each followed by a zero byte.
-    pub fn xattr_names(&mut self, ino: u64) -> Result<Bytes, Stop> {
+    pub fn xattr_names(&mut self, ino: u64) -> Result<Bytes, Interruption> {
         let (_, draft) = self.resolve(ino)?;
         let shown = draft.metadata.attributes.xattrs.iter().filter(|(name, _)| is_supported(name));
         Ok(shown.flat_map(|(name, _)| name.iter().copied().chain([0])).collect())
     }
 
     /// Sets an extended attribute, or removes it if `value` is `None`.
-    pub fn set_xattr(&mut self, ino: u64, name: &Bytes, value: Option<&Bytes>, rule: XattrRule) -> Result<(), Stop> {
+    pub fn set_xattr(
+        &mut self,
+        ino: u64,
+        name: &Bytes,
+        value: Option<&Bytes>,
+        rule: XattrRule,
+    ) -> Result<(), Interruption> {
         self.update_metadata(ino, |_, _, metadata| {
             let all = &mut metadata.attributes.xattrs;
             match all.iter().position(|(existing, _)| existing == name) {

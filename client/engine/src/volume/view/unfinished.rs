@@ -8,13 +8,13 @@ use std::io;
 use bytes::Bytes;
 
 use super::View;
-use super::base::Stop;
+use super::base::Interruption;
 use super::overlay::{EmptyRanges, Overlay};
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
-use crate::vault::merge::{Conflict, Side, UNFINISHED_LABEL, copy_name};
+use crate::vault::merge::{Conflict, MergeSide, UNFINISHED_LABEL, copy_name};
 use crate::vault::path;
-use crate::volume::staging::Put;
+use crate::volume::staging::StagedPut;
 
 /// A file that replaces nothing is published after this time even if it stays open, as a log file does. The manual
 /// promises an hour, so this leaves ten minutes for the upload.
@@ -25,7 +25,7 @@ impl View {
     ///
     /// SQLite also shrinks its files, and need not sync them afterwards. They are valid at every moment.
     pub(super) fn is_being_replaced(&self, ino: u64) -> bool {
-        self.held.get(&ino).is_some_and(|held| held.writers > 0 && !held.is_database)
+        self.open_files.get(&ino).is_some_and(|held| held.writers > 0 && !held.is_database)
     }
 
     /// Lets the next commit publish a file, if it is unfinished.
@@ -41,7 +41,7 @@ impl View {
 
     /// Resolves the unfinished files that no program will complete. If such a file would replace a previous version, it
     /// becomes a conflict copy instead.
-    pub(in crate::volume) fn end_unfinished(&mut self) -> Result<(), Stop> {
+    pub(in crate::volume) fn resolve_unfinished(&mut self) -> Result<(), Interruption> {
         while let Some(key) = self.overlay.staging.as_ref().and_then(|staging| staging.unfinished().first().cloned()) {
             let change = self.overlay.changes()[&key].clone();
             let Some(unfinished) = &change.unfinished else { break };
@@ -54,7 +54,10 @@ impl View {
                 let _ = staging.finish(key);
                 continue;
             };
-            let puts = vec![Put::of(key.clone(), None, change.draft), Put::of(copy.clone(), None, change.unfinished)];
+            let puts = vec![
+                StagedPut::new(key.clone(), None, change.draft),
+                StagedPut::new(copy.clone(), None, change.unfinished),
+            ];
             let _ = staging.put_regardless(puts, now_ms);
             self.overlay.empty_ranges = EmptyRanges::default();
             if let Some((ino, parent)) = self.inodes.at(&key).zip(self.inodes.at(path::parent(&key))) {
@@ -65,9 +68,12 @@ impl View {
         Ok(())
     }
 
-    fn free_copy_name(&mut self, key: &Bytes) -> Result<Bytes, Stop> {
-        let ours =
-            Side { files: None, device: format!("{UNFINISHED_LABEL} {}", self.host), time_ms: self.overlay.now_ms() };
+    fn free_copy_name(&mut self, key: &Bytes) -> Result<Bytes, Interruption> {
+        let ours = MergeSide {
+            files: None,
+            device: format!("{UNFINISHED_LABEL} {}", self.host),
+            time_ms: self.overlay.now_ms(),
+        };
         let mut number = 0;
         loop {
             number += 1;
@@ -75,7 +81,7 @@ impl View {
             match self.overlay.find(path::parent(&copy), path::name(&copy)) {
                 Ok(Some(_)) => {}
                 // If the name is in a lost part of the tree, the commit keeps whatever turns out to be there.
-                Ok(None) | Err(Stop::Lost(_)) => return Ok(copy),
+                Ok(None) | Err(Interruption::LostTreeNode(_)) => return Ok(copy),
                 Err(stop) => return Err(stop),
             }
         }

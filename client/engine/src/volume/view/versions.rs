@@ -17,7 +17,7 @@ const MAX_TTL: Duration = Duration::from_secs(6 * 3600);
 const MIN_TTL: Duration = Duration::from_secs(1);
 
 /// The earlier versions of the vault's files.
-pub(in crate::volume) struct Versions {
+pub(in crate::volume) struct FileHistory {
     /// The root of each version's tree, by its commit time in milliseconds.
     pub(super) roots: BTreeMap<u64, Root>,
     /// Some versions could not be read.
@@ -27,11 +27,11 @@ pub(in crate::volume) struct Versions {
     fetched_for: (Option<ChunkId>, Option<Digest>),
 }
 
-impl Versions {
+impl FileHistory {
     /// Fetches the versions before `state`.
     pub(in crate::volume) async fn load(session: &Session, state: &State) -> Result<Self, SessionError> {
         // Check for a quorum first, since unreachable nodes would look like an empty history.
-        session.history().state_onwards().await?;
+        session.history().confirmed_state().await?;
         let (mut all, unread) = Box::pin(async { session.history().past().await.readable_versions().await }).await;
         all.pop_if(|newest| newest.files_id() == state.files_id());
         Ok(Self {
@@ -47,7 +47,7 @@ impl Versions {
     }
 
     /// Whether the list is still valid for `state`.
-    pub(super) fn fit(&self, state: &State) -> bool {
+    pub(super) fn is_valid_for(&self, state: &State) -> bool {
         let is_same = !self.lacks_some && self.fetched_for == (state.files_id(), state.live_set);
         self.fetched.elapsed() < if is_same { MAX_TTL } else { MIN_TTL }
     }

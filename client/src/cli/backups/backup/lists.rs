@@ -13,18 +13,18 @@ use potluck_engine::local::home::expanded;
 use potluck_proto::text::{self, Line, Text, TextError};
 
 use crate::cli::backups::typed;
-use crate::cli::failure::Usage;
+use crate::cli::failure::UsageError;
 use crate::os::NameBytes;
 
 /// Longest list, in bytes: some millions of paths.
 const MAX_LIST_BYTES: u64 = 512 << 20;
 
 /// Reads one path per line.
-pub(super) fn lines(file: &Path, disks: &MountedDisks) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn read_lines(file: &Path, disks: &MountedDisks) -> anyhow::Result<Vec<PathBuf>> {
     match open(file).and_then(|source| Text::read(source, MAX_LIST_BYTES)) {
         Ok(list) => Ok(list.all_lines().filter_map(|line| parse_line(line, disks)).collect()),
         Err(why @ TextError::Nul(_)) => {
-            Err(Usage(format!("{}: {why}. --files-from-raw reads what 'find -print0' writes", human::path(file)))
+            Err(UsageError(format!("{}: {why}. --files-from-raw reads what 'find -print0' writes", human::path(file)))
                 .into())
         }
         Err(why) => Err(typed::unreadable(file, why)),
@@ -32,7 +32,7 @@ pub(super) fn lines(file: &Path, disks: &MountedDisks) -> anyhow::Result<Vec<Pat
 }
 
 /// Reads NUL-separated paths, taking each literally.
-pub(super) fn raw(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn read_nul_separated(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut bytes = Vec::new();
     match open(file).and_then(|source| Ok(source.take(MAX_LIST_BYTES + 1).read_to_end(&mut bytes)? as u64)) {
         Ok(..=MAX_LIST_BYTES) => Ok(bytes.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(path).collect()),
@@ -61,11 +61,11 @@ fn parse_line(line: Line<'_>, disks: &MountedDisks) -> Option<PathBuf> {
         return None;
     }
     let unquoted = line.as_str().map_or(line.bytes, |line| text::unquoted(line).as_bytes());
-    Some(spelled(&path(unquoted), disks))
+    Some(resolve_typed_path(&path(unquoted), disks))
 }
 
 /// Finds a typed path on disk: expands `~`, and tries both Unicode forms of letters like `ü`.
-pub(super) fn spelled(typed: &Path, disks: &MountedDisks) -> PathBuf {
+pub(super) fn resolve_typed_path(typed: &Path, disks: &MountedDisks) -> PathBuf {
     // An ASCII path has no other Unicode form, and a disk that hangs must not be touched.
     if typed.as_os_str().is_ascii() || disks.hung_target(&expanded(typed.into())).is_some() {
         return expanded(typed.into());

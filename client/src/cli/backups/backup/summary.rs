@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use potluck_engine::archive::{BackedUp, BackupStats};
+use potluck_engine::archive::{BackupResult, BackupStats};
 use potluck_engine::human;
 use potluck_engine::human::short;
 use potluck_engine::session::Session;
 use potluck_engine::vault::gaps::GapKind;
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::gaps;
 
-pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyhow::Result<()> {
+pub(super) fn print_dry_run(context: &CommandContext<'_>, stats: &BackupStats) -> anyhow::Result<()> {
     if context.screen.json {
         let BackupStats { new, changed, unchanged, gone, bytes, left_out, .. } = stats;
         return Ok(context.screen.object(&serde_json::json!({
@@ -36,13 +36,13 @@ fn change_counts(stats: &BackupStats) -> String {
 }
 
 pub(super) fn print_summary(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     session: &Session,
-    done: &BackedUp,
+    done: &BackupResult,
     time: Duration,
 ) -> anyhow::Result<()> {
     let screen = context.screen;
-    let BackedUp { stats, committed, .. } = done;
+    let BackupResult { stats, committed, .. } = done;
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }
@@ -97,12 +97,12 @@ pub(super) fn print_summary(
 }
 
 /// Warns about problems that concern the vault or this device, and not single files.
-fn warn_of_vault_problems(context: &Context<'_>, session: &Session, done: &BackedUp) {
+fn warn_of_vault_problems(context: &CommandContext<'_>, session: &Session, done: &BackupResult) {
     let screen = context.screen;
-    for warning in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
+    for warning in session.access().sheet_warning().into_iter().chain(session.scheme_choice().weak_scheme_warning()) {
         screen.warn(warning);
     }
-    if done.committed.rival {
+    if done.committed.key_used_elsewhere {
         screen.warn(
             "another machine backs up with this device's token. The data from both is kept, but each needs a token of \
              its own: the vault's owner makes one with 'potluck device add NAME'",
@@ -114,7 +114,7 @@ fn warn_of_vault_problems(context: &Context<'_>, session: &Session, done: &Backe
 }
 
 /// Warns about the files that the snapshot lacks.
-fn warn_of_gaps(context: &Context<'_>, stats: &BackupStats) {
+fn warn_of_gaps(context: &CommandContext<'_>, stats: &BackupStats) {
     let screen = context.screen;
     let without_space = stats.gaps.totals().get(&GapKind::Room).copied();
     let unreadable = stats.left_out.saturating_sub(without_space.map_or(0, |(files, _)| files));
@@ -122,7 +122,7 @@ fn warn_of_gaps(context: &Context<'_>, stats: &BackupStats) {
         screen.warn(format!("{} could not be read completely", human::count(unreadable, "path")));
     }
     if let Some((files, bytes)) = without_space {
-        let limit = if stats.meets_full_nodes { "the cluster" } else { "the vault's share or quota" };
+        let limit = if stats.is_limited_by_nodes { "the cluster" } else { "the vault's share or quota" };
         screen.warn(format!(
             "{limit} has no room for {} of {}; the rest is stored. Leave some folders out, or give \
              more space with 'potluck join --space'",
@@ -132,15 +132,15 @@ fn warn_of_gaps(context: &Context<'_>, stats: &BackupStats) {
     }
 
     for link in stats.gaps.open().filter(|gap| gap.kind == GapKind::Link) {
-        screen.warn(format!("{}. Only the link is stored: see 'potluck gaps'", gaps::line(link)));
+        screen.warn(format!("{}. Only the link is stored: see 'potluck gaps'", gaps::format_gap(link)));
     }
     for database in stats.gaps.open().filter(|gap| gap.kind == GapKind::Database) {
-        screen.warn(format!("{}. See 'potluck gaps'", gaps::line(database)));
+        screen.warn(format!("{}. See 'potluck gaps'", gaps::format_gap(database)));
     }
-    for remark in stats.gaps.remarks().all() {
-        screen.note(gaps::line(remark));
+    for remark in stats.gaps.auto_accepted().all() {
+        screen.note(gaps::format_gap(remark));
     }
     for mount in stats.gaps.all().iter().filter(|gap| gap.kind == GapKind::Mount) {
-        screen.note(gaps::line(mount));
+        screen.note(gaps::format_gap(mount));
     }
 }

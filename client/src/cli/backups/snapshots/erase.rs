@@ -8,34 +8,34 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use potluck_engine::archive::paths::{absolute, as_stored};
-use potluck_engine::erase::{Erased, Erasure};
+use potluck_engine::erase::{EraseResult, Erasure};
 use potluck_engine::local::home::expanded;
 use potluck_engine::message::Message;
 use potluck_engine::session::Progress;
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use crate::cli::context::Context;
-use crate::cli::failure::Missing;
-use crate::cli::terminal::meter::Meter;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::NotFoundError;
+use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::prompt;
-use crate::operations::erase::Erasing;
+use crate::operations::erase::EraseOperation;
 use crate::os::NameBytes;
 
 /// Carries out a planned erase, showing a progress bar. With `now`, the deletion grace period is skipped.
 pub(crate) async fn run(
-    context: &Context<'_>,
-    operation: &Erasing<'_>,
+    context: &CommandContext<'_>,
+    operation: &EraseOperation<'_>,
     now: bool,
-) -> anyhow::Result<(Erased, Vec<Message>)> {
+) -> anyhow::Result<(EraseResult, Vec<Message>)> {
     let progress = Arc::new(Progress::default());
-    let mut meter = Meter::bytes(context.screen, "pruning", 0);
+    let mut meter = ProgressMeter::bytes(context.screen, "pruning", 0);
     meter.follow(&progress, operation.session);
     operation.run(&context.home, now, &progress, context.screen).await
 }
 
 /// Explains how to erase other computers' files at the same path too. Returns `None` if there are none.
-fn other_computers_advice(operation: &Erasing<'_>) -> Option<String> {
+fn other_computers_advice(operation: &EraseOperation<'_>) -> Option<String> {
     let flags = operation.preview.kept_files.keys().map(|host| format!("--host {}", human::shell_word(host)));
     let flags = Vec::from_iter(flags).join(", and again with ");
     (!flags.is_empty()).then(|| {
@@ -45,7 +45,7 @@ fn other_computers_advice(operation: &Erasing<'_>) -> Option<String> {
 
 /// Runs `forget --erase` for the path that the user has typed.
 pub(super) async fn erase(
-    context: &Context<'_>,
+    context: &CommandContext<'_>,
     typed: &Path,
     host: Option<String>,
     now: bool,
@@ -57,12 +57,14 @@ pub(super) async fn erase(
     // Try the path as written first. If that finds nothing, resolve links in its parent, as a backup does.
     let [written, _] = absolute(&expanded(typed.into()));
     let parent = written.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
-    let mut operation = Erasing::plan(&session, as_stored(&written).as_os_str().as_bytes(), host.clone()).await?;
+    let mut operation =
+        EraseOperation::plan(&session, as_stored(&written).as_os_str().as_bytes(), host.clone()).await?;
     if operation.preview.is_empty()
         && let Some(parent) = parent
         && let Some(name) = written.file_name()
     {
-        let resolved = Erasing::plan(&session, as_stored(&parent.join(name)).as_os_str().as_bytes(), host).await?;
+        let resolved =
+            EraseOperation::plan(&session, as_stored(&parent.join(name)).as_os_str().as_bytes(), host).await?;
         if !resolved.preview.is_empty() || operation.preview.kept_files.is_empty() {
             operation = resolved;
         }
@@ -77,12 +79,12 @@ pub(super) async fn erase(
                  'potluck prune --now --max-unused 0' ends that"
             ),
         };
-        ensure!(!dry_run && Erasure::is_unfinished(&session), Missing(text));
+        ensure!(!dry_run && Erasure::is_unfinished(&session), NotFoundError(text));
         screen.note("no backup of this computer has that path, so this only finishes an earlier erasure");
     } else if !dry_run && !screen.json && std::io::stdin().is_terminal() {
-        prompt::agree(&(operation.sentences()?.join("\n") + "\n"))?;
+        prompt::confirm(&(operation.describe()?.join("\n") + "\n"))?;
     } else {
-        screen.remark(operation.sentences()?.join("\n"))?;
+        screen.remark(operation.describe()?.join("\n"))?;
     }
     let mut object = json!(operation.preview);
     object["other_places"] = operation.other_places.paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
@@ -90,7 +92,7 @@ pub(super) async fn erase(
     object["conflict_copies"] = copies.map(|key| format!("/{}", String::from_utf8_lossy(key))).collect();
     let mut code = ExitCode::Success;
     if !dry_run {
-        if now && !session.access().guard().delay.is_zero() {
+        if now && !session.access().lock_status().grace_period.is_zero() {
             context.unlock(&session)?;
         }
         let (erased, sentences) = run(context, &operation, now).await?;

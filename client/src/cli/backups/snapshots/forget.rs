@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use owo_colors::Style;
-use potluck_engine::dates::Within;
-use potluck_engine::nightly::{ProfileError, Section};
-use potluck_engine::tasks::forget::{Decision, ForgetOptions, Forgotten, GroupBy};
+use potluck_engine::dates::CalendarDuration;
+use potluck_engine::nightly::{ProfileError, ProfileSection};
+use potluck_engine::tasks::forget::{ForgetDecision, ForgetOptions, ForgetOutcome, GroupBy};
 use potluck_engine::tasks::prune::{COMMITS, PruneOptions};
 use potluck_engine::tasks::{Notice, Observer, forget as task};
 use potluck_engine::{ExitCode, human};
@@ -15,10 +15,10 @@ use serde_json::json;
 
 use super::row;
 use crate::cli::backups::selection::FilterFlags;
-use crate::cli::context::Context;
-use crate::cli::failure::Usage;
-use crate::cli::options::Options;
-use crate::cli::terminal::notices::Relay;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::UsageError;
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::notices::NoticeHandler;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
 use crate::cli::upkeep::prune;
@@ -46,7 +46,7 @@ struct RetentionFlags {
     keep_yearly: Option<u32>,
     /// Keep all snapshots within this time of the newest: 30d, or 1y6m for a year and six months
     #[arg(long, value_name = "TIME")]
-    keep_within: Option<Within>,
+    keep_within: Option<CalendarDuration>,
     /// Keep all snapshots with this tag; may be repeated or comma-separated
     #[arg(long, value_name = "TAG")]
     keep_tag: Vec<String>,
@@ -71,7 +71,7 @@ enum Group {
 by 'potluck prune' at any time. A locked vault frees the space only after its delay, usually 30 days. \
 'potluck undelete' brings the files back until about a week after the space is freed."
 )]
-pub(crate) struct Forget {
+pub(crate) struct ForgetArgs {
     /// Snapshots by the first digits of their ids; omit them to apply the rules below
     #[arg(value_name = "ID", conflicts_with_all = ["host", "tag", "path"])]
     ids: Vec<String>,
@@ -102,16 +102,16 @@ pub(crate) struct Forget {
     #[arg(long, short = 'n')]
     dry_run: bool,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: CommonOptions,
 }
 
-impl Forget {
+impl ForgetArgs {
     /// Reads the options from a section of a profile.
-    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+    pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("paths", &["host", "tag", "path"])?;
         section.refuse_together("prune", &["dry-run"])?;
         if section.has("accept-loss") && !section.has("prune") && !section.has("dry-run") {
-            return Err(section.mistake("accept-loss", "needs prune = true"));
+            return Err(section.key_error("accept-loss", "needs prune = true"));
         }
         let groups =
             |text: &str| text.split(',').map(|name| Group::from_str(name, false)).collect::<Result<Vec<_>, _>>();
@@ -131,20 +131,20 @@ impl Forget {
             filter: FilterFlags {
                 host: section.one("host", str::parse)?,
                 tag: section.all("tag", str::parse)?,
-                path: section.all("path", Section::path)?,
+                path: section.all("path", ProfileSection::path)?,
             },
             group_by: if group_by.is_empty() { vec![Group::Host, Group::Paths] } else { group_by },
             prune: section.switch("prune")?,
             accept_loss: prune::accepted_losses(section)?,
-            erase: section.one("erase", Section::path)?,
+            erase: section.one("erase", ProfileSection::path)?,
             now: section.switch("now")?,
             dry_run: section.switch("dry-run")?,
-            options: Options::read(section)?,
+            options: CommonOptions::read(section)?,
         })
     }
 
     /// Converts the arguments to the engine's options. Fails unless they have either ids or rules, but not both.
-    fn task(&self) -> Result<ForgetOptions, Usage> {
+    fn task(&self) -> Result<ForgetOptions, UsageError> {
         let mut task = ForgetOptions::default();
         let policy = &mut task.policy;
         RetentionFlags {
@@ -163,7 +163,7 @@ impl Forget {
             } else {
                 "either name snapshots, or say which to keep with --keep-…, not both"
             };
-            return Err(Usage(format!("{what}: nothing was forgotten")));
+            return Err(UsageError(format!("{what}: nothing was forgotten")));
         }
         let group_by = self.group_by.iter().filter_map(|group| match group {
             Group::Host => Some(GroupBy::Host),
@@ -179,21 +179,24 @@ impl Forget {
     }
 }
 
-pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Result<ExitCode> {
+pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> anyhow::Result<ExitCode> {
     if let Some(path) = &args.erase {
         // Without ids, `task` succeeds only if there are retention rules.
         let has_ids_or_rules = !args.ids.is_empty() || args.task().is_ok();
         let FilterFlags { host, tag, path: paths } = args.filter;
         let is_alone = !has_ids_or_rules && tag.is_empty() && paths.is_empty();
-        anyhow::ensure!(is_alone, Usage("--erase takes one path, and chooses snapshots only by --host".into()));
+        anyhow::ensure!(is_alone, UsageError("--erase takes one path, and chooses snapshots only by --host".into()));
         return Box::pin(super::erase::erase(context, path, host, args.now, args.dry_run)).await;
     }
-    anyhow::ensure!(!args.now, Usage("--now needs --erase. After other changes, run 'potluck prune --now'".into()));
+    anyhow::ensure!(
+        !args.now,
+        UsageError("--now needs --erase. After other changes, run 'potluck prune --now'".into())
+    );
     let screen = context.screen;
     let options = args.task()?;
     let session = context.open().await?;
     // The prune that follows warns about a stale state itself.
-    let observer = Relay::new(screen, |notice| match notice {
+    let observer = NoticeHandler::new(screen, |notice| match notice {
         Notice::BuildsOn(_) if args.prune => {}
         notice => screen.notice(notice),
     });
@@ -209,27 +212,27 @@ pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Resul
     Ok(code)
 }
 
-fn print_decisions(screen: &Screen, forgotten: &Forgotten, dry_run: bool) -> std::io::Result<()> {
-    let Forgotten { decisions, gone, left, groups, last_of_paths, .. } = forgotten;
+fn print_decisions(screen: &Screen, forgotten: &ForgetOutcome, dry_run: bool) -> std::io::Result<()> {
+    let ForgetOutcome { decisions, forgotten_count, remaining_count, groups, last_of_paths, .. } = forgotten;
     if screen.json {
         for decision in decisions {
             screen.object(&json!(decision))?;
         }
     } else if !screen.quiet && !decisions.is_empty() {
         let mut table = Table::new(0, &[3]);
-        table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", "KEPT AS"]);
-        for Decision { snapshot, kept_as: why, .. } in decisions {
+        table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", "KEPT AS"]);
+        for ForgetDecision { snapshot, kept_as: why, .. } in decisions {
             let last =
                 if why.is_empty() { Cell::styled("forgotten", Style::new().red()) } else { why.join(", ").into() };
             table.row(row(snapshot, last));
         }
         screen.line(table.render(screen))?;
     }
-    let count = human::count(*gone as u64, "snapshot");
+    let count = human::count(*forgotten_count as u64, "snapshot");
     if dry_run {
         screen.remark(format!("{count} would be forgotten"))?;
     } else {
-        screen.remark(format!("forgot {count}, kept {left}"))?;
+        screen.remark(format!("forgot {count}, kept {remaining_count}"))?;
     }
     if let Some(last) = last_of_paths {
         let paths = human::key(human::names(&last.snapshot.paths).as_bytes());

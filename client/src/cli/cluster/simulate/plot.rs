@@ -8,7 +8,7 @@ use plotters::prelude::{
     SVGBackend, WHITE,
 };
 use potluck_engine::human;
-use potluck_node::simulate::Report;
+use potluck_node::simulate::SimulationReport;
 
 /// Width and height, in pixels.
 const SIZE: (u32, u32) = (900, 960);
@@ -17,7 +17,7 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Chart<'a, 'b> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<RangedCoordf64, RangedCoordf64>>;
 
 /// Returns the three charts as one SVG image.
-pub(super) fn draw(report: &Report) -> anyhow::Result<String> {
+pub(super) fn draw(report: &SimulationReport) -> anyhow::Result<String> {
     let mut svg = String::new();
     let root = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
     charts(&root, report).context("the picture cannot be drawn")?;
@@ -25,11 +25,11 @@ pub(super) fn draw(report: &Report) -> anyhow::Result<String> {
     Ok(svg)
 }
 
-fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
+fn charts(root: &Area<'_>, report: &SimulationReport) -> anyhow::Result<()> {
     root.fill(&WHITE)?;
     let areas = root.split_evenly((3, 1));
     let days = report.days.len().max(1) as f64;
-    let by_day = |value: fn(&potluck_node::simulate::Day) -> f64| {
+    let by_day = |value: fn(&potluck_node::simulate::DayStats) -> f64| {
         report.days.iter().zip(1..).map(move |(day, number)| (f64::from(number), value(day))).collect::<Vec<_>>()
     };
     let moved = by_day(|day| day.moved / 1e9);
@@ -40,7 +40,7 @@ fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
         .draw_series(LineSeries::new(lacking, &RED))?;
     // A histogram of repair times. Its time axis is logarithmic, and each class is a quarter of a power of two wide.
     let classes: Vec<(f64, f64)> =
-        report.times.classes().map(|(longest, count)| (longest.log2(), count as f64)).collect();
+        report.repair_times.buckets().map(|(longest, count)| (longest.log2(), count as f64)).collect();
     let last = classes.last().map_or(1.0, |(longest, _)| *longest);
     let first = classes.first().map_or(0.0, |(longest, _)| longest - 0.25);
     let area = &areas[2];
@@ -90,17 +90,17 @@ fn chart<'a, 'b>(
 
 #[cfg(test)]
 mod tests {
-    use potluck_node::simulate::Day;
+    use potluck_node::simulate::DayStats;
 
     use super::*;
 
     #[test]
     fn svg_contains_the_curves() {
-        let days = vec![Day { moved: 1e9, lacking: 0.1 }, Day { moved: 2e9, lacking: 0.0 }];
-        let svg = draw(&Report { days, ..Report::default() }).unwrap();
+        let days = vec![DayStats { moved: 1e9, lacking: 0.1 }, DayStats { moved: 2e9, lacking: 0.0 }];
+        let svg = draw(&SimulationReport { days, ..SimulationReport::default() }).unwrap();
         assert!(svg.starts_with("<svg") && svg.trim_end().ends_with("</svg>"));
         assert!(svg.matches("<polyline").count() >= 2);
         // An empty report can be drawn too.
-        assert!(draw(&Report::default()).is_ok());
+        assert!(draw(&SimulationReport::default()).is_ok());
     }
 }

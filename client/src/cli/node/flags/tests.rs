@@ -10,7 +10,7 @@ use potluck_node::config::FILE_NAME;
 use super::*;
 
 /// Parses flags like the real command, but ignores the environment that the test runs in.
-fn args(words: &[&str]) -> ConfigArgs {
+fn args(words: &[&str]) -> ConfigSources {
     let command = ConfigFlags::augment_args(Command::new("node")).mut_args(|arg| arg.env(None));
     let words = ["node"].iter().chain(words);
     ConfigFlags::from_arg_matches(&command.try_get_matches_from(words).unwrap()).unwrap().into()

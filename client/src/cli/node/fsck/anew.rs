@@ -8,17 +8,17 @@ use potluck_node::identity;
 use potluck_node::parts::{fresh_store, has_store};
 use potluck_node::store::segments::disk::{Disk, FolderDisk, STORE_FOLDER};
 use potluck_node::store::segments::recovery;
-use potluck_node::store::segments::recovery::Progress;
-use potluck_node::store::segments::table::Table;
+use potluck_node::store::segments::recovery::ReplayProgress;
+use potluck_node::store::segments::table::LogTable;
 
-use super::refuse_strangers;
+use super::require_owner;
 
 /// Creates an empty store in a node's folder. Fails if one exists.
 pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
-    if identity::exists(data)?.is_none() {
+    if identity::read_certificate(data)?.is_none() {
         bail!("{} holds no node: name the folder of one", data.display());
     }
-    refuse_strangers(data)?;
+    require_owner(data)?;
     let folder = data.join(STORE_FOLDER);
     if has_store(&folder)? {
         bail!(
@@ -28,7 +28,7 @@ pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
         );
     }
     let disk: Arc<dyn Disk> = Arc::new(FolderDisk::open(&folder)?);
-    recovery::open(&disk, fresh_store()?, None, Table::default(), &Progress::default())
+    recovery::open(&disk, fresh_store()?, None, LogTable::default(), &ReplayProgress::default())
         .with_context(|| format!("cannot create a store in {}", folder.display()))?;
     say!("{} holds a new, empty store. Start the node: the others rebuild what it held.", folder.display());
     Ok(())

@@ -5,13 +5,15 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use potluck_node::store::segments::check::{Part, Report, SegmentReport, Standing, State, StoreFile, What};
-use potluck_node::store::segments::format::Kind;
-use potluck_proto::human::{many, rough};
+use potluck_node::store::segments::check::{
+    DamageImpact, DamagedPart, PartKind, SegmentReport, SegmentState, StoreCheckReport, StoreFileState,
+};
+use potluck_node::store::segments::format::RecordKind;
+use potluck_proto::human::{format_size, pluralize};
 use potluck_proto::id::StripeId;
 use serde_json::{Value, json};
 
-use super::Done;
+use super::FsckRepair;
 
 /// The most damaged parts that are listed individually.
 const MAX_LISTED_PARTS: usize = 40;
@@ -36,27 +38,27 @@ struct DamageCounts {
 }
 
 impl DamageCounts {
-    fn of(report: &Report) -> Self {
+    fn of(report: &StoreCheckReport) -> Self {
         let mut counts = Self::default();
         for (_, part) in report.parts() {
-            let counted = match (part.standing, part.what) {
-                (Standing::Counts, What::Record { kind, .. }) => {
+            let counted = match (part.impact, part.kind) {
+                (DamageImpact::Current, PartKind::Record { kind, .. }) => {
                     counts.older += u64::from(part.older.is_some());
                     match kind {
-                        Kind::Shard => {
+                        RecordKind::Shard => {
                             counts.unreadable += u64::from(part.unreadable);
                             &mut counts.shards
                         }
-                        Kind::Head => &mut counts.heads,
-                        Kind::Member => &mut counts.members,
-                        Kind::LiveSet => &mut counts.live_sets,
+                        RecordKind::Head => &mut counts.heads,
+                        RecordKind::Member => &mut counts.members,
+                        RecordKind::LiveSet => &mut counts.live_sets,
                         _ => &mut counts.state_records,
                     }
                 }
-                (Standing::Counts | Standing::Unknown, _) => &mut counts.unknown,
-                (Standing::Repeated, _) => &mut counts.repeated,
-                (Standing::Dead, _) => &mut counts.dead,
-                (Standing::Torn, _) => &mut counts.torn,
+                (DamageImpact::Current | DamageImpact::Unknown, _) => &mut counts.unknown,
+                (DamageImpact::Redundant, _) => &mut counts.repeated,
+                (DamageImpact::Dead, _) => &mut counts.dead,
+                (DamageImpact::Torn, _) => &mut counts.torn,
             };
             *counted += 1;
         }
@@ -65,19 +67,19 @@ impl DamageCounts {
 }
 
 /// Lists the findings and explains them.
-pub(super) fn findings(report: &Report, took: Duration) -> String {
+pub(super) fn findings(report: &StoreCheckReport, took: Duration) -> String {
     let bytes: u64 = report.segments.iter().map(|segment| segment.bytes).sum();
     let records: u64 = report.segments.iter().map(|segment| segment.records).sum();
     let facts = |kind| report.table.fact_keys(kind).len() as u64;
     let mut lines = vec![format!(
         "Read {}, {}, in {} s: {}; {}, {}, {}.",
-        many(report.segments.len() as u64, "segment", "segments"),
-        rough(bytes),
+        pluralize(report.segments.len() as u64, "segment", "segments"),
+        format_size(bytes),
         took.as_secs(),
-        many(records, "record", "records"),
-        many(report.shards(), "shard", "shards"),
-        many(facts(Kind::Head), "vault's heads", "vaults' heads"),
-        many(facts(Kind::Member), "member", "members"),
+        pluralize(records, "record", "records"),
+        pluralize(report.shards(), "shard", "shards"),
+        pluralize(facts(RecordKind::Head), "vault's heads", "vaults' heads"),
+        pluralize(facts(RecordKind::Member), "member", "members"),
     )];
     let mut damaged = damage_lines(report);
     if !damaged.is_empty() {
@@ -98,29 +100,29 @@ pub(super) fn findings(report: &Report, took: Duration) -> String {
     lines.join("\n")
 }
 
-fn damage_lines(report: &Report) -> Vec<String> {
+fn damage_lines(report: &StoreCheckReport) -> Vec<String> {
     let mut lines = Vec::new();
     match &report.store_file {
-        StoreFile::Sound => {}
-        StoreFile::Missing => lines.push("the file \"store\", which names the store, is missing".into()),
-        StoreFile::Damaged(why) | StoreFile::Unreadable(why) => {
+        StoreFileState::Sound => {}
+        StoreFileState::Missing => lines.push("the file \"store\", which names the store, is missing".into()),
+        StoreFileState::Damaged(why) | StoreFileState::Unreadable(why) => {
             lines.push(format!("the file \"store\", which names the store: {why}"));
         }
     }
     for segment in &report.segments {
         let name = format!("segment {:016x}", segment.segment);
         match &segment.state {
-            State::Sealed | State::Open | State::Empty => {}
-            State::Foreign => lines.push(format!("{name} belongs to another store or has the wrong name")),
-            State::Newer(why) => lines.push(format!("{name}: {why}")),
-            State::Unreadable(why) => lines.push(format!("{name} cannot be read: {why}")),
+            SegmentState::Sealed | SegmentState::Open | SegmentState::Empty => {}
+            SegmentState::Foreign => lines.push(format!("{name} belongs to another store or has the wrong name")),
+            SegmentState::Newer(why) => lines.push(format!("{name}: {why}")),
+            SegmentState::Unreadable(why) => lines.push(format!("{name} cannot be read: {why}")),
         }
         if segment.missing > 0 {
-            let missing = many(segment.missing, "record", "records");
+            let missing = pluralize(segment.missing, "record", "records");
             lines.push(format!("{name}: {missing} counted in its last block cannot be found"));
         }
         lines.extend(segment.parts.iter().map(|part| {
-            let place = format!("{name} at byte {} ({})", part.offset, rough(part.len));
+            let place = format!("{name} at byte {} ({})", part.offset, format_size(part.len));
             format!("{place}: {}: {}{}", subject(part), part.why, standing(part))
         }));
     }
@@ -128,11 +130,11 @@ fn damage_lines(report: &Report) -> Vec<String> {
 }
 
 /// Describes a damaged part.
-fn subject(part: &Part) -> String {
-    let What::Record { kind, key, index, .. } = part.what else {
-        return match part.what {
-            What::First => "the segment's first block",
-            What::Seal => "the segment's last block",
+fn subject(part: &DamagedPart) -> String {
+    let PartKind::Record { kind, key, index, .. } = part.kind else {
+        return match part.kind {
+            PartKind::SegmentHeader => "the segment's first block",
+            PartKind::Seal => "the segment's last block",
             _ => "unidentified records",
         }
         .into();
@@ -140,36 +142,37 @@ fn subject(part: &Part) -> String {
     // All id types print alike.
     let id = StripeId(key);
     match kind {
-        Kind::Shard => format!("shard {index} of stripe {id}"),
-        Kind::Head => format!("the heads of vault {id}"),
-        Kind::Member => format!("the record of member {id}"),
-        Kind::LiveSet => format!("the sweep of vault {id}"),
-        Kind::Delete => format!("the delete record of shard {index} of stripe {id}"),
-        Kind::Trash => format!("the trash record of shard {index} of stripe {id}"),
-        Kind::Restore => format!("the restore record of shard {index} of stripe {id}"),
-        Kind::Complete => format!("the completion record of shard {index} of stripe {id}"),
-        Kind::Padding => "padding".into(),
-        Kind::Footer => "the list of the segment's records".into(),
+        RecordKind::Shard => format!("shard {index} of stripe {id}"),
+        RecordKind::Head => format!("the heads of vault {id}"),
+        RecordKind::Member => format!("the record of member {id}"),
+        RecordKind::LiveSet => format!("the sweep of vault {id}"),
+        RecordKind::Delete => format!("the delete record of shard {index} of stripe {id}"),
+        RecordKind::Trash => format!("the trash record of shard {index} of stripe {id}"),
+        RecordKind::Restore => format!("the restore record of shard {index} of stripe {id}"),
+        RecordKind::Complete => format!("the completion record of shard {index} of stripe {id}"),
+        RecordKind::Padding => "padding".into(),
+        RecordKind::Footer => "the list of the segment's records".into(),
     }
 }
 
-fn standing(part: &Part) -> String {
-    match (part.standing, part.older) {
-        (Standing::Counts | Standing::Unknown, None) => String::new(),
-        (Standing::Counts | Standing::Unknown, Some(older)) => {
+fn standing(part: &DamagedPart) -> String {
+    match (part.impact, part.older) {
+        (DamageImpact::Current | DamageImpact::Unknown, None) => String::new(),
+        (DamageImpact::Current | DamageImpact::Unknown, Some(older)) => {
             format!(" (an older one is in segment {:016x})", older.segment)
         }
-        (Standing::Repeated, _) => " (nothing is lost)".into(),
-        (Standing::Dead, _) => " (it counts no more)".into(),
-        (Standing::Torn, _) => " (perhaps a write interrupted by a crash)".into(),
+        (DamageImpact::Redundant, _) => " (nothing is lost)".into(),
+        (DamageImpact::Dead, _) => " (it counts no more)".into(),
+        (DamageImpact::Torn, _) => " (perhaps a write interrupted by a crash)".into(),
     }
 }
 
 /// Explains each kind of damage that was found.
-fn explanations(report: &Report) -> Vec<String> {
+fn explanations(report: &StoreCheckReport) -> Vec<String> {
     let counts = DamageCounts::of(report);
-    let segments = |is: fn(&State) -> bool| report.segments.iter().filter(|segment| is(&segment.state)).count() as u64;
-    let line = |count, (one, more), rest| (count > 0).then(|| format!("{} {rest}", many(count, one, more)));
+    let segments =
+        |is: fn(&SegmentState) -> bool| report.segments.iter().filter(|segment| is(&segment.state)).count() as u64;
+    let line = |count, (one, more), rest| (count > 0).then(|| format!("{} {rest}", pluralize(count, one, more)));
     let lines = [
         line(
             counts.shards - counts.unreadable,
@@ -212,23 +215,23 @@ fn explanations(report: &Report) -> Vec<String> {
             "redundant: nothing is lost. The damage stays until its segment is compacted.",
         ),
         line(
-            segments(|state| *state == State::Foreign),
+            segments(|state| *state == SegmentState::Foreign),
             ("segment is", "segments are"),
             "from another store or wrongly named, perhaps after copying. Such files are ignored and left in place.",
         ),
         line(
-            segments(|state| matches!(state, State::Newer(_))),
+            segments(|state| matches!(state, SegmentState::Newer(_))),
             ("segment was", "segments were"),
             "written by a newer Potluck: install that version again. Nothing is damaged, but this version counts the \
              shards there as missing.",
         ),
         line(
-            segments(|state| matches!(state, State::Unreadable(_))),
+            segments(|state| matches!(state, SegmentState::Unreadable(_))),
             ("segment", "segments"),
             "cannot be read from the disk at all. Such files are left in place. Their shards count as missing, and \
              the other nodes rebuild them.",
         ),
-        (report.store_file != StoreFile::Sound).then(|| {
+        (report.store_file != StoreFileState::Sound).then(|| {
             "The segments also name their store: nothing is lost with the file \"store\", and a start rewrites it."
                 .into()
         }),
@@ -249,7 +252,7 @@ fn explanations(report: &Report) -> Vec<String> {
 }
 
 /// Lists the repairs made and the next steps.
-pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> String {
+pub(super) fn outcome(report: &StoreCheckReport, done: Option<&FsckRepair>, path: &Path) -> String {
     let counts = DamageCounts::of(report);
     let mut text = String::new();
     // Writing to a string cannot fail.
@@ -258,20 +261,20 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
     };
     if let Some(done) = done {
         say("\nWhat was done:");
-        let mended = &done.mended;
-        let of = |count: u64| many(count, "damaged shard", "damaged shards");
+        let mended = &done.summary;
+        let of = |count: u64| pluralize(count, "damaged shard", "damaged shards");
         let lines = [
             (
-                mended.given_up,
+                mended.marked_damaged,
                 format!(
                     "{} given up: the other nodes see them as missing. Intact blocks are kept.",
-                    of(mended.given_up)
+                    of(mended.marked_damaged)
                 ),
             ),
             (mended.failed, format!("{} could not be given up: the write failed.", of(mended.failed))),
             (mended.sound, format!("{} turned out intact on a second read: left in place.", of(mended.sound))),
             (mended.unreadable, format!("{} could not be read: left in place.", of(mended.unreadable))),
-            (u64::from(mended.named), "The file \"store\" was written anew.".into()),
+            (u64::from(mended.id_file_rewritten), "The file \"store\" was written anew.".into()),
             (u64::from(done.index_removed), "The index was removed: the next start rebuilds it.".into()),
         ];
         let mut did_nothing = true;
@@ -289,7 +292,7 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
     }
     let data = potluck_proto::human::shell_word(path);
     say("\nWhat to do next:");
-    let is_repairable = counts.shards > counts.unreadable || report.store_file != StoreFile::Sound;
+    let is_repairable = counts.shards > counts.unreadable || report.store_file != StoreFileState::Sound;
     if done.is_none() && is_repairable {
         say(&format!(
             "- 'potluck node fsck --repair {data}' gives damaged shards up at once. Without it they are found one by one, \
@@ -305,39 +308,39 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
 }
 
 /// Returns the name of a record kind in the JSON output.
-fn kind_name(kind: Kind) -> &'static str {
+fn kind_name(kind: RecordKind) -> &'static str {
     match kind {
-        Kind::Shard => "shard",
-        Kind::Head => "head",
-        Kind::Member => "member",
-        Kind::LiveSet => "sweep",
-        Kind::Delete => "delete",
-        Kind::Trash => "trash",
-        Kind::Restore => "restore",
-        Kind::Complete => "complete",
-        Kind::Padding => "padding",
-        Kind::Footer => "footer",
+        RecordKind::Shard => "shard",
+        RecordKind::Head => "head",
+        RecordKind::Member => "member",
+        RecordKind::LiveSet => "sweep",
+        RecordKind::Delete => "delete",
+        RecordKind::Trash => "trash",
+        RecordKind::Restore => "restore",
+        RecordKind::Complete => "complete",
+        RecordKind::Padding => "padding",
+        RecordKind::Footer => "footer",
     }
 }
-fn part_json(segment: &SegmentReport, part: &Part) -> Value {
-    let (key, index) = match part.what {
-        What::Record { kind, key, index, .. } if !matches!(kind, Kind::Padding | Kind::Footer) => {
+fn part_json(segment: &SegmentReport, part: &DamagedPart) -> Value {
+    let (key, index) = match part.kind {
+        PartKind::Record { kind, key, index, .. } if !matches!(kind, RecordKind::Padding | RecordKind::Footer) => {
             (Some(StripeId(key).to_string()), Some(index))
         }
         _ => (None, None),
     };
-    let standing = match part.standing {
-        Standing::Counts => "counts",
-        Standing::Unknown => "unknown",
-        Standing::Repeated => "repeated",
-        Standing::Dead => "dead",
-        Standing::Torn => "torn",
+    let standing = match part.impact {
+        DamageImpact::Current => "counts",
+        DamageImpact::Unknown => "unknown",
+        DamageImpact::Redundant => "repeated",
+        DamageImpact::Dead => "dead",
+        DamageImpact::Torn => "torn",
     };
-    let what = match part.what {
-        What::First => "first block",
-        What::Seal => "last block",
-        What::Unknown => "unknown",
-        What::Record { kind, .. } => kind_name(kind),
+    let what = match part.kind {
+        PartKind::SegmentHeader => "first block",
+        PartKind::Seal => "last block",
+        PartKind::Unknown => "unknown",
+        PartKind::Record { kind, .. } => kind_name(kind),
     };
     json!({
         "segment": format!("{:016x}", segment.segment),
@@ -354,16 +357,16 @@ fn part_json(segment: &SegmentReport, part: &Part) -> Value {
 }
 
 /// Returns the findings and repairs as JSON.
-pub(super) fn json(report: &Report, done: Option<&Done>) -> Value {
+pub(super) fn json(report: &StoreCheckReport, done: Option<&FsckRepair>) -> Value {
     let counts = DamageCounts::of(report);
     let segments = report.segments.iter().map(|segment| {
         let (state, why) = match &segment.state {
-            State::Sealed => ("sealed", None),
-            State::Open => ("open", None),
-            State::Empty => ("empty", None),
-            State::Foreign => ("foreign", None),
-            State::Newer(why) => ("newer", Some(why)),
-            State::Unreadable(why) => ("unreadable", Some(why)),
+            SegmentState::Sealed => ("sealed", None),
+            SegmentState::Open => ("open", None),
+            SegmentState::Empty => ("empty", None),
+            SegmentState::Foreign => ("foreign", None),
+            SegmentState::Newer(why) => ("newer", Some(why)),
+            SegmentState::Unreadable(why) => ("unreadable", Some(why)),
         };
         json!({
             "segment": format!("{:016x}", segment.segment),
@@ -378,20 +381,20 @@ pub(super) fn json(report: &Report, done: Option<&Done>) -> Value {
     let kinds: BTreeMap<&str, u64> = report.kinds.iter().map(|(kind, count)| (kind_name(*kind), *count)).collect();
     let done = done.map(|done| {
         json!({
-            "given_up": done.mended.given_up,
-            "failed": done.mended.failed,
-            "sound": done.mended.sound,
-            "unreadable": done.mended.unreadable,
-            "store_file_written": done.mended.named,
+            "given_up": done.summary.marked_damaged,
+            "failed": done.summary.failed,
+            "sound": done.summary.sound,
+            "unreadable": done.summary.unreadable,
+            "store_file_written": done.summary.id_file_rewritten,
             "index_removed": done.index_removed,
         })
     });
     json!({
         "sound": report.is_sound(),
         "store_file": match &report.store_file {
-            StoreFile::Sound => "sound".into(),
-            StoreFile::Missing => "missing".into(),
-            StoreFile::Damaged(why) | StoreFile::Unreadable(why) => why.clone(),
+            StoreFileState::Sound => "sound".into(),
+            StoreFileState::Missing => "missing".into(),
+            StoreFileState::Damaged(why) | StoreFileState::Unreadable(why) => why.clone(),
         },
         "shards": report.shards(),
         "records": kinds,

@@ -15,12 +15,12 @@ use super::form::{Form, FormDialogue, PHRASE_LABEL};
 use super::node::rerun_setup;
 use crate::cli::backups::snapshots::erase;
 use crate::cli::status;
-use crate::operations::erase::Erasing;
+use crate::operations::erase::EraseOperation;
 use crate::operations::setup::{Prompter, RecoveryOptions, SetupMode, SetupOptions};
 use crate::system::elevation;
 
 /// Asks from which computer's backups to erase. `None` means this computer's files, in the backups of all computers.
-fn choose_computer(ui: &FormDialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result<Option<String>> {
+fn choose_computer(ui: &FormDialogue<'_>, erasing: &EraseOperation<'_>) -> anyhow::Result<Option<String>> {
     let ErasePreview { hosts, kept_files, .. } = &erasing.preview;
     let mut form = Form::question("From which computer’s backups?");
     let mut choices = Vec::new();
@@ -38,7 +38,7 @@ fn choose_computer(ui: &FormDialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Resu
         form = form.option(format!("Only {}", human::name(host.as_bytes())), remark);
         choices.push(Some(host.clone()));
     }
-    ui.until(form, |answer| choices.get(answer.option).cloned().context(Message::plain("choose one of these")))
+    ui.ask(form, |answer| choices.get(answer.option).cloned().context(Message::plain("choose one of these")))
 }
 
 pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
@@ -48,7 +48,7 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<(
         Message::plain("this computer may not delete backups without your passphrase")
     );
     let path = [b"/", key.strip_suffix(b"/").unwrap_or(key)].concat();
-    let mut erasing = Erasing::plan(&session, &path, None).await?;
+    let mut erasing = EraseOperation::plan(&session, &path, None).await?;
     let ErasePreview { hosts, kept_files, .. } = &erasing.preview;
     if erasing.preview.is_empty() && kept_files.is_empty() {
         // The path is already deleted, and only kept by the grace period.
@@ -57,9 +57,9 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<(
     }
     if hosts.len() > 1 || !kept_files.is_empty() {
         let host = choose_computer(ui, &erasing)?;
-        erasing = Erasing::plan(&session, &path, host).await?;
+        erasing = EraseOperation::plan(&session, &path, host).await?;
     }
-    let days = session.access().guard().delay.as_secs().div_ceil(86_400);
+    let days = session.access().lock_status().grace_period.as_secs().div_ceil(86_400);
     let delay = format!(
         "You get that room only after {}, because Potluck keeps the old backups so long in case of a mistake. \
          It also has to store some of your other files again, so the used room can rise until then. “Free it now”, \
@@ -69,10 +69,10 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<(
     // Without a grace period the erase cannot be undone, so an open tab alone must not be enough to start it.
     let now = days == 0;
     let form = Form::new("Remove from all backups", "Remove it")
-        .say_all(erasing.sentences()?)
-        .say_all((!now).then_some(delay))
+        .paragraphs(erasing.describe()?)
+        .paragraphs((!now).then_some(delay))
         .long_field_if(now, PHRASE_LABEL);
-    ui.until(form, |answer| {
+    ui.ask(form, |answer| {
         if now {
             ui.verify_phrase(&answer.text)?;
             ui.context.unlock(&session)?;
@@ -85,13 +85,13 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<(
     while !places.is_empty() {
         let form = Form::question("Other files have the same contents").option("Keep them", "");
         let form = places.iter().fold(form, |form, path| form.option(format!("Remove {} too", human::name(path)), ""));
-        let Some(at) = ui.until(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
-        let other = Erasing::plan(&session, &places.remove(at), erasing.host.clone()).await?;
+        let Some(at) = ui.ask(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
+        let other = EraseOperation::plan(&session, &places.remove(at), erasing.host.clone()).await?;
         ensure!(
             !other.preview.is_empty(),
             Message::plain("the first path is removed, but only another computer's backups have this one")
         );
-        ui.show(Form::new("Remove from all backups", "Remove it").say_all(other.sentences()?))?;
+        ui.show(Form::new("Remove from all backups", "Remove it").paragraphs(other.describe()?))?;
         sentences = erase::run(ui.context, &other, now).await?.1;
     }
     session.close().await;
@@ -99,10 +99,10 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<(
     let sooner = "To get the room back at once, choose “Free it now” under Storage.";
     let plain = sentences.iter().map(|it| it.plain.clone()).filter(|plain| !plain.is_empty());
     let others = "To remove another computer’s files too, press “Remove…” again, and choose that computer.";
-    let mut form = Form::last("It is removed")
-        .say_all(plain)
-        .say_all(has_kept_files.then(|| others.into()))
-        .say_all((!now).then(|| sooner.into()));
+    let mut form = Form::result("It is removed")
+        .paragraphs(plain)
+        .paragraphs(has_kept_files.then(|| others.into()))
+        .paragraphs((!now).then(|| sooner.into()));
     form.details = Vec::from_iter(sentences.iter().filter(|it| it.has_details).map(|it| &it.text[..])).join("\n");
     ui.show(form)
 }
@@ -113,15 +113,15 @@ pub(super) async fn remedy(ui: &FormDialogue<'_>, action: &str, subject: &str) -
     let mut offers = problems.iter().filter(|it| it.subject == subject).filter_map(|it| Some((it, it.command()?)));
     let (problem, (_, label, words)) =
         offers.find(|(_, (name, ..))| *name == action).context(Message::plain("that problem is over"))?;
-    let form = Form::new(label, "Continue").say(problem.plain());
-    let ask_words = |form: Form| ui.until(form.long_field(PHRASE_LABEL), |answer| ui.verify_phrase(&answer.text));
+    let form = Form::new(label, "Continue").paragraph(problem.ui_text());
+    let ask_words = |form: Form| ui.ask(form.long_field(PHRASE_LABEL), |answer| ui.verify_phrase(&answer.text));
     match &problem.remedy {
         Remedy::NewKey => return rerun_setup(ui, SetupMode::NewKey, SetupOptions::default()).await,
         Remedy::RecoverEarlier { backup } => {
-            let loss = RecoveryOptions { backup: Some(backup.clone()), ..RecoveryOptions::default() };
-            return rerun_setup(ui, SetupMode::Lost, SetupOptions { loss, ..SetupOptions::default() }).await;
+            let recovery = RecoveryOptions { backup: Some(backup.clone()), ..RecoveryOptions::default() };
+            return rerun_setup(ui, SetupMode::RecoverLost, SetupOptions { recovery, ..SetupOptions::default() }).await;
         }
-        Remedy::CheckSheet => return ask_words(form).and_then(|()| ui.show(Form::last("Your sheet is right"))),
+        Remedy::CheckSheet => return ask_words(form).and_then(|()| ui.show(Form::result("Your sheet is right"))),
         Remedy::PrintSheet => {
             ask_words(form)?;
             let session = Box::pin(ui.context.open_as_owner()).await?;
@@ -141,9 +141,11 @@ pub(super) async fn remedy(ui: &FormDialogue<'_>, action: &str, subject: &str) -
 pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let session = ui.session().await?;
     let form = Form::new("Free all that waits, now?", "Free it")
-        .say("What you have removed, and the backups that were thinned out, wait some weeks in case of a mistake.")
+        .paragraph(
+            "What you have removed, and the backups that were thinned out, wait some weeks in case of a mistake.",
+        )
         .warn("After this, you cannot count on getting any of that back. Your other backups stay.");
-    ui.until(form.long_field(PHRASE_LABEL), |answer| {
+    ui.ask(form.long_field(PHRASE_LABEL), |answer| {
         ui.verify_phrase(&answer.text).and_then(|()| ui.context.unlock(&session))
     })?;
     let screen = ui.context.screen;
@@ -153,21 +155,21 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
     session.close().await;
     ui.show(match (&pruned.unmoved, pruned.done) {
-        (None, true) => Form::last("The room is free").say("You can use it for new backups now."),
-        (None, false) => Form::last("The room is being freed").say("The machines are still at work on it."),
-        (Some(_), _) => Form::last("A part of the room is free")
-            .say("The rest needs machines that do not answer now. Try again when they are on."),
+        (None, true) => Form::result("The room is free").paragraph("You can use it for new backups now."),
+        (None, false) => Form::result("The room is being freed").paragraph("The machines are still at work on it."),
+        (Some(_), _) => Form::result("A part of the room is free")
+            .paragraph("The rest needs machines that do not answer now. Try again when they are on."),
     })
 }
 
 /// Runs a `potluck` command, passing it the recovery phrase if the user has entered that, and shows its output.
 fn run_command(ui: &FormDialogue<'_>, words: &[String]) -> anyhow::Result<()> {
-    let secret = ui.context.words.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
+    let secret = ui.context.cached_phrase.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
     let mut command = Command::new(std::env::current_exe()?);
     command.args(words).arg("--home").arg(ui.context.home.path()).args(secret.as_ref().map(|_| "--words=-"));
     let ended = elevation::run(command.stderr(Stdio::piped()), &secret.unwrap_or_default())?;
     let has_succeeded = ended.code == Some(ExitCode::Success.number().into());
-    let mut form = Form::last(if has_succeeded { "That is done" } else { "Not all is well yet" });
+    let mut form = Form::result(if has_succeeded { "That is done" } else { "Not all is well yet" });
     form.details = ended.out + &ended.err;
     ui.show(form)
 }

@@ -5,11 +5,11 @@ use potluck_engine::nightly::unattended;
 use potluck_engine::session::Session;
 use potluck_engine::session::access::phrase_check;
 use potluck_engine::vault::keys::VaultSecret;
-use potluck_proto::club::Consequences;
+use potluck_proto::club::ChangePreview;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use crate::cli::context::Context;
+use crate::cli::context::CommandContext;
 use crate::cli::failure;
 use crate::cli::setup::web_prompter::WebPrompter;
 use crate::operations::setup::ask_until_valid;
@@ -38,11 +38,13 @@ pub(super) struct Form {
     options: Vec<[String; 2]>,
     field: Option<Field>,
     /// A text for the user to copy and send to a friend.
-    pub(super) letter: String,
+    #[serde(rename = "letter")]
+    pub(super) text_to_send: String,
     /// Technical details, which are collapsed by default.
     pub(super) details: String,
     /// The label of the button. If it is empty, there is no button.
-    go: String,
+    #[serde(rename = "go")]
+    button: String,
     /// The action is complete, so there is nothing to cancel.
     is_last: bool,
     /// The answer changes nothing, so the user may navigate back to this form.
@@ -60,7 +62,7 @@ struct Field {
 
 impl Form {
     pub(super) fn new(title: impl Into<String>, go: &str) -> Self {
-        Self { title: title.into(), go: go.into(), ..Self::default() }
+        Self { title: title.into(), button: go.into(), ..Self::default() }
     }
 
     /// Creates a form whose answer changes nothing yet.
@@ -69,7 +71,7 @@ impl Form {
     }
 
     /// Creates the form that reports an action's result.
-    pub(super) fn last(title: impl Into<String>) -> Self {
+    pub(super) fn result(title: impl Into<String>) -> Self {
         Self { is_last: true, ..Self::new(title, "Close") }
     }
 
@@ -79,11 +81,11 @@ impl Form {
     }
 
     /// Adds a paragraph.
-    pub(super) fn say(self, line: impl Into<String>) -> Self {
-        self.say_all([line.into()])
+    pub(super) fn paragraph(self, line: impl Into<String>) -> Self {
+        self.paragraphs([line.into()])
     }
 
-    pub(super) fn say_all(mut self, lines: impl IntoIterator<Item = String>) -> Self {
+    pub(super) fn paragraphs(mut self, lines: impl IntoIterator<Item = String>) -> Self {
         self.lines.extend(lines);
         self
     }
@@ -116,30 +118,30 @@ impl Form {
     }
 
     /// Describes how a change would affect the cluster.
-    pub(super) fn foresee(mut self, consequences: &Consequences) -> Self {
-        let Consequences { losses, losses_before, members, moved_bytes, .. } = consequences;
+    pub(super) fn consequences(mut self, consequences: &ChangePreview) -> Self {
+        let ChangePreview { losses, losses_before, members, moved_bytes, .. } = consequences;
         let change = if losses == losses_before { ", as now".into() } else { format!(" instead of {losses_before}") };
-        self = self.say(match losses {
+        self = self.paragraph(match losses {
             0 => "New backups will have no spare copy.".into(),
             _ => format!("New backups will survive the loss of {}{change}.", human::count(*losses as u64, "machine")),
         });
         let fuller = consequences.fuller_scheme.as_ref();
-        self =
-            self.say_all(fuller.map(|it| format!("If somewhat more is stored by then, the scheme is {it} instead.")));
+        self = self
+            .paragraphs(fuller.map(|it| format!("If somewhat more is stored by then, the scheme is {it} instead.")));
         let later = consequences.later_scheme.as_ref();
         let eased = "If less is stored, or the machines are on more";
-        self = self.say_all(later.map(|later| format!("{eased}, the club moves on to the scheme {later}.")));
+        self = self.paragraphs(later.map(|later| format!("{eased}, the club moves on to the scheme {later}.")));
         for member in members {
             let name = human::name(member.name.as_bytes());
             self = if member.gives_nothing {
-                self.say(format!("{name} will give no space, so that member's room runs out."))
+                self.paragraph(format!("{name} will give no space, so that member's room runs out."))
             } else {
-                self.say(format!("{name} will have room for {}.", member.price()))
+                self.paragraph(format!("{name} will have room for {}.", member.describe_change()))
                     .warn_if(member.is_crowded_out, format!("The backups of {name} take more than that, and may stop."))
             };
         }
-        self.say("Each member can count on that much, and may borrow room that the others do not use.")
-            .say_all(
+        self.paragraph("Each member can count on that much, and may borrow room that the others do not use.")
+            .paragraphs(
                 (*moved_bytes > 0).then(|| format!("About {} move between the machines.", human::size(*moved_bytes))),
             )
             .warn_if(consequences.overfills, "What is stored no longer fits on the disks with all its spare pieces.")
@@ -150,7 +152,7 @@ impl Form {
 
 /// An action's connection to the web UI.
 pub(super) struct FormDialogue<'a> {
-    pub(super) context: &'a Context<'a>,
+    pub(super) context: &'a CommandContext<'a>,
 }
 
 impl FormDialogue<'_> {
@@ -160,11 +162,11 @@ impl FormDialogue<'_> {
 
     /// Shows a form until its button is pressed.
     pub(super) fn show(&self, form: Form) -> anyhow::Result<()> {
-        self.until(form, |_| Ok(()))
+        self.ask(form, |_| Ok(()))
     }
 
     /// Shows a form until `accept` succeeds. Each error is displayed with the next attempt.
-    pub(super) fn until<T>(&self, form: Form, accept: impl Fn(&FormAnswer) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) fn ask<T>(&self, form: Form, accept: impl Fn(&FormAnswer) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let ask = |rejection| {
             let answer = self.prompter().exchange(&form, rejection)?;
             anyhow::ensure!(answer.option < form.options.len().max(1), "that is none of the choices");
@@ -181,8 +183,8 @@ impl FormDialogue<'_> {
     /// Verifies the recovery phrase, and keeps it in the context for the rest of the action.
     pub(super) fn verify_phrase(&self, typed: &str) -> anyhow::Result<()> {
         let words = VaultSecret::from_words(typed)?;
-        phrase_check::check_words(&self.context.folder()?, &words, now_ms())?;
-        self.context.words.get_or_init(|| words);
+        phrase_check::check_phrase(&self.context.folder()?, &words, now_ms())?;
+        self.context.cached_phrase.get_or_init(|| words);
         Ok(())
     }
 }

@@ -7,12 +7,12 @@ use anyhow::ensure;
 use potluck_engine::human;
 use potluck_engine::local::home::expanded;
 use potluck_engine::message::Message;
-use potluck_engine::session::gifts::{Gift, GiftCode, Recipient};
+use potluck_engine::session::gifts::{GiftCode, ReceivedGift, Recipient};
 use potluck_proto::text::bare;
 
 use super::form::{Form, FormDialogue};
-use crate::cli::backups::gifts::{FOR_GOOD, check_target, fetch, make};
-use crate::cli::files::restored::asides;
+use crate::cli::backups::gifts::{IRREVOCABLE_NOTE, check_target, create_gift, fetch};
+use crate::cli::files::restored::existing_file_counts;
 use crate::os::NameBytes;
 use crate::system::awake::StayAwake;
 
@@ -28,16 +28,16 @@ pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> any
         Message::plain("only members who give space can receive gifts, and the club has no other yet")
     );
     let form = Form::new("Give to a friend", "Give it")
-        .say(format!("Your friend gets /{} as it is stored, and nothing else.", human::name(key)))
-        .say("The gift lasts 30 days, and works while this computer is off.")
-        .warn(FOR_GOOD);
+        .paragraph(format!("Your friend gets /{} as it is stored, and nothing else.", human::name(key)))
+        .paragraph("The gift lasts 30 days, and works while this computer is off.")
+        .warn(IRREVOCABLE_NOTE);
     let mut form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
     form.is_open_choice = true;
-    let to = ui.until(form, |answer| Ok(&members[answer.option]))?;
-    let (given, notes) = make(ui.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
+    let to = ui.ask(form, |answer| Ok(&members[answer.option]))?;
+    let (given, notes) = create_gift(ui.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
     session.close().await;
-    let mut form = Form::last("Send this to your friend").say_all(notes);
-    form.letter = format!(
+    let mut form = Form::result("Send this to your friend").paragraphs(notes);
+    form.text_to_send = format!(
         "I have files for you. In Potluck, choose Find files, then Receive a gift, and paste this:\n\n{}\n",
         given.code
     );
@@ -46,15 +46,15 @@ pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> any
 
 pub(super) async fn receive(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let form = Form::question("Receive a gift").long_field("Paste your friend’s message");
-    let code: GiftCode = ui.until(form, |answer| Ok(answer.text.parse()?))?;
+    let code: GiftCode = ui.ask(form, |answer| Ok(answer.text.parse()?))?;
     let session = ui.session().await?;
-    let gift = Gift::open(&session, &code).await?;
+    let gift = ReceivedGift::open(&session, &code).await?;
     let contents = format!("{}, {}", human::count(gift.files, "file"), human::size(gift.bytes));
     let form = Form::new(format!("A gift from {}", gift.from), "Receive it")
-        .say(format!("{}: {contents}.", human::name(&gift.name)))
-        .say("Nothing is overwritten. If this is interrupted, paste the message again for the rest.")
+        .paragraph(format!("{}: {contents}.", human::name(&gift.name)))
+        .paragraph("Nothing is overwritten. If this is interrupted, paste the message again for the rest.")
         .field("Into this folder", expanded(Path::new("~").join("Gifts")).display().to_string());
-    let target = ui.until(form, |answer| {
+    let target = ui.ask(form, |answer| {
         let target = expanded(bare(&answer.text).into());
         ensure!(target.is_absolute(), Message::plain("type the folder’s whole path"));
         check_target(&target).map(|()| target)
@@ -63,6 +63,11 @@ pub(super) async fn receive(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let (stats, place) = fetch(ui.context, &session, &gift, &target).await?;
     drop(awake);
     session.close().await;
-    let form = Form::last(if stats.left_out + stats.kept == 0 { "It is here" } else { "A part of it is missing" });
-    ui.show(form.say(format!("{}{}: {}", human::count(stats.files, "file"), asides(&stats), human::path(&place))))
+    let form = Form::result(if stats.left_out + stats.kept == 0 { "It is here" } else { "A part of it is missing" });
+    ui.show(form.paragraph(format!(
+        "{}{}: {}",
+        human::count(stats.files, "file"),
+        existing_file_counts(&stats),
+        human::path(&place)
+    )))
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{ALIVE, FORETOLD, weight};
+use super::{KEEP_ALIVE_RATE, MIN_TIME_FOR_ESTIMATE, weight};
 
 /// The approximate share of network traffic that is shards.
 const PAYLOAD_SHARE: f64 = 0.95;
@@ -15,7 +15,7 @@ const MAX_UNACKNOWLEDGED_SHARE: f64 = 0.98;
 
 /// One sample of an upload, in bytes of shards.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Look {
+pub(super) struct UploadSample {
     /// Bytes that nodes have acknowledged.
     pub(super) sent: u64,
     /// Bytes that are packed into stripes, but not acknowledged yet.
@@ -26,8 +26,8 @@ pub(super) struct Look {
 
 /// The running estimate of an upload's unsent bytes.
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
-    last: Look,
+pub(super) struct UploadBacklog {
+    last: UploadSample,
     /// The waiting bytes that have already been transmitted.
     transmitted: f64,
     /// Bytes per second while stripes are being uploaded.
@@ -36,14 +36,14 @@ pub(super) struct Backlog {
     busy: Duration,
 }
 
-impl Backlog {
+impl UploadBacklog {
     /// Records a sample. `traffic` bytes crossed the network in the `time` since the last one.
-    pub(super) fn step(&mut self, sample: Look, traffic: u64, time: Duration) {
+    pub(super) fn record(&mut self, sample: UploadSample, traffic: u64, time: Duration) {
         if sample.putting || self.last.putting {
             let transmitted = traffic as f64 * PAYLOAD_SHARE;
             self.busy += time;
             self.rate += (transmitted / time.as_secs_f64().max(1e-3) - self.rate) * weight(time, self.busy);
-            if traffic as f64 > ALIVE * time.as_secs_f64() {
+            if traffic as f64 > KEEP_ALIVE_RATE * time.as_secs_f64() {
                 self.transmitted += transmitted;
             }
         }
@@ -62,15 +62,16 @@ impl Backlog {
 
     /// Returns the share of all packed bytes that is still to be transmitted, from 0 to 1.
     pub(super) fn unsent_share(&self) -> f64 {
-        let Look { sent, waiting, .. } = self.last;
+        let UploadSample { sent, waiting, .. } = self.last;
         waiting.saturating_sub(self.in_flight()) as f64 / (sent + waiting).max(1) as f64
     }
 
     /// Returns the seconds of sending left, if the link is busy. `unread` is the ratio of bytes still to read to bytes
     /// read.
-    pub(super) fn left(&self, unread: f64) -> Option<f64> {
-        let Look { sent, waiting, putting } = self.last;
+    pub(super) fn seconds_left(&self, unread: f64) -> Option<f64> {
+        let UploadSample { sent, waiting, putting } = self.last;
         let bytes = waiting as f64 - self.transmitted + unread * (sent + waiting) as f64;
-        (putting && self.busy >= FORETOLD && self.rate > ALIVE && bytes > 0.0).then(|| bytes / self.rate)
+        (putting && self.busy >= MIN_TIME_FOR_ESTIMATE && self.rate > KEEP_ALIVE_RATE && bytes > 0.0)
+            .then(|| bytes / self.rate)
     }
 }

@@ -4,32 +4,33 @@
 use std::collections::BTreeMap;
 
 use potluck_proto::text::gauges::{Gauges, Labels, label};
-use potluck_proto::verdict::{Member, State};
+use potluck_proto::verdict::{MemberState, MemberSummary};
 use potluck_proto::wire::Work;
 
 use super::plain_name;
-use crate::monitoring::overview::Gathered;
+use crate::monitoring::overview::ClusterSnapshot;
 
 /// Returns a member's labels. Graphs group by `machine`, so that gets the id added if several members share the name.
-fn labels(member: &Member, namesakes: usize) -> Labels {
+fn labels(member: &MemberSummary, namesakes: usize) -> Labels {
     let name = plain_name(member).replace(char::is_control, " ");
     let id = member.id.short();
     label("id", &id).and("machine", &if namesakes > 1 { format!("{name} ({id})") } else { name })
 }
 
-pub(super) fn text(last: &Gathered) -> String {
+pub(super) fn text(last: &ClusterSnapshot) -> String {
     let mut gauges = Gauges::new("potluck_cluster_member_", label("cluster", &last.view.table.cluster().short()));
     let members = || last.overview.members.iter();
     let mut namesakes = BTreeMap::<_, usize>::new();
     for member in members() {
         *namesakes.entry(&member.name).or_default() += usize::from(member.name.is_some());
     }
-    let labels = |member: &Member| labels(member, namesakes[&member.name]);
-    let gone = members().map(|member| (labels(member), u8::from(matches!(member.state, State::Away | State::Lost))));
+    let labels = |member: &MemberSummary| labels(member, namesakes[&member.name]);
+    let gone = members()
+        .map(|member| (labels(member), u8::from(matches!(member.state, MemberState::Away | MemberState::Lost))));
     gauges.add("away", "1 while a member is away or lost.", gone);
     let parts = members().map(|member| (labels(member), format!("{:.6}", last.view.ring.share(&member.id))));
     gauges.add("ring_ratio", "A member's part of the ring, from 0 to 1.", parts);
-    let since_s = |member: &Member| last.away_since_ms.get(&member.id).map_or(0, |ms| ms / 1000);
+    let since_s = |member: &MemberSummary| last.away_since_ms.get(&member.id).map_or(0, |ms| ms / 1000);
     let help = "Since when a member has been away, in seconds since 1970; 0 if it is not.";
     gauges.add("away_since_seconds", help, members().map(|member| (labels(member), since_s(member))));
 

@@ -3,7 +3,7 @@
 use potluck_proto::id::ClusterId;
 use potluck_proto::short::Reason;
 use potluck_proto::text::gauges::{Gauges, label};
-use potluck_proto::verdict::{Answer, Overview, Stripes};
+use potluck_proto::verdict::{ClusterOverview, SafetyAnswer, StripeTotals};
 
 /// The gauge's value, which gives the tile its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,8 +13,8 @@ enum RepairStage {
     Stuck = 2,
 }
 
-pub(super) fn text(cluster: ClusterId, overview: &Overview) -> String {
-    let (stage, words) = outlook(&overview.stripes, overview.verdict.answer != Answer::Unknown);
+pub(super) fn text(cluster: ClusterId, overview: &ClusterOverview) -> String {
+    let (stage, words) = outlook(&overview.stripes, overview.verdict.answer != SafetyAnswer::Unknown);
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
     let help = "When repair is done, in words. 0: it is done; 1: it runs or waits; 2: it lacks something.";
     gauges.add("repair_info", help, [(label("text", &words), stage as u8)]);
@@ -22,8 +22,8 @@ pub(super) fn text(cluster: ClusterId, overview: &Overview) -> String {
 }
 
 /// Returns the stage and its text. `stripes.short` is sorted: reasons that need an operator first, then absent nodes.
-fn outlook(stripes: &Stripes, is_known: bool) -> (RepairStage, String) {
-    let Some(worst) = stripes.short.first() else {
+fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
+    let Some(worst) = stripes.shortfalls.first() else {
         // For some seconds after a node has gone down, the counts are from before that.
         let is_done = is_known && stripes.unsurveyed == 0 && stripes.whole == stripes.total();
         return if is_done {
@@ -32,7 +32,7 @@ fn outlook(stripes: &Stripes, is_known: bool) -> (RepairStage, String) {
             (RepairStage::Pending, "Still counting".into())
         };
     };
-    let is_running = stripes.short.iter().any(|short| short.reason() == Reason::Repairing);
+    let is_running = stripes.shortfalls.iter().any(|short| short.reason() == Reason::Repairing);
     let lack = match worst.reason() {
         Reason::Repairing => return (RepairStage::Pending, format!("Within {}", at_most(stripes.repairing_ms))),
         Reason::Away => {
@@ -62,17 +62,17 @@ fn at_most(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use potluck_proto::short;
-    use potluck_proto::wire::Short;
+    use potluck_proto::wire::Shortfall;
 
     use super::*;
 
     #[test]
     fn a_repair_that_waits_says_when_it_begins_or_what_it_lacks() {
         let words = |reasons: &[Reason]| {
-            let short =
-                |reason: &Reason| Short { reason: (*reason).into(), stripes: 1, bytes: 1, wait_ms: 250_000_000 };
-            let short = short::sum(&Vec::from_iter(reasons.iter().map(short)));
-            outlook(&Stripes { short, repairing_ms: 700_000, ..Stripes::default() }, true).1
+            let shortfalls =
+                |reason: &Reason| Shortfall { reason: (*reason).into(), stripes: 1, bytes: 1, wait_ms: 250_000_000 };
+            let shortfalls = short::sum(&Vec::from_iter(reasons.iter().map(shortfalls)));
+            outlook(&StripeTotals { shortfalls, repairing_ms: 700_000, ..StripeTotals::default() }, true).1
         };
         assert_eq!(words(&[]), "It is done");
         assert_eq!(words(&[Reason::Repairing]), "Within 20 minutes");
@@ -80,7 +80,7 @@ mod tests {
         assert_eq!(words(&[Reason::Repairing, Reason::Away]), "The rest begins within 3 days");
         assert_eq!(words(&[Reason::Away, Reason::Full]), "It lacks room");
         assert_eq!(words(&[Reason::TooFewShards]), "Too many pieces are lost");
-        assert_eq!(outlook(&Stripes::default(), false).1, "Still counting");
-        assert_eq!(outlook(&Stripes { unsurveyed: 1, ..Stripes::default() }, true).1, "Still counting");
+        assert_eq!(outlook(&StripeTotals::default(), false).1, "Still counting");
+        assert_eq!(outlook(&StripeTotals { unsurveyed: 1, ..StripeTotals::default() }, true).1, "Still counting");
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::TcpSocket;
 
 use super::GARBLED;
 use crate::network::mapping::Failure;
-use crate::os::route::Route;
+use crate::os::route::DefaultRoute;
 
 /// Timeout of a request. Some routers write each change to flash before they answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -53,11 +53,11 @@ impl Url {
         }
     }
 
-    pub(super) async fn get(&self, route: Route) -> Result<HttpResponse, Failure> {
+    pub(super) async fn get(&self, route: DefaultRoute) -> Result<HttpResponse, Failure> {
         self.request(route, "GET", "\r\n").await
     }
 
-    pub(super) async fn post(&self, route: Route, action: &str, body: &str) -> Result<HttpResponse, Failure> {
+    pub(super) async fn post(&self, route: DefaultRoute, action: &str, body: &str) -> Result<HttpResponse, Failure> {
         let rest = format!(
             "Content-Type: text/xml; charset=\"utf-8\"\r\nContent-Length: {}\r\nSOAPAction: \"{action}\"\r\n\r\n{body}",
             body.len()
@@ -70,7 +70,7 @@ impl Url {
         format!("{method} /{} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", self.path, self.host)
     }
 
-    async fn request(&self, route: Route, method: &str, rest: &str) -> Result<HttpResponse, Failure> {
+    async fn request(&self, route: DefaultRoute, method: &str, rest: &str) -> Result<HttpResponse, Failure> {
         let port = self.port;
         let request = self.head(method) + rest;
         let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange(route, port, &request)).await;
@@ -82,7 +82,7 @@ impl Url {
     }
 }
 
-async fn exchange(route: Route, port: u16, request: &str) -> io::Result<Option<HttpResponse>> {
+async fn exchange(route: DefaultRoute, port: u16, request: &str) -> io::Result<Option<HttpResponse>> {
     let socket = if route.own.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind((route.own, 0).into())?;
     let mut stream = socket.connect(route.on_link(route.router, port)).await?;

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use super::{CheckError, Depth, Report, Standing, StoreFile};
+use super::{CheckDepth, CheckError, DamageImpact, StoreCheckReport, StoreFileState};
 use crate::store::segments::disk::Disk;
 use crate::store::segments::log::Clock;
-use crate::store::segments::table::Place;
-use crate::store::segments::{Options, SegmentStore};
+use crate::store::segments::table::RecordLocation;
+use crate::store::segments::{SegmentStore, StoreOptions};
 use crate::store::{ShardKey, StoreError};
 
 /// Segment length during a repair, in bytes. It fits many tombstones and preallocates little on a full disk.
@@ -17,9 +17,9 @@ const SEGMENT_BYTES: u64 = 8 << 20;
 
 /// The result of a repair.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Mended {
+pub struct RepairSummary {
     /// Damaged shards that now have a tombstone. They count as missing, and peers rebuild them.
-    pub given_up: u64,
+    pub marked_damaged: u64,
     /// Damaged shards whose tombstone could not be written.
     pub failed: u64,
     /// Unreadable shards. They are kept, because a later read may succeed.
@@ -27,12 +27,12 @@ pub struct Mended {
     /// Shards that were intact on a second read.
     pub sound: u64,
     /// Whether the file with the store's id was rewritten.
-    pub named: bool,
+    pub id_file_rewritten: bool,
 }
 
 /// Why a repair failed. Completed steps are not undone.
 #[derive(Debug, thiserror::Error)]
-pub enum MendError {
+pub enum StoreRepairError {
     /// The store could not be opened or written to.
     #[error("{0}")]
     Store(#[from] StoreError),
@@ -42,22 +42,27 @@ pub enum MendError {
 }
 
 /// Repairs as much as possible of the damage that a full check found.
-pub fn mend(disk: &Arc<dyn Disk>, report: &Report, clock: Clock) -> Result<Mended, MendError> {
-    let damaged: Vec<(ShardKey, Place)> = report
+pub fn repair(
+    disk: &Arc<dyn Disk>,
+    report: &StoreCheckReport,
+    clock: Clock,
+) -> Result<RepairSummary, StoreRepairError> {
+    let damaged: Vec<(ShardKey, RecordLocation)> = report
         .parts()
-        .filter(|(_, part)| part.standing == Standing::Counts)
-        .filter_map(|(segment, part)| Some((part.shard()?, Place { segment, offset: part.offset })))
+        .filter(|(_, part)| part.impact == DamageImpact::Current)
+        .filter_map(|(segment, part)| Some((part.shard()?, RecordLocation { segment, offset: part.offset })))
         .collect();
-    let mut summary = Mended { named: report.store_file != StoreFile::Sound, ..Mended::default() };
-    if damaged.is_empty() && !summary.named {
+    let mut summary =
+        RepairSummary { id_file_rewritten: report.store_file != StoreFileState::Sound, ..RepairSummary::default() };
+    if damaged.is_empty() && !summary.id_file_rewritten {
         return Ok(summary);
     }
 
     // Opening the store rewrites its id file, and verifying a damaged shard writes its tombstone.
-    let options = Options {
+    let options = StoreOptions {
         capacity: u64::MAX,
         segment_bytes: SEGMENT_BYTES,
-        fresh: report.store,
+        new_id: report.store,
         trash_ms: 0,
         clock,
         threaded: false,
@@ -80,10 +85,10 @@ pub fn mend(disk: &Arc<dyn Disk>, report: &Report, clock: Clock) -> Result<Mende
 
     if !given_up.is_empty() {
         // Confirm that the next startup will see the tombstones.
-        let after = super::read(&**disk, Depth::Listed, &mut |_, _| {})?;
-        let held = |key, place| after.table.entry(key).is_some_and(|entry| entry.place == place);
+        let after = super::check_store(&**disk, CheckDepth::FootersOnly, &mut |_, _| {})?;
+        let held = |key, place| after.table.entry(key).is_some_and(|entry| entry.location == place);
         summary.failed = given_up.iter().filter(|(key, place)| held(key, *place)).count() as u64;
-        summary.given_up = given_up.len() as u64 - summary.failed;
+        summary.marked_damaged = given_up.len() as u64 - summary.failed;
     }
     Ok(summary)
 }

@@ -3,35 +3,38 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::{Depth, Part, SegmentReport, Standing, State, What};
-use crate::store::ShardKey;
-use crate::store::segments::disk::{Disk, DiskFile};
-use crate::store::segments::format::{BLOCK, Kind, RECORD_LEN, Record, RecordHeader, Seal, SegmentHeader, StoreId};
-use crate::store::segments::log::segment_name;
-use crate::store::segments::recovery::{Contents, Gap, Unusable, Window, read_segment};
-use crate::store::segments::table::{Place, Table};
 use potluck_proto::id::StripeId;
 
-/// A record's subject: kind, key and index. All records about a shard use `Kind::Shard`.
-type RecordKey = (Kind, [u8; 32], u8);
+use super::{CheckDepth, DamageImpact, DamagedPart, PartKind, SegmentReport, SegmentState};
+use crate::store::ShardKey;
+use crate::store::segments::disk::{Disk, DiskFile};
+use crate::store::segments::format::{
+    BLOCK, RECORD_LEN, Record, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId,
+};
+use crate::store::segments::log::segment_name;
+use crate::store::segments::recovery::{LogGap, ReadAheadBuffer, SegmentContents, UnusableSegment, read_segment};
+use crate::store::segments::table::{LogTable, RecordLocation};
+
+/// A record's subject: kind, key and index. All records about a shard use `RecordKind::Shard`.
+type RecordKey = (RecordKind, [u8; 32], u8);
 
 /// The state of a check, which reads segments in order.
-pub(super) struct Reading {
+pub(super) struct Checker {
     store: StoreId,
-    depth: Depth,
+    depth: CheckDepth,
     pub(super) segments: Vec<SegmentReport>,
-    pub(super) table: Table,
-    pub(super) kinds: BTreeMap<Kind, u64>,
+    pub(super) table: LogTable,
+    pub(super) kinds: BTreeMap<RecordKind, u64>,
     /// Damaged records by subject, to detect when a newer record supersedes one.
     damaged: BTreeMap<RecordKey, Vec<DamagedRecord>>,
-    pub(super) superseded: BTreeSet<Place>,
+    pub(super) superseded: BTreeSet<RecordLocation>,
     /// The newest segment in which records may have been lost.
-    pub(super) doubted: Option<u64>,
+    pub(super) last_incomplete_segment: Option<u64>,
 }
 
 struct DamagedRecord {
-    place: Place,
-    kind: Kind,
+    place: RecordLocation,
+    kind: RecordKind,
     generation: u64,
     sequence: u64,
 }
@@ -41,28 +44,28 @@ impl DamagedRecord {
     fn is_superseded_by(&self, header: &RecordHeader) -> bool {
         header.sequence > self.sequence
             && match header.kind {
-                Kind::Delete => header.generation >= self.generation,
+                RecordKind::Delete => header.generation >= self.generation,
                 kind if kind.is_state() => self.kind.is_state(),
                 _ => true,
             }
     }
 }
 
-fn record_key(kind: Kind, key: [u8; 32], index: u8) -> RecordKey {
-    (if kind == Kind::Delete || kind.is_state() { Kind::Shard } else { kind }, key, index)
+fn record_key(kind: RecordKind, key: [u8; 32], index: u8) -> RecordKey {
+    (if kind == RecordKind::Delete || kind.is_state() { RecordKind::Shard } else { kind }, key, index)
 }
 
-impl Reading {
-    pub(super) fn new(store: StoreId, depth: Depth) -> Self {
+impl Checker {
+    pub(super) fn new(store: StoreId, depth: CheckDepth) -> Self {
         Self {
             store,
             depth,
             segments: Vec::new(),
-            table: Table::default(),
+            table: LogTable::default(),
             kinds: BTreeMap::new(),
             damaged: BTreeMap::new(),
             superseded: BTreeSet::new(),
-            doubted: None,
+            last_incomplete_segment: None,
         }
     }
 
@@ -74,52 +77,52 @@ impl Reading {
     }
 
     /// Notes a damaged part. Call it before applying the records that follow the part.
-    fn note_damage(&mut self, segment: u64, part: &mut Part) {
-        let What::Record { kind, key, index, generation, sequence } = part.what else { return };
+    fn note_damage(&mut self, segment: u64, part: &mut DamagedPart) {
+        let PartKind::Record { kind, key, index, generation, sequence } = part.kind else { return };
         part.older = match kind {
-            Kind::Shard => {
+            RecordKind::Shard => {
                 let shard = ShardKey { stripe: StripeId(key), index: index.into() };
-                self.table.entry(&shard).map(|entry| entry.place)
+                self.table.entry(&shard).map(|entry| entry.location)
             }
-            _ => self.table.fact(kind, key).map(|fact| fact.place),
+            _ => self.table.fact(kind, key).map(|fact| fact.location),
         };
-        let place = Place { segment, offset: part.offset };
+        let place = RecordLocation { segment, offset: part.offset };
         let damaged = DamagedRecord { place, kind, generation, sequence };
         self.damaged.entry(record_key(kind, key, index)).or_default().push(damaged);
     }
 }
 
 /// Reads a segment and adds its findings to `checker`.
-pub(super) fn read_one(checker: &mut Reading, disk: &dyn Disk, segment: u64) {
+pub(super) fn check_segment(checker: &mut Checker, disk: &dyn Disk, segment: u64) {
     let mut report =
-        SegmentReport { segment, bytes: 0, records: 0, missing: 0, state: State::Empty, parts: Vec::new() };
-    let read = disk.open(&segment_name(segment)).map_err(Unusable::from).and_then(|file| {
+        SegmentReport { segment, bytes: 0, records: 0, missing: 0, state: SegmentState::Empty, parts: Vec::new() };
+    let read = disk.open(&segment_name(segment)).map_err(UnusableSegment::from).and_then(|file| {
         report.bytes = file.len()?;
         Ok((read_segment(&*file, checker.store, segment)?, file))
     });
     match read {
         Ok((contents, file)) => {
-            report.state = if contents.sealed { State::Sealed } else { State::Open };
+            report.state = if contents.sealed { SegmentState::Sealed } else { SegmentState::Open };
             find_damage(checker, &*file, &contents, &mut report);
             apply_records(checker, &contents, &mut report);
         }
-        Err(Unusable::Empty) => {}
+        Err(UnusableSegment::Empty) => {}
         Err(why) => {
             report.state = match why {
-                Unusable::Newer(error) => State::Newer(error.to_string()),
-                Unusable::Disk(error) => State::Unreadable(error.to_string()),
-                Unusable::Foreign | Unusable::Empty => State::Foreign,
+                UnusableSegment::Newer(error) => SegmentState::Newer(error.to_string()),
+                UnusableSegment::Disk(error) => SegmentState::Unreadable(error.to_string()),
+                UnusableSegment::Foreign | UnusableSegment::Empty => SegmentState::Foreign,
             };
-            checker.table.set_blind(segment);
-            checker.doubted = Some(segment);
+            checker.table.mark_unread(segment);
+            checker.last_incomplete_segment = Some(segment);
         }
     }
     checker.segments.push(report);
 }
 
 /// Adds the segment's damaged parts to `report`.
-fn find_damage(checker: &Reading, file: &dyn DiskFile, contents: &Contents, report: &mut SegmentReport) {
-    let mut window = Window::new(file);
+fn find_damage(checker: &Checker, file: &dyn DiskFile, contents: &SegmentContents, report: &mut SegmentReport) {
+    let mut window = ReadAheadBuffer::new(file);
     let first = window.get(0, BLOCK as u64).map(SegmentHeader::decode);
     let header_damage = match first {
         Ok(Ok(_)) => None,
@@ -127,20 +130,20 @@ fn find_damage(checker: &Reading, file: &dyn DiskFile, contents: &Contents, repo
         Err(error) => Some((read_failure(&error), true)),
     };
     if let Some((why, unreadable)) = header_damage {
-        let part = Part { unreadable, ..part(0, BLOCK as u64, What::First, why) };
-        report.parts.push(Part { standing: Standing::Repeated, ..part });
+        let part = DamagedPart { unreadable, ..part(0, BLOCK as u64, PartKind::SegmentHeader, why) };
+        report.parts.push(DamagedPart { impact: DamageImpact::Redundant, ..part });
     }
     if !contents.sealed {
         let mut parts = GapScanner { store: checker.store, window }.parts(contents, report);
         report.parts.append(&mut parts);
-    } else if checker.depth == Depth::Whole {
+    } else if checker.depth == CheckDepth::Full {
         let damaged = contents.records.iter().filter_map(|header| check_listed(&mut window, checker.store, header));
         report.parts.extend(damaged);
     }
 }
 
 /// Compares a record with its footer entry.
-fn check_listed(window: &mut Window<'_>, store: StoreId, header: &RecordHeader) -> Option<Part> {
+fn check_listed(window: &mut ReadAheadBuffer<'_>, store: StoreId, header: &RecordHeader) -> Option<DamagedPart> {
     let (why, unreadable) = match window.get(header.offset, header.extent()) {
         Ok(bytes) => match Record::decode(bytes, store, header.segment, header.offset) {
             Ok(record) if record.header == *header => return None,
@@ -149,11 +152,11 @@ fn check_listed(window: &mut Window<'_>, store: StoreId, header: &RecordHeader) 
         },
         Err(error) => (read_failure(&error), true),
     };
-    Some(Part { unreadable, ..record_part(header, header.extent(), why, true) })
+    Some(DamagedPart { unreadable, ..record_part(header, header.extent(), why, true) })
 }
 
 /// Applies the records in recovery order, and notes the damaged parts between them.
-fn apply_records(checker: &mut Reading, contents: &Contents, report: &mut SegmentReport) {
+fn apply_records(checker: &mut Checker, contents: &SegmentContents, report: &mut SegmentReport) {
     let segment = report.segment;
     report.records = contents.records.len() as u64;
     checker.table.begin_segment(segment);
@@ -168,10 +171,10 @@ fn apply_records(checker: &mut Reading, contents: &Contents, report: &mut Segmen
         checker.note_damage(segment, part);
     }
     if !contents.gaps.is_empty() {
-        checker.table.distrust(segment, contents.unreadable);
+        checker.table.mark_damaged_segment(segment, contents.unreadable);
     }
     if contents.may_lack_records() {
-        checker.doubted = Some(segment);
+        checker.last_incomplete_segment = Some(segment);
     }
 }
 
@@ -179,41 +182,41 @@ fn read_failure(error: &io::Error) -> String {
     format!("the disk does not give it: {error}")
 }
 
-fn part(offset: u64, len: u64, what: What, why: String) -> Part {
-    Part { offset, len, what, why, unreadable: false, standing: Standing::Unknown, older: None }
+fn part(offset: u64, len: u64, kind: PartKind, why: String) -> DamagedPart {
+    DamagedPart { offset, len, kind, why, unreadable: false, impact: DamageImpact::Unknown, older: None }
 }
 
 /// Describes a damaged record whose header is known. In a sealed segment the header comes from the footer.
-fn record_part(header: &RecordHeader, len: u64, why: String, sealed: bool) -> Part {
+fn record_part(header: &RecordHeader, len: u64, why: String, sealed: bool) -> DamagedPart {
     let RecordHeader { kind, key, index, generation, sequence, .. } = *header;
-    let what = What::Record { kind, key, index, generation, sequence };
+    let what = PartKind::Record { kind, key, index, generation, sequence };
     // The footer holds a full copy of every header-only record.
-    let bare = kind == Kind::Delete || kind.is_state();
-    let repeated = matches!(kind, Kind::Padding | Kind::Footer) || (sealed && bare);
-    let standing = if repeated { Standing::Repeated } else { Standing::Unknown };
-    Part { standing, ..part(header.offset, len, what, why) }
+    let bare = kind == RecordKind::Delete || kind.is_state();
+    let repeated = matches!(kind, RecordKind::Padding | RecordKind::Footer) || (sealed && bare);
+    let impact = if repeated { DamageImpact::Redundant } else { DamageImpact::Unknown };
+    DamagedPart { impact, ..part(header.offset, len, what, why) }
 }
 
 /// Examines the gaps of a segment that has no valid footer.
 struct GapScanner<'a> {
     store: StoreId,
-    window: Window<'a>,
+    window: ReadAheadBuffer<'a>,
 }
 
 impl GapScanner<'_> {
     /// Turns the gaps into damaged parts. A gap at the end of a segment that was never sealed counts as a torn write.
-    fn parts(&mut self, contents: &Contents, report: &mut SegmentReport) -> Vec<Part> {
+    fn parts(&mut self, contents: &SegmentContents, report: &mut SegmentReport) -> Vec<DamagedPart> {
         let segment = report.segment;
         let block = BLOCK as u64;
         let last = contents.records.last();
         let records_end = last.map_or(block, |header| header.offset + header.extent());
-        let tails: Vec<&Gap> =
+        let tails: Vec<&LogGap> =
             contents.gaps.iter().filter(|gap| last.is_none_or(|header| gap.offset > header.offset)).collect();
 
         // A surviving footer header or seal shows that the segment was once sealed.
         let footer = std::iter::once(records_end)
             .chain(tails.iter().flat_map(|gap| [gap.offset, gap.offset + gap.len]))
-            .find_map(|at| self.header(segment, at).filter(|header| header.kind == Kind::Footer));
+            .find_map(|at| self.header(segment, at).filter(|header| header.kind == RecordKind::Footer));
         let seal = report.bytes.checked_sub(block).and_then(|at| Seal::decode(self.window.get(at, block).ok()?).ok());
         let seal = seal.filter(|seal| (seal.store, seal.segment) == (self.store, segment));
         report.missing = seal.map_or(0, |seal| u64::from(seal.count).saturating_sub(contents.records.len() as u64));
@@ -225,14 +228,14 @@ impl GapScanner<'_> {
             let from = parts.len();
             if footer_end.is_some_and(|end| gap.offset >= end) {
                 let len = gap.len.min(report.bytes - gap.offset);
-                let seal = part(gap.offset, len, What::Seal, gap.why.clone());
-                parts.push(Part { standing: Standing::Repeated, ..seal });
+                let seal = part(gap.offset, len, PartKind::Seal, gap.why.clone());
+                parts.push(DamagedPart { impact: DamageImpact::Redundant, ..seal });
                 continue;
             }
             self.split(gap, report.bytes, &mut parts);
             if !was_sealed && tails.contains(&gap) {
                 for part in &mut parts[from..] {
-                    part.standing = Standing::Torn;
+                    part.impact = DamageImpact::Torn;
                 }
             }
         }
@@ -246,7 +249,7 @@ impl GapScanner<'_> {
     }
 
     /// Splits a gap into the records whose headers survive.
-    fn split(&mut self, gap: &Gap, file_len: u64, parts: &mut Vec<Part>) {
+    fn split(&mut self, gap: &LogGap, file_len: u64, parts: &mut Vec<DamagedPart>) {
         // A gap is rounded up to whole blocks.
         let end = (gap.offset + gap.len).min(file_len);
         let from = parts.len();
@@ -255,13 +258,16 @@ impl GapScanner<'_> {
             let Some(header) = self.header(gap.segment, at) else {
                 let next = (at + 1).next_multiple_of(BLOCK as u64).min(end);
                 let unreadable = self.window.get(at, next - at).is_err();
-                match parts[from..].last_mut().filter(|last| last.what == What::Unknown) {
+                match parts[from..].last_mut().filter(|last| last.kind == PartKind::Unknown) {
                     Some(last) => {
                         last.len += next - at;
                         last.unreadable |= unreadable;
                     }
                     None => {
-                        parts.push(Part { unreadable, ..part(at, next - at, What::Unknown, gap.why.clone()) });
+                        parts.push(DamagedPart {
+                            unreadable,
+                            ..part(at, next - at, PartKind::Unknown, gap.why.clone())
+                        });
                     }
                 }
                 at = next;
@@ -275,11 +281,11 @@ impl GapScanner<'_> {
                 Err(error) => (read_failure(&error), true),
             };
             let len = header.extent().min(end - at);
-            parts.push(Part { unreadable, ..record_part(&header, len, why, false) });
+            parts.push(DamagedPart { unreadable, ..record_part(&header, len, why, false) });
             at += header.extent();
         }
         if gap.len == 0 {
-            parts.push(part(gap.offset, 0, What::Unknown, gap.why.clone()));
+            parts.push(part(gap.offset, 0, PartKind::Unknown, gap.why.clone()));
         }
     }
 }

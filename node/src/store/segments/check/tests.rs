@@ -1,16 +1,17 @@
 //! A check finds every damaged byte, classifies it correctly and writes nothing.
 
+use std::sync::Arc;
+
+use potluck_proto::blocks::chaining_values;
+
 use super::*;
 use crate::store::StoreError;
+use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-use crate::store::segments::format::{BLOCK, RECORD_LEN, RecordHeader, Seal, SegmentHeader};
+use crate::store::segments::format::{BLOCK, RECORD_LEN, Record, RecordHeader, Seal, SegmentHeader};
 use crate::store::segments::log::segment_name;
 use crate::store::segments::recovery::STORE_NAME;
-use crate::store::segments::tests::options;
-use crate::store::segments::tests::stripe;
-use crate::store::segments::{SegmentStore, format::Record};
-use potluck_proto::blocks::chaining_values;
-use std::sync::Arc;
+use crate::store::segments::tests::{options, stripe};
 
 const MIB: u64 = 1 << 20;
 
@@ -33,14 +34,14 @@ fn filled() -> (FaultyDisk, [ShardKey; 3]) {
     let disk = double();
     let store = open(&disk);
     let keys = [put(&store, 1, 1_000), put(&store, 2, 300_000), put(&store, 3, 2_000)];
-    store.keep(Kind::Head, [4; 32], &[4; 5_000]).unwrap();
+    store.put_fact(RecordKind::Head, [4; 32], &[4; 5_000]).unwrap();
     store.trash(keys[2], 9).unwrap();
     drop(store);
     (disk, keys)
 }
 
-fn look(disk: &FaultyDisk) -> Report {
-    read(disk, Depth::Whole, &mut |_, _| {}).unwrap()
+fn look(disk: &FaultyDisk) -> StoreCheckReport {
+    check_store(disk, CheckDepth::Full, &mut |_, _| {}).unwrap()
 }
 
 fn bytes(disk: &FaultyDisk) -> Vec<(String, Vec<u8>)> {
@@ -56,19 +57,19 @@ fn flip(disk: &FaultyDisk, segment: u64, at: u64) {
 
 fn headers(disk: &FaultyDisk, segment: u64) -> Vec<RecordHeader> {
     let file = disk.open(&segment_name(segment)).unwrap();
-    recovery::read_segment(&*file, options(MIB).fresh, segment).unwrap().records
+    recovery::read_segment(&*file, options(MIB).new_id, segment).unwrap().records
 }
 
-fn of_kind(disk: &FaultyDisk, kind: Kind) -> Vec<RecordHeader> {
+fn of_kind(disk: &FaultyDisk, kind: RecordKind) -> Vec<RecordHeader> {
     headers(disk, 1).into_iter().filter(|header| header.kind == kind).collect()
 }
 
-fn standings(report: &Report) -> Vec<(Option<Kind>, Standing)> {
-    let kind = |part: &Part| match part.what {
-        What::Record { kind, .. } => Some(kind),
+fn standings(report: &StoreCheckReport) -> Vec<(Option<RecordKind>, DamageImpact)> {
+    let kind = |part: &DamagedPart| match part.kind {
+        PartKind::Record { kind, .. } => Some(kind),
         _ => None,
     };
-    report.parts().map(|(_, part)| (kind(part), part.standing)).collect()
+    report.parts().map(|(_, part)| (kind(part), part.impact)).collect()
 }
 
 #[test]
@@ -77,14 +78,14 @@ fn a_sound_store_passes_and_matches_recovery() {
     let before = bytes(&disk);
     let report = look(&disk);
     assert!(report.is_sound() && report.parts().count() == 0);
-    assert_eq!((report.shards(), report.trashed(), report.kinds[&Kind::Head]), (3, 1, 1));
-    assert_eq!(report.segments[0].state, State::Sealed);
+    assert_eq!((report.shards(), report.trashed(), report.kinds[&RecordKind::Head]), (3, 1, 1));
+    assert_eq!(report.segments[0].state, SegmentState::Sealed);
     assert!(report.table.entry(&keys[0]).is_some());
     assert_eq!(before, bytes(&disk));
-    let listed = read(&disk, Depth::Listed, &mut |_, _| {}).unwrap();
-    let kept = open(&disk).with_table(Table::clone);
+    let listed = check_store(&disk, CheckDepth::FootersOnly, &mut |_, _| {}).unwrap();
+    let kept = open(&disk).with_table(LogTable::clone);
     assert!(report.table == kept && listed.table == kept);
-    assert!(matches!(read(&double(), Depth::Whole, &mut |_, _| {}), Err(CheckError::Empty)));
+    assert!(matches!(check_store(&double(), CheckDepth::Full, &mut |_, _| {}), Err(CheckError::Empty)));
 }
 
 #[test]
@@ -114,7 +115,7 @@ fn every_byte_of_a_sealed_segment_is_checked_and_nothing_is_written() {
 #[test]
 fn damage_in_each_part_of_a_record_is_classified() {
     let (disk, keys) = filled();
-    let shards = of_kind(&disk, Kind::Shard);
+    let shards = of_kind(&disk, RecordKind::Shard);
     let short = shards[0];
     let long = shards[1];
     let tree = u64::from(long.header_len) + RECORD_LEN as u64;
@@ -133,13 +134,15 @@ fn damage_in_each_part_of_a_record_is_classified() {
         assert_eq!((segment, report.parts().count(), part.offset, part.len), (1, 1, header.offset, header.extent()));
         assert!(part.why.contains(why), "{part:?}");
         let key = if header == short { keys[0] } else { keys[1] };
-        assert_eq!((part.shard(), part.standing, part.older), (Some(key), Standing::Counts, None));
+        assert_eq!((part.shard(), part.impact, part.older), (Some(key), DamageImpact::Current, None));
         flip(&disk, 1, header.offset + byte);
     }
     // The footer repeats header-only records, but a head is lost.
-    for (kind, standing) in
-        [(Kind::Trash, Standing::Repeated), (Kind::Padding, Standing::Repeated), (Kind::Head, Standing::Counts)]
-    {
+    for (kind, standing) in [
+        (RecordKind::Trash, DamageImpact::Redundant),
+        (RecordKind::Padding, DamageImpact::Redundant),
+        (RecordKind::Head, DamageImpact::Current),
+    ] {
         let header = of_kind(&disk, kind)[0];
         flip(&disk, 1, header.offset + header.extent() - 1);
         assert_eq!(standings(&look(&disk)), [(Some(kind), standing)]);
@@ -147,7 +150,7 @@ fn damage_in_each_part_of_a_record_is_classified() {
     }
     flip(&disk, 1, 12);
     let report = look(&disk);
-    assert_eq!((report.segments[0].parts[0].what, report.parts().count()), (What::First, 1));
+    assert_eq!((report.segments[0].parts[0].kind, report.parts().count()), (PartKind::SegmentHeader, 1));
     assert!(!report.is_sound());
 }
 
@@ -160,24 +163,24 @@ fn a_damaged_footer_and_a_damaged_seal_lose_nothing() {
     for at in [footer + 9, footer + RECORD_LEN as u64 + 9, len - BLOCK as u64 + 9] {
         flip(&disk, 1, at);
         let report = look(&disk);
-        assert_eq!((report.segments[0].state.clone(), report.segments[0].records), (State::Open, records));
+        assert_eq!((report.segments[0].state.clone(), report.segments[0].records), (SegmentState::Open, records));
         assert_eq!((report.shards(), report.trashed()), (3, 1));
         let seal = at >= len - BLOCK as u64;
         let (_, part) = report.parts().next().unwrap();
-        let what_fits = if seal { part.what == What::Seal } else { part.standing != Standing::Torn };
+        let what_fits = if seal { part.kind == PartKind::Seal } else { part.impact != DamageImpact::Torn };
         assert!(what_fits && !report.is_sound(), "{part:?}");
         flip(&disk, 1, at);
     }
     // Without the footer, a damaged record is identified by its own header.
-    let shard = of_kind(&disk, Kind::Shard)[1];
+    let shard = of_kind(&disk, RecordKind::Shard)[1];
     flip(&disk, 1, len - BLOCK as u64 + 9);
     flip(&disk, 1, shard.offset + shard.payload_at() + 9);
     let report = look(&disk);
-    assert_eq!(standings(&report), [(Some(Kind::Shard), Standing::Counts), (None, Standing::Repeated)]);
+    assert_eq!(standings(&report), [(Some(RecordKind::Shard), DamageImpact::Current), (None, DamageImpact::Redundant)]);
     flip(&disk, 1, shard.offset + shard.payload_at() + 9);
     // Without that header it cannot be identified.
     flip(&disk, 1, shard.offset + 9);
-    assert_eq!(standings(&look(&disk)), [(None, Standing::Unknown), (None, Standing::Repeated)]);
+    assert_eq!(standings(&look(&disk)), [(None, DamageImpact::Unknown), (None, DamageImpact::Redundant)]);
 }
 
 #[test]
@@ -200,32 +203,38 @@ fn a_segment_cut_anywhere_is_read_as_far_as_it_goes() {
 #[test]
 fn superseded_records_are_harmless_and_older_copies_are_reported() {
     let (disk, keys) = filled();
-    let head = of_kind(&disk, Kind::Head)[0];
-    let shards = of_kind(&disk, Kind::Shard);
+    let head = of_kind(&disk, RecordKind::Head)[0];
+    let shards = of_kind(&disk, RecordKind::Shard);
     let store = open(&disk);
-    store.keep(Kind::Head, [4; 32], &[5; 100]).unwrap();
+    store.put_fact(RecordKind::Head, [4; 32], &[5; 100]).unwrap();
     assert!(store.delete(keys[2], 10).unwrap());
     drop(store);
     for header in [head, shards[2]] {
         flip(&disk, 1, header.offset + header.payload_at() + 1);
     }
     let report = look(&disk);
-    assert_eq!(standings(&report), [(Some(Kind::Shard), Standing::Dead), (Some(Kind::Head), Standing::Dead)]);
+    assert_eq!(
+        standings(&report),
+        [(Some(RecordKind::Shard), DamageImpact::Dead), (Some(RecordKind::Head), DamageImpact::Dead)]
+    );
     assert!(report.is_sound(), "nothing hangs on it");
     // The same holds without the footer.
     let len = disk.open(&segment_name(1)).unwrap().len().unwrap();
     flip(&disk, 1, len - 4000);
     let report = look(&disk);
-    assert_eq!(standings(&report)[..2], [(Some(Kind::Shard), Standing::Dead), (Some(Kind::Head), Standing::Dead)]);
+    assert_eq!(
+        standings(&report)[..2],
+        [(Some(RecordKind::Shard), DamageImpact::Dead), (Some(RecordKind::Head), DamageImpact::Dead)]
+    );
     for header in [head, shards[2]] {
         flip(&disk, 1, header.offset + header.payload_at() + 1);
     }
     flip(&disk, 1, len - 4000);
-    let newer = headers(&disk, 2).into_iter().find(|header| header.kind == Kind::Head).unwrap();
+    let newer = headers(&disk, 2).into_iter().find(|header| header.kind == RecordKind::Head).unwrap();
     flip(&disk, 2, newer.offset + newer.payload_at());
     let report = look(&disk);
-    assert_eq!(standings(&report), [(Some(Kind::Head), Standing::Counts)]);
-    assert_eq!(report.parts().next().unwrap().1.older, Some(Place { segment: 1, offset: head.offset }));
+    assert_eq!(standings(&report), [(Some(RecordKind::Head), DamageImpact::Current)]);
+    assert_eq!(report.parts().next().unwrap().1.older, Some(RecordLocation { segment: 1, offset: head.offset }));
 }
 
 #[test]
@@ -234,14 +243,14 @@ fn a_torn_tail_is_not_damage() {
     let store = open(&disk);
     put(&store, 1, 1_000);
     put(&store, 2, 300_000);
-    let long = of_kind(&disk, Kind::Shard)[1];
+    let long = of_kind(&disk, RecordKind::Shard)[1];
     // Never sealed, and its last write is torn.
     flip(&disk, 1, long.offset + long.payload_at());
     let report = look(&disk);
-    assert_eq!(standings(&report), [(Some(Kind::Shard), Standing::Torn)]);
+    assert_eq!(standings(&report), [(Some(RecordKind::Shard), DamageImpact::Torn)]);
     assert!(report.is_sound());
     put(&store, 3, 1_000);
-    assert_eq!(standings(&look(&disk)), [(Some(Kind::Shard), Standing::Counts)], "something follows it");
+    assert_eq!(standings(&look(&disk)), [(Some(RecordKind::Shard), DamageImpact::Current)], "something follows it");
 }
 
 #[test]
@@ -253,24 +262,24 @@ fn foreign_newer_empty_and_unreadable_segments() {
     };
     let header = |store, segment| SegmentHeader { store, segment, created_ms: 0 }.encode();
     place(2, &header(StoreId([1; 16]), 2));
-    place(3, &header(options(MIB).fresh, 9));
-    place(4, &header(options(MIB).fresh, 4));
-    let mut newer = header(options(MIB).fresh, 5);
+    place(3, &header(options(MIB).new_id, 9));
+    place(4, &header(options(MIB).new_id, 4));
+    let mut newer = header(options(MIB).new_id, 5);
     newer[8] = 2;
     let checksum = blake3::hash(&newer[..42]);
     newer[42..74].copy_from_slice(checksum.as_bytes());
     place(5, &newer);
     let report = look(&disk);
-    let states: Vec<State> = report.segments.iter().map(|segment| segment.state.clone()).collect();
-    assert_eq!(states[..4], [State::Sealed, State::Foreign, State::Foreign, State::Empty]);
-    assert!(matches!(states[4], State::Newer(_)) && !report.is_sound());
+    let states: Vec<SegmentState> = report.segments.iter().map(|segment| segment.state.clone()).collect();
+    assert_eq!(states[..4], [SegmentState::Sealed, SegmentState::Foreign, SegmentState::Foreign, SegmentState::Empty]);
+    assert!(matches!(states[4], SegmentState::Newer(_)) && !report.is_sound());
     disk.set_faults(Faults { read: 1.0, ..Faults::default() });
-    assert!(matches!(read(&disk, Depth::Whole, &mut |_, _| {}), Err(CheckError::Nameless)));
+    assert!(matches!(check_store(&disk, CheckDepth::Full, &mut |_, _| {}), Err(CheckError::Nameless)));
     disk.set_faults(Faults { read: 0.3, ..Faults::default() });
     let mut unreadable = 0;
     for _ in 0..50 {
-        if let Ok(report) = read(&disk, Depth::Whole, &mut |_, _| {}) {
-            unreadable += usize::from(matches!(report.segments[0].state, State::Unreadable(_)));
+        if let Ok(report) = check_store(&disk, CheckDepth::Full, &mut |_, _| {}) {
+            unreadable += usize::from(matches!(report.segments[0].state, SegmentState::Unreadable(_)));
             unreadable += report.parts().filter(|(_, part)| part.unreadable).count();
         }
     }
@@ -281,20 +290,20 @@ fn foreign_newer_empty_and_unreadable_segments() {
 fn a_repair_marks_damaged_shards_and_rewrites_the_id_file() {
     let (disk, keys) = filled();
     let fresh = bytes(&disk);
-    for header in of_kind(&disk, Kind::Shard) {
+    for header in of_kind(&disk, RecordKind::Shard) {
         if header.key == keys[1].stripe.0 || header.key == keys[2].stripe.0 {
             flip(&disk, 1, header.offset + header.payload_at());
         }
     }
-    let head = of_kind(&disk, Kind::Head)[0];
+    let head = of_kind(&disk, RecordKind::Head)[0];
     flip(&disk, 1, head.offset + head.payload_at());
     disk.open(STORE_NAME).unwrap().write_at(0, &[&[0; BLOCK]]).unwrap();
     let report = look(&disk);
-    assert!(matches!(report.store_file, StoreFile::Damaged(_)));
+    assert!(matches!(report.store_file, StoreFileState::Damaged(_)));
     let damaged = bytes(&disk);
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let mended = mend(&shared, &report, Arc::new(|| 0)).unwrap();
-    assert_eq!(mended, Mended { given_up: 2, named: true, ..Mended::default() });
+    let mended = repair(&shared, &report, Arc::new(|| 0)).unwrap();
+    assert_eq!(mended, RepairSummary { marked_damaged: 2, id_file_rewritten: true, ..RepairSummary::default() });
     // The damaged segment is unchanged.
     let after = bytes(&disk);
     assert_eq!(
@@ -303,9 +312,10 @@ fn a_repair_marks_damaged_shards_and_rewrites_the_id_file() {
     );
     assert_eq!(after.iter().find(|(name, _)| name == STORE_NAME), fresh.iter().find(|(name, _)| name == STORE_NAME));
     let again = look(&disk);
-    let counting: Vec<_> = standings(&again).into_iter().filter(|(_, standing)| *standing != Standing::Dead).collect();
-    assert_eq!(counting, [(Some(Kind::Head), Standing::Counts)]);
-    assert_eq!(mend(&shared, &again, Arc::new(|| 0)).unwrap(), Mended::default());
+    let counting: Vec<_> =
+        standings(&again).into_iter().filter(|(_, standing)| *standing != DamageImpact::Dead).collect();
+    assert_eq!(counting, [(Some(RecordKind::Head), DamageImpact::Current)]);
+    assert_eq!(repair(&shared, &again, Arc::new(|| 0)).unwrap(), RepairSummary::default());
     assert_eq!(after, bytes(&disk));
     let store = open(&disk);
     assert!(store.verify(keys[0]).is_ok());
@@ -319,20 +329,23 @@ fn a_repair_marks_damaged_shards_and_rewrites_the_id_file() {
 #[test]
 fn a_repair_reports_failed_writes() {
     let (disk, _) = filled();
-    let long = of_kind(&disk, Kind::Shard)[1];
+    let long = of_kind(&disk, RecordKind::Shard)[1];
     flip(&disk, 1, long.offset + long.payload_at());
     let report = look(&disk);
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.set_faults(Faults { write: 1.0, ..Faults::default() });
-    let mended = mend(&shared, &report, Arc::new(|| 0)).unwrap();
-    assert_eq!(mended, Mended { failed: 1, ..Mended::default() });
+    let mended = repair(&shared, &report, Arc::new(|| 0)).unwrap();
+    assert_eq!(mended, RepairSummary { failed: 1, ..RepairSummary::default() });
     disk.set_faults(Faults::default());
-    assert_eq!(standings(&look(&disk)), [(Some(Kind::Shard), Standing::Counts)]);
-    assert_eq!(mend(&shared, &report, Arc::new(|| 0)).unwrap().given_up, 1);
+    assert_eq!(standings(&look(&disk)), [(Some(RecordKind::Shard), DamageImpact::Current)]);
+    assert_eq!(repair(&shared, &report, Arc::new(|| 0)).unwrap().marked_damaged, 1);
     // The damage was only a transient read error.
     let (disk, _) = filled();
     let shared: Arc<dyn Disk> = Arc::new(disk);
-    assert_eq!(mend(&shared, &report, Arc::new(|| 0)).unwrap(), Mended { sound: 1, ..Mended::default() });
+    assert_eq!(
+        repair(&shared, &report, Arc::new(|| 0)).unwrap(),
+        RepairSummary { sound: 1, ..RepairSummary::default() }
+    );
 }
 
 #[test]
@@ -340,8 +353,11 @@ fn a_lost_store_id_is_recovered_from_the_segments() {
     let (disk, _) = filled();
     disk.unlink(STORE_NAME).unwrap();
     let report = look(&disk);
-    assert_eq!((report.store_file.clone(), report.is_sound(), report.parts().count()), (StoreFile::Missing, false, 0));
+    assert_eq!(
+        (report.store_file.clone(), report.is_sound(), report.parts().count()),
+        (StoreFileState::Missing, false, 0)
+    );
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    assert!(mend(&shared, &report, Arc::new(|| 0)).unwrap().named);
+    assert!(repair(&shared, &report, Arc::new(|| 0)).unwrap().id_file_rewritten);
     assert!(look(&disk).is_sound());
 }

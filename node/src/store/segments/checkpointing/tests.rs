@@ -6,9 +6,9 @@ use super::*;
 use crate::store::segments::disk::Disk;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 use crate::store::segments::format::BLOCK;
-use crate::store::segments::table::Table;
+use crate::store::segments::table::LogTable;
 use crate::store::segments::tests::{Stripe, key, options, put, stripe};
-use crate::store::{Check, StoreError};
+use crate::store::{StoreError, VerifyBy};
 
 const SEGMENTS: usize = 2 * UNLISTED_SEGMENTS + SEGMENTS_PER_STEP;
 
@@ -36,10 +36,10 @@ fn filled() -> (FaultyDisk, Vec<Stripe>) {
 }
 
 /// The table of a start without the checkpoint.
-fn from_segments(disk: &FaultyDisk) -> Table {
+fn from_segments(disk: &FaultyDisk) -> LogTable {
     let copy = disk.copy();
-    copy.unlink(&Part::of(1).name()).unwrap();
-    open(&copy).with_table(Table::clone)
+    copy.unlink(&CheckpointFile::of(1).name()).unwrap();
+    open(&copy).with_table(LogTable::clone)
 }
 
 #[test]
@@ -47,12 +47,12 @@ fn a_start_opens_only_the_newest_segments() {
     let (disk, stripes) = filled();
     let before = disk.reads();
     let store = open(&disk);
-    assert_eq!(store.found().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
+    assert_eq!(store.recovery_report().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
     assert!(disk.reads() - before <= 3 * UNLISTED_SEGMENTS as u64 + 4, "{} reads", disk.reads() - before);
-    assert_eq!(store.with_table(Table::clone), from_segments(&disk));
+    assert_eq!(store.with_table(LogTable::clone), from_segments(&disk));
     verify(&store);
-    assert_eq!((store.lost(), store.checkpoint_step().unwrap()), (0, 0));
-    assert_eq!(store.read(key(&stripes[0], 0), 0..0, Check::Here).unwrap().data, stripes[0].1[0]);
+    assert_eq!((store.lost_count(), store.checkpoint_step().unwrap()), (0, 0));
+    assert_eq!(store.read(key(&stripes[0], 0), 0..0, VerifyBy::Store).unwrap().data, stripes[0].1[0]);
 }
 
 #[test]
@@ -67,35 +67,35 @@ fn a_truncated_segment_is_detected_after_startup_and_read_at_the_next() {
     write(&store);
     drop(store);
     let store = open(&disk);
-    assert_eq!(store.found().gaps.iter().map(|gap| gap.segment).collect::<Vec<_>>(), [3]);
-    assert_eq!(store.with_table(Table::clone), from_segments(&disk));
+    assert_eq!(store.recovery_report().gaps.iter().map(|gap| gap.segment).collect::<Vec<_>>(), [3]);
+    assert_eq!(store.with_table(LogTable::clone), from_segments(&disk));
 }
 
 #[test]
 fn lists_of_deleted_segments_are_ignored_even_if_their_numbers_are_reused() {
     let (disk, stripes) = filled();
     disk.unlink(&segment_name(5)).unwrap();
-    assert!(open(&disk).held(&stripes[4].0.id()).is_empty());
+    assert!(open(&disk).shards_of(&stripes[4].0.id()).is_empty());
     (10..=SEGMENTS as u64).for_each(|segment| disk.unlink(&segment_name(segment)).unwrap());
     assert!(put(&open(&disk), &stripes[50], 1).unwrap());
     assert!(disk.has(&segment_name(10)));
     let store = open(&disk);
-    assert!(store.held(&stripes[9].0.id()).is_empty());
-    assert_eq!(store.held(&stripes[50].0.id()).len(), 1);
+    assert!(store.shards_of(&stripes[9].0.id()).is_empty());
+    assert_eq!(store.shards_of(&stripes[50].0.id()).len(), 1);
 }
 
 #[test]
 fn a_checkpoint_of_a_diverged_store_deletes_nothing() {
     // From the segment 3 on, the second past has other shards. A version without checkpoints has kept the old file.
     let (first, stripes) = filled();
-    let name = Part::of(1).name();
+    let name = CheckpointFile::of(1).name();
     let second = first.copy();
     (3..=SEGMENTS as u64).for_each(|segment| second.unlink(&segment_name(segment)).unwrap());
     let store = open(&second);
     stripes.iter().rev().take(SEGMENTS - 2).for_each(|stripe| assert!(put(&store, stripe, 1).unwrap()));
     assert!(put(&store, &stripes[3], 0).unwrap());
     drop(store);
-    let expected = open(&second).with_table(Table::clone);
+    let expected = open(&second).with_table(LogTable::clone);
     let stale = first.open(&name).and_then(|file| file.read_at(0..file.len()?)).unwrap();
     crate::store::segments::disk::replace(&second, &name, &stale).unwrap();
 
@@ -107,7 +107,7 @@ fn a_checkpoint_of_a_diverged_store_deletes_nothing() {
     drop(store);
     let store = open(&second);
     for stripe in stripes.iter().map(|stripe| stripe.0.id()) {
-        assert_eq!(store.held(&stripe), expected.held(&stripe));
+        assert_eq!(store.shards_of(&stripe), expected.shards_of(&stripe));
     }
 }
 
@@ -116,7 +116,7 @@ fn a_segment_that_cannot_be_opened_for_now_is_compared_later() {
     let (disk, _) = filled();
     let store = open(&disk);
     disk.limit_handles(0);
-    assert!(store.verify_checkpoint(7).is_err() && store.lost() == 0);
+    assert!(store.verify_checkpoint(7).is_err() && store.lost_count() == 0);
     disk.limit_handles(9);
     assert_eq!(store.verify_checkpoint(usize::MAX).unwrap(), SEGMENTS - UNLISTED_SEGMENTS);
 }
@@ -125,17 +125,21 @@ fn a_segment_that_cannot_be_opened_for_now_is_compared_later() {
 #[ignore = "slow"]
 fn a_damaged_checkpoint_costs_only_time_and_is_written_again() {
     let (sound, _) = filled();
-    let name = Part::of(1).name();
+    let name = CheckpointFile::of(1).name();
     let expected = from_segments(&sound);
     let len = sound.open(&name).unwrap().len().unwrap();
     for offset in (0..40).chain((40..len - BLOCK as u64).step_by(997)) {
         let disk = sound.copy();
         assert!(disk.damage(&name, offset));
         let store = open(&disk);
-        assert_eq!((store.found().indexed, &store.with_table(Table::clone)), (0, &expected), "at {offset}");
+        assert_eq!(
+            (store.recovery_report().indexed, &store.with_table(LogTable::clone)),
+            (0, &expected),
+            "at {offset}"
+        );
         if offset == 0 {
             write(&store);
-            assert_eq!(open(&disk).found().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
+            assert_eq!(open(&disk).recovery_report().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
         }
     }
 }
@@ -151,7 +155,7 @@ fn a_file_is_deleted_once_its_segments_are_removed() {
     while store.compact().unwrap().is_some() {}
     verify(&store);
     write(&store);
-    assert!(store.lost() == 0 && !disk.has(&Part::of(1).name()));
+    assert!(store.lost_count() == 0 && !disk.has(&CheckpointFile::of(1).name()));
 }
 
 #[test]
@@ -159,14 +163,20 @@ fn a_finished_file_takes_its_last_segments_and_an_unfinished_one_waits_for_more(
     let all = Vec::from_iter(1020..1030);
     let mut checkpoint = Checkpoint::default();
     assert_eq!(next_file_to_write(&checkpoint, &all, 4, 5), None);
-    assert_eq!(next_file_to_write(&checkpoint, &all, 6, 5), Some((Part::of(0), vec![1020, 1021, 1022, 1023])));
-    checkpoint.parts.insert(Part::of(0), 4);
+    assert_eq!(
+        next_file_to_write(&checkpoint, &all, 6, 5),
+        Some((CheckpointFile::of(0), vec![1020, 1021, 1022, 1023]))
+    );
+    checkpoint.files.insert(CheckpointFile::of(0), 4);
     checkpoint.listed.extend(1020..1024);
     assert_eq!(next_file_to_write(&checkpoint, &all, 8, 5), None);
-    assert_eq!(next_file_to_write(&checkpoint, &all, 10, 5), Some((Part::of(1024), Vec::from_iter(1024..1029))));
+    assert_eq!(
+        next_file_to_write(&checkpoint, &all, 10, 5),
+        Some((CheckpointFile::of(1024), Vec::from_iter(1024..1029)))
+    );
     assert_eq!(
         next_file_to_write(&checkpoint, &all[2..], 6, 5),
-        Some((Part::of(0), Vec::new())),
+        Some((CheckpointFile::of(0), Vec::new())),
         "half of its lists are dead"
     );
 }

@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::sync::Mutex;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Disk, DiskFile, Space};
+use super::{Disk, DiskFile, StoreSpace};
 use crate::store::segments::format::BLOCK;
 
 /// The unit of atomic writes, in bytes.
@@ -26,24 +26,24 @@ const SECTOR: usize = 512;
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Faults {
     /// A write fails partway.
-    pub write: f64,
+    pub(crate) write: f64,
     /// A read fails.
-    pub read: f64,
+    pub(crate) read: f64,
     /// A file sync fails, and some of the unsynced writes are lost.
-    pub sync: f64,
+    pub(crate) sync: f64,
     /// A create, rename, unlink or folder sync fails.
-    pub names: f64,
+    pub(crate) names: f64,
     /// A write flips one bit.
-    pub flip: f64,
+    pub(crate) flip: f64,
     /// A write lands at another block of the same file.
-    pub misdirect: f64,
+    pub(crate) misdirect: f64,
 }
 
 /// A disk in memory. Clones are the same disk.
 #[derive(Clone)]
 pub struct FaultyDisk {
     state: Arc<Mutex<State>>,
-    pool: Pool,
+    pool: BufferPool,
 }
 
 struct State {
@@ -152,7 +152,7 @@ impl FaultyDisk {
             crash_at: None,
             corrupted: false,
         };
-        Self { state: Arc::new(Mutex::new(state)), pool: Pool::new(4 << 20) }
+        Self { state: Arc::new(Mutex::new(state)), pool: BufferPool::new(4 << 20) }
     }
 
     /// Refuses to open a segment while this many handles are open.
@@ -173,13 +173,13 @@ impl FaultyDisk {
     }
 
     /// Sets the fault probabilities.
-    pub fn set_faults(&self, faults: Faults) {
+    pub(crate) fn set_faults(&self, faults: Faults) {
         self.state.lock().faults = faults;
     }
 
     /// The current fault probabilities.
     #[must_use]
-    pub fn faults(&self) -> Faults {
+    pub(crate) fn faults(&self) -> Faults {
         self.state.lock().faults
     }
 
@@ -197,25 +197,25 @@ impl FaultyDisk {
 
     /// Cuts the power just before or after sync number `at`, counted from the disk's creation. Every call then fails
     /// until [`FaultyDisk::crash`].
-    pub fn crash_at(&self, at: u64) {
+    pub(crate) fn crash_at(&self, at: u64) {
         self.state.lock().crash_at = Some(at);
     }
 
     /// Whether the power has failed.
     #[must_use]
-    pub fn is_dead(&self) -> bool {
+    pub(crate) fn is_dead(&self) -> bool {
         self.state.lock().dead
     }
 
     /// Whether bits flipped or writes went astray since the beginning.
     #[must_use]
-    pub fn is_corrupted(&self) -> bool {
+    pub(crate) fn is_corrupted(&self) -> bool {
         self.state.lock().corrupted
     }
 
     /// Draws sixteen bytes from the disk's random generator.
     #[must_use]
-    pub fn random(&self) -> [u8; 16] {
+    pub(crate) fn random(&self) -> [u8; 16] {
         self.state.lock().rng.random()
     }
 
@@ -266,7 +266,7 @@ impl FaultyDisk {
     }
 
     /// Makes every later read fail that includes this byte.
-    pub fn spoil(&self, name: &str, offset: u64) {
+    pub(crate) fn spoil(&self, name: &str, offset: u64) {
         let mut state = self.state.lock();
         let state = &mut *state;
         if let Some(contents) = state.names.get(name).and_then(|number| state.files.get_mut(number)) {
@@ -329,7 +329,7 @@ impl FaultyDisk {
     }
 
     /// Flips a random bit of a random file durably, unless that file is empty.
-    pub fn flip_a_bit(&self) {
+    pub(crate) fn flip_a_bit(&self) {
         let mut state = self.state.lock();
         let state = &mut *state;
         let named: Vec<u64> = state.names.values().copied().collect();
@@ -486,13 +486,13 @@ impl Disk for FaultyDisk {
         state.alive()
     }
 
-    fn space(&self) -> io::Result<Space> {
+    fn space(&self) -> io::Result<StoreSpace> {
         let state = self.state.lock();
         state.alive()?;
-        Ok(Space { free: state.capacity.saturating_sub(state.used()), total: state.capacity })
+        Ok(StoreSpace { free: state.capacity.saturating_sub(state.used()), total: state.capacity })
     }
 
-    fn pool(&self) -> &Pool {
+    fn pool(&self) -> &BufferPool {
         &self.pool
     }
 

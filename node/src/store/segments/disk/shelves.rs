@@ -9,42 +9,42 @@ use std::{fs, io};
 
 use potluck_sys::{durable, os};
 
-use super::Space;
+use super::StoreSpace;
 
 /// The file in the store's folder that lists the absolute path of each data directory, one per line.
-pub(super) const LIST: &str = "disks";
+pub(super) const LIST_FILE: &str = "disks";
 
 /// The name of a data directory, and of a marker file in it that distinguishes it from an empty mountpoint.
-pub const SHELF: &str = "potluck-shards";
+pub const DATA_DIR_NAME: &str = "potluck-shards";
 
 /// A marker file in the store's folder: a disk with segments was dropped. Recovery prefixes it with a segment's name.
-pub(crate) const DROPPED: &str = ".dropped";
+pub(crate) const DROPPED_MARKER: &str = ".dropped";
 
 /// A marker file in a data directory or the store's folder: the segments there must move to the other directories.
-pub(super) const EMPTYING: &str = "emptying";
+pub(super) const DRAINING_MARKER: &str = "emptying";
 
 /// The longest segment, in bytes. This much space may stay unused on each disk.
 const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 
 /// Returns whether a file of this name belongs in a data directory: a segment, or the probe that imitates one.
-pub(super) fn is_shelved(name: &str) -> bool {
+pub(super) fn belongs_in_data_dir(name: &str) -> bool {
     name.ends_with(".segment") || name == "trial"
 }
 
 /// Returns the data directories of the store in this folder.
 pub fn listed(store: &Path) -> io::Result<Vec<PathBuf>> {
-    let bytes = durable::read(&store.join(LIST))?.unwrap_or_default();
+    let bytes = durable::read(&store.join(LIST_FILE))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&bytes).lines().filter(|line| !line.is_empty()).map(PathBuf::from).collect())
 }
 
 /// Returns the data directories that receive new segments.
 pub fn in_use(store: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(listed(store)?.into_iter().filter(|dir| !is_emptying(dir)).collect())
+    Ok(listed(store)?.into_iter().filter(|dir| !is_draining(dir)).collect())
 }
 
 /// Returns whether the segments of this folder are being moved elsewhere.
-pub fn is_emptying(folder: &Path) -> bool {
-    folder.join(EMPTYING).exists()
+pub fn is_draining(folder: &Path) -> bool {
+    folder.join(DRAINING_MARKER).exists()
 }
 
 /// Returns the name and the length of each segment in a data directory, or in the store's folder.
@@ -59,22 +59,22 @@ pub(crate) fn segments_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
 }
 
 /// Marks `folders`, so that their segments move to the `targets` once the store is opened again.
-pub(crate) fn begin_emptying(folders: &[PathBuf], targets: &[PathBuf]) -> io::Result<()> {
-    for marker in targets.iter().filter(|target| is_emptying(target)).map(|target| target.join(EMPTYING)) {
+pub(crate) fn begin_draining(folders: &[PathBuf], targets: &[PathBuf]) -> io::Result<()> {
+    for marker in targets.iter().filter(|target| is_draining(target)).map(|target| target.join(DRAINING_MARKER)) {
         fs::remove_file(&marker).and_then(|()| durable::sync_name(&marker))?;
     }
-    folders.iter().try_for_each(|folder| durable::replace(&folder.join(EMPTYING), &[]))
+    folders.iter().try_for_each(|folder| durable::replace(&folder.join(DRAINING_MARKER), &[]))
 }
 
 /// Removes the markers from a folder that is empty and no longer listed, so that it can be used again.
-pub(super) fn end_emptying(folder: &Path) {
+pub(super) fn end_draining(folder: &Path) {
     // An empty file or folder that stays does no harm.
-    let _ = [EMPTYING, SHELF].map(|name| fs::remove_file(folder.join(name)));
+    let _ = [DRAINING_MARKER, DATA_DIR_NAME].map(|name| fs::remove_file(folder.join(name)));
     let _ = fs::remove_dir(folder);
 }
 
 /// Returns the store's files in a data directory. `NotFound` means that its disk is absent.
-pub fn names(dir: &Path) -> io::Result<Vec<String>> {
+pub fn file_names(dir: &Path) -> io::Result<Vec<String>> {
     let explain = |error: io::Error| {
         let text = format!(
             "the disk with {} cannot be used ({error}): mount it, or give its shards up with 'potluck node disks --drop {}'",
@@ -83,29 +83,29 @@ pub fn names(dir: &Path) -> io::Result<Vec<String>> {
         );
         io::Error::new(error.kind(), text)
     };
-    fs::metadata(dir.join(SHELF)).map_err(explain)?;
+    fs::metadata(dir.join(DATA_DIR_NAME)).map_err(explain)?;
     let entries: Vec<_> = fs::read_dir(dir).and_then(Iterator::collect).map_err(explain)?;
     Ok(entries
         .iter()
         .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|entry| is_shelved(entry))
+        .filter(|entry| belongs_in_data_dir(entry))
         .collect())
 }
 
 /// Returns the space for new segments: in `dirs`, or if there are none, in the store's own folder.
-pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<Space> {
+pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<StoreSpace> {
     let folders = if dirs.is_empty() { vec![store] } else { dirs.iter().map(PathBuf::as_path).collect() };
     let disks: Vec<_> = folders.into_iter().map(os::disk_space).collect::<io::Result<_>>()?;
     // A segment cannot span disks, so the last bytes count on only one of them.
     let tail = disks.iter().map(|disk| disk.free.min(MAX_SEGMENT_BYTES)).max().unwrap_or(0);
     let free = tail + disks.iter().map(|disk| disk.free.saturating_sub(MAX_SEGMENT_BYTES)).sum::<u64>();
-    Ok(Space { free, total: disks.iter().map(|disk| disk.total).sum() })
+    Ok(StoreSpace { free, total: disks.iter().map(|disk| disk.total).sum() })
 }
 
 /// Creates an empty data directory in `folder`, which must be on a different disk than `all` existing ones. Returns
 /// `None` if it is already one of them.
 pub(crate) fn prepare(folder: &Path, all: &[PathBuf]) -> io::Result<Option<PathBuf>> {
-    let dir = os::canonical(folder)?.join(SHELF);
+    let dir = os::canonical(folder)?.join(DATA_DIR_NAME);
     if all.contains(&dir) {
         return Ok(None);
     }
@@ -127,15 +127,15 @@ pub(crate) fn prepare(folder: &Path, all: &[PathBuf]) -> io::Result<Option<PathB
 
 /// Lists a data directory that `prepare` has created. The store uses it once it is opened again.
 pub(crate) fn add(store: &Path, dir: &Path) -> io::Result<()> {
-    durable::replace(&dir.join(SHELF), &[])?;
+    durable::replace(&dir.join(DATA_DIR_NAME), &[])?;
     fs::create_dir_all(store)?;
     write_list(store, &[listed(store)?, vec![dir.into()]].concat())
 }
 
 /// Removes a data directory from the list. Its files stay. If it may still have segments, recovery counts them as lost.
 pub fn remove(store: &Path, dir: &Path) -> io::Result<()> {
-    if !names(dir).is_ok_and(|names| names.is_empty()) {
-        durable::replace(&store.join(DROPPED), &[])?;
+    if !file_names(dir).is_ok_and(|names| names.is_empty()) {
+        durable::replace(&store.join(DROPPED_MARKER), &[])?;
     }
     write_list(store, &Vec::from_iter(listed(store)?.into_iter().filter(|other| other != dir)))
 }
@@ -143,16 +143,16 @@ pub fn remove(store: &Path, dir: &Path) -> io::Result<()> {
 /// Deletes the store's files from all data directories that are present.
 pub(crate) fn erase(store: &Path) -> io::Result<()> {
     for dir in listed(store)? {
-        let Ok(names) = names(&dir) else { continue };
-        names.iter().map(String::as_str).chain([SHELF]).try_for_each(|name| fs::remove_file(dir.join(name)))?;
-        end_emptying(&dir);
+        let Ok(names) = file_names(&dir) else { continue };
+        names.iter().map(String::as_str).chain([DATA_DIR_NAME]).try_for_each(|name| fs::remove_file(dir.join(name)))?;
+        end_draining(&dir);
     }
     Ok(())
 }
 
 fn write_list(store: &Path, dirs: &[PathBuf]) -> io::Result<()> {
     durable::replace(
-        &store.join(LIST),
+        &store.join(LIST_FILE),
         String::from_iter(dirs.iter().map(|entry| format!("{}\n", entry.display()))).as_bytes(),
     )
 }

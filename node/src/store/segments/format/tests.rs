@@ -1,9 +1,10 @@
 //! The encoding matches FORMAT.md, and the decoders refuse every kind of damage.
 
-use super::*;
-use crate::store::segments::tests::stripe;
 use potluck_proto::blocks::chaining_values;
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
+
+use super::*;
+use crate::store::segments::tests::stripe;
 
 /// Encodes the part of a record before its payload.
 fn encode_front(header: &RecordHeader, stripe: &[u8], tree: &[u8]) -> Vec<u8> {
@@ -25,7 +26,7 @@ fn shard_record(data_len: usize, offset: u64) -> (RecordHeader, Vec<u8>) {
         scheme: (2, 1),
         vault: VaultTag::from(&signed.vault),
         complete: true,
-        trashed: Some(Trashed::Since(77)),
+        trashed: Some(TrashTime::Since(77)),
         touched: 0x0102_0304_0506_0708,
         generation: 5,
         sequence: (3 << 32) + 6,
@@ -37,7 +38,7 @@ fn shard_record(data_len: usize, offset: u64) -> (RecordHeader, Vec<u8>) {
         tree_len: tree.as_bytes().len() as u32,
         payload_len: shards[1].len() as u32,
         payload: tree.root(),
-        ..RecordHeader::bare(Kind::Shard, signed.id().0, 1)
+        ..RecordHeader::bare(RecordKind::Shard, signed.id().0, 1)
     };
     let mut bytes = encode_front(&header, signed.bytes(), tree.as_bytes());
     bytes.extend_from_slice(&shards[1]);
@@ -124,16 +125,16 @@ fn a_segment_is_as_documented() {
     assert!(seal.encode() == expected);
     assert_eq!(Seal::decode(&expected), Ok(seal));
     let kinds = [
-        Kind::Shard,
-        Kind::Head,
-        Kind::Member,
-        Kind::LiveSet,
-        Kind::Delete,
-        Kind::Trash,
-        Kind::Restore,
-        Kind::Complete,
-        Kind::Padding,
-        Kind::Footer,
+        RecordKind::Shard,
+        RecordKind::Head,
+        RecordKind::Member,
+        RecordKind::LiveSet,
+        RecordKind::Delete,
+        RecordKind::Trash,
+        RecordKind::Restore,
+        RecordKind::Complete,
+        RecordKind::Padding,
+        RecordKind::Footer,
     ];
     assert_eq!(kinds.map(|kind| kind as u8), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
 }
@@ -159,7 +160,7 @@ fn golden_vectors() {
         segment: 3,
         offset: 4096,
         time_ms: 1,
-        ..RecordHeader::bare(Kind::Delete, [0xab; 32], 2)
+        ..RecordHeader::bare(RecordKind::Delete, [0xab; 32], 2)
     };
     let seal = Seal { store: STORE, segment: 3, footer: 8192, count: 2, headers: Digest([8; 32]), len: 16384 };
     let hashes = [hash(&segment), hash(&delete.encode()), hash(&seal.encode())];
@@ -215,7 +216,9 @@ fn every_flipped_bit_of_a_segment_header_and_a_seal_is_noticed() {
 fn footer() -> (Vec<RecordHeader>, Seal) {
     let mut headers = Vec::new();
     let mut offset = BLOCK as u64;
-    for (number, kind) in [Kind::Trash, Kind::Restore, Kind::Delete, Kind::Padding].into_iter().enumerate() {
+    for (number, kind) in
+        [RecordKind::Trash, RecordKind::Restore, RecordKind::Delete, RecordKind::Padding].into_iter().enumerate()
+    {
         let mut header = RecordHeader {
             sequence: (3 << 32) + number as u64,
             store: STORE,
@@ -223,7 +226,7 @@ fn footer() -> (Vec<RecordHeader>, Seal) {
             offset,
             ..RecordHeader::bare(kind, [number as u8; 32], 0)
         };
-        if kind == Kind::Padding {
+        if kind == RecordKind::Padding {
             header.payload_len = (2 * BLOCK as u64 - offset) as u32 - RECORD_LEN as u32;
         }
         offset += header.extent();
@@ -256,8 +259,8 @@ fn every_flipped_bit_of_a_footer_is_noticed() {
     assert!(decode_footer(&short, &Seal { headers: Digest::of(&short), count: 3, ..seal }).is_err());
 }
 
-fn any_kind(seed: u64) -> Kind {
-    Kind::from_byte((seed % 10) as u8 + 1).unwrap()
+fn any_kind(seed: u64) -> RecordKind {
+    RecordKind::from_byte((seed % 10) as u8 + 1).unwrap()
 }
 
 proptest! {
@@ -267,15 +270,15 @@ proptest! {
         numbers in any::<[u64; 3]>(), len in 0u32..16_000_000, segment in 0u64..1 << 32, block in 1u64..70_000,
     ) {
         let kind = any_kind(seed);
-        let has_payload = !matches!(kind, Kind::Delete | Kind::Trash | Kind::Restore | Kind::Complete);
+        let has_payload = !matches!(kind, RecordKind::Delete | RecordKind::Trash | RecordKind::Restore | RecordKind::Complete);
         let payload_len = if has_payload { len } else { 0 };
-        let is_shard = kind == Kind::Shard;
+        let is_shard = kind == RecordKind::Shard;
         let header = RecordHeader {
             scheme: if is_shard { (4, 4) } else { (0, 0) },
             vault: if is_shard { VaultTag([flags; 8]) } else { VaultTag::default() },
             complete: flags & 1 != 0,
             damaged: flags & 2 != 0,
-            trashed: (flags & 4 != 0).then(|| Trashed::from_field(numbers[0])),
+            trashed: (flags & 4 != 0).then(|| TrashTime::from_field(numbers[0])),
             touched: numbers[1],
             generation: segment << 32,
             sequence: (segment << 32) | (seed >> 32),

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::store::VaultTag;
-use crate::store::segments::format::{BLOCK, Kind, Trashed};
+use crate::store::segments::format::{BLOCK, RecordKind, TrashTime};
 
-impl Index {
+impl SegmentIndex {
     /// Whether sled works.
     fn works(&self) -> bool {
         !matches!(*lock(&self.db), Db::Failed)
@@ -21,21 +21,22 @@ const STORE: StoreId = StoreId([3; 16]);
 fn records(segment: u64, count: u32) -> Vec<RecordHeader> {
     let mut offset = BLOCK as u64;
     let records = (0..count).map(|number| {
-        let kind = [Kind::Shard, Kind::Delete, Kind::Trash, Kind::Padding, Kind::Head][number as usize % 5];
+        let kind = [RecordKind::Shard, RecordKind::Delete, RecordKind::Trash, RecordKind::Padding, RecordKind::Head]
+            [number as usize % 5];
         let sequence = segment << 32 | u64::from(number);
         let mut header = RecordHeader::bare(kind, [number as u8; 32], 0);
         (header.store, header.segment, header.offset) = (STORE, segment, offset);
         (header.sequence, header.generation) = (sequence, sequence);
         header.payload = Digest([0; 32]);
         match kind {
-            Kind::Shard => {
+            RecordKind::Shard => {
                 (header.index, header.scheme, header.touched, header.complete) = (7, (5, 3), 1 << 40, true);
                 (header.header_len, header.tree_len, header.payload_len) = (300, 64, 100_000 + number);
                 header.vault = VaultTag([number as u8; 8]);
             }
-            Kind::Delete => (header.generation, header.damaged) = (sequence - 1, true),
-            Kind::Trash => header.trashed = Some(Trashed::Since(1 << 40)),
-            Kind::Padding => (header.key, header.payload_len) = ([0; 32], 77),
+            RecordKind::Delete => (header.generation, header.damaged) = (sequence - 1, true),
+            RecordKind::Trash => header.trashed = Some(TrashTime::Since(1 << 40)),
+            RecordKind::Padding => (header.key, header.payload_len) = ([0; 32], 77),
             _ => header.payload_len = 1 + number,
         }
         offset += header.extent();
@@ -44,12 +45,12 @@ fn records(segment: u64, count: u32) -> Vec<RecordHeader> {
     records.collect()
 }
 
-fn mark() -> Mark {
-    Mark { len: 1 << 20, count: 1_000, headers: Digest([9; 32]) }
+fn mark() -> SegmentFingerprint {
+    SegmentFingerprint { len: 1 << 20, count: 1_000, headers: Digest([9; 32]) }
 }
 
 /// The indexed headers, with the payload hash zeroed.
-fn given(index: &Index, segment: u64) -> Option<Vec<RecordHeader>> {
+fn given(index: &SegmentIndex, segment: u64) -> Option<Vec<RecordHeader>> {
     let rows = index.get(segment, mark())?;
     Some(rows.headers().map(|header| RecordHeader { payload: Digest([0; 32]), ..header }).collect())
 }
@@ -58,45 +59,45 @@ fn given(index: &Index, segment: u64) -> Option<Vec<RecordHeader>> {
 fn an_entry_is_returned_only_for_a_matching_segment() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
-    let index = Index::open(&path, STORE);
+    let index = SegmentIndex::open(&path, STORE);
     for segment in [1, 2, 300] {
         index.put(segment, mark(), &records(segment, 1_000));
     }
     drop(index);
-    let index = Index::open(&path, STORE);
+    let index = SegmentIndex::open(&path, STORE);
     assert!(!index.covers(2));
     assert_eq!(given(&index, 2).unwrap(), records(2, 1_000));
     assert!(index.covers(2));
     assert!(given(&index, 3).is_none());
     let other = |mark| assert!(index.get(2, mark).is_none());
-    other(Mark { len: 1, ..mark() });
-    other(Mark { count: 999, ..mark() });
-    other(Mark { headers: Digest([8; 32]), ..mark() });
-    other(Mark::unsealed(1 << 20));
+    other(SegmentFingerprint { len: 1, ..mark() });
+    other(SegmentFingerprint { count: 999, ..mark() });
+    other(SegmentFingerprint { headers: Digest([8; 32]), ..mark() });
+    other(SegmentFingerprint::unsealed(1 << 20));
     assert_eq!(index.refused(), 4);
     // A shorter entry replaces the old one completely.
     index.put(2, mark(), &records(2, 3));
     assert_eq!(given(&index, 2).unwrap(), records(2, 3));
     index.retain(&BTreeSet::from([2, 9]));
     assert!(given(&index, 1).is_none() && given(&index, 300).is_none() && given(&index, 2).is_some());
-    index.rest();
-    index.rest();
+    index.close_until_needed();
+    index.close_until_needed();
     assert!(given(&index, 2).is_some(), "resting twice does not disable it");
-    index.rest();
+    index.close_until_needed();
     index.remove(2);
     assert!(given(&index, 2).is_none() && !index.covers(2));
     drop(index);
-    let index = Index::open(&path, STORE);
+    let index = SegmentIndex::open(&path, STORE);
     index.put(1, mark(), &records(1, 10));
     drop(index);
-    assert!(given(&Index::open(&path, StoreId([4; 16])), 1).is_none(), "another store's");
+    assert!(given(&SegmentIndex::open(&path, StoreId([4; 16])), 1).is_none(), "another store's");
 }
 
 #[test]
 fn opening_waits_for_an_index_that_is_still_closing() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
-    let index = Index::open(&path, STORE);
+    let index = SegmentIndex::open(&path, STORE);
     index.put(1, mark(), &records(1, 10));
     drop(index);
     wait_until_closed(&path, std::thread::yield_now).unwrap();
@@ -106,13 +107,13 @@ fn opening_waits_for_an_index_that_is_still_closing() {
     let mut held = Some(locked);
     drop(open_sled_after(&path, || drop(held.take())).unwrap());
     assert!(held.is_none());
-    assert_eq!(given(&Index::open(&path, STORE), 1).unwrap(), records(1, 10));
+    assert_eq!(given(&SegmentIndex::open(&path, STORE), 1).unwrap(), records(1, 10));
 }
 
 #[test]
 fn missing_and_corrupt_entries_are_detected() {
     let folder = tempfile::tempdir().unwrap();
-    let index = Index::open(&folder.path().join("index"), STORE);
+    let index = SegmentIndex::open(&folder.path().join("index"), STORE);
     let lose: [&dyn Fn(&sled::Db); 4] = [
         &|db| _ = db.remove(key(5, 1)).unwrap(),
         &|db| _ = db.remove(key(5, 0)).unwrap(),
@@ -139,13 +140,13 @@ fn missing_and_corrupt_entries_are_detected() {
 fn a_panic_disables_the_index_and_moves_it_aside() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
-    let index = Index::open(&path, STORE);
+    let index = SegmentIndex::open(&path, STORE);
     index.put(1, mark(), &records(1, 10));
     assert_eq!(index.with(|_| -> Result<(), sled::Error> { panic!("as sled does") }), None);
     assert!(!index.works() && !index.covers(1) && given(&index, 1).is_none());
     assert!(!path.exists());
     drop(index);
-    let index = Index::open(&path, STORE);
+    let index = SegmentIndex::open(&path, STORE);
     assert!(index.works() && given(&index, 1).is_none());
 }
 
@@ -153,16 +154,16 @@ fn a_panic_disables_the_index_and_moves_it_aside() {
 fn leftovers_of_a_killed_process_do_not_prevent_opening() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
-    Index::open(&path, STORE).put(1, mark(), &records(1, 10));
+    SegmentIndex::open(&path, STORE).put(1, mark(), &records(1, 10));
     std::fs::write(path.join("snap.00000000000000FF.generating"), b"half a snapshot").unwrap();
-    let index = Index::open(&path, STORE);
+    let index = SegmentIndex::open(&path, STORE);
     assert!(index.works() && given(&index, 1).is_some());
     drop(index);
     // A file where the folder should be, twice.
     for _ in 0..2 {
         std::fs::remove_dir_all(&path).unwrap();
         std::fs::write(&path, b"nonsense").unwrap();
-        let index = Index::open(&path, STORE);
+        let index = SegmentIndex::open(&path, STORE);
         assert!(index.works() && given(&index, 1).is_none());
         assert_eq!(std::fs::read(path.with_extension("damaged")).unwrap(), b"nonsense");
     }

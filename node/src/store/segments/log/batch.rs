@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
-use potluck_sys::buffers::{Buffer, Pool};
+use potluck_sys::buffers::{BufferPool, PooledBuffer};
 
 use crate::store::segments::disk::Disk;
-use crate::store::segments::format::{BLOCK, Kind, RECORD_LEN, RecordHeader};
+use crate::store::segments::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind};
 
 /// How much is written with one sync.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +21,7 @@ pub(super) struct BatchLimits {
 }
 
 /// A record to append. The writer fills in its sequence, location and time, and its generation if that is 0.
-pub struct Job<'a> {
+pub(crate) struct PendingRecord<'a> {
     header: RecordHeader,
     body: Body<'a>,
     /// Whether the writer applies the record to the table. Otherwise the caller does.
@@ -42,7 +42,7 @@ enum Body<'a> {
 /// A whole record in block-aligned memory.
 struct Long {
     /// Everything except the bytes in `shared`.
-    own: Buffer,
+    own: PooledBuffer,
     /// The offset in `own` at which `shared` is spliced in.
     payload_at: usize,
     /// Whole blocks of the payload that were not copied.
@@ -60,16 +60,22 @@ impl Long {
     }
 }
 
-impl<'a> Job<'a> {
+impl<'a> PendingRecord<'a> {
     /// Creates a record from its header, stripe header, chaining values and payload.
     #[must_use]
-    pub fn new(disk: &dyn Disk, header: RecordHeader, stripe: &'a [u8], tree: &'a [u8], payload: &'a [u8]) -> Self {
+    pub(crate) fn new(
+        disk: &dyn Disk,
+        header: RecordHeader,
+        stripe: &'a [u8],
+        tree: &'a [u8],
+        payload: &'a [u8],
+    ) -> Self {
         Self::from_parts(disk, header, stripe, tree, Bytes::new(), payload)
     }
 
-    /// Like [`Job::new`], but holds a reference to a long, block-aligned payload instead of copying it.
+    /// Like [`PendingRecord::new`], but holds a reference to a long, block-aligned payload instead of copying it.
     #[must_use]
-    pub fn sharing(
+    pub(crate) fn sharing(
         disk: &dyn Disk,
         header: RecordHeader,
         stripe: &'a [u8],
@@ -105,7 +111,7 @@ impl<'a> Job<'a> {
 
     /// Leaves it to the caller to verify the record and apply it to the table.
     #[must_use]
-    pub fn untold(self) -> Self {
+    pub(crate) fn without_table_update(self) -> Self {
         Self { apply: false, ..self }
     }
 
@@ -133,13 +139,13 @@ pub(super) enum BatchSlot {
 }
 
 /// The headers of a batch as they were written.
-pub(super) struct Written {
+pub(super) struct WrittenBatch {
     /// Short records first, then any padding, then long records.
     pub(super) headers: Vec<RecordHeader>,
     longs_from: usize,
 }
 
-impl Written {
+impl WrittenBatch {
     pub(super) fn header(&self, place: BatchSlot) -> RecordHeader {
         match place {
             BatchSlot::Short(place) => self.headers[place],
@@ -153,7 +159,7 @@ impl Written {
 #[derive(Default)]
 pub(super) struct Batch {
     /// The packed short records, with their headers still blank.
-    gathered: Option<Buffer>,
+    gathered: Option<PooledBuffer>,
     /// The bytes used in `gathered`.
     filled: usize,
     /// Each record's header, and whether the writer applies it to the table.
@@ -181,14 +187,14 @@ impl Batch {
         self.filled + self.long_bytes
     }
 
-    pub(super) fn fits(&self, job: &Job<'_>, limits: &BatchLimits) -> bool {
+    pub(super) fn fits(&self, job: &PendingRecord<'_>, limits: &BatchLimits) -> bool {
         let short = matches!(job.body, Body::Short { .. });
         self.count() < limits.records
             && self.len() + job.len() <= limits.bytes
             && (!short || self.filled + job.len() <= limits.gathered)
     }
 
-    pub(super) fn add(&mut self, job: Job<'_>, pool: &Pool, limits: &BatchLimits) -> BatchSlot {
+    pub(super) fn add(&mut self, job: PendingRecord<'_>, pool: &BufferPool, limits: &BatchLimits) -> BatchSlot {
         match job.body {
             Body::Short { stripe, tree, payload } => {
                 // Leave space for the padding.
@@ -207,7 +213,7 @@ impl Batch {
     }
 
     /// Calls `fill` for each record in disk order, to complete its header and encode it into the buffer.
-    pub(super) fn place(&mut self, padding: u64, mut fill: impl FnMut(&mut RecordHeader, &mut [u8])) -> Written {
+    pub(super) fn place(&mut self, padding: u64, mut fill: impl FnMut(&mut RecordHeader, &mut [u8])) -> WrittenBatch {
         let mut headers = Vec::with_capacity(self.count());
         let mut at = 0;
         if let Some(gathered) = &mut self.gathered {
@@ -223,7 +229,7 @@ impl Batch {
                 let mut header = RecordHeader {
                     payload_len: zeros.len() as u32,
                     payload: Digest::of(zeros),
-                    ..RecordHeader::bare(Kind::Padding, [0; 32], 0)
+                    ..RecordHeader::bare(RecordKind::Padding, [0; 32], 0)
                 };
                 fill(&mut header, &mut gathered[at..at + RECORD_LEN]);
                 headers.push(header);
@@ -235,7 +241,7 @@ impl Batch {
             fill(&mut header, &mut long.own[..RECORD_LEN]);
             headers.push(header);
         }
-        Written { headers, longs_from }
+        WrittenBatch { headers, longs_from }
     }
 
     /// Returns the buffers to write, in order.
@@ -245,7 +251,7 @@ impl Batch {
     }
 
     /// Returns the headers that the writer applies to the table, including padding.
-    pub(super) fn told_here<'a>(&'a self, written: &'a Written) -> impl Iterator<Item = &'a RecordHeader> {
+    pub(super) fn headers_to_apply<'a>(&'a self, written: &'a WrittenBatch) -> impl Iterator<Item = &'a RecordHeader> {
         let (shorts, longs) = written.headers.split_at(written.longs_from);
         let applied_shorts = shorts
             .iter()

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use super::{Active, Log, lock, segment_name};
+use super::{ActiveSegment, Log, lock, segment_name};
 
 /// The most segments queued for sealing. Beyond this the writer seals them itself, and puts wait.
 const MAX_PENDING_SEALS: usize = 4;
@@ -18,12 +18,12 @@ enum Spare {
     None,
     /// Requested, or being created.
     Requested(u64),
-    Ready(Active),
+    Ready(ActiveSegment),
 }
 
 #[derive(Default)]
 struct PendingWork {
-    full: VecDeque<Active>,
+    full: VecDeque<ActiveSegment>,
     spare: Spare,
     /// Whether the background thread is running.
     is_running: bool,
@@ -33,14 +33,14 @@ struct PendingWork {
 
 /// The state shared between the writer and the background thread.
 #[derive(Default)]
-pub(super) struct Chores {
+pub(super) struct BackgroundWork {
     work: Mutex<PendingWork>,
     changed: Condvar,
 }
 
-impl Chores {
+impl BackgroundWork {
     /// Queues a segment for sealing. Returns it if the caller must seal it.
-    pub(super) fn seal(&self, full: Active) -> Option<Active> {
+    pub(super) fn seal(&self, full: ActiveSegment) -> Option<ActiveSegment> {
         let mut work = lock(&self.work);
         if !work.is_running || work.full.len() >= MAX_PENDING_SEALS {
             return Some(full);
@@ -51,7 +51,7 @@ impl Chores {
     }
 
     /// Requests a spare segment, if the thread is running, there is no spare yet and `has_space` returns true.
-    pub(super) fn want(&self, next_segment: &mut u64, has_space: impl FnOnce() -> bool) {
+    pub(super) fn request_spare(&self, next_segment: &mut u64, has_space: impl FnOnce() -> bool) {
         let mut work = lock(&self.work);
         if work.is_running && matches!(work.spare, Spare::None) && has_space() {
             work.spare = Spare::Requested(*next_segment);
@@ -61,7 +61,7 @@ impl Chores {
     }
 
     /// Takes the spare, if any. Waits for one that is being created, because segments must be used in order.
-    pub(super) fn ready(&self) -> Option<Active> {
+    pub(super) fn take_spare(&self) -> Option<ActiveSegment> {
         let mut work = lock(&self.work);
         while work.is_running && matches!(work.spare, Spare::Requested(_)) {
             work = self.changed.wait(work).unwrap_or_else(PoisonError::into_inner);
@@ -86,17 +86,17 @@ impl Chores {
 
 impl Log {
     /// Runs the background work until it is closed.
-    pub(super) fn do_chores(&self) {
+    pub(super) fn run_background_work(&self) {
         /// Wakes the writer if this thread exits.
-        struct ExitGuard<'a>(&'a Chores);
+        struct ExitGuard<'a>(&'a BackgroundWork);
         impl Drop for ExitGuard<'_> {
             fn drop(&mut self) {
                 lock(&self.0.work).is_running = false;
                 self.0.changed.notify_all();
             }
         }
-        let _guard = ExitGuard(&self.chores);
-        let mut work = lock(&self.chores.work);
+        let _guard = ExitGuard(&self.background);
+        let mut work = lock(&self.background.work);
         work.is_running = true;
         loop {
             // The spare comes first, because the writer may be waiting for it.
@@ -104,21 +104,21 @@ impl Log {
                 && let Spare::Requested(segment) = work.spare
             {
                 drop(work);
-                let made = self.make(segment, self.segment_bytes);
+                let made = self.create_segment(segment, self.segment_bytes);
                 if let Err(error) = &made {
                     tracing::debug!(%error, segment, "cannot create a spare segment");
                 }
-                work = lock(&self.chores.work);
+                work = lock(&self.background.work);
                 work.spare = made.map_or(Spare::None, Spare::Ready);
-                self.chores.changed.notify_all();
+                self.background.changed.notify_all();
             } else if let Some(full) = work.full.pop_front() {
                 drop(work);
                 self.seal(full);
-                work = lock(&self.chores.work);
+                work = lock(&self.background.work);
             } else if work.closed {
                 break;
             } else {
-                work = self.chores.changed.wait(work).unwrap_or_else(PoisonError::into_inner);
+                work = self.background.changed.wait(work).unwrap_or_else(PoisonError::into_inner);
             }
         }
         if let Spare::Ready(spare) = std::mem::take(&mut work.spare) {
@@ -127,7 +127,7 @@ impl Log {
     }
 
     /// Removes a spare that is not needed or is too short for the next batch.
-    pub(super) fn remove_unused(&self, spare: &Active) {
+    pub(super) fn remove_unused(&self, spare: &ActiveSegment) {
         if let Err(error) = self.disk.unlink(&segment_name(spare.segment)) {
             tracing::debug!(%error, "cannot remove a spare segment: the next start will");
         }

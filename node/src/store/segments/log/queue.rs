@@ -10,11 +10,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 
-use super::batch::{Batch, BatchLimits, BatchSlot, Job, Written};
+use super::batch::{Batch, BatchLimits, BatchSlot, PendingRecord, WrittenBatch};
 use super::sync::{AtomicBool, Condvar, Mutex, MutexGuard, OnceLock, Ordering, PoisonError, lock};
-use super::{AppendError, LIMITS, Outcome};
+use super::{AppendError, AppendResult, LIMITS};
 
 /// Each woken caller wakes this many more. Waking all of them would cost the writer more time than a small batch.
 const WAKE_FAN_OUT: usize = 2;
@@ -27,7 +27,7 @@ pub(super) struct Limits {
 }
 
 /// The outcome of a batch.
-type BatchResult = Result<Written, AppendError>;
+type BatchResult = Result<WrittenBatch, AppendError>;
 
 /// The callers that wait for a batch, and its outcome once it is known.
 #[derive(Default)]
@@ -84,7 +84,7 @@ pub(super) struct Ticket {
 }
 
 impl Ticket {
-    fn outcome(&self, result: &BatchResult) -> Outcome {
+    fn outcome(&self, result: &BatchResult) -> AppendResult {
         result.as_ref().map(|written| written.header(self.place)).map_err(Clone::clone)
     }
 }
@@ -104,7 +104,7 @@ struct QueueState {
 
 impl QueueState {
     /// Adds a record to the last batch, or to a new one.
-    fn add(&mut self, job: Job<'_>, pool: &Pool) -> Ticket {
+    fn add(&mut self, job: PendingRecord<'_>, pool: &BufferPool) -> Ticket {
         self.bytes += job.len();
         if self.batches.back().is_none_or(|(last, _)| !last.fits(&job, &LIMITS.batch)) {
             self.batches.push_back(Default::default());
@@ -215,8 +215,8 @@ impl<W> Queue<W> {
     /// Queues a record, blocking while the queue is full.
     pub(super) fn enqueue(
         &self,
-        job: Job<'_>,
-        pool: &Pool,
+        job: PendingRecord<'_>,
+        pool: &BufferPool,
         write: &impl Fn(&mut W, &mut Batch) -> BatchResult,
     ) -> Result<Ticket, AppendError> {
         let mut waiting = lock(&self.waiting);
@@ -247,7 +247,7 @@ impl<W> Queue<W> {
     }
 
     /// Waits for a record's outcome.
-    pub(super) fn wait(&self, ticket: &Ticket, write: &impl Fn(&mut W, &mut Batch) -> BatchResult) -> Outcome {
+    pub(super) fn wait(&self, ticket: &Ticket, write: &impl Fn(&mut W, &mut Batch) -> BatchResult) -> AppendResult {
         while !self.is_served() {
             let mut writer = lock(&self.writer);
             // The previous holder of the lock may have written this record too.

@@ -50,11 +50,11 @@ use std::sync::{Arc, LazyLock};
 use shuttle::thread;
 
 use self::queue::{Limits, Queue, Ticket};
-use super::batch::{self, Batch, BatchLimits, Job, Written};
-use super::{AppendError, Outcome};
+use super::batch::{self, Batch, BatchLimits, PendingRecord, WrittenBatch};
+use super::{AppendError, AppendResult};
 use crate::store::segments::disk::Disk;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-use crate::store::segments::format::{ALIGNED_FROM, BLOCK, Kind, RECORD_LEN, RecordHeader};
+use crate::store::segments::format::{ALIGNED_FROM, BLOCK, RECORD_LEN, RecordHeader, RecordKind};
 
 /// Schedules per test: this many random ones, and as many with a few targeted context switches.
 const ORDERS: usize = 2_000;
@@ -100,12 +100,13 @@ struct Store {
 
 type Records = Queue<Store>;
 
-type Outcomes = Vec<(u8, Outcome)>;
+type Outcomes = Vec<(u8, AppendResult)>;
 
 /// A record with its number as its key.
-fn job(record: u8, payload_len: usize) -> Job<'static> {
-    let header = RecordHeader { payload_len: payload_len as u32, ..RecordHeader::bare(Kind::Head, [record; 32], 0) };
-    Job::new(&*DISK, header, &[], &[], &ZEROS[..payload_len])
+fn job(record: u8, payload_len: usize) -> PendingRecord<'static> {
+    let header =
+        RecordHeader { payload_len: payload_len as u32, ..RecordHeader::bare(RecordKind::Head, [record; 32], 0) };
+    PendingRecord::new(&*DISK, header, &[], &[], &ZEROS[..payload_len])
 }
 
 fn everywhere(test: impl Fn() + Send + Sync + Clone + 'static) {
@@ -114,7 +115,7 @@ fn everywhere(test: impl Fn() + Send + Sync + Clone + 'static) {
 }
 
 /// Lays out a batch and checks its limits.
-fn place(store: &Store, batch: &mut Batch) -> (Written, Vec<u8>) {
+fn place(store: &Store, batch: &mut Batch) -> (WrittenBatch, Vec<u8>) {
     let records = batch.count() - 1;
     assert!(!store.sealed, "written after the end");
     assert!(records < LIMITS.batch.records && batch.short_bytes() as usize <= LIMITS.batch.gathered);
@@ -127,14 +128,14 @@ fn place(store: &Store, batch: &mut Batch) -> (Written, Vec<u8>) {
     (written, numbers)
 }
 
-fn write(store: &mut Store, batch: &mut Batch) -> Result<Written, AppendError> {
+fn write(store: &mut Store, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
     let (written, numbers) = place(store, batch);
     store.records.extend(numbers);
     Ok(written)
 }
 
 /// As [`write`], but one record's batch fails.
-fn write_some(store: &mut Store, batch: &mut Batch) -> Result<Written, AppendError> {
+fn write_some(store: &mut Store, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
     let (written, numbers) = place(store, batch);
     if numbers.contains(&FAILS) {
         store.failed = numbers;
@@ -144,14 +145,14 @@ fn write_some(store: &mut Store, batch: &mut Batch) -> Result<Written, AppendErr
     Ok(written)
 }
 
-fn enqueue(queue: &Records, job: Job<'_>, write: Writing) -> Result<Ticket, AppendError> {
+fn enqueue(queue: &Records, job: PendingRecord<'_>, write: Writing) -> Result<Ticket, AppendError> {
     let ticket = queue.enqueue(job, DISK.pool(), &write);
     let (bytes, records) = queue.waiting();
     assert!(bytes <= LIMITS.waiting || records == 1, "{bytes} bytes wait, of {records} records");
     ticket
 }
 
-type Writing = fn(&mut Store, &mut Batch) -> Result<Written, AppendError>;
+type Writing = fn(&mut Store, &mut Batch) -> Result<WrittenBatch, AppendError>;
 
 /// Queues records, singly or together, and returns their outcomes.
 fn bring(queue: &Records, thread: u8, write: Writing) -> Outcomes {
@@ -273,7 +274,7 @@ fn a_failure_affects_its_whole_batch_and_no_other() {
 #[ignore = "slow"]
 fn nobody_waits_for_a_writer_that_has_panicked() {
     static PANICS: AtomicUsize = AtomicUsize::new(0);
-    fn panics(store: &mut Store, batch: &mut Batch) -> Result<Written, AppendError> {
+    fn panics(store: &mut Store, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
         if !store.records.is_empty() {
             // Without the message that a panic prints.
             resume_unwind(Box::new("the disk is on fire"));

@@ -14,17 +14,17 @@ fn log(disk: &FaultyDisk, segment_bytes: u64) -> Arc<Log> {
     Arc::new(Log::new(disk, STORE, Arc::default(), 1, segment_bytes, Arc::new(|| 7)))
 }
 
-fn head<'a>(log: &Log, vault: u8, payload: &'a [u8]) -> Job<'a> {
+fn head<'a>(log: &Log, vault: u8, payload: &'a [u8]) -> PendingRecord<'a> {
     let header = RecordHeader {
         payload_len: payload.len() as u32,
         payload: Digest::of(payload),
-        ..RecordHeader::bare(Kind::Head, [vault; 32], 0)
+        ..RecordHeader::bare(RecordKind::Head, [vault; 32], 0)
     };
-    Job::new(&*log.disk, header, &[], &[], payload)
+    PendingRecord::new(&*log.disk, header, &[], &[], payload)
 }
 
 /// Appends a head of `len` bytes.
-fn append(log: &Log, vault: u8, len: usize) -> Outcome {
+fn append(log: &Log, vault: u8, len: usize) -> AppendResult {
     log.append(head(log, vault, &vec![vault; len]))
 }
 
@@ -36,7 +36,7 @@ fn records(disk: &FaultyDisk) -> Vec<RecordHeader> {
         assert_eq!(contents.gaps, []);
         let last = contents.records.last().unwrap();
         assert!((last.offset + last.extent()).is_multiple_of(BLOCK as u64));
-        records.extend(contents.records.into_iter().filter(|header| header.kind != Kind::Padding));
+        records.extend(contents.records.into_iter().filter(|header| header.kind != RecordKind::Padding));
     }
     records
 }
@@ -122,7 +122,7 @@ fn a_failure_abandons_only_its_segment() {
         let disk = FaultyDisk::new(seed, 1 << 30, Faults::default());
         let log = log(&disk, 512 << 10);
         disk.set_faults(Faults { write: 0.1, sync: 0.1, names: 0.1, ..Faults::default() });
-        let outcomes: Vec<Outcome> = (0..80).map(|vault| append(&log, vault, 30_000)).collect();
+        let outcomes: Vec<AppendResult> = (0..80).map(|vault| append(&log, vault, 30_000)).collect();
         disk.set_faults(Faults::default());
         assert!(outcomes.iter().any(Result::is_err) && log.failures() > 0);
         disk.crash();
@@ -237,7 +237,7 @@ fn the_segment_length_is_halved_on_a_nearly_full_disk() {
 
 fn wait_for_chores(log: &Log) {
     let until = Instant::now() + Duration::from_secs(60);
-    while !log.chores.is_open() {
+    while !log.background.is_open() {
         assert!(Instant::now() < until);
         std::thread::yield_now();
     }

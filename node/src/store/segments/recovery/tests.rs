@@ -1,9 +1,10 @@
 //! Recovery keeps intact records and reports the damage around them.
 
+use potluck_proto::id::Digest;
+
 use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-use crate::store::segments::log::{Job, Log};
-use potluck_proto::id::Digest;
+use crate::store::segments::log::{Log, PendingRecord};
 
 const STORE: StoreId = StoreId([5; 16]);
 
@@ -17,9 +18,9 @@ fn ten_heads(len: usize, sealed: bool) -> (FaultyDisk, Vec<u64>) {
         let header = RecordHeader {
             payload_len: len as u32,
             payload: Digest::of(&payload),
-            ..RecordHeader::bare(Kind::Head, [vault; 32], 0)
+            ..RecordHeader::bare(RecordKind::Head, [vault; 32], 0)
         };
-        log.append(Job::new(&*disk, header, &[], &[], &payload)).unwrap().offset
+        log.append(PendingRecord::new(&*disk, header, &[], &[], &payload)).unwrap().offset
     };
     let places = (1..=10).map(append).collect();
     if sealed {
@@ -29,12 +30,12 @@ fn ten_heads(len: usize, sealed: bool) -> (FaultyDisk, Vec<u64>) {
     (double, places)
 }
 
-fn read(disk: &FaultyDisk) -> Contents {
+fn read(disk: &FaultyDisk) -> SegmentContents {
     read_segment(&*disk.open(&segment_name(1)).unwrap(), STORE, 1).unwrap()
 }
 
-fn vaults(contents: &Contents) -> Vec<u8> {
-    let heads = contents.records.iter().filter(|header| header.kind == Kind::Head);
+fn vaults(contents: &SegmentContents) -> Vec<u8> {
+    let heads = contents.records.iter().filter(|header| header.kind == RecordKind::Head);
     heads.map(|header| header.key[0]).collect()
 }
 
@@ -109,7 +110,7 @@ fn a_truncated_segment_keeps_its_whole_records() {
         let whole = places.iter().filter(|place| *place + 2 * BLOCK as u64 + 70_000 <= cut).count();
         match read_segment(&*file, STORE, 1) {
             Ok(found) => assert!(vaults(&found).len() >= whole && vaults(&found).len() <= whole + 1),
-            Err(Unusable::Empty) => assert_eq!(whole, 0),
+            Err(UnusableSegment::Empty) => assert_eq!(whole, 0),
             Err(error) => panic!("{error}"),
         }
     }
@@ -139,7 +140,7 @@ fn a_newer_programs_segment_stays_as_it_is() {
     block[42..74].copy_from_slice(checksum.as_bytes());
     overwrite(&disk, 0, &block);
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let opened = open(&disk, STORE, None, Table::default(), &Progress::default()).unwrap();
+    let opened = open(&disk, STORE, None, LogTable::default(), &ReplayProgress::default()).unwrap();
     assert_eq!((opened.found.unusable.len(), opened.next_segment), (1, 2));
     assert!(disk.list().unwrap().contains(&segment_name(1)));
 }

@@ -6,17 +6,17 @@ use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 use crate::store::segments::log::segment_name;
 use crate::store::segments::tests::{key, options, put, stripe};
-use crate::store::{Check, ShardState};
+use crate::store::{ShardState, VerifyBy};
 
-fn whole_pass(store: &SegmentStore, most: u64) -> (Scrubbed, usize) {
-    let mut all = Scrubbed::default();
+fn whole_pass(store: &SegmentStore, most: u64) -> (ScrubResult, usize) {
+    let mut all = ScrubResult::default();
     let mut steps = 0;
-    let mut at = Some(Cursor::default());
+    let mut at = Some(ScrubCursor::default());
     while let Some(from) = at {
         let step = store.scrub(from, most).unwrap();
         assert!(step.next.is_none_or(|next| next > from), "it gets on");
         all.bytes += step.bytes;
-        all.mended += step.mended;
+        all.rewritten += step.rewritten;
         all.lost.extend(step.lost);
         all.facts.extend(step.facts);
         (steps, at) = (steps + 1, step.next);
@@ -34,36 +34,36 @@ fn a_pass_reads_all_live_records_and_finds_bit_rot() {
         put(&store, stripe, 0).unwrap();
         put(&store, stripe, 1).unwrap();
     }
-    store.keep(Kind::Head, [1; 32], b"a head").unwrap();
+    store.put_fact(RecordKind::Head, [1; 32], b"a head").unwrap();
     store.trash(key(&stripes[3], 1), 99).unwrap();
     store.trash(key(&stripes[4], 1), 5).unwrap();
     assert!(store.delete(key(&stripes[4], 1), 5).unwrap());
     drop(store);
     let store = open();
     let (sound, steps) = whole_pass(&store, 1);
-    assert_eq!((sound.lost.len(), sound.facts.len(), sound.mended), (0, 0, 0));
+    assert_eq!((sound.lost.len(), sound.facts.len(), sound.rewritten), (0, 0, 0));
     assert!(sound.bytes >= 23 * 40_000, "{}", sound.bytes);
     assert!(steps > 23, "{steps}");
     assert_eq!(whole_pass(&store, u64::MAX).0.bytes, sound.bytes);
 
-    let place = |key: &ShardKey| store.with_table(|table| table.entry(key).unwrap().place);
+    let place = |key: &ShardKey| store.with_table(|table| table.entry(key).unwrap().location);
     let rotten = key(&stripes[7], 0);
     assert!(disk.damage(&segment_name(place(&rotten).segment), place(&rotten).offset + 9_000));
-    let head = store.with_table(|table| table.fact(Kind::Head, [1; 32]).unwrap().place);
+    let head = store.with_table(|table| table.fact(RecordKind::Head, [1; 32]).unwrap().location);
     assert!(disk.damage(&segment_name(head.segment), head.offset + 200));
-    let said = store.with_table(|table| table.entry(&key(&stripes[3], 1)).unwrap().said.unwrap());
+    let said = store.with_table(|table| table.entry(&key(&stripes[3], 1)).unwrap().state_record.unwrap());
     assert!(disk.damage(&segment_name(said.segment), said.offset + 50));
     let (found, _) = whole_pass(&store, 100_000);
     assert_eq!(found.lost, BTreeSet::from([stripes[7].0.id()]));
-    assert_eq!(found.facts, BTreeSet::from([(Kind::Head, [1; 32])]));
-    assert_eq!(found.mended, 1);
+    assert_eq!(found.facts, BTreeSet::from([(RecordKind::Head, [1; 32])]));
+    assert_eq!(found.rewritten, 1);
     assert!(matches!(store.verify(rotten), Err(StoreError::NotFound)));
-    store.keep(Kind::Head, [1; 32], b"a head").unwrap();
+    store.put_fact(RecordKind::Head, [1; 32], b"a head").unwrap();
     let again = whole_pass(&store, 100_000).0;
-    assert_eq!((again.lost.len(), again.facts.len(), again.mended), (0, 0, 0));
+    assert_eq!((again.lost.len(), again.facts.len(), again.rewritten), (0, 0, 0));
     // The rewritten state record survives a restart.
     drop(store);
-    let held = open().held(&stripes[3].0.id());
+    let held = open().shards_of(&stripes[3].0.id());
     assert_eq!(held[1].state, ShardState::Trash { since_ms: 99 });
 }
 
@@ -73,7 +73,7 @@ fn a_damaged_shard_is_found_even_without_a_record_list() {
     let store = SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
     let stripes: Vec<_> = (0..9).map(|salt| stripe(salt, 80_000)).collect();
     stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
-    let place = store.with_table(|table| table.entry(&key(&stripes[2], 0)).unwrap().place);
+    let place = store.with_table(|table| table.entry(&key(&stripes[2], 0)).unwrap().location);
     let name = segment_name(place.segment);
     let len = super::super::disk::Disk::open(&disk, &name).unwrap().len().unwrap();
     assert!(disk.damage(&name, place.offset + 20) && disk.damage(&name, len - 4_000));
@@ -92,9 +92,9 @@ fn a_read_error_does_not_stop_the_pass() {
     let store = open();
     let entry = |salt: usize| store.with_table(|table| table.entry(&key(&stripes[salt], 0)).unwrap());
     // Make unreadable: a shard, its state record, and the header of a segment with another, corrupt shard.
-    let gone = entry(1).place;
-    let said = entry(1).said.unwrap();
-    let rotten = entry(11).place;
+    let gone = entry(1).location;
+    let said = entry(1).state_record.unwrap();
+    let rotten = entry(11).location;
     disk.spoil(&segment_name(gone.segment), gone.offset + 9_000);
     disk.spoil(&segment_name(said.segment), said.offset);
     assert!(disk.damage(&segment_name(rotten.segment), rotten.offset + 9_000));
@@ -103,6 +103,6 @@ fn a_read_error_does_not_stop_the_pass() {
     drop(store);
     disk.spoil(&segment_name(gone.segment), 0);
     let store = open();
-    assert!(store.found().unusable.is_empty(), "{:?}", store.found());
-    assert_eq!(store.read(key(&stripes[0], 0), 0..0, Check::Here).unwrap().data, stripes[0].1[0]);
+    assert!(store.recovery_report().unusable.is_empty(), "{:?}", store.recovery_report());
+    assert_eq!(store.read(key(&stripes[0], 0), 0..0, VerifyBy::Store).unwrap().data, stripes[0].1[0]);
 }

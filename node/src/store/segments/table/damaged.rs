@@ -8,26 +8,26 @@ use std::ops::Bound;
 
 use potluck_proto::id::StripeId;
 
-use super::{Entry, Table, key_of};
+use super::{LogTable, ShardEntry, key_of};
 use crate::store::ShardKey;
 use crate::store::segments::format::RecordHeader;
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct DamagedShards {
-    pub(super) entries: BTreeMap<ShardKey, Entry>,
+    pub(super) entries: BTreeMap<ShardKey, ShardEntry>,
     /// Bytes of their records.
     pub(super) bytes: u64,
 }
 
-impl Table {
+impl LogTable {
     /// Looks up a damaged shard.
     #[must_use]
-    pub fn damaged_entry(&self, key: &ShardKey) -> Option<Entry> {
+    pub(crate) fn damaged_entry(&self, key: &ShardKey) -> Option<ShardEntry> {
         self.damaged.entries.get(key).copied()
     }
 
     /// Returns the damaged and the unreadable shards of a stripe.
-    pub(in crate::store) fn impaired(&self, stripe: &StripeId) -> Vec<Entry> {
+    pub(in crate::store) fn impaired(&self, stripe: &StripeId) -> Vec<ShardEntry> {
         if self.usage().damaged == 0 {
             return Vec::new();
         }
@@ -44,27 +44,27 @@ impl Table {
     }
 
     pub(super) fn damaged_in(&self, segment: u64) -> impl Iterator<Item = ShardKey> {
-        self.damaged.entries.iter().filter(move |(_, entry)| entry.place.segment == segment).map(|(key, _)| *key)
+        self.damaged.entries.iter().filter(move |(_, entry)| entry.location.segment == segment).map(|(key, _)| *key)
     }
 
     /// Keeps the record of a shard that now counts as missing.
-    pub(in crate::store) fn keep_damaged(&mut self, key: ShardKey, entry: Entry) {
+    pub(in crate::store) fn keep_damaged(&mut self, key: ShardKey, entry: ShardEntry) {
         self.remove_damaged(&key);
-        self.more(entry.place.segment, entry.extent());
+        self.add_live_bytes(entry.location.segment, entry.extent());
         self.damaged.bytes += entry.extent();
-        self.damaged.entries.insert(key, Entry { said: None, unreadable: false, ..entry });
+        self.damaged.entries.insert(key, ShardEntry { state_record: None, unreadable: false, ..entry });
     }
 
     pub(super) fn remove_damaged(&mut self, key: &ShardKey) {
         if let Some(entry) = self.damaged.entries.remove(key) {
-            self.less(entry.place.segment, entry.extent());
+            self.sub_live_bytes(entry.location.segment, entry.extent());
             self.damaged.bytes -= entry.extent();
         }
     }
 
     /// Forgets a damaged shard if its record is in `segment`, whose file is gone.
     pub(in crate::store) fn forget_damaged_in(&mut self, key: &ShardKey, segment: u64) {
-        if self.damaged_entry(key).is_some_and(|entry| entry.place.segment == segment) {
+        if self.damaged_entry(key).is_some_and(|entry| entry.location.segment == segment) {
             self.remove_damaged(key);
         }
     }
@@ -72,11 +72,12 @@ impl Table {
     /// Applies compaction's copy of a damaged shard. It never replaces an intact shard, or revives a deleted one.
     pub(super) fn apply_damaged_copy(&mut self, header: &RecordHeader) {
         let key = key_of(header);
-        self.bury(key, header.generation, header.segment);
-        let is_deleted = self.tombs.get(&key).is_some_and(|tomb| !tomb.damaged && tomb.generation >= header.generation);
+        self.add_dead_record(key, header.generation, header.segment);
+        let is_deleted =
+            self.tombstones.get(&key).is_some_and(|tomb| !tomb.damaged && tomb.generation >= header.generation);
         if !is_deleted
             && self.entry(&key).is_none()
-            && let Some(entry) = Entry::of(header, self.trash_ms)
+            && let Some(entry) = ShardEntry::of(header, self.trash_ms)
         {
             self.keep_damaged(key, entry);
         }
@@ -88,7 +89,7 @@ impl Table {
         let key = key_of(header);
         self.add_record(header);
         if self.damaged_entry(&key).is_some() {
-            self.bury(key, header.generation, header.segment);
+            self.add_dead_record(key, header.generation, header.segment);
         } else {
             self.apply_damaged_copy(header);
         }
@@ -101,9 +102,9 @@ impl Table {
         match covered {
             Some(entry) if header.damaged => {
                 // Both values only increase, and the tombstones of version 0.6 contain neither.
-                let complete = header.complete || entry.held.complete;
-                let touched = header.touched.max(entry.held.touched);
-                entry.tell(&RecordHeader { complete, touched, ..*header }, self.trash_ms);
+                let complete = header.complete || entry.info.complete;
+                let touched = header.touched.max(entry.info.touched);
+                entry.set_state(&RecordHeader { complete, touched, ..*header }, self.trash_ms);
             }
             Some(_) => self.remove_damaged(&key),
             None => {}

@@ -12,21 +12,21 @@ use crate::store::{ShardKey, VaultTag};
 
 /// The table's fields for one shard, in narrow integer types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Shard {
-    pub stripe: StripeId,
-    pub vault: VaultTag,
-    pub generation: u64,
+pub(super) struct PackedShard {
+    pub(crate) stripe: StripeId,
+    pub(crate) vault: VaultTag,
+    pub(crate) generation: u64,
     /// Live sets are numbered from 1, so 32 bits are enough.
-    pub touched: u32,
-    pub segment: u32,
-    pub offset: u32,
+    pub(crate) touched: u32,
+    pub(crate) segment: u32,
+    pub(crate) offset: u32,
     /// Segment and offset of the state record; segment 0 if there is none.
-    pub said: (u32, u32),
-    pub len: u32,
-    pub header_len: u32,
-    pub index: u8,
-    pub scheme: (u8, u8),
-    pub flags: u8,
+    pub(crate) state_record: (u32, u32),
+    pub(crate) len: u32,
+    pub(crate) header_len: u32,
+    pub(crate) index: u8,
+    pub(crate) scheme: (u8, u8),
+    pub(crate) flags: u8,
 }
 
 /// A stripe's id as big-endian words, and an index. It sorts as a [`ShardKey`] does, and compares faster.
@@ -61,7 +61,7 @@ struct SharedAttributes {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Shards {
+pub(super) struct ShardMap {
     rows: Pages<Row>,
     attributes: Vec<SharedAttributes>,
     /// The index of each element of `attributes`.
@@ -86,20 +86,31 @@ fn key(key: ShardKey) -> Key {
     (first, second, third, fourth, key.index)
 }
 
-impl Shard {
+impl PackedShard {
     pub(super) fn key(&self) -> ShardKey {
         ShardKey { stripe: self.stripe, index: self.index.into() }
     }
 }
 
-impl Shards {
-    pub(super) fn get(&self, shard: &ShardKey) -> Option<Shard> {
+impl ShardMap {
+    pub(super) fn get(&self, shard: &ShardKey) -> Option<PackedShard> {
         self.rows.get(&key(*shard)).map(|row| self.expand(row))
     }
 
     /// Inserts a shard, and returns the one that it replaces.
-    pub(super) fn insert(&mut self, shard: Shard) -> Option<Shard> {
-        let Shard { generation, touched, segment, offset, said, header_len, index, scheme, flags, .. } = shard;
+    pub(super) fn insert(&mut self, shard: PackedShard) -> Option<PackedShard> {
+        let PackedShard {
+            generation,
+            touched,
+            segment,
+            offset,
+            state_record: said,
+            header_len,
+            index,
+            scheme,
+            flags,
+            ..
+        } = shard;
         let [high, len @ ..] = shard.len.to_be_bytes();
         let shared = SharedAttributes {
             vault: u64::from_le_bytes(shard.vault.0),
@@ -118,15 +129,15 @@ impl Shards {
         before.map(|row| self.expand(&row))
     }
 
-    pub(super) fn remove(&mut self, shard: &ShardKey) -> Option<Shard> {
+    pub(super) fn remove(&mut self, shard: &ShardKey) -> Option<PackedShard> {
         self.rows.remove(&key(*shard)).map(|row| self.expand(&row))
     }
 
-    pub(super) fn from(&self, from: Bound<ShardKey>) -> impl Iterator<Item = Shard> {
+    pub(super) fn from(&self, from: Bound<ShardKey>) -> impl Iterator<Item = PackedShard> {
         self.rows.from(from.map(key)).map(|row| self.expand(row))
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Shard> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = PackedShard> {
         self.rows.iter().map(|row| self.expand(row))
     }
 
@@ -135,26 +146,39 @@ impl Shards {
         self.attributes.iter().any(|shared| shared.vault == u64::from_le_bytes(vault.0))
     }
 
-    fn expand(&self, &Row { id, generation, segment, offset, said, len, index, shared }: &Row) -> Shard {
+    fn expand(&self, &Row { id, generation, segment, offset, said, len, index, shared }: &Row) -> PackedShard {
         let SharedAttributes { vault, touched, header_len, scheme, flags, len: high } =
             self.attributes[shared as usize];
         let mut stripe = StripeId([0; ID_LEN]);
         let vault = VaultTag(vault.to_le_bytes());
         stripe.0.copy_from_slice(id.map(u64::to_be_bytes).as_flattened());
         let len = u32::from_be_bytes([high, len[0], len[1], len[2]]);
-        Shard { stripe, vault, generation, touched, segment, offset, said, len, header_len, index, scheme, flags }
+        PackedShard {
+            stripe,
+            vault,
+            generation,
+            touched,
+            segment,
+            offset,
+            state_record: said,
+            len,
+            header_len,
+            index,
+            scheme,
+            flags,
+        }
     }
 }
 
-impl PartialEq for Shards {
+impl PartialEq for ShardMap {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for Shards {}
+impl Eq for ShardMap {}
 
-impl std::fmt::Debug for Shards {
+impl std::fmt::Debug for ShardMap {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_list().entries(self.iter()).finish()
     }
@@ -172,14 +196,14 @@ mod tests {
         fn shards_come_back_as_they_were_and_in_the_order_of_their_keys(
             all in vec((0..32_usize, any::<u8>(), 0..3_u8, any::<[u32; 3]>()), 0..400),
         ) {
-            let (mut shards, mut model) = (Shards::default(), BTreeMap::new());
+            let (mut shards, mut model) = (ShardMap::default(), BTreeMap::new());
             for (at, byte, index, [len, touched, offset]) in all {
                 let (mut stripe, vault) = (StripeId([7; ID_LEN]), VaultTag([index; 8]));
                 stripe.0[at] = byte;
                 let (generation, segment, said, header_len) = (u64::from(len) << 9, offset / 3, (touched, len), len / 5);
                 let (scheme, flags) = ((byte, index), byte % 8);
                 let shard =
-                    Shard { stripe, vault, generation, touched, segment, offset, said, len, header_len, index, scheme, flags };
+                    PackedShard { stripe, vault, generation, touched, segment, offset, state_record: said, len, header_len, index, scheme, flags };
                 prop_assert_eq!(shards.insert(shard), model.insert(shard.key(), shard));
             }
             prop_assert_eq!(Vec::from_iter(shards.iter()), Vec::from_iter(model.into_values()));

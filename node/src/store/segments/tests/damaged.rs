@@ -2,7 +2,7 @@
 
 use potluck_proto::blocks::BLOCK_LEN;
 
-use super::super::damaged::Places;
+use super::super::damaged::RecordRanges;
 use super::*;
 
 /// A stripe whose shards have three blocks.
@@ -13,12 +13,12 @@ fn three_blocks(salt: u8) -> Stripe {
 /// Changes the byte at this offset of a shard that is held.
 pub(super) fn flip(disk: &FaultyDisk, store: &SegmentStore, key: ShardKey, offset: u64) {
     let entry = store.entry(&key).unwrap();
-    assert!(disk.damage(&segment_name(entry.place.segment), Places::of(&entry).payload.start + offset));
+    assert!(disk.damage(&segment_name(entry.location.segment), RecordRanges::of(&entry).payload.start + offset));
 }
 
 /// The blocks of the stripe's first shard that a reader would accept.
 fn intact_blocks(store: &SegmentStore, stripe: &Stripe) -> Vec<u64> {
-    assert_eq!(store.held(&stripe.0.id()), [], "it counts as missing");
+    assert_eq!(store.shards_of(&stripe.0.id()), [], "it counts as missing");
     let read = store.read_damaged(key(stripe, 0), 0..0).unwrap();
     read.tree.verify(&stripe.0.shards[0]).unwrap();
     let blocks = (0..).zip(read.data.chunks(BLOCK_LEN));
@@ -40,20 +40,20 @@ fn intact_blocks_outlive_a_crash_a_scrub_and_a_compaction_until_the_shard_is_rep
         }
         flip(&disk, &store, key(&stripe, 0), BLOCK_LEN as u64 + 5);
         if is_found_before_the_crash {
-            assert_eq!(store.scrub(scrub::Cursor::default(), u64::MAX).unwrap().lost, [stripe.0.id()].into());
+            assert_eq!(store.scrub(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost, [stripe.0.id()].into());
             assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
         }
         disk.crash();
         drop(store);
         let store = open(&disk);
         assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
-        assert!(store.scrub(scrub::Cursor::default(), u64::MAX).unwrap().lost.is_empty());
+        assert!(store.scrub(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost.is_empty());
         assert_eq!(store.compact().unwrap().map(|compacted| compacted.segment), Some(1));
         assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
         disk.crash();
         drop(store);
         let store = open(&disk);
-        assert!(store.found().is_whole(), "a copy of known damage is no new gap");
+        assert!(store.recovery_report().is_whole(), "a copy of known damage is no new gap");
         assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
         assert!(put(&store, &stripe, 0).unwrap());
         assert!(!store.delete_damaged(key(&stripe, 0)).unwrap());
@@ -69,7 +69,7 @@ fn a_sector_that_the_disk_cannot_read_costs_one_block() {
     let stripe = three_blocks(1);
     let store = open(&disk);
     put(&store, &stripe, 0).unwrap();
-    let payload = Places::of(&store.entry(&key(&stripe, 0)).unwrap()).payload;
+    let payload = RecordRanges::of(&store.entry(&key(&stripe, 0)).unwrap()).payload;
     disk.spoil(&segment_name(1), payload.start + 5);
     assert!(matches!(store.verify(key(&stripe, 0)), Err(StoreError::Unreadable(_))));
     assert_eq!(intact_blocks(&store, &stripe), [1, 2]);
@@ -86,7 +86,7 @@ fn damage_in_front_of_the_payload_costs_no_block() {
         let disk = double(1);
         let store = open(&disk);
         put(&store, &stripe, 0).unwrap();
-        let place = store.entry(&key(&stripe, 0)).unwrap().place;
+        let place = store.entry(&key(&stripe, 0)).unwrap().location;
         assert!(disk.damage(&segment_name(place.segment), place.offset + offset as u64));
         assert!(matches!(store.verify(key(&stripe, 0)), Err(StoreError::Corrupt(_))));
         assert_eq!(intact_blocks(&store, &stripe), [0, 1, 2], "{offset}");
@@ -100,12 +100,12 @@ fn a_shard_that_version_0_6_marked_damaged_is_served_again_and_keeps_its_state()
     let key = key(&stripe, 0);
     let store = open(&disk);
     put(&store, &stripe, 0).unwrap();
-    store.hold(key, 7).unwrap();
+    store.touch(key, 7).unwrap();
     store.set_complete(key).unwrap();
-    let held = store.held(&key.stripe);
+    let held = store.shards_of(&key.stripe);
     flip(&disk, &store, key, 5);
-    let tombstone = RecordHeader { damaged: true, ..RecordHeader::bare(Kind::Delete, key.stripe.0, 0) };
-    store.log.append(Job::new(&disk, tombstone, &[], &[], &[])).unwrap();
+    let tombstone = RecordHeader { damaged: true, ..RecordHeader::bare(RecordKind::Delete, key.stripe.0, 0) };
+    store.log.append(PendingRecord::new(&disk, tombstone, &[], &[], &[])).unwrap();
     drop(store);
     let store = open(&disk);
     assert_eq!(intact_blocks(&store, &stripe), [1, 2]);

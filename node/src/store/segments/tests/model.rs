@@ -63,8 +63,8 @@ impl World {
         world
     }
 
-    fn options(&self) -> Options {
-        Options { index: self.index.as_ref().map(|folder| folder.path().join("index")), ..options(SEGMENT) }
+    fn options(&self) -> StoreOptions {
+        StoreOptions { index: self.index.as_ref().map(|folder| folder.path().join("index")), ..options(SEGMENT) }
     }
 
     /// Damages the closed index at random.
@@ -110,14 +110,14 @@ impl World {
     /// After recovery, every shard must be in a state that the model allows.
     fn compare(&mut self) {
         let seed = self.seed;
-        let whole = self.store().found().is_whole();
+        let whole = self.store().recovery_report().is_whole();
         for (number, index) in (0..self.stripes.len()).flat_map(|number| [(number, 0), (number, 1), (number, 2)]) {
             let key = key(&self.stripes[number], index);
-            let held = self.store().held(&key.stripe).into_iter().find(|held| held.index == index);
+            let held = self.store().shards_of(&key.stripe).into_iter().find(|held| held.index == index);
             let found = held.map(|held| (held.state, held.complete));
             let known = self.known.entry(key).or_default().clone();
             // After a loss, a trashed shard counts as live until its state is written again.
-            let doubted = self.store().with_table(|table| table.is_doubted(&key));
+            let doubted = self.store().with_table(|table| table.needs_rewrite(&key));
             let wanted = |word: Word| (ShardState::Live, word.1);
             let likely = |word: Option<Word>| word == found || doubted && word.map(wanted) == found;
             let possible = likely(known.now) || known.perhaps.iter().any(|word| likely(*word));
@@ -131,10 +131,10 @@ impl World {
                 entry.perhaps.extend([known.now].into_iter().chain(known.perhaps));
             }
             if found.is_some() {
-                match self.store().on_shard(key, |entry| self.store().read_whole(&key, entry)) {
+                match self.store().with_shard(key, |entry| self.store().read_whole(&key, entry)) {
                     Ok((_, data)) => assert!(data == self.stripes[number].1[index], "seed {seed}: wrong bytes"),
                     Err(error) if self.corrupting => {
-                        assert!(error.lost(), "seed {seed}: {error:?}");
+                        assert!(error.is_shard_lost(), "seed {seed}: {error:?}");
                         self.known.entry(key).or_default().sure(None);
                     }
                     Err(error) => panic!("seed {seed}: {key:?}: {error:?}"),
@@ -142,11 +142,11 @@ impl World {
             }
         }
         for vault in 0..4 {
-            let found = match self.store().kept(Kind::Head, [vault; 32]) {
+            let found = match self.store().read_fact(RecordKind::Head, [vault; 32]) {
                 Ok(bytes) => Some(bytes[0]),
                 Err(StoreError::NotFound) => None,
                 Err(error) if self.corrupting => {
-                    assert!(error.lost());
+                    assert!(error.is_shard_lost());
                     continue;
                 }
                 Err(error) => panic!("seed {seed}: {error:?}"),
@@ -159,11 +159,15 @@ impl World {
     }
 
     fn rebuilt_equals_kept(&mut self) {
-        let kept = self.store().with_table(Table::clone);
+        let kept = self.store().with_table(LogTable::clone);
         self.reopen();
-        let rebuilt = self.store().with_table(Table::clone);
+        let rebuilt = self.store().with_table(LogTable::clone);
         // Only a new state record settles an uncertain state; a restart does not.
-        assert!(rebuilt == kept || kept.doubts(), "seed {}: rebuilt\n{rebuilt:#?}\nkept\n{kept:#?}", self.seed);
+        assert!(
+            rebuilt == kept || kept.needs_any_rewrite(),
+            "seed {}: rebuilt\n{rebuilt:#?}\nkept\n{kept:#?}",
+            self.seed
+        );
     }
 
     /// Records a call's outcome in the model. Returns whether the call succeeded.
@@ -176,7 +180,7 @@ impl World {
                 return true;
             }
             // Any call may discover corruption.
-            Err(error) if error.lost() && self.corrupting => known.sure(None),
+            Err(error) if error.is_shard_lost() && self.corrupting => known.sure(None),
             Err(StoreError::NotFound) if hidden => {}
             // The call needed to copy the shard and could not read it.
             Err(StoreError::Unreadable(_)) => {}
@@ -207,7 +211,7 @@ impl World {
                 self.note(key, &outcome, Some((ShardState::Live, complete)));
             }
             30..50 => {
-                let outcome = self.store().read(key, 0..0, Check::Here);
+                let outcome = self.store().read(key, 0..0, VerifyBy::Store);
                 match (&outcome, known.now) {
                     (Ok(read), now) => {
                         assert!(read.data == self.stripes[number].1[index], "seed {}: wrong bytes", self.seed);
@@ -259,7 +263,7 @@ impl World {
                 let vault = self.rng.random_range(0..4);
                 let value = self.rng.random_range(1..=255);
                 let len = self.rng.random_range(1..80_000);
-                let outcome = self.store().keep(Kind::Head, [vault; 32], &vec![value; len]);
+                let outcome = self.store().put_fact(RecordKind::Head, [vault; 32], &vec![value; len]);
                 let (now, perhaps) = self.heads.entry(vault).or_default();
                 match outcome {
                     Ok(()) => (*now, *perhaps) = (Some(value), Vec::new()),
@@ -275,7 +279,7 @@ impl World {
                 self.store().index_segments(2);
             }
         }
-        self.store().with_table(Table::check);
+        self.store().with_table(LogTable::check);
         // Compaction or a retry may have discovered corruption.
         if self.corrupting {
             let gone: Vec<ShardKey> = self.known.keys().copied().collect();
@@ -290,8 +294,8 @@ impl World {
     fn fails(&self) -> bool {
         self.corrupting
             || self.store().failures() > 0
-            || self.store().lost() > 0
-            || self.store().full()
+            || self.store().lost_count() > 0
+            || self.store().is_full()
             || self.failing()
     }
 
@@ -311,9 +315,9 @@ fn without_faults_recovery_rebuilds_the_same_table() {
         for _ in 0..6 {
             (0..60).for_each(|_| world.step());
             world.rebuilt_equals_kept();
-            assert!(world.store().found().is_whole());
+            assert!(world.store().recovery_report().is_whole());
         }
-        assert_eq!((world.store().lost(), world.store().failures()), (0, 0));
+        assert_eq!((world.store().lost_count(), world.store().failures()), (0, 0));
     }
 }
 
@@ -333,8 +337,8 @@ fn the_log_overrides_a_damaged_or_stale_index() {
                 world.reopen();
             }
             world.rebuilt_equals_kept();
-            indexed += world.store().found().indexed;
-            read += world.store().found().segments - world.store().found().indexed;
+            indexed += world.store().recovery_report().indexed;
+            read += world.store().recovery_report().segments - world.store().recovery_report().indexed;
         }
     }
     assert!(indexed > 50 && read > 50, "{indexed} segments were known, {read} were read");

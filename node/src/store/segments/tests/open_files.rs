@@ -23,11 +23,11 @@ fn reads_close_other_segments_and_a_put_names_the_true_cause() {
     let store = SegmentStore::open(Arc::new(disk.clone()), options(SEGMENT)).unwrap();
     disk.limit_handles(4);
     for stripe in &stripes {
-        assert_eq!(store.read(key(stripe, 0), 0..0, Check::Here).unwrap().data, stripe.1[0]);
+        assert_eq!(store.read(key(stripe, 0), 0..0, VerifyBy::Store).unwrap().data, stripe.1[0]);
     }
     let refused = put(&store, &stripes[0], 1);
     assert!(is_out_of_files(&refused), "{refused:?}");
-    assert!(!store.full() && store.lost() == 0);
+    assert!(!store.is_full() && store.lost_count() == 0);
     assert!(put(&store, &stripes[0], 1).unwrap(), "the refusal has closed some files");
 }
 

@@ -85,8 +85,8 @@ fn call() -> impl Strategy<Value = Call> {
 struct Pair {
     disk: FaultyDisk,
     store: Option<SegmentStore>,
-    shards: BTreeMap<ShardKey, Held>,
-    damaged: BTreeMap<ShardKey, Held>,
+    shards: BTreeMap<ShardKey, ShardInfo>,
+    damaged: BTreeMap<ShardKey, ShardInfo>,
     /// The shards that have rotted since the store was opened, and whether any ever has.
     rotted: u64,
     has_rotted: bool,
@@ -126,7 +126,7 @@ impl Pair {
         self.store = None;
         self.store = Some(SegmentStore::open(Arc::new(self.disk.clone()), options(SEGMENT)).unwrap());
         self.rotted = 0;
-        assert!(self.store().found().is_whole() || self.has_rotted);
+        assert!(self.store().recovery_report().is_whole() || self.has_rotted);
         // Rot in an unsealed segment looks like a lost record, so the store has revived its trash.
         for (key, held) in &self.shards {
             if let ShardState::Trash { since_ms } = held.state
@@ -151,7 +151,7 @@ impl Pair {
     }
 
     /// Changes a shard in the map. Fails if it is absent.
-    fn change(&mut self, key: ShardKey, change: impl FnOnce(&mut Held)) -> Result<(), &'static str> {
+    fn change(&mut self, key: ShardKey, change: impl FnOnce(&mut ShardInfo)) -> Result<(), &'static str> {
         self.shards.get_mut(&key).map(change).ok_or("not found")
     }
 
@@ -159,7 +159,7 @@ impl Pair {
         let (header, shards) = &STRIPES[name.0];
         let shard = &shards[name.1];
         let outcome = self.store().put(header, name.1, shard, &chaining_values(shard), touched);
-        let fresh = Held {
+        let fresh = ShardInfo {
             index: name.1,
             state: ShardState::Live,
             complete: false,
@@ -169,8 +169,11 @@ impl Pair {
             vault: VaultTag::from(&header.vault),
         };
         let known = self.shards.get(&key_of(name));
-        let expected =
-            known.map_or(fresh, |held| Held { state: ShardState::Live, touched: held.touched.max(touched), ..*held });
+        let expected = known.map_or(fresh, |held| ShardInfo {
+            state: ShardState::Live,
+            touched: held.touched.max(touched),
+            ..*held
+        });
         assert_eq!(plain(outcome), Ok(known.is_none()));
         self.shards.insert(key_of(name), expected);
         self.damaged.remove(&key_of(name));
@@ -179,7 +182,7 @@ impl Pair {
     fn read(&mut self, name: Name, range: Range<u64>) {
         let key = key_of(name);
         let shard = &STRIPES[name.0].1[name.1];
-        let outcome = plain(self.store().read(key, range.clone(), Check::Here));
+        let outcome = plain(self.store().read(key, range.clone(), VerifyBy::Store));
         if self.shards.contains_key(&key) && range.end > shard.len() as u64 {
             assert_eq!(outcome.err(), Some("range"));
             return;
@@ -235,14 +238,14 @@ impl Pair {
                 assert_eq!(outcome, self.change(key_of(name), |held| held.state = ShardState::Live));
             }
             Call::Hold(name, live_set) => {
-                let outcome = plain(self.store().hold(key_of(name), live_set));
+                let outcome = plain(self.store().touch(key_of(name), live_set));
                 let expected = self.change(key_of(name), |held| {
                     (held.state, held.touched) = (ShardState::Live, held.touched.max(live_set));
                 });
                 assert_eq!(outcome, expected);
             }
             Call::Condemn(name, live_set, since_ms) => {
-                let outcome = plain(self.store().condemn(key_of(name), live_set, since_ms));
+                let outcome = plain(self.store().trash_if_untouched(key_of(name), live_set, since_ms));
                 let mut condemned = false;
                 let expected = self.change(key_of(name), |held| {
                     if held.state == ShardState::Live && held.touched < live_set {
@@ -270,7 +273,7 @@ impl Pair {
             }
             Call::Keep(vault, value, len) => {
                 let payload = vec![value; len];
-                self.store().keep(Kind::Head, [vault; 32], &payload).unwrap();
+                self.store().put_fact(RecordKind::Head, [vault; 32], &payload).unwrap();
                 self.heads.insert([vault; 32], payload);
             }
             Call::Compact => while self.store().compact().unwrap().is_some() {},
@@ -288,16 +291,16 @@ impl Pair {
 
     /// The map's shards whose trash time has expired.
     fn expired(&self, now_ms: u64) -> Vec<ShardKey> {
-        let past = |held: &Held| matches!(held.state, ShardState::Trash { since_ms } if since_ms <= now_ms);
+        let past = |held: &ShardInfo| matches!(held.state, ShardState::Trash { since_ms } if since_ms <= now_ms);
         self.shards.iter().filter(|(_, held)| past(held)).map(|(key, _)| *key).collect()
     }
 
     fn compare(&self) {
         let store = self.store();
         for (header, _) in STRIPES.iter() {
-            let expected: Vec<Held> =
+            let expected: Vec<ShardInfo> =
                 self.shards.iter().filter(|(key, _)| key.stripe == header.id()).map(|(_, held)| *held).collect();
-            assert_eq!(store.held(&header.id()), expected);
+            assert_eq!(store.shards_of(&header.id()), expected);
             assert_eq!(store.header(&header.id()).is_ok(), !expected.is_empty());
         }
         let mut stripes: Vec<StripeId> = self.shards.keys().map(|key| key.stripe).collect();
@@ -312,12 +315,12 @@ impl Pair {
             let (_, shards) = STRIPES.iter().find(|(header, _)| header.id() == key.stripe).unwrap();
             assert!(store.read_damaged(*key, 0..0).unwrap().data[1..] == shards[key.index][1..]);
         }
-        assert_eq!(store.kept_keys(Kind::Head), self.heads.keys().copied().collect::<Vec<_>>());
+        assert_eq!(store.fact_keys(RecordKind::Head), self.heads.keys().copied().collect::<Vec<_>>());
         for (vault, payload) in &self.heads {
-            assert_eq!(store.kept(Kind::Head, *vault).unwrap(), payload);
+            assert_eq!(store.read_fact(RecordKind::Head, *vault).unwrap(), payload);
         }
-        assert_eq!((store.lost(), store.failures()), (self.rotted, 0));
-        store.with_table(Table::check);
+        assert_eq!((store.lost_count(), store.failures()), (self.rotted, 0));
+        store.with_table(LogTable::check);
     }
 }
 

@@ -13,12 +13,12 @@ fn open_segments_are_salvaged_and_the_others_are_lost() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let open = || SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
     let store = open();
-    store.keep(Kind::Head, [1; 32], b"a head").unwrap();
+    store.put_fact(RecordKind::Head, [1; 32], b"a head").unwrap();
     let stripes: Vec<_> = (0..20).map(|salt| stripe(salt, 80_000)).collect();
     stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
     let keys: Vec<ShardKey> = stripes.iter().map(|stripe| key(stripe, 0)).collect();
     store.trash(keys[10], 7).unwrap();
-    let segment_of = |key: &ShardKey| store.with_table(|table| table.entry(key).unwrap().place.segment);
+    let segment_of = |key: &ShardKey| store.with_table(|table| table.entry(key).unwrap().location.segment);
     let closed = segment_of(&keys[0]);
     let read = segment_of(&keys[10]);
     let active = segment_of(&keys[19]);
@@ -32,12 +32,12 @@ fn open_segments_are_salvaged_and_the_others_are_lost() {
     assert_eq!(store.vanished().unwrap(), [closed, read, active]);
     assert_eq!([read, active].map(|segment| store.salvage(segment).lost), [0, 0]);
     assert_eq!(store.lineage(), lineage, "nothing is lost yet");
-    let facts = [(Kind::Head, [1; 32])].into();
+    let facts = [(RecordKind::Head, [1; 32])].into();
     assert_eq!(store.salvage(closed), Salvaged { copied: 0, lost: lost.len() as u64, facts });
     assert_ne!(store.lineage(), lineage);
     assert_eq!(store.take_lost(), lost.iter().map(|key| key.stripe).collect());
     assert_eq!(store.vanished().unwrap(), [closed], "the head is not stored again yet");
-    store.keep(Kind::Head, [1; 32], b"a head").unwrap();
+    store.put_fact(RecordKind::Head, [1; 32], b"a head").unwrap();
     assert_eq!(store.salvage(closed), Salvaged::default());
     assert!(store.vanished().unwrap().is_empty());
     store.with_table(|table| table.check());
@@ -45,8 +45,8 @@ fn open_segments_are_salvaged_and_the_others_are_lost() {
     drop(store);
     let store = open();
     assert!(saved.iter().all(|key| store.verify(*key).is_ok()));
-    assert!(lost.iter().all(|key| store.held(&key.stripe).is_empty()));
-    assert_eq!(store.held(&keys[10].stripe)[0].state, ShardState::Trash { since_ms: 7 });
+    assert!(lost.iter().all(|key| store.shards_of(&key.stripe).is_empty()));
+    assert_eq!(store.shards_of(&keys[10].stripe)[0].state, ShardState::Trash { since_ms: 7 });
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn one_unreadable_shard_does_not_stop_the_salvage() {
     let stripes: Vec<_> = (0..9).map(|salt| stripe(salt, 80_000)).collect();
     stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
     let bad = key(&stripes[4], 0);
-    let place = store.with_table(|table| table.entry(&bad).unwrap().place);
+    let place = store.with_table(|table| table.entry(&bad).unwrap().location);
     assert!(lock(&store.table).set_unreadable(bad, place, true));
     disk.unlink(&segment_name(place.segment)).unwrap();
     assert_eq!(store.vanished().unwrap(), [place.segment]);
@@ -83,7 +83,7 @@ fn one_unreadable_shard_does_not_stop_the_salvage() {
 fn a_large_folder_is_listed_after_each_change_and_otherwise_seldom() {
     let at = |seconds| Some(vec![SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds)]);
     let looks = |segments| {
-        let mut watch = Watch::default();
+        let mut watch = FolderWatch::default();
         [at(1), at(1), at(1), at(1), at(1), at(2), at(2), None, None].map(|it| u8::from(watch.is_due(segments, it)))
     };
     assert_eq!(looks(999), [1; 9]);

@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, select_ok};
 use potluck_proto::human::Address;
 use potluck_proto::id::NodeId;
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::{Directions, Peer};
+use potluck_proto::peer::{Peer, RouteHints};
 use potluck_proto::text::excerpt;
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
@@ -46,13 +46,13 @@ const MAX_PUNCH_TIME: Duration = Duration::from_secs(1);
 pub(super) fn through_rendezvous_nodes<'a>(
     context: &'a Arc<EndpointContext>,
     key: PublicKey,
-    directions: &'a Directions,
+    directions: &'a RouteHints,
     relaying: Relaying,
 ) -> impl Iterator<Item = BoxFuture<'a, AttemptResult>> {
     let is_usable = move |rendezvous: &&Peer| {
-        rendezvous.key != context.key && key != context.key && (directions.is_hidden || directions.is_up)
+        rendezvous.key != context.key && key != context.key && (directions.is_behind_nat || directions.is_up)
     };
-    let first = if directions.is_hidden { Duration::ZERO } else { RENDEZVOUS_DELAY };
+    let first = if directions.is_behind_nat { Duration::ZERO } else { RENDEZVOUS_DELAY };
     directions.rendezvous_nodes.iter().filter(is_usable).zip(0..).map(move |(rendezvous, number)| {
         sleep(first + RENDEZVOUS_STAGGER * number).then(move |()| through(context, key, rendezvous, relaying)).boxed()
     })
@@ -65,12 +65,12 @@ pub(super) fn through_rendezvous_nodes<'a>(
 pub(super) fn through_neighbours<'a>(
     context: &'a Arc<EndpointContext>,
     key: PublicKey,
-    directions: &'a Directions,
+    directions: &'a RouteHints,
     relaying: Relaying,
 ) -> BoxFuture<'a, AttemptResult> {
     Box::pin(async move {
         let (checks, interval) =
-            if directions.is_hidden { (NEIGHBOUR_CHECKS, NEIGHBOUR_CHECK_INTERVAL) } else { (1, RENDEZVOUS_DELAY) };
+            if directions.is_behind_nat { (NEIGHBOUR_CHECKS, NEIGHBOUR_CHECK_INTERVAL) } else { (1, RENDEZVOUS_DELAY) };
         for _ in 0..checks {
             sleep(interval).await;
             if directions.rendezvous_nodes.iter().any(|rendezvous| context.pool().direct_link(rendezvous.key).is_some())
@@ -154,7 +154,7 @@ async fn through(
 pub(super) fn by_names<'a>(
     context: &'a EndpointContext,
     key: PublicKey,
-    directions: &'a Directions,
+    directions: &'a RouteHints,
 ) -> impl Iterator<Item = BoxFuture<'a, AttemptResult>> {
     let named = move |(host, port): &'a (String, u16)| async move {
         let failed = |reason| CallError::Unreachable { peer: key, reason };

@@ -10,17 +10,17 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
-use super::Pass;
-use crate::archive::backup::parent::{ParentScan, is_fleeting, is_older, place_of, was_mounted};
+use super::BackupPass;
+use crate::archive::backup::parent::{ParentScan, is_older, is_transient, local_path_of, was_mount_point};
 use crate::archive::error::FileError;
-use crate::archive::walk::{Found, Walk};
-use crate::known_paths::comes_and_goes;
+use crate::archive::walk::{Walk, WalkEntry};
+use crate::known_paths::is_expendable;
 use crate::local::disks;
-use crate::loss_rule::FEW;
+use crate::loss_rule::MIN_LOST_FILES;
 use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Provenance;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::{Gap, GapKind};
 use crate::vault::path;
 
@@ -55,11 +55,11 @@ impl FileCensus {
             && let Some((key, entry)) = scan.next().await?
         {
             tokio::task::consume_budget().await;
-            if entry.kind != Kind::File || is_fleeting(&key) || comes_and_goes(&key, folder) {
+            if entry.kind != EntryKind::File || is_transient(&key) || is_expendable(&key, folder) {
                 continue;
             }
             census.stored += 1;
-            let Ok(local) = place_of(&key).symlink_metadata() else { continue };
+            let Ok(local) = local_path_of(&key).symlink_metadata() else { continue };
             census.with_same_name += 1;
             census.with_same_size += u64::from(local.len() == entry.size);
             census.older += u64::from(is_older(&local, &entry));
@@ -70,8 +70,9 @@ impl FileCensus {
     /// Returns the gap that the disk causes, or `None` if it can be accepted without asking the user.
     fn gap(&self, has_other_identity: bool) -> Option<GapKind> {
         if !has_other_identity {
-            let is_different =
-                self.with_same_size < MATCHES_FOR_PROOF && self.stored >= FEW && 4 * self.with_same_name < self.stored;
+            let is_different = self.with_same_size < MATCHES_FOR_PROOF
+                && self.stored >= MIN_LOST_FILES
+                && 4 * self.with_same_name < self.stored;
             is_different.then_some(GapKind::Exchanged)
         } else if 2 * self.with_same_size < self.stored {
             Some(GapKind::Exchanged)
@@ -82,7 +83,7 @@ impl FileCensus {
 }
 
 /// Returns whether a sample of the disk has `wanted` of the stored files under any path, as after renaming a folder.
-async fn has_files_elsewhere(reader: &Reader, mount_point: &Found, mut wanted: u64) -> Result<bool, SessionError> {
+async fn has_files_elsewhere(reader: &Reader, mount_point: &WalkEntry, mut wanted: u64) -> Result<bool, SessionError> {
     let sample = Walk::for_copy(&mount_point.path, &[]).take(MAX_SAMPLED_PATHS).flatten().filter(|it| it.size() > 0);
     let mut sample =
         HashSet::<_>::from_iter(sample.map(|it| (it.size(), it.metadata.mtime_ns(), path::name(&it.key).to_vec())));
@@ -95,23 +96,23 @@ async fn has_files_elsewhere(reader: &Reader, mount_point: &Found, mut wanted: u
     Ok(wanted == 0)
 }
 
-impl Pass<'_> {
+impl BackupPass<'_> {
     /// Records the disk's identity in the folder's provenance. Returns false if a different disk is mounted there,
     /// which must not be read.
-    pub(super) async fn admits_disk(
+    pub(super) async fn check_disk_identity(
         &mut self,
         parent: &mut ParentScan<'_>,
-        found: &mut Found,
+        found: &mut WalkEntry,
         old: Option<&Entry>,
     ) -> Result<bool, SessionError> {
         let source = self.backup.source;
-        if !source.filter.disks.is_lasting_at(&found.path) {
+        if !source.filter.disks.is_persistent_at(&found.path) {
             return Ok(true);
         }
         let hashed = |identity: &String| Bytes::copy_from_slice(&Digest::of(identity.as_bytes()).0[..IDENTITY_LEN]);
         found.provenance.disk = source.filter.disks.identity_at(&found.path).as_ref().map(hashed);
         // Only scheduled backups check. A user or a script may well back up one memory card after another at one path.
-        if self.backup.setup.is_none() || !source.awaits_disk(&found.path) {
+        if self.backup.setup.is_none() || !source.expects_disk(&found.path) {
             return Ok(true);
         }
 
@@ -123,7 +124,7 @@ impl Pass<'_> {
         let known = Provenance::of(&entry).disk.or_else(|| {
             // Version 0.5.0 recorded the identity only on the computer, and not in the snapshot.
             let recorded = disks::known_disks(self.backup.session.folder()).0;
-            let is_there = |folder: &PathBuf| was_mounted(&entry) && source.roots.contains(folder);
+            let is_there = |folder: &PathBuf| was_mount_point(&entry) && source.roots.contains(folder);
             let (_, disk) =
                 recorded.iter().find(|(folder, disk)| is_there(folder) && found.path.join(&disk.inside) == **folder)?;
             disk.ids.first().map(hashed)
@@ -135,7 +136,7 @@ impl Pass<'_> {
         let census =
             FileCensus::take(reader, &found.key, if known.is_some() { u64::MAX } else { MATCHES_FOR_PROOF }).await?;
         let is_confirmed =
-            |kind| self.recorder.choices.judge(Gap::new(kind, &names::stored(&found.path), 0, false)).accepted;
+            |kind| self.recorder.choices.apply_to_gap(Gap::new(kind, &names::stored(&found.path), 0, false)).accepted;
         let Some(kind) = census.gap(known.is_some()).filter(|_| !UNCONFIRMED_DISK_GAPS.into_iter().any(is_confirmed))
         else {
             return Ok(true);
@@ -151,11 +152,11 @@ impl Pass<'_> {
         if is_read {
             found.provenance.disk = known;
             parent.cloned.add(&found.path);
-            self.recorder.gap(kind, &found.path, 0, true);
+            self.recorder.record_gap(kind, &found.path, 0, true);
         } else {
             parent.missing.add(&found.path);
             self.recorder.stats.lacks_root = true;
-            self.recorder.lacks(kind, &found.path, None);
+            self.recorder.record_unread(kind, &found.path, None);
         }
         let reason = "another disk is mounted there, so the earlier disk's files stay: see 'potluck gaps'";
         self.recorder.leave_out(&found.path, FileError::Unsupported(reason.into()));
@@ -163,10 +164,10 @@ impl Pass<'_> {
     }
 
     /// Records the disks that a complete scheduled backup has read as this computer's known disks.
-    pub(in crate::archive::backup) fn note_disks(&self) -> std::io::Result<()> {
+    pub(in crate::archive::backup) fn record_known_disks(&self) -> std::io::Result<()> {
         let source = self.backup.source;
         let vault = self.backup.session.folder();
-        let own = potluck_sys::os::canonical(vault.of_computer())?;
+        let own = potluck_sys::os::canonical(vault.shared_dir())?;
         let gaps = self
             .recorder
             .stats
@@ -178,7 +179,7 @@ impl Pass<'_> {
             for folder in source.roots.iter().chain(&source.filter.nested) {
                 let name = String::from_utf8_lossy(&names::stored(folder)).into_owned();
                 if known.0.contains_key(folder) && !gaps.clone().any(|gap| gap.touches(&name)) {
-                    known.note(folder, &own, false, &source.filter.disks);
+                    known.record(folder, &own, false, &source.filter.disks);
                 }
             }
         })

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::{Pass, Work};
-use crate::archive::backup::skipped::Skipped;
+use super::{BackupPass, SnapshotInProgress};
+use crate::archive::backup::skipped::SkippedFiles;
 use crate::archive::backup::{Backup, BackupStats};
 use crate::archive::databases;
 use crate::archive::error::FileError;
 use crate::archive::report::{Event, Reporter};
-use crate::archive::walk::{Found, Walk, key_of};
+use crate::archive::walk::{Walk, WalkEntry, key_of};
 use crate::file_group::JOURNAL_SUFFIXES;
 use crate::known_paths::PathKind;
-use crate::local::choices::Choices;
+use crate::local::choices::UserChoices;
 use crate::local::recovery;
 use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError, Writer};
@@ -30,7 +30,7 @@ use crate::vault::path;
 const ACCEPTED_ONCE: [GapKind; 4] = [GapKind::Damaged, GapKind::Altered, GapKind::Exchanged, GapKind::Cloned];
 
 /// A path that was not read, and whose stand-in has not been looked up yet.
-pub(super) struct Lacking {
+pub(super) struct UnreadPath {
     kind: GapKind,
     path: PathBuf,
     /// The size of a file, or `None` if the path may be a folder.
@@ -46,19 +46,19 @@ pub(super) fn is_scratch(key: &[u8]) -> bool {
 
 /// Returns the suffixes of the journals that may accompany this entry. There are none unless it may be a database.
 fn journal_suffixes_of(entry: &Entry) -> &'static [&'static str] {
-    if databases::may_be_one(entry.size) { &JOURNAL_SUFFIXES } else { &[] }
+    if databases::may_be_database(entry.size) { &JOURNAL_SUFFIXES } else { &[] }
 }
 /// Collects the gaps and the statistics of one pass, and reports the paths that are left out.
 pub(in crate::archive::backup) struct GapRecorder<'a> {
     backup: &'a Backup<'a>,
     reporter: &'a dyn Reporter,
     /// The user's saved decisions, such as accepted gaps.
-    pub(super) choices: Choices,
+    pub(super) choices: UserChoices,
     /// The parent's gaps.
-    pub(in crate::archive::backup) earlier_gaps: Gaps,
-    pub(in crate::archive::backup) skipped: Skipped,
+    pub(in crate::archive::backup) parent_gaps: Gaps,
+    pub(in crate::archive::backup) skipped: SkippedFiles,
     /// Paths that were not read, and still need a stand-in.
-    pub(super) lacking: Vec<Lacking>,
+    pub(super) unread_paths: Vec<UnreadPath>,
     /// The number of paths that were reported as left out.
     reported: u64,
     pub(in crate::archive::backup) stats: BackupStats,
@@ -69,10 +69,10 @@ impl<'a> GapRecorder<'a> {
         Self {
             backup,
             reporter,
-            choices: Choices::of(backup.session.folder()),
-            earlier_gaps: Gaps::default(),
-            skipped: Skipped::of(backup.session.folder().path(), &backup.source.paths),
-            lacking: Vec::new(),
+            choices: UserChoices::of(backup.session.folder()),
+            parent_gaps: Gaps::default(),
+            skipped: SkippedFiles::load(backup.session.folder().path(), &backup.source.paths),
+            unread_paths: Vec::new(),
             reported: 0,
             stats: BackupStats::default(),
         }
@@ -90,16 +90,16 @@ impl<'a> GapRecorder<'a> {
     }
 
     /// Records a gap. Returns whether it is open.
-    pub(super) fn gap(&mut self, kind: GapKind, path: &Path, bytes: u64, has_stand_in: bool) -> bool {
-        let gap = self.choices.judge(Gap::new(kind, &names::stored(path), bytes, has_stand_in));
+    pub(super) fn record_gap(&mut self, kind: GapKind, path: &Path, bytes: u64, has_stand_in: bool) -> bool {
+        let gap = self.choices.apply_to_gap(Gap::new(kind, &names::stored(path), bytes, has_stand_in));
         let is_open = !gap.accepted;
         self.stats.gaps.add(gap);
         is_open
     }
 
     /// Records a remark. Returns false, and records nothing, if the user has already accepted it.
-    pub(super) fn remark(&mut self, kind: GapKind, path: &Path) -> bool {
-        let gap = self.choices.judge(Gap::new(kind, &names::stored(path), 0, false));
+    pub(super) fn record_remark(&mut self, kind: GapKind, path: &Path) -> bool {
+        let gap = self.choices.apply_to_gap(Gap::new(kind, &names::stored(path), 0, false));
         let is_open = !gap.accepted;
         if is_open {
             self.stats.gaps.add(Gap { accepted: true, ..gap });
@@ -108,8 +108,8 @@ impl<'a> GapRecorder<'a> {
     }
 
     /// Removes the acceptances that apply only once. Call this after a complete scheduled backup.
-    pub(in crate::archive::backup) fn use_up_acceptances(&self) -> io::Result<()> {
-        Choices::change(self.backup.session.folder(), |choices| {
+    pub(in crate::archive::backup) fn expire_acceptances(&self) -> io::Result<()> {
+        UserChoices::change(self.backup.session.folder(), |choices| {
             for used @ (kind, path) in self.choices.accepted.iter().filter(|(kind, _)| ACCEPTED_ONCE.contains(kind)) {
                 let gap = Gap::new(*kind, path.as_bytes(), 0, false);
                 if self.backup.source.paths.iter().any(|own| gap.touches(&String::from_utf8_lossy(own))) {
@@ -121,14 +121,14 @@ impl<'a> GapRecorder<'a> {
 
     /// Records gaps for the running database servers and the skipped mounts that the walk found. Call this after all
     /// files have been read.
-    pub(super) fn add_gaps_of(&mut self, walk: &Walk<'_>) {
+    pub(super) fn record_walk_gaps(&mut self, walk: &Walk<'_>) {
         let now_ms = self.backup.session.now_ms();
-        for server in walk.servers.iter().filter(|server| server.has_run(now_ms)) {
-            self.gap(GapKind::Database, &server.path, 0, false);
+        for server in walk.database_servers.iter().filter(|server| server.has_run(now_ms)) {
+            self.record_gap(GapKind::Database, &server.path, 0, false);
         }
         // This backup closes the gaps that an erasure left. Keep them as remarks, as the user may not have seen them
         // yet.
-        for erased in self.earlier_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
+        for erased in self.parent_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
             self.stats.gaps.add(Gap { accepted: true, ..erased.clone() });
         }
         for (_, point) in walk.omitted.iter().filter(|(kind, _)| *kind == PathKind::Mount) {
@@ -138,20 +138,20 @@ impl<'a> GapRecorder<'a> {
 
     /// Records the files that a recovery has not brought back. A scheduled backup records all of them, and any other
     /// backup only those within its paths.
-    pub(super) fn add_unrecovered(&mut self) {
+    pub(super) fn record_unrecovered(&mut self) {
         let backup = self.backup;
         let is_inside = |gap: &Gap| backup.source.paths.iter().any(|path| gap.touches(&String::from_utf8_lossy(path)));
         for gap in recovery::unrecovered(backup.session.folder()).all() {
             if backup.setup.is_some() || is_inside(gap) {
-                self.stats.gaps.add(self.choices.judge(gap.clone()));
+                self.stats.gaps.add(self.choices.apply_to_gap(gap.clone()));
             }
         }
     }
 
     /// Queues a path that was not read for `resolve_stand_ins`. Returns whether its gap is open.
-    pub(super) fn lacks(&mut self, kind: GapKind, path: &Path, size: Option<u64>) -> bool {
-        self.lacking.push(Lacking { kind, path: path.into(), size });
-        !self.choices.judge(Gap::new(kind, &names::stored(path), 0, false)).accepted
+    pub(super) fn record_unread(&mut self, kind: GapKind, path: &Path, size: Option<u64>) -> bool {
+        self.unread_paths.push(UnreadPath { kind, path: path.into(), size });
+        !self.choices.apply_to_gap(Gap::new(kind, &names::stored(path), 0, false)).accepted
     }
 
     /// Counts a path as left out, and reports it.
@@ -162,35 +162,35 @@ impl<'a> GapRecorder<'a> {
     }
 
     /// Records a path that cannot be examined or listed. `is_named` means that the user asked for exactly this path.
-    pub(super) fn cannot_list(&mut self, path: &Path, error: io::Error, is_named: bool) {
+    pub(super) fn record_unlistable(&mut self, path: &Path, error: io::Error, is_named: bool) {
         // macOS returns this error for a folder that exists only in iCloud.
         if error.kind() == ErrorKind::Deadlock {
-            return self.lacks_from_cloud(path, None);
+            return self.record_cloud_only(path, None);
         }
         let is_absent = error.kind() == ErrorKind::TimedOut || (is_named && error.kind() == ErrorKind::NotFound);
         let kind = if is_absent { GapKind::Disk } else { GapKind::Unreadable };
-        if self.lacks(kind, path, None) {
+        if self.record_unread(kind, path, None) {
             self.stats.lacks_root |= is_named || is_absent;
             self.leave_out(path, FileError::Read(error));
         }
     }
 
     /// Records that the disk at this mount point is absent.
-    pub(super) fn lacks_disk(&mut self, mount_point: &Path) {
-        if self.lacks(GapKind::Disk, mount_point, None) {
+    pub(super) fn record_absent_disk(&mut self, mount_point: &Path) {
+        if self.record_unread(GapKind::Disk, mount_point, None) {
             self.stats.lacks_root = true;
             self.leave_out(mount_point, FileError::Unmounted);
         }
     }
 
     /// Records a file that cannot be read. A locked file that has a stored version is reported only the first time.
-    pub(super) fn cannot_read(&mut self, found: &Found, error: io::Error, old: Option<&Entry>) {
+    pub(super) fn record_unreadable(&mut self, found: &WalkEntry, error: io::Error, old: Option<&Entry>) {
         let is_locked = potluck_sys::os::is_in_use(&error);
         if (found.metadata.is_file() && found.size() == 0) || (is_locked && is_scratch(&found.key)) {
             return;
         }
         let kind = if is_locked { GapKind::Locked } else { GapKind::Unreadable };
-        let is_open = self.lacks(kind, &found.path, Some(found.size()));
+        let is_open = self.record_unread(kind, &found.path, Some(found.size()));
         if is_open && !(is_locked && old.is_some() && self.skipped.is_locked_again(&found.path)) {
             self.leave_out(&found.path, FileError::Read(error));
         }
@@ -198,8 +198,9 @@ impl<'a> GapRecorder<'a> {
 
     /// Records a file that looks damaged, and returns whether its stored version is kept. It is not if the user has
     /// accepted the file as it is.
-    pub(super) fn keeps_sound_version(&mut self, found: &Found) -> bool {
-        let gap = self.choices.judge(Gap::new(GapKind::Damaged, &names::stored(&found.path), found.size(), true));
+    pub(super) fn record_damaged(&mut self, found: &WalkEntry) -> bool {
+        let gap =
+            self.choices.apply_to_gap(Gap::new(GapKind::Damaged, &names::stored(&found.path), found.size(), true));
         if gap.accepted {
             return false;
         }
@@ -209,57 +210,57 @@ impl<'a> GapRecorder<'a> {
     }
 
     /// Records a file for which the quota or the cluster has no space.
-    pub(super) fn lacks_room(&mut self, found: &Found) {
-        if self.lacks(GapKind::Room, &found.path, Some(found.size())) {
-            let limit = if self.stats.meets_full_nodes { "the cluster" } else { "the vault's share or quota" };
+    pub(super) fn record_no_space(&mut self, found: &WalkEntry) {
+        if self.record_unread(GapKind::Room, &found.path, Some(found.size())) {
+            let limit = if self.stats.is_limited_by_nodes { "the cluster" } else { "the vault's share or quota" };
             self.leave_out(&found.path, FileError::Unsupported(format!("{limit} has no room for it")));
         }
     }
 
     /// Records a placeholder of a cloud service, unless the parent has the file from before it moved to the cloud.
-    pub(super) fn is_in_cloud(&mut self, found: &Found, old: Option<&Entry>) {
+    pub(super) fn record_placeholder(&mut self, found: &WalkEntry, old: Option<&Entry>) {
         let size = found.metadata.len();
         let mtime_ns = found.metadata.mtime_ns();
         let is_stored = old.is_some_and(|old| (old.size, old.mtime_ns) == (size, mtime_ns));
         if !is_stored && size > 0 {
-            self.lacks_from_cloud(&found.path, Some(size));
+            self.record_cloud_only(&found.path, Some(size));
         }
     }
 
-    fn lacks_from_cloud(&mut self, path: &Path, size: Option<u64>) {
-        if self.lacks(GapKind::Cloud, path, size) {
+    fn record_cloud_only(&mut self, path: &Path, size: Option<u64>) {
+        if self.record_unread(GapKind::Cloud, path, size) {
             self.skipped.placeholders += 1;
             self.stats.left_out += 1;
         }
     }
 }
 
-impl Pass<'_> {
+impl BackupPass<'_> {
     /// Records the gaps of all queued paths, and gives each its stand-in.
     ///
     /// The draft already has the parent's version. A newer version from this device's backups of other paths replaces
     /// it.
-    pub(super) async fn stand_in(
+    pub(super) async fn resolve_stand_ins(
         &mut self,
         writer: &mut Writer,
-        work: &mut Work,
+        work: &mut SnapshotInProgress,
         parent: &Reader,
     ) -> Result<(), SessionError> {
-        self.settle_withheld(writer, work, parent).await?;
-        for Lacking { kind, path, size } in std::mem::take(&mut self.recorder.lacking) {
+        self.resolve_withheld(writer, work, parent).await?;
+        for UnreadPath { kind, path, size } in std::mem::take(&mut self.recorder.unread_paths) {
             let key = Bytes::from(key_of(&path, false));
             let folder = Bytes::from(key_of(&path, true));
             // A journal is taken over only together with its database.
-            let is_log = self.logs.contains_key(&key);
+            let is_log = self.handled_journals.contains_key(&key);
             let mut is_stored = parent.get(&key).await?.is_some();
             if let Some((other, entry)) = self.related.newest(&key, is_stored).await
                 && !is_log
             {
                 for log in journal_suffixes_of(&entry) {
-                    let log = databases::key_of(&key, log);
-                    writer.draw(&mut work.draft, log.clone(), other.get(&log).await?).await?;
+                    let log = databases::key_with_suffix(&key, log);
+                    writer.set_in_draft(&mut work.draft, log.clone(), other.get(&log).await?).await?;
                 }
-                writer.draw(&mut work.draft, key, Some(entry)).await?;
+                writer.set_in_draft(&mut work.draft, key, Some(entry)).await?;
                 is_stored = true;
             }
 
@@ -268,19 +269,21 @@ impl Pass<'_> {
                 let is_in_parent = parent.get(&folder).await?.is_some();
                 bytes = parent.size_below(&folder).await?;
                 is_stored |= is_in_parent;
-                for other in self.related.standing_in(&folder, is_in_parent).into_iter().rev() {
+                for other in self.related.preferred_readers(&folder, is_in_parent).into_iter().rev() {
                     let mut scan = other.scan(folder.clone());
                     let mut copied = 0_u64;
                     // A part that cannot be read provides no stand-in, but must not fail the backup.
                     while let Ok(Some((key, entry))) = scan.next().await {
-                        if !Attributes::of(&entry).is_ok_and(|attributes| attributes.above) {
+                        if !Attributes::of(&entry).is_ok_and(|attributes| attributes.is_ancestor_only) {
                             // Remove the older version's journals. Those of this version come next in the scan.
                             for log in journal_suffixes_of(&entry) {
-                                writer.draw(&mut work.draft, databases::key_of(&key, log), None).await?;
+                                writer
+                                    .set_in_draft(&mut work.draft, databases::key_with_suffix(&key, log), None)
+                                    .await?;
                             }
                             copied = copied.saturating_add(entry.size);
                             is_stored = true;
-                            writer.draw(&mut work.draft, key, Some(entry)).await?;
+                            writer.set_in_draft(&mut work.draft, key, Some(entry)).await?;
                         }
                     }
                     bytes = bytes.max(copied);
@@ -289,12 +292,16 @@ impl Pass<'_> {
 
             // Carry the folder's remarks over. Otherwise they would be shown again whenever its disk returns.
             let name = String::from_utf8_lossy(&names::stored(&path)).into_owned();
-            for remark in
-                self.recorder.earlier_gaps.remarks().open().filter(|it| size.is_none() && is_within(&it.path, &name))
+            for remark in self
+                .recorder
+                .parent_gaps
+                .auto_accepted()
+                .open()
+                .filter(|it| size.is_none() && is_within(&it.path, &name))
             {
                 self.recorder.stats.gaps.add(Gap { accepted: true, ..remark.clone() });
             }
-            self.recorder.gap(kind, &path, bytes, is_stored);
+            self.recorder.record_gap(kind, &path, bytes, is_stored);
         }
         Ok(())
     }

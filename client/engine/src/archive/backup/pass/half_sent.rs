@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
-use crate::archive::walk::Found;
+use crate::archive::walk::WalkEntry;
 use crate::os::FileMetadata;
 use crate::session::write::unfinished;
-use crate::session::{Draft, Reader, SessionError, Taken, Writer};
-use crate::vault::entry::{Content, Entry, HALF_SENT_PREFIX, Kind};
+use crate::session::{PackedFile, Reader, SessionError, SnapshotDraft, Writer};
+use crate::vault::entry::{Content, Entry, EntryKind, HALF_SENT_PREFIX};
 use crate::vault::tree::Scan;
 
 /// A partial upload of up to this many bytes gets no entry. A stopped backup may have read this much ahead in each
@@ -22,7 +22,7 @@ const READ_AHEAD: u64 = 8 << 20;
 
 /// The draft's entries for partially uploaded files, by their keys.
 #[derive(Default)]
-pub(super) struct HalfSentFiles(BTreeMap<Bytes, Entry>);
+pub(super) struct PartialUploads(BTreeMap<Bytes, Entry>);
 
 fn key_for(file: &[u8]) -> Bytes {
     format!("{HALF_SENT_PREFIX}{}", Digest::of(file)).into()
@@ -36,13 +36,13 @@ fn bytes_in(entry: &Entry) -> u64 {
     }
 }
 
-impl HalfSentFiles {
+impl PartialUploads {
     /// Loads the entries that the draft inherits from its parent.
-    pub(super) async fn of(parent: &Reader) -> Result<Self, SessionError> {
+    pub(super) async fn load(parent: &Reader) -> Result<Self, SessionError> {
         let mut scan = Scan::new(parent.keys(), &parent.root, HALF_SENT_PREFIX.into());
         let mut entries = BTreeMap::new();
         while let Some((key, entry)) = scan.next(parent).await? {
-            if entry.kind == Kind::HALF_SENT {
+            if entry.kind == EntryKind::HALF_SENT {
                 entries.insert(key, entry);
             }
         }
@@ -50,12 +50,12 @@ impl HalfSentFiles {
     }
 
     /// Makes the draft point to `start`, the uploaded beginning of a file.
-    pub(super) async fn keep(
+    pub(super) async fn record(
         &mut self,
         writer: &mut Writer,
-        draft: &mut Draft,
-        file: &Found,
-        start: Taken,
+        draft: &mut SnapshotDraft,
+        file: &WalkEntry,
+        start: PackedFile,
     ) -> Result<(), SessionError> {
         let key = key_for(&file.key);
         let mtime_ns = file.metadata.mtime_ns();
@@ -64,33 +64,33 @@ impl HalfSentFiles {
         if start.size() <= earlier.map_or(READ_AHEAD, bytes_in) {
             return Ok(());
         }
-        let mut entry = Entry { mtime_ns, ..Entry::inline(Kind::HALF_SENT, Bytes::new()) };
-        unfinished::fill_in(writer, &mut entry, start).await?;
+        let mut entry = Entry { mtime_ns, ..Entry::inline(EntryKind::HALF_SENT, Bytes::new()) };
+        unfinished::set_content(writer, &mut entry, start).await?;
         // These bytes cannot be restored, so they do not count in the snapshot's size.
         entry.size = 0;
         self.0.insert(key.clone(), entry.clone());
-        writer.draw(draft, key, Some(entry)).await
+        writer.set_in_draft(draft, key, Some(entry)).await
     }
 
     /// Removes the entry of a file that is now complete, if there is one.
     pub(super) async fn remove(
         &mut self,
         writer: &mut Writer,
-        draft: &mut Draft,
+        draft: &mut SnapshotDraft,
         file: &[u8],
     ) -> Result<(), SessionError> {
         if !self.0.is_empty()
             && let Some((key, _)) = self.0.remove_entry(&key_for(file))
         {
-            writer.draw(draft, key, None).await?;
+            writer.set_in_draft(draft, key, None).await?;
         }
         Ok(())
     }
 
     /// Removes all entries, before the snapshot is completed.
-    pub(super) async fn clear(&mut self, writer: &mut Writer, draft: &mut Draft) -> Result<(), SessionError> {
+    pub(super) async fn clear(&mut self, writer: &mut Writer, draft: &mut SnapshotDraft) -> Result<(), SessionError> {
         while let Some((key, _)) = self.0.pop_first() {
-            writer.draw(draft, key, None).await?;
+            writer.set_in_draft(draft, key, None).await?;
         }
         Ok(())
     }

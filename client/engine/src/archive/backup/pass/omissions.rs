@@ -5,13 +5,13 @@
 
 use std::path::Path;
 
-use super::Pass;
-use crate::archive::backup::parent::{ParentScan, is_fleeting};
+use super::BackupPass;
+use crate::archive::backup::parent::{ParentScan, is_transient};
 use crate::archive::backup::stat::birth_ns;
-use crate::archive::filter::CACHE_FILE;
-use crate::archive::walk::{Found, Walk, key_of};
-use crate::known_paths::{PathKind, comes_and_goes, is_precious};
-use crate::local::lineage::Lineage;
+use crate::archive::filter::CACHE_TAG_FILE;
+use crate::archive::walk::{Walk, WalkEntry, key_of};
+use crate::known_paths::{PathKind, is_expendable, is_precious};
+use crate::local::lineage::ComputerLineage;
 use crate::local::omissions::Omissions;
 use crate::os::metadata::lstat;
 use crate::os::{FileMetadata, NameBytes, names};
@@ -60,7 +60,7 @@ fn looks_like_project(folder: &Path) -> bool {
         if is_environment {
             name != "pyvenv.cfg" && !ENVIRONMENT_NAMES.contains(&name.as_str())
         } else {
-            name != ".git" && !name.eq_ignore_ascii_case(CACHE_FILE)
+            name != ".git" && !name.eq_ignore_ascii_case(CACHE_TAG_FILE)
         }
     })
 }
@@ -92,7 +92,7 @@ impl LastNightly {
         snapshots: &[ListedSnapshot],
         parent: &Snapshot,
     ) -> Option<Self> {
-        let trail = Lineage::of(session.folder()).trail;
+        let trail = ComputerLineage::of(session.folder()).trail;
         let is_nightly = |it: &&ListedSnapshot| {
             it.snapshot.complete && session.snapshot_list().trusts(it) && trail.has(it.snapshot.time_ms)
         };
@@ -106,32 +106,32 @@ impl LastNightly {
     }
 }
 
-impl Pass<'_> {
+impl BackupPass<'_> {
     /// Records a gap if a tagged folder may be more than a cache. Returns true if the snapshot keeps the folder's last
     /// stored version, which it does until the user accepts the gap.
     pub(super) async fn keeps_tagged_folder(
         &mut self,
         parent: &mut ParentScan<'_>,
-        folder: &Found,
+        folder: &WalkEntry,
     ) -> Result<bool, SessionError> {
-        let gap = self.recorder.choices.judge(Gap::new(GapKind::Cache, &names::stored(&folder.path), 0, false));
-        if gap.accepted || comes_and_goes(&folder.key, b"") {
+        let gap = self.recorder.choices.apply_to_gap(Gap::new(GapKind::Cache, &names::stored(&folder.path), 0, false));
+        if gap.accepted || is_expendable(&folder.key, b"") {
             return Ok(false);
         }
         let is_earlier = |it: &&Gap| it.kind == GapKind::Cache && it.path == gap.path;
         let nightly_gaps = self.last_nightly.iter().flat_map(|nightly| nightly.gaps.all());
-        let earlier = Vec::from_iter(self.recorder.earlier_gaps.all().iter().chain(nightly_gaps).filter(is_earlier));
+        let earlier = Vec::from_iter(self.recorder.parent_gaps.all().iter().chain(nightly_gaps).filter(is_earlier));
         let was_remarked = earlier.iter().any(|it| it.accepted);
-        let had_stand_in = earlier.iter().any(|it| it.stand_ins > 0);
+        let had_stand_in = earlier.iter().any(|it| it.earlier_versions > 0);
         if had_stand_in || self.was_stored_untagged(parent.reader, &folder.key).await? {
             parent.missing.add(&folder.path);
-            self.recorder.lacks(GapKind::Cache, &folder.path, None);
+            self.recorder.record_unread(GapKind::Cache, &folder.path, None);
             return Ok(true);
         }
-        if looks_like_project(folder.place()) {
-            self.recorder.gap(GapKind::Cache, &folder.path, 0, false);
-        } else if self.backup.setup.is_some() && (was_remarked || has_precious_file(folder.place(), SEARCH_DEPTH)) {
-            self.recorder.remark(GapKind::Cache, &folder.path);
+        if looks_like_project(folder.read_path()) {
+            self.recorder.record_gap(GapKind::Cache, &folder.path, 0, false);
+        } else if self.backup.setup.is_some() && (was_remarked || has_precious_file(folder.read_path(), SEARCH_DEPTH)) {
+            self.recorder.record_remark(GapKind::Cache, &folder.path);
         }
         Ok(false)
     }
@@ -140,7 +140,7 @@ impl Pass<'_> {
     async fn was_stored_untagged(&self, parent: &Reader, key: &[u8]) -> Result<bool, SessionError> {
         let newer = self.related.newest(key, parent.get(key).await?.is_some()).await;
         let last = newer.map_or(parent, |(reader, _)| reader);
-        let tag = [key, CACHE_FILE.as_bytes()].concat();
+        let tag = [key, CACHE_TAG_FILE.as_bytes()].concat();
         for reader in [last].into_iter().chain(self.last_nightly.as_ref().map(|nightly| &nightly.reader)) {
             if reader.get(&tag).await?.is_none() && reader.size_below(key).await? > 0 {
                 return Ok(true);
@@ -151,7 +151,7 @@ impl Pass<'_> {
 
     /// Records a gap for each path that is excluded because it was erased, but was created after the erasure. It may be
     /// a new file, or the erased one as saved again by an editor. Only the user can know which.
-    pub(super) fn add_gaps_of_erased_names(&mut self) {
+    pub(super) fn record_recreated_erased_paths(&mut self) {
         let source = self.backup.source;
         for erased in self.recorder.choices.erased.clone() {
             let Some(erased_ms) = erased.erased_ms else { continue };
@@ -160,8 +160,8 @@ impl Pass<'_> {
                 let key = key_of(path, metadata.is_dir());
                 let created_ns = birth_ns(&metadata).or(metadata.is_file().then(|| metadata.mtime_ns()));
                 let is_new = created_ns.is_some_and(|ns| u64::try_from(ns / 1_000_000).is_ok_and(|ms| ms > erased_ms));
-                if is_new && !is_fleeting(&key) && source.filter.patterns.matches(&key) {
-                    self.recorder.gap(
+                if is_new && !is_transient(&key) && source.filter.patterns.matches(&key) {
+                    self.recorder.record_gap(
                         GapKind::Excluded,
                         path,
                         if metadata.is_file() { metadata.len() } else { 0 },
@@ -173,7 +173,7 @@ impl Pass<'_> {
     }
 
     /// Saves the list of folders that a scheduled backup has left out by default. Call this after a complete walk.
-    pub(super) fn note_omissions(&self, walk: &Walk<'_>) {
+    pub(super) fn save_omissions(&self, walk: &Walk<'_>) {
         if self.backup.setup.is_none() {
             return;
         }
@@ -209,7 +209,7 @@ mod tests {
             (".git pyvenv.cfg", true),
         ] {
             let folder = tempfile::tempdir().unwrap();
-            for name in names.split(' ').chain([CACHE_FILE]) {
+            for name in names.split(' ').chain([CACHE_TAG_FILE]) {
                 fs::write(folder.path().join(name), "").unwrap();
             }
             assert_eq!(looks_like_project(folder.path()), is_project, "{names}");

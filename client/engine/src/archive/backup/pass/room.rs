@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use potluck_proto::time_units::DAY_MS;
 
-use super::{Pass, Stoppable, name_in};
-use crate::archive::backup::parent::{ParentScan, Unread};
+use super::{BackupPass, StoppableReader, journal_key};
+use crate::archive::backup::parent::{ParentScan, PathSet};
 use crate::archive::local::{allocated_len, open};
 use crate::archive::report::Event;
-use crate::archive::walk::Found;
-use crate::local::catalog::journal::Journal;
+use crate::archive::walk::WalkEntry;
+use crate::local::catalog::journal::JobJournal;
 use crate::session::write::weighing;
-use crate::session::{Reader, Session, SessionError, Weight, Writer};
+use crate::session::{Reader, Session, SessionError, SizeEstimate, Writer};
 
 /// The check needs a second walk. It is skipped while the new bytes stay below this and below 1/16 of the free space.
 const MIN_UNCHECKED_BYTES: u64 = 8 << 20;
@@ -27,18 +27,18 @@ const UNCHECKED_BYTES_PER_FILE: u64 = 1 << 10;
 const SMALL_FILE_LIMIT: u64 = 1 << 20;
 
 /// What is known about the free space. All figures are bytes of file contents, before erasure coding.
-pub(super) enum Room {
+pub(super) enum SpaceCheck {
     /// No check was needed yet. `on_cluster` is a rough figure, so the nodes are asked before it limits the backup.
     Unchecked { by_quota: u64, on_cluster: u64, reserve: u64 },
     /// The whole backup fits.
     Enough,
     /// The backup does not fit. The journal has the estimates.
-    Short(Ration, Box<Journal>),
+    Short(SpaceBudget, Box<JobJournal>),
 }
 
 /// How a backup that does not fit divides the free space among its files.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Ration {
+pub(super) struct SpaceBudget {
     /// All files up to this size fit, even without compression.
     guaranteed_size: u64,
     /// The space that is left for larger files.
@@ -57,8 +57,8 @@ fn size_class(size: u64) -> u64 {
     size.checked_next_multiple_of(1 << size.max(8).ilog2().saturating_sub(3)).unwrap_or(u64::MAX)
 }
 
-impl Ration {
-    /// Allots `room` to the size classes, the smallest first.
+impl SpaceBudget {
+    /// Allots `free_bytes` to the size classes, the smallest first.
     fn of(sizes: &BytesBySizeClass, room: u64, reserve: u64) -> Self {
         let mut budget = Self { guaranteed_size: 0, spare: room, reserve, next: (0, 0) };
         for (class, bytes) in sizes {
@@ -81,48 +81,53 @@ impl Ration {
     }
 }
 
-impl Room {
+impl SpaceCheck {
     pub(super) async fn of(session: &Session) -> Self {
         let quota = session.capacity().quota().await;
-        let scheme = session.scheme_choice().for_now();
+        let scheme = session.scheme_choice().effective();
         Self::Unchecked {
-            by_quota: quota.map_or(u64::MAX, |quota| quota.room(scheme)),
-            on_cluster: session.capacity().room_for_puts(None),
+            by_quota: quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)),
+            on_cluster: session.capacity().free_for_puts(None),
             reserve: quota.map_or(0, |quota| quota.reserve(scheme)),
         }
     }
 
     /// Returns the state after the nodes have refused an upload for exceeding the quota.
-    pub(super) fn used_up(session: &Session) -> Self {
-        Self::Short(Ration::default(), estimate_journal(session).into())
+    pub(super) fn exhausted(session: &Session) -> Self {
+        Self::Short(SpaceBudget::default(), estimate_journal(session).into())
     }
 }
 
 /// Opens the journal of estimates. An estimate is too high once another backup has stored the same bytes, so each
 /// period of 30 days starts a new journal.
-fn estimate_journal(session: &Session) -> Journal {
+fn estimate_journal(session: &Session) -> JobJournal {
     session.journal(&[b"weights", &(session.now_ms() / (30 * DAY_MS)).to_le_bytes()])
 }
 
-impl Pass<'_> {
+impl BackupPass<'_> {
     /// Returns whether the vault's share or quota, and the nodes, have space for a file that is about to be read.
-    pub(super) async fn fits(&mut self, found: &Found, writer: &Writer, parent: &Reader) -> Result<bool, SessionError> {
+    pub(super) async fn fits(
+        &mut self,
+        found: &WalkEntry,
+        writer: &Writer,
+        parent: &Reader,
+    ) -> Result<bool, SessionError> {
         let size = allocated_len(&found.metadata);
-        if let Room::Unchecked { by_quota, on_cluster, reserve } = self.room {
+        if let SpaceCheck::Unchecked { by_quota, on_cluster, reserve } = self.space {
             let files = parent.root.as_ref().map_or(0, |root| root.count);
             let unchecked =
                 MIN_UNCHECKED_BYTES.max(files.saturating_mul(UNCHECKED_BYTES_PER_FILE).min(on_cluster / 16));
-            if self.opened.saturating_add(size) <= unchecked.min(by_quota.min(on_cluster) / 16) {
-                self.opened += size;
+            if self.unchecked_bytes.saturating_add(size) <= unchecked.min(by_quota.min(on_cluster) / 16) {
+                self.unchecked_bytes += size;
                 return Ok(true);
             }
 
             let sizes = self.sizes_to_read(&found.key, parent).await?;
             let new = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
-            let all_new = new.saturating_add(self.opened);
-            let on_disks = self.backup.session.capacity().room_if_tight(all_new).await.filter(|room| *room < by_quota);
-            let room = on_disks.unwrap_or(by_quota).saturating_sub(self.opened);
-            self.room = Room::Enough;
+            let all_new = new.saturating_add(self.unchecked_bytes);
+            let on_disks = self.backup.session.capacity().free_if_tight(all_new).await.filter(|room| *room < by_quota);
+            let room = on_disks.unwrap_or(by_quota).saturating_sub(self.unchecked_bytes);
+            self.space = SpaceCheck::Enough;
             if new > room {
                 self.reporter.report(match on_disks {
                     Some(room) => Event::RoomShort { new: all_new, room },
@@ -130,22 +135,22 @@ impl Pass<'_> {
                 });
                 let journal = estimate_journal(self.backup.session);
                 if self.estimate_exceeds(&found.key, (new, room), &journal, (writer, parent)).await? {
-                    self.recorder.stats.meets_full_nodes = on_disks.is_some();
+                    self.recorder.stats.is_limited_by_nodes = on_disks.is_some();
                     let reserve =
                         if on_disks.is_some() { self.backup.session.capacity().reserve_on_disks() } else { reserve };
-                    self.room = Room::Short(Ration::of(&sizes, room, reserve), journal.into());
+                    self.space = SpaceCheck::Short(SpaceBudget::of(&sizes, room, reserve), journal.into());
                 }
             }
         }
 
-        let allowed = match &mut self.room {
-            Room::Short(budget, _) if size > budget.guaranteed_size => budget.allowed(size),
+        let allowed = match &mut self.space {
+            SpaceCheck::Short(budget, _) if size > budget.guaranteed_size => budget.allowed(size),
             _ => return Ok(true),
         };
-        let Room::Short(_, journal) = &self.room else { return Ok(true) };
-        let weight = self.weigh(found, allowed, writer, (journal, false)).await?;
+        let SpaceCheck::Short(_, journal) = &self.space else { return Ok(true) };
+        let weight = self.estimate_file(found, allowed, writer, (journal, false)).await?;
         if weight <= allowed
-            && let Room::Short(budget, _) = &mut self.room
+            && let SpaceCheck::Short(budget, _) = &mut self.space
         {
             budget.spare -= weight;
         }
@@ -154,7 +159,7 @@ impl Pass<'_> {
 
     /// Walks the source again, and sums up the sizes of the files to be read, from the key `first` on.
     async fn sizes_to_read(&mut self, first: &[u8], parent: &Reader) -> Result<BytesBySizeClass, SessionError> {
-        let mut scan = ParentScan::new(parent, self.backup.source, Unread::default()).await?;
+        let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         let mut sizes = BytesBySizeClass::new();
         for found in self.backup.source.walk().flatten() {
             if self.stopped() {
@@ -169,16 +174,16 @@ impl Pass<'_> {
         Ok(sizes)
     }
 
-    /// Estimates the files from the key `first` on, and returns whether they add more than `room`. `new` is their total
-    /// size.
+    /// Estimates the files from the key `first` on, and returns whether they add more than `free_bytes`. `new` is their
+    /// total size.
     async fn estimate_exceeds(
         &mut self,
         first: &[u8],
         (new, room): (u64, u64),
-        journal: &Journal,
+        journal: &JobJournal,
         (writer, parent): (&Writer, &Reader),
     ) -> Result<bool, SessionError> {
-        let mut scan = ParentScan::new(parent, self.backup.source, Unread::default()).await?;
+        let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         let mut bytes = 0;
         let fits = journal.name(&[b"fits"]);
         if journal.number(fits).is_some_and(|fitted| new <= fitted) {
@@ -189,13 +194,13 @@ impl Pass<'_> {
                 break;
             }
             if self.is_to_read(&mut scan, &found, first).await? {
-                bytes += self.weigh(&found, room - bytes, writer, (journal, true)).await?;
+                bytes += self.estimate_file(&found, room - bytes, writer, (journal, true)).await?;
             }
         }
         if journal.has_saved() {
             // The upload will make the estimates obsolete. Record that it fits, so that a resumed run skips this step.
             if bytes <= room && !self.stopped() {
-                journal.end();
+                journal.clear();
                 journal.set(fits, &new.to_le_bytes());
             }
             journal.save();
@@ -203,26 +208,26 @@ impl Pass<'_> {
         Ok(bytes > room && !self.stopped())
     }
 
-    /// Returns how many bytes a file would add, or some number above `room`. The result is saved in the journal. If the
-    /// estimate `is_summed` with those of other files, the chunks that they share count only once.
-    async fn weigh(
+    /// Returns how many bytes a file would add, or some number above `free_bytes`. The result is saved in the journal.
+    /// If the estimate `is_summed` with those of other files, the chunks that they share count only once.
+    async fn estimate_file(
         &self,
-        found: &Found,
+        found: &WalkEntry,
         room: u64,
         writer: &Writer,
-        (journal, is_summed): (&Journal, bool),
+        (journal, is_summed): (&JobJournal, bool),
     ) -> Result<u64, SessionError> {
-        let name = name_in(journal, &found.key, &found.metadata);
+        let name = journal_key(journal, &found.key, &found.metadata);
         // The lowest bit says whether the estimate covers the whole file.
         let known = journal.number(name).map(|note| (note >> 1, note & 1 == 1));
         if let Some((bytes, _)) = known.filter(|(bytes, is_whole)| *bytes > room || (*is_whole && is_summed)) {
             return Ok(bytes);
         }
         // The backup itself reports the files that cannot be read.
-        let Ok(file) = open(found.place()) else { return Ok(0) };
-        let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
-        let mut weight = Weight::new((is_summed && known.is_none()).then_some(journal));
-        match weighing::weigh(writer, source, &mut weight, room).await {
+        let Ok(file) = open(found.read_path()) else { return Ok(0) };
+        let source = writer.prepare_sparse(StoppableReader { file, stop: self.backup.stop.clone() });
+        let mut weight = SizeEstimate::new((is_summed && known.is_none()).then_some(journal));
+        match weighing::estimate_file(writer, source, &mut weight, room).await {
             Err(SessionError::Source(_)) => {}
             weighed => weighed?,
         }
@@ -235,11 +240,11 @@ impl Pass<'_> {
     async fn is_to_read(
         &mut self,
         scan: &mut ParentScan<'_>,
-        found: &Found,
+        found: &WalkEntry,
         first: &[u8],
     ) -> Result<bool, SessionError> {
-        let (old, _) = scan.until(Some(&found.key.clone().into())).await?;
-        Ok(*found.key >= *first && found.size() > 0 && self.known(old.as_ref(), found).await.is_none())
+        let (old, _) = scan.advance_to(Some(&found.key.clone().into())).await?;
+        Ok(*found.key >= *first && found.size() > 0 && self.find_stored_content(old.as_ref(), found).await.is_none())
     }
 }
 
@@ -253,7 +258,7 @@ mod tests {
         let sizes = BytesBySizeClass::from_iter(
             [(900, 3), (5 * MIB, 10), (50 * MIB, 1)].map(|(size, files)| (size_class(size), size * files)),
         );
-        let of = |room| Ration::of(&sizes, room, 8 * MIB);
+        let of = |room| SpaceBudget::of(&sizes, room, 8 * MIB);
         assert_eq!([2000, 55 * MIB, 60 * MIB].map(|room| of(room).guaranteed_size), [0, 960, 5 * MIB]);
         assert_eq!([2000, 5 * MIB, 60 * MIB].map(|room| of(room).allowed(5 * MIB + 1)), [2000, MIB, 2 * MIB - 2700]);
         assert_eq!([5 * MIB, 50 * MIB].map(|size| of(40 * MIB).allowed(size)), [32 * MIB - 2700, MIB]);

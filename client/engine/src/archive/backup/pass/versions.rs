@@ -3,10 +3,10 @@
 //! It finds the file's last stored version, also after a move, and lets `recheck` compare the two. If the local file
 //! is damaged, the snapshot keeps the stored version.
 
-use super::{Pass, QueuedChange};
-use crate::archive::backup::recheck::Finding;
-use crate::archive::backup::stat::looks_same;
-use crate::archive::walk::Found;
+use super::{BackupPass, QueuedChange};
+use crate::archive::backup::recheck::RecheckResult;
+use crate::archive::backup::stat::has_same_size_and_mtime;
+use crate::archive::walk::WalkEntry;
 use crate::os::FileMetadata;
 use crate::session::write::dedup;
 use crate::session::{Reader, Writer};
@@ -23,55 +23,55 @@ pub(super) enum ContentSource {
     /// The file must be read, whatever its metadata says.
     Disk,
     /// The file is damaged, and the snapshot keeps its intact version. The caller has nothing left to do.
-    SoundVersion,
+    IntactVersion,
 }
 
 /// A file's entry under its former path, and the result of comparing the file with it.
 struct MovedFile {
     stored: Entry,
-    finding: Finding,
+    finding: RecheckResult,
 }
 
-impl Pass<'_> {
+impl BackupPass<'_> {
     /// Decides where a file's content comes from, and fills in its provenance. `old` is its entry in the `parent`.
-    pub(super) async fn examine(
+    pub(super) async fn choose_content_source(
         &mut self,
         writer: &mut Writer,
         parent: &Reader,
-        found: &mut Found,
+        found: &mut WalkEntry,
         old: Option<&Entry>,
     ) -> ContentSource {
         if !found.metadata.is_file() {
             return ContentSource::Undecided;
         }
         let other = match old {
-            Some(old) if looks_same(old, found) => None,
+            Some(old) if has_same_size_and_mtime(old, found) => None,
             _ => Box::pin(self.version_elsewhere(parent, found, old.is_some())).await,
         };
         let last = other.as_ref().map(|(reader, entry)| (reader, entry)).or(old.map(|old| (parent, old)));
         let mut moved = None;
-        if last.is_none_or(|(_, stored)| !looks_same(stored, found)) {
+        if last.is_none_or(|(_, stored)| !has_same_size_and_mtime(stored, found)) {
             moved = Box::pin(self.follow_move(found)).await;
         }
         if let Some(MovedFile { stored, finding }) = moved {
-            if finding == Finding::Altered && self.recorder.remark(GapKind::Altered, &found.path) {
+            if finding == RecheckResult::Altered && self.recorder.record_remark(GapKind::Altered, &found.path) {
                 found.provenance.altered_ns = Some(found.metadata.mtime_ns());
             }
             return self.content_source(found, finding, &stored, Some(stored.clone()));
         }
 
         let Some((reader, stored)) = last else { return ContentSource::Undecided };
-        let finding = if looks_same(stored, found) && dedup::has_lost(writer, stored).await {
+        let finding = if has_same_size_and_mtime(stored, found) && dedup::needs_lost_data(writer, stored).await {
             Box::pin(self.rechecks.examine_lost(reader, found, stored)).await
         } else {
             self.rechecks.examine(reader, found, stored).await
         };
         let altered_ns = match finding {
-            Finding::Altered => Some(found.metadata.mtime_ns()),
+            RecheckResult::Altered => Some(found.metadata.mtime_ns()),
             _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
         };
         let altered_ns = found.provenance.altered_ns.or(altered_ns);
-        let is_remarked = altered_ns.is_some() && self.recorder.remark(GapKind::Altered, &found.path);
+        let is_remarked = altered_ns.is_some() && self.recorder.record_remark(GapKind::Altered, &found.path);
         found.provenance.altered_ns = if is_remarked { altered_ns } else { None };
         self.content_source(found, finding, stored, other.as_ref().map(|(_, entry)| entry.clone()))
     }
@@ -80,25 +80,25 @@ impl Pass<'_> {
     /// version at the file's path.
     fn content_source(
         &mut self,
-        found: &Found,
-        finding: Finding,
+        found: &WalkEntry,
+        finding: RecheckResult,
         stored: &Entry,
         stand_in: Option<Entry>,
     ) -> ContentSource {
         match finding {
-            Finding::Same if !self.backup.options.reread => ContentSource::Stored(stored.clone()),
-            Finding::Nothing | Finding::Same => ContentSource::Undecided,
-            Finding::Damaged if self.recorder.keeps_sound_version(found) => {
-                self.steps.extend(stand_in.map(|entry| QueuedChange::Done(found.key.clone().into(), Some(entry))));
-                ContentSource::SoundVersion
+            RecheckResult::Same if !self.backup.options.reread => ContentSource::Stored(stored.clone()),
+            RecheckResult::Inconclusive | RecheckResult::Same => ContentSource::Undecided,
+            RecheckResult::Damaged if self.recorder.record_damaged(found) => {
+                self.queue.extend(stand_in.map(|entry| QueuedChange::Done(found.key.clone().into(), Some(entry))));
+                ContentSource::IntactVersion
             }
-            Finding::Damaged | Finding::Altered | Finding::Edited => ContentSource::Disk,
+            RecheckResult::Damaged | RecheckResult::Altered | RecheckResult::Edited => ContentSource::Disk,
         }
     }
 
     /// Compares a file with the version that an earlier backup has under another path.
-    async fn follow_move(&mut self, found: &Found) -> Option<MovedFile> {
-        let (reader, stored) = self.related.before_move(found, self.backup.session.now_ms()).await?;
+    async fn follow_move(&mut self, found: &WalkEntry) -> Option<MovedFile> {
+        let (reader, stored) = self.related.find_moved(found, self.backup.session.now_ms()).await?;
         let finding = self.rechecks.examine_moved(&reader, found, &stored).await?;
         Some(MovedFile { stored, finding })
     }
@@ -107,7 +107,7 @@ impl Pass<'_> {
     async fn version_elsewhere(
         &mut self,
         parent: &Reader,
-        found: &Found,
+        found: &WalkEntry,
         is_in_parent: bool,
     ) -> Option<(Reader, Entry)> {
         if let Some((reader, entry)) = self.related.newest(&found.key, is_in_parent).await {

@@ -9,13 +9,13 @@ use bip39::Language;
 use potluck_proto::text::Text;
 use zeroize::Zeroizing;
 
-use super::{Pass, Work};
+use super::{BackupPass, SnapshotInProgress};
 use crate::archive::local::open;
 use crate::archive::report::Event;
-use crate::archive::secrets::{SEARCHED, Secret, Secrets};
-use crate::archive::walk::Found;
+use crate::archive::secrets::{SEARCHED_FILE_SIZES, SecretFinder, SecretKind};
+use crate::archive::walk::WalkEntry;
 use crate::session::{Reader, SessionError, Writer};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::GapKind;
 use crate::vault::keyfile;
 use crate::vault::keys::{KEY_LEN, WORD_COUNT};
@@ -28,8 +28,8 @@ const ID_GROUP_LEN: usize = 8;
 
 /// A file that contains a secret, and whose stand-in has not been looked up yet.
 pub(super) struct WithheldFile {
-    pub(super) found: Found,
-    pub(super) secret: Secret,
+    pub(super) found: WalkEntry,
+    pub(super) secret: SecretKind,
 }
 
 /// The beginning of every sheet that Potluck prints.
@@ -78,24 +78,25 @@ fn has_other_text(bytes: &[u8]) -> bool {
 impl WithheldFile {
     /// Reads the file again and checks it for other text. If that fails, the answer is yes.
     fn has_other_text(&self) -> bool {
-        if self.secret == Secret::GatewayKey {
+        if self.secret == SecretKind::GatewayKey {
             return false;
         }
-        let mut bytes = Zeroizing::new(Vec::with_capacity(*SEARCHED.end() as usize));
-        let read = open(self.found.place()).and_then(|file| file.take(*SEARCHED.end()).read_to_end(&mut bytes));
+        let mut bytes = Zeroizing::new(Vec::with_capacity(*SEARCHED_FILE_SIZES.end() as usize));
+        let read =
+            open(self.found.read_path()).and_then(|file| file.take(*SEARCHED_FILE_SIZES.end()).read_to_end(&mut bytes));
         read.is_err() || has_other_text(&bytes)
     }
 }
 
-impl Pass<'_> {
+impl BackupPass<'_> {
     /// Returns whether a stored version contains a secret, as it can after a backup that named the file explicitly. A
     /// version that cannot be read now may be the only copy of the other text, so it counts as clean for this backup.
     async fn holds_stored_secret(&self, reader: &Reader, entry: &Entry) -> bool {
-        if !SEARCHED.contains(&entry.size) {
+        if !SEARCHED_FILE_SIZES.contains(&entry.size) {
             return false;
         }
         let stored = reader.open(entry.clone()).read_at(0, entry.size as usize).await;
-        stored.is_ok_and(|bytes| Secrets::of(self.backup.session).find(&bytes).is_some())
+        stored.is_ok_and(|bytes| SecretFinder::of(self.backup.session).find(&bytes).is_some())
     }
 
     /// Reports a withheld file, and returns the earlier version that the snapshot should keep instead.
@@ -107,7 +108,7 @@ impl Pass<'_> {
         let WithheldFile { found, secret } = file;
         let old = parent.get(&found.key).await?;
         let is_in_parent = old.is_some();
-        let mut stand_in = old.filter(|old| old.kind == Kind::File);
+        let mut stand_in = old.filter(|old| old.kind == EntryKind::File);
         let was_stored = match &stand_in {
             Some(old) => self.holds_stored_secret(parent, old).await,
             None => false,
@@ -119,12 +120,12 @@ impl Pass<'_> {
 
         if file.has_other_text() {
             if let Some((reader, newer)) = self.related.newest(&found.key, is_in_parent).await
-                && newer.kind == Kind::File
+                && newer.kind == EntryKind::File
                 && !self.holds_stored_secret(reader, &newer).await
             {
                 stand_in = Some(newer);
             }
-            let is_open = self.recorder.gap(GapKind::Secret, &found.path, found.size(), stand_in.is_some());
+            let is_open = self.recorder.record_gap(GapKind::Secret, &found.path, found.size(), stand_in.is_some());
             self.recorder.stats.left_out += u64::from(is_open);
         } else {
             stand_in = None;
@@ -134,15 +135,15 @@ impl Pass<'_> {
     }
 
     /// Gives each withheld file its stand-in, or removes it from the draft.
-    pub(super) async fn settle_withheld(
+    pub(super) async fn resolve_withheld(
         &mut self,
         writer: &mut Writer,
-        work: &mut Work,
+        work: &mut SnapshotInProgress,
         parent: &Reader,
     ) -> Result<(), SessionError> {
         for file in std::mem::take(&mut self.withheld) {
             let stand_in = Box::pin(self.report_withheld(&file, parent)).await?;
-            writer.draw(&mut work.draft, file.found.key.into(), stand_in).await?;
+            writer.set_in_draft(&mut work.draft, file.found.key.into(), stand_in).await?;
         }
         Ok(())
     }

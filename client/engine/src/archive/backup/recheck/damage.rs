@@ -7,8 +7,8 @@ use std::time::Duration;
 use potluck_proto::id::Digest;
 use serde::{Deserialize, Serialize};
 
-use super::{Compared, Finding, Rechecks, SUSPECTS};
-use crate::archive::walk::Found;
+use super::{ChunkComparison, MAX_SUSPECTS, RecheckResult, Rechecker};
+use crate::archive::walk::WalkEntry;
 use crate::os::FileMetadata;
 use crate::session::Reader;
 use crate::vault::entry::Entry;
@@ -24,20 +24,20 @@ pub(super) struct KnownDamage {
 }
 
 impl KnownDamage {
-    fn of(intact: &Entry, compared: &Compared) -> Option<Self> {
+    fn of(intact: &Entry, compared: &ChunkComparison) -> Option<Self> {
         let (offset, hash) = match compared {
-            Compared::SameUntil(_) => return None,
-            Compared::BadSector(offset) => (*offset, None),
-            Compared::Differs { offset, local } => (*offset, Some(Digest::of(local).to_string())),
+            ChunkComparison::SameUntil(_) => return None,
+            ChunkComparison::BadSector(offset) => (*offset, None),
+            ChunkComparison::Differs { offset, local } => (*offset, Some(Digest::of(local).to_string())),
         };
         Some(Self { size: intact.size, mtime_ns: intact.mtime_ns, offset, hash })
     }
 }
 
-impl Rechecks<'_> {
+impl Rechecker<'_> {
     /// Remembers the damage that a comparison has found.
-    pub(super) fn note_damage(&mut self, found: &Found, intact: &Entry, compared: &Compared) {
-        if self.record.damaged.len() < SUSPECTS
+    pub(super) fn record_damage(&mut self, found: &WalkEntry, intact: &Entry, compared: &ChunkComparison) {
+        if self.record.damaged.len() < MAX_SUSPECTS
             && let Some(damage) = KnownDamage::of(intact, compared)
         {
             self.record.damaged.insert(String::from_utf8_lossy(&found.key).into(), damage);
@@ -57,29 +57,29 @@ impl Rechecks<'_> {
     pub(super) async fn examine_damaged(
         &mut self,
         reader: &Reader,
-        found: &Found,
+        found: &WalkEntry,
         intact: &Entry,
         offset: u64,
-    ) -> Finding {
+    ) -> RecheckResult {
         if intact.size != found.size() {
-            return Finding::Altered;
+            return RecheckResult::Altered;
         }
         let mut compared = self.compare(reader, found, intact, offset, Duration::ZERO).await;
-        if matches!(compared, Some(Compared::SameUntil(_))) {
+        if matches!(compared, Some(ChunkComparison::SameUntil(_))) {
             compared = self.compare(reader, found, intact, 0, Duration::MAX).await;
         }
-        if matches!(compared, Some(Compared::SameUntil(end)) if end == intact.size) {
+        if matches!(compared, Some(ChunkComparison::SameUntil(end)) if end == intact.size) {
             self.record.damaged.remove(&*String::from_utf8_lossy(&found.key));
-            return Finding::Same;
+            return RecheckResult::Same;
         }
         if let Some(compared) = &compared {
-            self.note_damage(found, intact, compared);
+            self.record_damage(found, intact, compared);
         }
-        if intact.mtime_ns == found.metadata.mtime_ns() { Finding::Damaged } else { Finding::Altered }
+        if intact.mtime_ns == found.metadata.mtime_ns() { RecheckResult::Damaged } else { RecheckResult::Altered }
     }
 
     /// Returns the keys of the damaged files that have this file's size and time. It may be one of them after a move.
-    pub(in crate::archive::backup) fn former_keys(&self, found: &Found) -> Vec<String> {
+    pub(in crate::archive::backup) fn former_keys(&self, found: &WalkEntry) -> Vec<String> {
         let is_alike = |it: &KnownDamage| it.size == found.size() && it.mtime_ns == found.metadata.mtime_ns();
         self.saved.damaged.iter().filter(|(_, damage)| is_alike(damage)).map(|(key, _)| key.clone()).collect()
     }
@@ -91,7 +91,7 @@ impl Rechecks<'_> {
         former: &str,
         reader: &Reader,
         intact: &Entry,
-        found: &Found,
+        found: &WalkEntry,
     ) -> bool {
         let Some(known) = self.saved.damaged.get(former) else { return false };
         let Some(compared) = self.compare(reader, found, intact, known.offset, Duration::ZERO).await else {
@@ -99,7 +99,7 @@ impl Rechecks<'_> {
         };
         let has_moved = KnownDamage::of(intact, &compared).as_ref() == Some(known);
         if has_moved {
-            self.note_damage(found, intact, &compared);
+            self.record_damage(found, intact, &compared);
         }
         has_moved
     }

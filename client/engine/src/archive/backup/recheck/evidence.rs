@@ -5,19 +5,19 @@
 
 use std::collections::BTreeSet;
 
-use super::Finding;
-use crate::known_paths::{comes_and_goes, is_precious};
+use super::RecheckResult;
+use crate::known_paths::{is_expendable, is_precious};
 use crate::vault::path;
 
 /// The number of bytes on each side of a difference that are tested for being compressed data.
-pub(super) const WINDOW: usize = 256;
+pub(super) const WINDOW_LEN: usize = 256;
 
 /// A window of compressed data has about 160 distinct byte values. Text and metadata tags have fewer than this.
 const MIN_DISTINCT_BYTES: usize = 130;
 
 /// What a file's metadata says about whether a program has written to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WriteTrace {
+pub(super) enum WriteEvidence {
     /// The change time is unchanged, on a file system where every write updates it.
     RuledOut,
     /// The file system would not show it, or a new mode, owner or name explains the new change time.
@@ -27,14 +27,14 @@ pub(super) enum WriteTrace {
 }
 
 /// Classifies a difference. It `looks_like_damage` if it is in a place where no metadata editor writes.
-pub(super) fn weigh(trace: WriteTrace, looks_like_damage: bool, key: &[u8]) -> Finding {
+pub(super) fn classify_difference(trace: WriteEvidence, looks_like_damage: bool, key: &[u8]) -> RecheckResult {
     match trace {
-        WriteTrace::RuledOut => Finding::Damaged,
-        WriteTrace::Likely if !looks_like_damage => Finding::Edited,
+        WriteEvidence::RuledOut => RecheckResult::Damaged,
+        WriteEvidence::Likely if !looks_like_damage => RecheckResult::Edited,
         // An encrypted container legitimately changes in this way, but a photo never does.
-        _ if looks_like_damage && is_precious(path::name(key)) => Finding::Damaged,
-        _ if comes_and_goes(key, b"") => Finding::Edited,
-        _ => Finding::Altered,
+        _ if looks_like_damage && is_precious(path::name(key)) => RecheckResult::Damaged,
+        _ if is_expendable(key, b"") => RecheckResult::Edited,
+        _ => RecheckResult::Altered,
     }
 }
 
@@ -42,7 +42,7 @@ pub(super) fn weigh(trace: WriteTrace, looks_like_damage: bool, key: &[u8]) -> F
 /// leaves the compressed picture alone.
 pub(super) fn is_amid_compressed_data(bytes: &[u8], at: usize) -> bool {
     let (before, after) = bytes.split_at(at);
-    let sides = [&before[at.saturating_sub(WINDOW)..], &after[..WINDOW.min(after.len())]];
+    let sides = [&before[at.saturating_sub(WINDOW_LEN)..], &after[..WINDOW_LEN.min(after.len())]];
     sides.into_iter().all(|side| BTreeSet::from_iter(side).len() >= MIN_DISTINCT_BYTES)
 }
 
@@ -60,12 +60,22 @@ mod tests {
     fn only_the_trace_of_a_write_makes_an_edit() {
         for key in [&b"a/wedding.mpg"[..], b"a/1.jpg", b"a/notes"] {
             for looks_like_damage in [false, true] {
-                assert_eq!(weigh(WriteTrace::RuledOut, looks_like_damage, key), Finding::Damaged);
-                assert_ne!(weigh(WriteTrace::Unknown, looks_like_damage, key), Finding::Edited);
-                assert_eq!(weigh(WriteTrace::Likely, looks_like_damage, key) == Finding::Edited, !looks_like_damage);
+                assert_eq!(
+                    classify_difference(WriteEvidence::RuledOut, looks_like_damage, key),
+                    RecheckResult::Damaged
+                );
+                assert_ne!(classify_difference(WriteEvidence::Unknown, looks_like_damage, key), RecheckResult::Edited);
+                assert_eq!(
+                    classify_difference(WriteEvidence::Likely, looks_like_damage, key) == RecheckResult::Edited,
+                    !looks_like_damage
+                );
             }
         }
-        assert_eq!(weigh(WriteTrace::Unknown, true, b"safe.hc"), Finding::Altered, "a container must not freeze");
+        assert_eq!(
+            classify_difference(WriteEvidence::Unknown, true, b"safe.hc"),
+            RecheckResult::Altered,
+            "a container must not freeze"
+        );
     }
 
     #[test]
@@ -80,7 +90,7 @@ mod tests {
         let mut picture = [0; 4000];
         blake3::Hasher::new().finalize_xof().fill(&mut picture);
         let file = [&picture[..], &b"<xmp:Rating>3</xmp:Rating>".repeat(10), &picture].concat();
-        assert!((WINDOW..4000 - WINDOW).all(|at| is_amid_compressed_data(&file, at)));
+        assert!((WINDOW_LEN..4000 - WINDOW_LEN).all(|at| is_amid_compressed_data(&file, at)));
         assert!(!(4000..4260).any(|at| is_amid_compressed_data(&file, at)));
     }
 }

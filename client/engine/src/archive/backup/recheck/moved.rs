@@ -2,35 +2,35 @@
 
 use std::time::Duration;
 
-use super::evidence::{WriteTrace, is_mostly_same};
-use super::{Compared, Finding, Rechecks, StoredChunk};
+use super::evidence::{WriteEvidence, is_mostly_same};
+use super::{ChunkComparison, RecheckResult, Rechecker, StoredChunk};
 use crate::archive::backup::stat::is_unmodified;
-use crate::archive::walk::Found;
+use crate::archive::walk::WalkEntry;
 use crate::session::Reader;
 use crate::vault::entry::Entry;
 
-impl Rechecks<'_> {
+impl Rechecker<'_> {
     /// Compares a file with `former`, an entry with the same inode, size and time. Returns `None` if the file should be
     /// treated as a new one.
     pub(in crate::archive::backup) async fn examine_moved(
         &mut self,
         reader: &Reader,
-        found: &Found,
+        found: &WalkEntry,
         former: &Entry,
-    ) -> Option<Finding> {
+    ) -> Option<RecheckResult> {
         if self.is_costly(found) {
             return None;
         }
         let compared = self.compare(reader, found, former, 0, Duration::MAX).await?;
-        if !is_unmodified(found.place(), &found.metadata) {
+        if !is_unmodified(found.read_path(), &found.metadata) {
             return None;
         }
         let finding = match &compared {
-            Compared::SameUntil(end) => return (*end == former.size).then_some(Finding::Same),
-            Compared::BadSector(_) => Finding::Damaged,
-            Compared::Differs { offset, local } => {
+            ChunkComparison::SameUntil(end) => return (*end == former.size).then_some(RecheckResult::Same),
+            ChunkComparison::BadSector(_) => RecheckResult::Damaged,
+            ChunkComparison::Differs { offset, local } => {
                 let Ok(stored) = StoredChunk::read(reader, former, *offset, local.len()).await else {
-                    return Some(Finding::Altered);
+                    return Some(RecheckResult::Altered);
                 };
                 // A file on another disk can have the same metadata by chance.
                 if *offset == 0 && !is_mostly_same(stored.chunk(), local) {
@@ -38,14 +38,14 @@ impl Rechecks<'_> {
                 }
                 let trace = match self.write_trace(found, former) {
                     // Renaming a file sets its change time, as a write does.
-                    WriteTrace::Likely if self.had_rested(former) => WriteTrace::Unknown,
+                    WriteEvidence::Likely if self.was_settled(former) => WriteEvidence::Unknown,
                     trace => trace,
                 };
-                Self::weigh_difference(trace, found, former, &stored, local)
+                Self::classify_chunk(trace, found, former, &stored, local)
             }
         };
-        if finding == Finding::Damaged {
-            self.note_damage(found, former, &compared);
+        if finding == RecheckResult::Damaged {
+            self.record_damage(found, former, &compared);
         }
         Some(finding)
     }

@@ -11,28 +11,28 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::Rounds;
+use super::RestoreDriver;
 use crate::archive::databases;
-use crate::archive::error::{FileError, at};
-use crate::archive::restore::files::Prepared;
-use crate::archive::restore::queue::Job;
+use crate::archive::error::{FileError, write_error};
+use crate::archive::restore::files::PrepareOutcome;
+use crate::archive::restore::queue::RestoreItem;
 use crate::archive::syncer::Syncer;
 use crate::archive::temporary::TempFile;
 use crate::file_group::{COMPANION_SUFFIXES, FileGroup, JOURNAL_SUFFIXES};
 use crate::os::NameBytes;
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 
 /// A database file, or one of its journals.
-pub(super) struct Member {
+pub(super) struct DatabaseMember {
     pub(super) key: Bytes,
     local_path: PathBuf,
     /// `None` if the snapshot lacks it.
     pub(super) entry: Option<Entry>,
 }
 
-impl Member {
-    fn job(&self) -> Option<Job> {
-        Some(Job { key: self.key.clone(), entry: self.entry.clone()?, local_path: self.local_path.clone() })
+impl DatabaseMember {
+    fn job(&self) -> Option<RestoreItem> {
+        Some(RestoreItem { key: self.key.clone(), entry: self.entry.clone()?, local_path: self.local_path.clone() })
     }
 }
 
@@ -40,26 +40,30 @@ impl Member {
 #[derive(Default)]
 struct DatabaseComparison<'m> {
     /// The local members, with the database first.
-    present: Vec<(&'m Member, Metadata)>,
+    present: Vec<(&'m DatabaseMember, Metadata)>,
     /// The paths of the local members that the snapshot lacks, or has with other contents.
     differing: Vec<&'m Path>,
     is_any_missing: bool,
 }
 
-impl Rounds<'_> {
+impl RestoreDriver<'_> {
     /// Returns the journals of a database. The list is empty unless the entry may be a database, and the snapshot or
     /// the target has a journal for it.
-    pub(super) async fn companions(&self, job: &Job) -> Result<Vec<Member>, FileError> {
+    pub(super) async fn companions(&self, job: &RestoreItem) -> Result<Vec<DatabaseMember>, FileError> {
         let mut companions = Vec::new();
-        if job.entry.kind != Kind::File || !databases::may_be_one(job.entry.size) {
+        if job.entry.kind != EntryKind::File || !databases::may_be_database(job.entry.size) {
             return Ok(companions);
         }
         for suffix in COMPANION_SUFFIXES {
-            let key = databases::key_of(&job.key, suffix);
-            let entry = self.reader.get(&key).await?.filter(|entry| entry.kind == Kind::File);
-            companions.push(Member { key, local_path: databases::path_of(&job.local_path, suffix), entry });
+            let key = databases::key_with_suffix(&job.key, suffix);
+            let entry = self.reader.get(&key).await?.filter(|entry| entry.kind == EntryKind::File);
+            companions.push(DatabaseMember {
+                key,
+                local_path: databases::path_with_suffix(&job.local_path, suffix),
+                entry,
+            });
         }
-        let is_local = |suffix: &&str| local_file(&databases::path_of(&job.local_path, suffix)).is_some();
+        let is_local = |suffix: &&str| local_file(&databases::path_with_suffix(&job.local_path, suffix)).is_some();
         if companions.iter().all(|member| member.entry.is_none()) && !JOURNAL_SUFFIXES.iter().any(is_local) {
             companions.clear();
         }
@@ -67,12 +71,12 @@ impl Rounds<'_> {
     }
 
     /// Refuses to change a journal of a local database that is not being restored with it.
-    pub(super) async fn check_lone_journal(&self, job: &Job) -> Result<(), FileError> {
+    pub(super) async fn check_lone_journal(&self, job: &RestoreItem) -> Result<(), FileError> {
         let local_path = job.local_path.as_os_str().as_bytes();
         let database = COMPANION_SUFFIXES.iter().find_map(|suffix| local_path.strip_suffix(suffix.as_bytes()));
         if !self.is_recovery
-            && database.is_some_and(|database| databases::has_header(Path::new(&OsStr::from_bytes(database))))
-            && !self.files.is_there(&job.entry, &job.local_path).await?
+            && database.is_some_and(|database| databases::has_sqlite_header(Path::new(&OsStr::from_bytes(database))))
+            && !self.files.has_content(&job.entry, &job.local_path).await?
         {
             let problem = "belongs to a database, which is only restored together with its journals: name the \
                            database, or restore to another place";
@@ -82,34 +86,34 @@ impl Rounds<'_> {
     }
 
     /// Creates an entry, with its journals if it is a database. No other file may be waiting to be renamed.
-    pub(super) async fn make_with_companions(&mut self, job: &Job) -> Result<Prepared, FileError> {
+    pub(super) async fn make_with_companions(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         let mut members = self.companions(job).await?;
         if members.is_empty() {
             return self.files.make(job).await;
         }
         members.insert(
             0,
-            Member { key: job.key.clone(), local_path: job.local_path.clone(), entry: Some(job.entry.clone()) },
+            DatabaseMember { key: job.key.clone(), local_path: job.local_path.clone(), entry: Some(job.entry.clone()) },
         );
         let group = FileGroup::Database(job.key.clone());
         let comparison = self.compare_database(&group, &members).await?;
         if comparison.differing.is_empty() {
             return self.complete_database(&group, &members, comparison.is_any_missing).await;
         }
-        if !comparison.differing.iter().all(|local_path| self.files.replacing().allows(local_path)) {
+        if !comparison.differing.iter().all(|local_path| self.files.replace_policy().allows(local_path)) {
             for entry in members.iter().filter_map(|member| member.entry.as_ref()) {
                 self.files.count_kept(entry);
             }
-            return Ok(Prepared::Kept);
+            return Ok(PrepareOutcome::Kept);
         }
         self.replace_database(&members, &comparison).await?;
-        Ok(Prepared::Done)
+        Ok(PrepareOutcome::Done)
     }
 
     async fn compare_database<'m>(
         &self,
         group: &FileGroup,
-        members: &'m [Member],
+        members: &'m [DatabaseMember],
     ) -> Result<DatabaseComparison<'m>, FileError> {
         let mut comparison = DatabaseComparison::default();
         for member in members {
@@ -128,7 +132,7 @@ impl Rounds<'_> {
                 continue;
             };
             let is_same = match incoming {
-                Some(entry) => self.files.is_as_it_was(entry, &member.local_path).await?,
+                Some(entry) => self.files.matches_entry(entry, &member.local_path).await?,
                 None => false,
             };
             if !is_same {
@@ -137,7 +141,7 @@ impl Rounds<'_> {
             comparison.present.push((member, existing));
         }
         // An empty local journal is not a change, but it must still be replaced if the snapshot has a real one.
-        let lacks_contents = |member: &&Member| {
+        let lacks_contents = |member: &&DatabaseMember| {
             member.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&member.key, entry.size))
                 && local_file(&member.local_path).is_some_and(|existing| existing.len() == 0)
         };
@@ -153,55 +157,55 @@ impl Rounds<'_> {
     async fn complete_database(
         &mut self,
         group: &FileGroup,
-        members: &[Member],
+        members: &[DatabaseMember],
         is_any_missing: bool,
-    ) -> Result<Prepared, FileError> {
-        for job in members.iter().filter_map(Member::job) {
+    ) -> Result<PrepareOutcome, FileError> {
+        for job in members.iter().filter_map(DatabaseMember::job) {
             let is_trace = group.is_reader_trace(&job.key, job.entry.size);
             let is_present = job.local_path.symlink_metadata().is_ok();
             if is_trace && (is_present || !is_any_missing) {
                 self.files.count_same(&job.entry);
             } else if is_present {
                 self.files.accept(&job).await?;
-            } else if self.files.make(&job).await? == Prepared::Kept {
-                return Ok(Prepared::Kept);
+            } else if self.files.make(&job).await? == PrepareOutcome::Kept {
+                return Ok(PrepareOutcome::Kept);
             }
         }
-        self.files.collect(true).await?.pop().map_or(Ok(Prepared::Done), |(_, other)| other)
+        self.files.collect(true).await?.pop().map_or(Ok(PrepareOutcome::Done), |(_, other)| other)
     }
 
     /// Downloads all members, and then swaps them for the local ones.
     async fn replace_database(
         &mut self,
-        members: &[Member],
+        members: &[DatabaseMember],
         comparison: &DatabaseComparison<'_>,
     ) -> Result<(), FileError> {
         for (member, existing) in &comparison.present {
-            if !self.files.examine(&member.key, &member.local_path, existing).await {
+            if !self.files.check_replaceable(&member.key, &member.local_path, existing).await {
                 break;
             }
         }
         let database = &members[0];
-        let jobs = Vec::from_iter(members.iter().rev().filter_map(Member::job));
+        let jobs = Vec::from_iter(members.iter().rev().filter_map(DatabaseMember::job));
         let mut names = Vec::new();
         if !self.options.dry_run {
             let mut syncer = Syncer::default();
             for job in &jobs {
                 let TempFile { file, name } = self.files.fetch(job, None).await?;
-                syncer.add(file).map_err(at(&job.local_path))?;
+                syncer.add(file).map_err(write_error(&job.local_path))?;
                 names.push(name);
             }
-            syncer.sync().map_err(at(&database.local_path))?;
+            syncer.sync().map_err(write_error(&database.local_path))?;
         }
 
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
         let moved_to = self.remove_database(members)?;
-        self.files.replaces(&database.local_path, moved_to.as_deref());
+        self.files.count_replaced(&database.local_path, moved_to.as_deref());
         for (job, name) in jobs.iter().zip(names) {
-            name.rename(&job.local_path).map_err(at(&job.local_path))?;
+            name.rename(&job.local_path).map_err(write_error(&job.local_path))?;
         }
         if !self.options.dry_run {
-            Syncer::default().sync_way_to(&database.local_path).map_err(at(&database.local_path))?;
+            Syncer::default().sync_with_ancestors(&database.local_path).map_err(write_error(&database.local_path))?;
         }
         for job in jobs {
             self.files.count_created(job);
@@ -210,22 +214,22 @@ impl Rounds<'_> {
     }
 
     /// Moves all local members aside, or deletes them if nothing is lost by that. Returns the database's new path.
-    fn remove_database(&self, members: &[Member]) -> Result<Option<PathBuf>, FileError> {
+    fn remove_database(&self, members: &[DatabaseMember]) -> Result<Option<PathBuf>, FileError> {
         let database = &members[0];
         let group = FileGroup::Database(database.key.clone());
-        let is_significant = |member: &&Member| {
+        let is_significant = |member: &&DatabaseMember| {
             local_file(&member.local_path).is_some_and(|existing| !group.is_reader_trace(&member.key, existing.len()))
         };
         let significant = members.iter().filter(is_significant).map(|member| member.local_path.as_path());
-        if let Some(displacer) = self.files.replacing().displacer_for(significant) {
+        if let Some(displacer) = self.files.replace_policy().displacer_for(significant) {
             return displacer
                 .move_aside(&database.local_path, &COMPANION_SUFFIXES)
                 .map(Some)
-                .map_err(at(&database.local_path));
+                .map_err(write_error(&database.local_path));
         }
         if !self.options.dry_run {
             for member in members.iter().filter(|member| local_file(&member.local_path).is_some()) {
-                fs::remove_file(&member.local_path).map_err(at(&member.local_path))?;
+                fs::remove_file(&member.local_path).map_err(write_error(&member.local_path))?;
             }
         }
         Ok(None)

@@ -9,21 +9,21 @@ use std::{fs, io};
 
 use bytes::Bytes;
 
-use super::{Rounds, Wanted};
-use crate::archive::error::{FileError, at};
+use super::{RestoreDriver, Wanted};
+use crate::archive::error::{FileError, write_error};
 use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::Event;
-use crate::archive::restore::queue::Job;
-use crate::archive::restore::replacing::Replacing;
+use crate::archive::restore::queue::RestoreItem;
+use crate::archive::restore::replacing::ReplacePolicy;
 use crate::archive::restore::{Restore, RestoreOptions, RestoreStats};
 use crate::archive::syncer::Syncer;
 use crate::archive::temporary::{self, TempFolder};
 use crate::file_group::{FileGroup, REPOSITORY_HEAD, is_repository_name};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::entry::{Content, Entry, EntryKind};
 
 /// The repository that the scan is currently in.
-pub(super) struct Repository {
+pub(super) struct CurrentRepository {
     group: FileGroup,
     /// Whether the repository's folder itself is selected, and not only something in it.
     is_selected: bool,
@@ -46,9 +46,9 @@ enum RepositoryRestorePlan {
     Refuse,
 }
 
-impl Rounds<'_> {
+impl RestoreDriver<'_> {
     /// Handles an entry that belongs to an existing local repository. Returns false if it must be restored normally.
-    pub(super) async fn take_in_repository(
+    pub(super) async fn handle_repository_entry(
         &mut self,
         key: &Bytes,
         entry: &Entry,
@@ -59,13 +59,13 @@ impl Rounds<'_> {
             return Ok(false);
         }
         let Some(plan) = self.plan_for(key, entry, wanted).await? else { return Ok(false) };
-        let Some(Repository { group, local, .. }) = &self.repository else { return Ok(false) };
+        let Some(CurrentRepository { group, local, .. }) = &self.repository else { return Ok(false) };
         // An old lock file would block Git, so such a file is added to a local repository only if the user named it.
         let skips_trace = group.is_reader_trace(key, entry.size) && !self.named.contains(key);
         match plan {
             RepositoryRestorePlan::Create => return Ok(false),
             RepositoryRestorePlan::Complete if !skips_trace => return Ok(false),
-            _ if entry.kind == Kind::Dir => {}
+            _ if entry.kind == EntryKind::Dir => {}
             RepositoryRestorePlan::Replace if self.options.dry_run => {
                 self.files.stats.files += 1;
                 self.files.stats.bytes += entry.size;
@@ -74,8 +74,8 @@ impl Rounds<'_> {
             _ if wanted == Wanted::No => {}
             RepositoryRestorePlan::Complete => self.files.count_same(entry),
             RepositoryRestorePlan::Keep => self.files.count_kept(entry),
-            RepositoryRestorePlan::Refuse => match local.places.get(key) {
-                Some(local_path) if self.files.is_as_it_was(entry, local_path).await? => self.files.count_same(entry),
+            RepositoryRestorePlan::Refuse => match local.paths.get(key) {
+                Some(local_path) if self.files.matches_entry(entry, local_path).await? => self.files.count_same(entry),
                 _ if skips_trace => self.files.count_same(entry),
                 _ => {
                     let why = "the Git repository here differs from the stored one, and is only replaced as a whole: \
@@ -88,12 +88,13 @@ impl Rounds<'_> {
     }
 
     /// Returns whether the comparison of its repository has already found this entry on the disk.
-    pub(super) fn is_verified(&self, Job { key, entry, .. }: &Job) -> bool {
-        let Some(Repository { group, plan: Some(RepositoryRestorePlan::Complete), local, .. }) = &self.repository
+    pub(super) fn is_verified(&self, RestoreItem { key, entry, .. }: &RestoreItem) -> bool {
+        let Some(CurrentRepository { group, plan: Some(RepositoryRestorePlan::Complete), local, .. }) =
+            &self.repository
         else {
             return false;
         };
-        local.places.contains_key(key) && group.is_significant(key, entry.size)
+        local.paths.contains_key(key) && group.is_significant(key, entry.size)
     }
 
     /// Returns the outermost repository that contains a key. A `NAME.git` folder counts only if the snapshot has a
@@ -133,13 +134,13 @@ impl Rounds<'_> {
         let mut repository = self.repository.take().filter(|last| last.group == group).unwrap_or_else(|| {
             let is_selected = if *key == root {
                 // A backup of something inside a repository has the folder, but not the rest of it.
-                !Attributes::of(entry).is_ok_and(|attributes| attributes.above)
+                !Attributes::of(entry).is_ok_and(|attributes| attributes.is_ancestor_only)
             } else {
                 // The folder has no entry of its own.
                 self.named.iter().any(|named| root.starts_with(named))
             };
             let is_selected = is_selected && wanted == Wanted::Yes;
-            Repository { group, is_selected, plan: None, local: LocalRepository::default() }
+            CurrentRepository { group, is_selected, plan: None, local: LocalRepository::default() }
         });
         let mut planned = Ok(());
         if repository.plan.is_none() && wanted != Wanted::No {
@@ -150,25 +151,25 @@ impl Rounds<'_> {
         planned.map(|()| plan)
     }
 
-    async fn make_plan(&mut self, repository: &mut Repository, entry: Entry) -> Result<(), FileError> {
+    async fn make_plan(&mut self, repository: &mut CurrentRepository, entry: Entry) -> Result<(), FileError> {
         let key = repository.group.root().clone();
-        let local_path = match self.places.above_target(&key) {
+        let local_path = match self.target.above_target(&key) {
             Some(local_path) => local_path,
-            None => self.place_of(&key).await?,
+            None => self.local_path_of(&key).await?,
         };
         // If it is restored under a name that is not a repository's, it is an ordinary folder.
         if local_path.file_name().is_some_and(|name| is_repository_name(name.as_encoded_bytes())) {
             repository.local = LocalRepository::list(&repository.group, &local_path);
         }
         let local = &repository.local;
-        let plan = if local.places.is_empty() && !local.is_incomplete {
+        let plan = if local.paths.is_empty() && !local.is_incomplete {
             RepositoryRestorePlan::Create
         } else if self.has_all_of(&repository.group, local).await? {
             RepositoryRestorePlan::Complete
         } else if self.options.keep {
             RepositoryRestorePlan::Keep
         } else if repository.is_selected {
-            self.deferred.repositories.push(Job { key, entry, local_path });
+            self.deferred.repositories.push(RestoreItem { key, entry, local_path });
             RepositoryRestorePlan::Replace
         } else {
             RepositoryRestorePlan::Refuse
@@ -182,8 +183,8 @@ impl Rounds<'_> {
         for (key, local_path) in local.significant(group) {
             tokio::task::consume_budget().await;
             let is_same = match self.reader.get(key).await {
-                Ok(Some(entry)) if matches!(entry.kind, Kind::File | Kind::Symlink) => {
-                    self.files.is_as_it_was(&entry, local_path).await
+                Ok(Some(entry)) if matches!(entry.kind, EntryKind::File | EntryKind::Symlink) => {
+                    self.files.matches_entry(&entry, local_path).await
                 }
                 Ok(_) => Ok(false),
                 Err(error) => Err(error.into()),
@@ -198,14 +199,14 @@ impl Rounds<'_> {
     }
 
     /// Replaces a local repository with the snapshot's. On failure, the local one is unchanged.
-    pub(super) async fn replace_repository(&mut self, job: &Job) -> Result<(), FileError> {
-        let Job { key, local_path, .. } = job;
-        self.places.check(local_path)?;
+    pub(super) async fn replace_repository(&mut self, job: &RestoreItem) -> Result<(), FileError> {
+        let RestoreItem { key, local_path, .. } = job;
+        self.target.check(local_path)?;
         let group = FileGroup::Repository(key.clone());
         let local = LocalRepository::list(&group, local_path);
-        for (key, member) in &local.places {
+        for (key, member) in &local.paths {
             let Ok(existing) = fs::symlink_metadata(member) else { continue };
-            if !self.files.examine(key, member, &existing).await {
+            if !self.files.check_replaceable(key, member, &existing).await {
                 break;
             }
         }
@@ -215,19 +216,19 @@ impl Rounds<'_> {
 
         // A restore that was killed may have left a whole repository.
         if let Some(parent) = local_path.parent() {
-            temporary::clear(parent);
+            temporary::remove_stale(parent);
         }
         let staged = TempFolder::beside(local_path, "new");
-        self.files.is_keeping_both |= matches!(self.files.replacing(), Replacing::Safely { .. });
+        self.files.is_keeping_both |= matches!(self.files.replace_policy(), ReplacePolicy::Safely { .. });
         let stats = self.stage_repository(job, &local, &staged.path).await?;
 
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
         let discarded = TempFolder::beside(local_path, "old");
         if !self.displace_repository(&group, local_path)? && local_path.symlink_metadata().is_ok() {
-            fs::rename(local_path, &discarded.path).map_err(at(local_path))?;
+            fs::rename(local_path, &discarded.path).map_err(write_error(local_path))?;
         }
-        fs::rename(&staged.path, local_path).map_err(at(local_path))?;
-        Syncer::default().sync_way_to(local_path).map_err(at(local_path))?;
+        fs::rename(&staged.path, local_path).map_err(write_error(local_path))?;
+        Syncer::default().sync_with_ancestors(local_path).map_err(write_error(local_path))?;
 
         self.files.stats.files += stats.files + stats.same;
         self.files.stats.bytes += stats.bytes;
@@ -242,20 +243,22 @@ impl Rounds<'_> {
     fn displace_repository(&mut self, group: &FileGroup, local_path: &Path) -> Result<bool, FileError> {
         // Git may have written to it since it was examined.
         let local = LocalRepository::list(group, local_path);
-        let displacer = match self.files.replacing() {
-            Replacing::Safely { displacer, .. } if local.is_incomplete => Some(displacer),
-            replacing => replacing.displacer_for(local.places.values().map(PathBuf::as_path)),
+        let displacer = match self.files.replace_policy() {
+            ReplacePolicy::Safely { displacer, .. } if local.is_incomplete => Some(displacer),
+            replacing => replacing.displacer_for(local.paths.values().map(PathBuf::as_path)),
         };
-        let moved_to =
-            displacer.map(|displacer| displacer.move_aside(local_path, &[])).transpose().map_err(at(local_path))?;
-        self.files.replaces(local_path, moved_to.as_deref());
+        let moved_to = displacer
+            .map(|displacer| displacer.move_aside(local_path, &[]))
+            .transpose()
+            .map_err(write_error(local_path))?;
+        self.files.count_replaced(local_path, moved_to.as_deref());
         Ok(moved_to.is_some())
     }
 
     /// Restores the whole repository into the folder `staged`, ignoring any patterns.
     async fn stage_repository(
         &mut self,
-        Job { key, entry, local_path }: &Job,
+        RestoreItem { key, entry, local_path }: &RestoreItem,
         local: &LocalRepository,
         staged: &Path,
     ) -> Result<RestoreStats, FileError> {
@@ -271,11 +274,11 @@ impl Rounds<'_> {
             options.wait = std::time::Duration::ZERO;
         }
         let restore = Restore { session: self.session, reader: self.reader, home: self.home, options, reporter };
-        let mut rounds = Rounds::new(restore, key.clone(), staged, false, &self.displaced_guard.displacer);
+        let mut rounds = RestoreDriver::new(restore, key.clone(), staged, false, &self.displaced_guard.displacer);
         rounds.displaced_guard.is_due = false;
         rounds.seeds = Some(local);
         let whole = [(key.clone(), entry.clone())];
-        let stats = rounds.all(&whole, &|_, _| Wanted::Yes).await.map_err(|error| error.source)?;
+        let stats = rounds.restore_all(&whole, &|_, _| Wanted::Yes).await.map_err(|error| error.source)?;
         if stats.left_out > 0 {
             self.files.stats.left_out += stats.left_out;
             self.files.stats.waiting += stats.waiting;
@@ -288,12 +291,12 @@ impl Rounds<'_> {
 
     /// While a repository is staged, copies the local version of a member there if it has the right size. The restore
     /// then compares that copy, and downloads only what differs.
-    pub(super) fn seed(&self, Job { key, entry, local_path }: &Job) {
-        let Some(source) = self.seeds.and_then(|local| local.places.get(key)) else { return };
-        if entry.kind != Kind::File || matches!(entry.content, Content::Inline(_)) {
+    pub(super) fn seed(&self, RestoreItem { key, entry, local_path }: &RestoreItem) {
+        let Some(source) = self.seeds.and_then(|local| local.paths.get(key)) else { return };
+        if entry.kind != EntryKind::File || matches!(entry.content, Content::Inline(_)) {
             return;
         }
-        if let Some(mut source) = temporary::older(source)
+        if let Some(mut source) = temporary::open_for_reuse(source)
             && source.metadata().is_ok_and(|it| it.len() == entry.size)
             && let Ok(mut copy) = potluck_sys::os::private_file().write(true).create_new(true).open(local_path)
         {

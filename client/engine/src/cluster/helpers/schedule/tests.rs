@@ -8,7 +8,7 @@ const STEP: Duration = Duration::from_millis(50);
 
 /// A stripe in the model: the bytes that remain on its current link, and its helper.
 struct Moving {
-    ticket: Ticket,
+    ticket: UploadTicket,
     left: Option<f64>,
     helper: Option<usize>,
     is_handed_over: bool,
@@ -21,18 +21,18 @@ fn node(number: usize) -> NodeId {
 
 /// Returns the time for `stripes` of 2+2 over 20 Mbit/s, as a fraction of the time for sending them directly.
 fn time_relative_to_direct(stripes: usize, helpers: &[f64]) -> f64 {
-    let offer = |number| Offer { node: node(number), shards: 2, round_trip: Duration::from_millis(40) };
+    let offer = |number| HelperOffer { node: node(number), shards: 2, round_trip: Duration::from_millis(40) };
     let offers = Vec::from_iter((0..helpers.len()).map(offer));
     let began = Instant::now();
     let mut schedule = WriteSchedule::default();
     let mut all = Vec::<Moving>::new();
     let mut now = began;
     let mut made = 0;
-    let load = |is_followed| StripeLoad { data: 2 * SHARD, shard: SHARD, far: 3, is_followed };
+    let load = |has_more_stripes| StripeLoad { data: 2 * SHARD, shard: SHARD, remote_shards: 3, has_more_stripes };
     while made < stripes || !all.is_empty() {
         if made < stripes && all.len() < 6 && all.iter().filter(|it| !it.is_handed_over).count() < 3 {
             made += 1;
-            let ticket = schedule.arrive(load(made < stripes), now);
+            let ticket = schedule.add(load(made < stripes), now);
             all.push(Moving { ticket, left: None, helper: None, is_handed_over: false, until: None });
         }
         now += STEP;
@@ -40,8 +40,8 @@ fn time_relative_to_direct(stripes: usize, helpers: &[f64]) -> f64 {
         let lines = Vec::from_iter(all.iter().filter_map(line_of));
         all.retain_mut(|it| {
             let Some((left, line)) = it.left.zip(line_of(it)) else {
-                if schedule.may_leave(it.ticket, &offers, now) {
-                    it.helper = schedule.route(it.ticket, &offers, now).map(|node| node.0[0].into());
+                if schedule.may_start(it.ticket, &offers, now) {
+                    it.helper = schedule.start(it.ticket, &offers, now).map(|node| node.0[0].into());
                     it.left = Some((SHARD * if it.helper.is_some() { 2 } else { 3 }) as f64);
                 }
                 return true;
@@ -49,17 +49,17 @@ fn time_relative_to_direct(stripes: usize, helpers: &[f64]) -> f64 {
             let sharers = lines.iter().filter(|other| **other == line).count() as f64;
             let left = left - line.map_or(20.0, |helper| helpers[helper]) * MBIT * STEP.as_secs_f64() / sharers;
             it.left = Some(left);
-            if line.is_some() && left > 0.0 && (it.until < Some(now) || schedule.recalls(it.ticket, now)) {
-                schedule.helped(it.ticket, 2, now);
+            if line.is_some() && left > 0.0 && (it.until < Some(now) || schedule.should_recall(it.ticket, now)) {
+                schedule.on_helper_finished(it.ticket, 2, now);
                 (it.left, it.helper) = (Some(2.0 * SHARD as f64), None);
             } else if left <= 0.0 && line.is_none() && it.helper.is_some() {
-                schedule.left(it.ticket, now);
+                schedule.on_uploaded(it.ticket, now);
                 (it.left, it.is_handed_over) = (Some(2.0 * SHARD as f64), true);
                 it.until = Some(now + schedule.time_limit(&load(true)));
             } else if left <= 0.0 {
-                schedule.left(it.ticket, now);
-                schedule.helped(it.ticket, 0, now);
-                schedule.forget(it.ticket, now);
+                schedule.on_uploaded(it.ticket, now);
+                schedule.on_helper_finished(it.ticket, 0, now);
+                schedule.remove(it.ticket, now);
                 return false;
             }
             true
@@ -98,25 +98,25 @@ fn a_short_job_goes_directly() {
 fn measured(load: StripeLoad) -> (WriteSchedule, Instant) {
     let mut schedule = WriteSchedule::default();
     let began = Instant::now();
-    let ticket = schedule.arrive(load, began);
-    let now = began + Duration::from_secs_f64(load.direct() as f64 / 2.5e6);
-    schedule.route(ticket, &[], began);
-    schedule.left(ticket, now);
-    schedule.forget(ticket, now);
+    let ticket = schedule.add(load, began);
+    let now = began + Duration::from_secs_f64(load.direct_bytes() as f64 / 2.5e6);
+    schedule.start(ticket, &[], began);
+    schedule.on_uploaded(ticket, now);
+    schedule.remove(ticket, now);
     (schedule, now)
 }
 
 #[test]
 fn a_helper_backs_off_exponentially_and_only_for_its_own_faults() {
-    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
+    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, remote_shards: 3, has_more_stripes: true };
     let (mut schedule, now) = measured(load);
-    let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
+    let offers = [HelperOffer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
     let mut helps = |now, missing| {
-        let before = schedule.arrive(load, now);
-        let ticket = schedule.arrive(load, now);
-        let helper = schedule.route(ticket, &offers, now);
-        schedule.helped(ticket, missing, now);
-        [before, ticket].into_iter().for_each(|ticket| schedule.forget(ticket, now));
+        let before = schedule.add(load, now);
+        let ticket = schedule.add(load, now);
+        let helper = schedule.start(ticket, &offers, now);
+        schedule.on_helper_finished(ticket, missing, now);
+        [before, ticket].into_iter().for_each(|ticket| schedule.remove(ticket, now));
         helper.is_some()
     };
     assert_eq!([helps(now, 1), helps(now, 2), helps(now + FAILURE_BACKOFF / 2, 0)], [true, true, false]);
@@ -128,27 +128,27 @@ fn a_helper_backs_off_exponentially_and_only_for_its_own_faults() {
 
 #[test]
 fn a_slow_handover_is_the_helpers_fault_only_if_a_later_stripe_was_faster() {
-    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
-    let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
+    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, remote_shards: 3, has_more_stripes: true };
+    let offers = [HelperOffer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
     for is_overtaken in [false, true] {
         let (mut schedule, now) = measured(load);
-        let [ticket, later] = [(); 2].map(|()| schedule.arrive(load, now));
-        assert_eq!([schedule.route(ticket, &offers, now), schedule.route(later, &[], now)], [Some(node(0)), None]);
+        let [ticket, later] = [(); 2].map(|()| schedule.add(load, now));
+        assert_eq!([schedule.start(ticket, &offers, now), schedule.start(later, &[], now)], [Some(node(0)), None]);
         if is_overtaken {
-            schedule.left(later, now + Duration::from_secs(8));
+            schedule.on_uploaded(later, now + Duration::from_secs(8));
         }
         let end = now + Duration::from_secs(15);
-        schedule.left(ticket, end);
+        schedule.on_uploaded(ticket, end);
         assert_eq!(schedule.is_useful(&offers[0], &load, end), !is_overtaken);
     }
 }
 
 #[test]
 fn a_far_helper_saves_nothing_on_a_short_stripe() {
-    let load = StripeLoad { data: 2 * SHARD / 10, shard: SHARD / 10, far: 3, is_followed: true };
+    let load = StripeLoad { data: 2 * SHARD / 10, shard: SHARD / 10, remote_shards: 3, has_more_stripes: true };
     let (mut schedule, now) = measured(load);
-    let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::from_millis(200) }];
-    let tickets = [(); 2].map(|()| schedule.arrive(load, now));
-    assert!(tickets.iter().all(|ticket| schedule.may_leave(*ticket, &offers, now)));
-    assert_eq!(schedule.route(tickets[1], &offers, now), None);
+    let offers = [HelperOffer { node: node(0), shards: 2, round_trip: Duration::from_millis(200) }];
+    let tickets = [(); 2].map(|()| schedule.add(load, now));
+    assert!(tickets.iter().all(|ticket| schedule.may_start(*ticket, &offers, now)));
+    assert_eq!(schedule.start(tickets[1], &offers, now), None);
 }

@@ -12,10 +12,10 @@ use std::time::Duration;
 use potluck_proto::head::{Causality, SignedHead};
 use potluck_proto::id::{HeadId, StripeId};
 
-use crate::copy::{CopyError, Sources};
-use crate::session::copies::update::UpdateError;
+use crate::copy::{CopyError, FolderSources};
+use crate::session::copies::update::CopyUpdateError;
 use crate::session::error::{is_loss, unless_lost};
-use crate::session::read::traversal::{Broken, Traversal, Visit, Whose, mark_node};
+use crate::session::read::traversal::{Traversal, TreeLabel, UnreadablePart, Visit, node_fingerprint};
 use crate::session::{Session, State};
 use crate::vault::tree::Subtree;
 use crate::{dates, human};
@@ -40,10 +40,10 @@ struct MissingData {
 }
 
 impl MissingData {
-    fn add(&mut self, broken: &Broken) {
+    fn add(&mut self, broken: &UnreadablePart) {
         // An unknown format is not a loss, and no reason to read older files.
-        if is_loss(&broken.why) {
-            let count = if broken.whose == Whose::Snapshots { &mut self.snapshots } else { &mut self.files };
+        if is_loss(&broken.error) {
+            let count = if broken.tree == TreeLabel::Snapshots { &mut self.snapshots } else { &mut self.files };
             *count = count.saturating_add(broken.entries.max(1));
         }
     }
@@ -68,7 +68,7 @@ impl MissingData {
 struct StateOutline {
     time_ms: u64,
     state: State,
-    parts: Vec<(Whose, Subtree)>,
+    parts: Vec<(TreeLabel, Subtree)>,
     /// What is missing above the parts.
     shortfall: MissingData,
 }
@@ -76,7 +76,7 @@ struct StateOutline {
 /// Iterates over the copies' states, from the newest to the oldest.
 struct StateSearch<'a> {
     session: &'a Session,
-    sources: &'a Arc<Sources>,
+    sources: &'a Arc<FolderSources>,
     /// The times of the states that have not been tried yet.
     times: BTreeSet<u64>,
     /// The heads of the last state that was tried.
@@ -84,9 +84,12 @@ struct StateSearch<'a> {
 }
 
 /// Points the sources at their last complete state. Returns a warning if that is not the newest.
-pub(super) async fn choose_state(session: &Session, sources: &Arc<Sources>) -> Result<Option<String>, UpdateError> {
+pub(super) async fn choose_state(
+    session: &Session,
+    sources: &Arc<FolderSources>,
+) -> Result<Option<String>, CopyUpdateError> {
     let mut search = StateSearch { session, sources, times: BTreeSet::new(), heads: Vec::new() };
-    search.times = search.on_disk(Sources::times).await?;
+    search.times = search.on_disk(FolderSources::times).await?;
     if search.times.len() <= 1 {
         return Ok(None);
     }
@@ -98,7 +101,7 @@ pub(super) async fn choose_state(session: &Session, sources: &Arc<Sources>) -> R
         // No state can be opened. The command will then report what is missing from the newest.
         None => newest_ms,
     };
-    search.on_disk(move |sources| sources.go_to(chosen_ms)).await?;
+    search.on_disk(move |sources| sources.select_time(chosen_ms)).await?;
     if chosen_ms == newest_ms {
         return Ok(None);
     }
@@ -119,11 +122,11 @@ pub(super) async fn choose_state(session: &Session, sources: &Arc<Sources>) -> R
 
 impl StateSearch<'_> {
     /// Returns the time of the state to read: that of `newest`, or of one of the remaining states.
-    async fn best_from(&mut self, newest: StateOutline) -> Result<u64, UpdateError> {
+    async fn best_from(&mut self, newest: StateOutline) -> Result<u64, CopyUpdateError> {
         let mut best_ms = newest.time_ms;
         let Some(mut earlier) = self.next().await? else { return Ok(best_ms) };
         // Nearly every copy is complete. Checking only what has changed saves each command a walk of the whole vault.
-        let known = earlier.parts.iter().map(|(_, part)| mark_node(part)).collect();
+        let known = earlier.parts.iter().map(|(_, part)| node_fingerprint(part)).collect();
         if self.shortfall(&newest, &known).await?.is_empty() {
             return Ok(best_ms);
         }
@@ -148,9 +151,9 @@ impl StateSearch<'_> {
     }
 
     /// Returns the next older state that has different heads and can be opened.
-    async fn next(&mut self) -> Result<Option<StateOutline>, UpdateError> {
+    async fn next(&mut self) -> Result<Option<StateOutline>, CopyUpdateError> {
         while let Some(time_ms) = self.times.pop_last() {
-            self.on_disk(move |sources| sources.go_to(time_ms)).await?;
+            self.on_disk(move |sources| sources.select_time(time_ms)).await?;
             let read = self.session.history().read_heads().await?;
             if read.heads.is_empty() || read.heads == self.heads {
                 continue;
@@ -172,9 +175,9 @@ impl StateSearch<'_> {
         let mut shortfall = MissingData { heads, ..MissingData::default() };
         let reader = self.session.reader(&state);
         let mut upper =
-            Traversal::of(&self.session.inner.keys, state.root.clone(), state.snapshots.clone()).above_parts();
+            Traversal::of(&self.session.inner.keys, state.root.clone(), state.snapshots.clone()).collecting_parts();
         while let Some(visit) = upper.next(&reader).await {
-            if let Visit::Wrong(broken) = visit {
+            if let Visit::Unreadable(broken) = visit {
                 shortfall.add(&broken);
             }
         }
@@ -182,8 +185,8 @@ impl StateSearch<'_> {
     }
 
     /// Returns what is missing from a state, ignoring the parts whose fingerprints are in `skipped`.
-    async fn shortfall(&self, outline: &StateOutline, skipped: &HashSet<u128>) -> Result<MissingData, UpdateError> {
-        let parts = outline.parts.iter().filter(|(_, part)| !skipped.contains(&mark_node(part)));
+    async fn shortfall(&self, outline: &StateOutline, skipped: &HashSet<u128>) -> Result<MissingData, CopyUpdateError> {
+        let parts = outline.parts.iter().filter(|(_, part)| !skipped.contains(&node_fingerprint(part)));
         let trees = Vec::from_iter(parts.map(|(whose, part)| (whose.clone(), Some(part.clone()))));
         let survey = self.session.reader(&outline.state).survey(trees).await;
         let mut shortfall = outline.shortfall.clone();
@@ -204,10 +207,10 @@ impl StateSearch<'_> {
 
     async fn on_disk<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&Sources) -> Result<T, CopyError> + Send + 'static,
-    ) -> Result<T, UpdateError> {
+        ask: impl FnOnce(&FolderSources) -> Result<T, CopyError> + Send + 'static,
+    ) -> Result<T, CopyUpdateError> {
         let sources = self.sources.clone();
         let answer = tokio::time::timeout(QUERY_TIMEOUT, self.session.blocking(move || ask(&sources))).await;
-        Ok(answer.map_err(|_| CopyError::Silent)???)
+        Ok(answer.map_err(|_| CopyError::SourceUnresponsive)???)
     }
 }

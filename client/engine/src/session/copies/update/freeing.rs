@@ -5,35 +5,36 @@ use std::collections::BTreeSet;
 use futures_util::StreamExt;
 use potluck_proto::id::StripeId;
 
-use super::{PASS_DEADLINE, Update, UpdateError};
+use super::{CopyUpdate, CopyUpdateError, PASS_TIMEOUT};
 use crate::copy::CopyError;
-use crate::local::copies::Copies;
+use crate::local::copies::RegisteredCopies;
 use crate::session::SessionError;
 
 /// The space that a stripe's file needs besides its data: its header, and the slack of an exFAT allocation unit.
 const STRIPE_FILE_OVERHEAD: u64 = 132 << 10;
 
-impl Update<'_> {
+impl CopyUpdate<'_> {
     /// Deletes the earlier states and, if the `wanted` stripes still do not fit, also the `unneeded` stripes of the
     /// last state. Returns the deleted stripes. Deletes nothing if even that would not free enough space.
-    pub(super) async fn free(
+    pub(super) async fn free_space(
         &self,
         wanted: BTreeSet<StripeId>,
         mut unneeded: BTreeSet<StripeId>,
-    ) -> Result<Vec<StripeId>, UpdateError> {
+    ) -> Result<Vec<StripeId>, CopyUpdateError> {
         let mut bytes = STRIPE_FILE_OVERHEAD;
         let mut headers = self.session.liveness().headers(wanted.into_iter().collect());
         while let Some((_, header)) = headers.next().await {
             bytes += u64::from(header.map_err(SessionError::from)?.data_len) + STRIPE_FILE_OVERHEAD;
         }
         let vault = self.session.folder().clone();
-        self.on_disk(PASS_DEADLINE, move |copy| {
-            if let lacking @ 1.. = copy.lacking_without(bytes, unneeded.iter())? {
+        self.on_disk(PASS_TIMEOUT, move |copy| {
+            if let lacking @ 1.. = copy.shortfall_without(bytes, unneeded.iter())? {
                 return Err(CopyError::TooSmall(copy.path().into(), lacking));
             }
             let mut deleted = copy.expire(u64::MAX, &unneeded)?;
-            if copy.lacking_without(bytes, [].iter())? > 0 {
-                Copies::note_incomplete(&vault, copy.path()).map_err(|why| CopyError::Io(vault.path().into(), why))?;
+            if copy.shortfall_without(bytes, [].iter())? > 0 {
+                RegisteredCopies::record_incomplete(&vault, copy.path())
+                    .map_err(|why| CopyError::Io(vault.path().into(), why))?;
                 for stripe in &deleted {
                     unneeded.remove(stripe);
                 }

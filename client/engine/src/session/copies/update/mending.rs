@@ -1,23 +1,23 @@
 //! Repairs a vault with the chunks in a copy's stripes. This covers stripes that cannot simply be uploaded again: those
 //! from before a prune or recode, and those that the nodes reject.
 
-use super::{PASS_DEADLINE, Update, UpdateError};
+use super::{CopyUpdate, CopyUpdateError, PASS_TIMEOUT};
 use crate::session::Progress;
 use crate::session::maintenance::mending;
 use crate::session::maintenance::mending::CopiedData;
-use crate::session::read::fetch::Source;
+use crate::session::read::fetch::MetadataSource;
 use crate::session::read::traversal::all_trees;
 
-impl Update<'_> {
+impl CopyUpdate<'_> {
     /// Searches all states of the copy for the vault's lost chunks. Returns the stored bytes that were repaired.
-    pub(super) async fn mend_vault(&self) -> Result<u64, UpdateError> {
+    pub(super) async fn repair_vault(&self) -> Result<u64, CopyUpdateError> {
         let session = self.session;
-        let (mut states, stripes) = self.on_disk(PASS_DEADLINE, |copy| Ok((copy.states(), copy.stripes()?))).await?;
+        let (mut states, stripes) = self.on_disk(PASS_TIMEOUT, |copy| Ok((copy.states(), copy.stripes()?))).await?;
         states.dedup_by(|later, earlier| later.heads == earlier.heads);
         let mut trees = Vec::new();
         for saved in states.into_iter().rev() {
-            session.inner.keyring.reach(&saved.heads);
-            match session.offline().recalled(saved.heads, Source::Cluster).await {
+            session.inner.keyring.derive_keys_for(&saved.heads);
+            match session.offline().state_from_heads(saved.heads, MetadataSource::Cluster).await {
                 Ok(state) => trees.extend(all_trees(&state.root, &state.snapshots)),
                 Err(error) => tracing::warn!(%error, "an earlier state of a copy cannot be searched for lost data"),
             }
@@ -26,7 +26,8 @@ impl Update<'_> {
             return Ok(0);
         }
         let mut writer = session.writer().await?;
-        let report = mending::mend_from(&mut writer, CopiedData { trees, stripes }, &Progress::default()).await?;
+        let report =
+            mending::repair_from_copy(&mut writer, CopiedData { trees, stripes }, &Progress::default()).await?;
         Ok(report.bytes)
     }
 }

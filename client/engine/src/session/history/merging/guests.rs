@@ -14,15 +14,15 @@ use potluck_proto::head::{Causality, SignedHead};
 use potluck_proto::id::DeviceId;
 use tokio::time::Instant;
 
-use super::offer::{Cause, Link, Offer, Offered, Unheard};
-use super::{Joined, guest_folder, tombstones};
+use super::offer::{CommitLink, GuestOffer, OfferedSnapshot, UnmergedCause, UnmergedCommit};
+use super::{MergedState, guest_folder, tombstones};
 use crate::session::SessionError;
 use crate::session::error::is_loss;
-use crate::session::history::History;
-use crate::vault::entry::{Entry, Kind};
+use crate::session::history::VaultHistory;
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::snapshot::{NEVER, Snapshot};
-use crate::vault::tree::{Change, Root};
+use crate::vault::tree::{Root, TreeChange};
 use crate::vault::{NodeStore, tree, unreadable};
 
 /// Key prefix of the records that say since when a guest's snapshots have been missing.
@@ -49,31 +49,31 @@ fn waiting_key(device: &DeviceId) -> Bytes {
 
 fn waiting_since(time_ms: u64) -> Entry {
     let mtime_ns = i64::try_from(time_ms.saturating_mul(NS_PER_MS)).unwrap_or(i64::MAX);
-    Entry { mtime_ns, ..Entry::inline(Kind::File, Bytes::new()) }
+    Entry { mtime_ns, ..Entry::inline(EntryKind::File, Bytes::new()) }
 }
 
-impl History<'_> {
+impl VaultHistory<'_> {
     /// Merges the heads of one guest, given oldest first.
-    pub(super) async fn welcome<S: NodeStore + Send>(
+    pub(super) async fn merge_guest<S: NodeStore + Send>(
         self,
         store: &mut S,
-        joined: &mut Joined,
+        joined: &mut MergedState,
         heads: &[&SignedHead],
     ) -> Result<(), SessionError> {
         let (keys, Some(newest)) = (&self.session.inner.keys, heads.last()) else { return Ok(()) };
         let device = newest.device.device();
-        let is_own = joined.is_base && self.session.is_guest();
+        let is_own = joined.is_for_writer && self.session.is_guest();
         let included_counter =
             newest.device.guest_number().filter(|_| !is_own).map_or(0, |number| joined.vector.get(number));
-        let mut offer = Offer::read(&*store, keys, heads, included_counter).await;
+        let mut offer = GuestOffer::read(&*store, keys, heads, included_counter).await;
         if is_own {
             joined.snapshots = next_guest_tree(store, keys, &joined.snapshots, device, &offer).await?;
         } else {
             // A thief can claim a format that no upgrade reads. Revoking the device lets the owner give that up.
-            if self.session.inner.cluster.members().view().table.vault_states().revoked(&newest.device) {
-                for unheard in &mut offer.unheard {
-                    if let Cause::Newer(why) = &unheard.cause {
-                        unheard.cause = Cause::Damaged(format!("its {why}"));
+            if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&newest.device) {
+                for unheard in &mut offer.unmerged {
+                    if let UnmergedCause::Newer(why) = &unheard.cause {
+                        unheard.cause = UnmergedCause::Damaged(format!("its {why}"));
                     }
                 }
             }
@@ -81,22 +81,22 @@ impl History<'_> {
                 Ok(snapshots) => joined.snapshots = snapshots,
                 Err(error) if is_loss(&error) => {
                     let entries = offer.snapshots.len() as u64;
-                    let cause = Cause::Blocked;
-                    offer.unheard.push(Unheard::new(newest, Link::to(heads[0]), entries, cause));
+                    let cause = UnmergedCause::Blocked;
+                    offer.unmerged.push(UnmergedCommit::new(newest, CommitLink::to(heads[0]), entries, cause));
                 }
                 Err(error) => return Err(error),
             }
         }
         // Replicas would treat a later head as including the missing one, so stop before it. The guest's own next head
         // links to it instead.
-        let missing = offer.unheard.iter().map(|unheard| unheard.link.counter).min().filter(|_| !is_own);
+        let missing = offer.unmerged.iter().map(|unheard| unheard.link.counter).min().filter(|_| !is_own);
         for head in heads {
-            if missing.is_none_or(|missing| Link::to(head).counter < missing) {
+            if missing.is_none_or(|missing| CommitLink::to(head).counter < missing) {
                 joined.vector.join(&head.vector);
             }
-            joined.mixed |= head.live_set < joined.live_set.0;
+            joined.has_mixed_live_sets |= head.live_set < joined.live_set.0;
         }
-        joined.unheard.append(&mut offer.unheard);
+        joined.unmerged_guests.append(&mut offer.unmerged);
         Ok(())
     }
 
@@ -104,9 +104,9 @@ impl History<'_> {
     async fn adopt<S: NodeStore + Send>(
         self,
         store: &mut S,
-        joined: &Joined,
+        joined: &MergedState,
         device: DeviceId,
-        offer: &Offer,
+        offer: &GuestOffer,
     ) -> Result<Root, SessionError> {
         let keys = &self.session.inner.keys;
         let root = &joined.snapshots;
@@ -130,34 +130,35 @@ impl History<'_> {
             }
         }
         // Add the waiting record when snapshots go missing, and remove it once none is missing.
-        if joined.is_base && waiting.is_some() == offer.unheard.is_empty() {
+        if joined.is_for_writer && waiting.is_some() == offer.unmerged.is_empty() {
             changes.insert(waiting_key(&device), waiting.is_none().then(|| waiting_since(after_ms)));
         }
         Ok(tree::apply(store, keys, root, changes).await?)
     }
 
     /// Like `former_heads`, but reuses the last answer for a while if the heads are the same.
-    pub(in crate::session) async fn former_as_last_heard(self, heads: &[SignedHead]) -> Vec<SignedHead> {
+    pub(in crate::session) async fn cached_former_heads(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let is_valid = |last: &&FormerHeads| last.heads == heads && last.fetched_at.elapsed() < FORMER_HEADS_TTL;
-        let last = self.session.inner.former.lock().as_ref().filter(is_valid).map(|last| last.former.clone());
+        let last = self.session.inner.former_heads.lock().as_ref().filter(is_valid).map(|last| last.former.clone());
         match last {
             Some(former) => former,
-            None => self.former(heads).await,
+            None => self.former_heads(heads).await,
         }
     }
 
     /// Returns the guests' former heads that no owner's head includes yet. A guest's newest head may lack their
     /// snapshots: the guest was stolen, or runs an older program that could not read them.
-    pub(in crate::session) async fn former(self, heads: &[SignedHead]) -> Vec<SignedHead> {
-        if !heads.iter().any(|head| head.is_guests()) {
+    pub(in crate::session) async fn former_heads(self, heads: &[SignedHead]) -> Vec<SignedHead> {
+        if !heads.iter().any(|head| head.is_from_guest()) {
             return Vec::new();
         }
         let mut former = self.session.inner.cluster.heads().former_heads(self.session.vault_id()).await;
-        let is_known =
-            |head: &SignedHead| heads.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After);
+        let is_known = |head: &SignedHead| {
+            heads.iter().any(|other| !other.is_from_guest() && other.compare(head) == Causality::After)
+        };
         former.retain(|head| !is_known(head));
         let answer = FormerHeads { heads: heads.to_vec(), former: former.clone(), fetched_at: Instant::now() };
-        *self.session.inner.former.lock() = Some(answer);
+        *self.session.inner.former_heads.lock() = Some(answer);
         former
     }
 }
@@ -168,8 +169,8 @@ async fn diff_offer<'o, S: NodeStore>(
     keys: &VaultKeys,
     root: &Root,
     device: DeviceId,
-    offer: &'o Offer,
-) -> Result<(Vec<(&'o Bytes, &'o Offered)>, Changes), SessionError> {
+    offer: &'o GuestOffer,
+) -> Result<(Vec<(&'o Bytes, &'o OfferedSnapshot)>, Changes), SessionError> {
     let mut scan = tree::Scan::new(keys, root, guest_folder(&device));
     let mut known = BTreeSet::new();
     let mut changes = Changes::new();
@@ -190,34 +191,34 @@ async fn next_guest_tree<S: NodeStore + Send>(
     keys: &VaultKeys,
     ours: &Root,
     device: DeviceId,
-    offer: &Offer,
+    offer: &GuestOffer,
 ) -> Result<Root, SessionError> {
-    refuse_newer(&offer.unheard, "this device's last backup")?;
+    refuse_newer(&offer.unmerged, "this device's last backup")?;
     let root = if ours.is_some() { ours } else { &offer.tree };
     let (new, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
     changes.extend(new.into_iter().map(|(key, offered)| (key.clone(), Some(offered.entry.clone()))));
     changes.extend(offer.links.iter().map(|link| (link.key(), None)));
-    changes.extend(offer.unheard.iter().map(|Unheard { link, .. }| (link.key(), Some(link.entry()))));
+    changes.extend(offer.unmerged.iter().map(|UnmergedCommit { link, .. }| (link.key(), Some(link.entry()))));
     Ok(tree::apply(store, keys, root, changes).await?)
 }
 
 /// Fails if a newer program wrote one of these commits.
-pub(in crate::session) fn refuse_newer(unheard: &[Unheard], what: &'static str) -> Result<(), SessionError> {
+pub(in crate::session) fn refuse_newer(unheard: &[UnmergedCommit], what: &'static str) -> Result<(), SessionError> {
     for commit in unheard {
-        if let Cause::Newer(error) = &commit.cause {
+        if let UnmergedCause::Newer(error) = &commit.cause {
             return Err(unreadable(what)(error.clone()).into());
         }
     }
     Ok(())
 }
 
-impl Joined {
+impl MergedState {
     /// Abandons these commits of guests, and returns the resulting changes to the snapshot tree. A guest's heads stay
     /// if another commit of it is missing.
-    pub(in crate::session) fn give_up(&mut self, lost: &[&Unheard]) -> Vec<Change> {
-        let is_lost = |own: &mut Unheard| own.is_loss() && lost.iter().any(|lost| lost.link == own.link);
-        let mut given_up: Vec<Unheard> = self.unheard.extract_if(.., is_lost).collect();
-        given_up.retain(|gone| self.unheard.iter().all(|other| other.device != gone.device));
+    pub(in crate::session) fn abandon_guest_commits(&mut self, lost: &[&UnmergedCommit]) -> Vec<TreeChange> {
+        let is_lost = |own: &mut UnmergedCommit| own.is_loss() && lost.iter().any(|lost| lost.link == own.link);
+        let mut given_up: Vec<UnmergedCommit> = self.unmerged_guests.extract_if(.., is_lost).collect();
+        given_up.retain(|gone| self.unmerged_guests.iter().all(|other| other.device != gone.device));
         for gone in &given_up {
             self.vector.join(&gone.newest);
         }
@@ -227,8 +228,8 @@ impl Joined {
     /// Returns the changes that accompany dropping a lost part of the snapshot list. It is unknown how long that part
     /// has blocked guests, so their snapshots keep their own times. With the last commit's time, retention would treat
     /// them all as snapshots of one day.
-    pub(in crate::session) fn unblock(&self) -> Vec<Change> {
-        let blocked = self.unheard.iter().filter(|unheard| unheard.cause == Cause::Blocked);
+    pub(in crate::session) fn unblock(&self) -> Vec<TreeChange> {
+        let blocked = self.unmerged_guests.iter().filter(|unheard| unheard.cause == UnmergedCause::Blocked);
         blocked.map(|unheard| (waiting_key(&unheard.device), Some(waiting_since(0)))).collect()
     }
 }

@@ -16,11 +16,11 @@ use potluck_proto::id::{ChunkId, DeviceId, Digest};
 use super::guest_folder;
 use crate::session::error::SessionError;
 use crate::vault::commit::{Commit, RootPointer};
-use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::entry::{Content, Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
-use crate::vault::tree::{Part, Root, Walk};
+use crate::vault::tree::{Root, TreeItem, Walk};
 use crate::vault::{NodeStore, VaultError};
 
 /// Most entries that a guest puts into its commit. Version 0.2.0 ignores any further ones.
@@ -40,14 +40,14 @@ const LINK_PREFIX: &str = "earlier/";
 
 /// A reference to one of a guest's commits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::session) struct Link {
+pub(in crate::session) struct CommitLink {
     /// The guest's counter in the head that named the commit.
     pub(super) counter: u64,
     /// That head's root.
     root: Bytes,
 }
 
-impl Link {
+impl CommitLink {
     pub(in crate::session) fn to(head: &SignedHead) -> Self {
         let counter = head.device.guest_number().map_or(0, |number| head.vector.get(number));
         Self { counter, root: Bytes::copy_from_slice(&head.root) }
@@ -64,37 +64,37 @@ impl Link {
     }
 
     pub(super) fn entry(&self) -> Entry {
-        Entry::inline(Kind::File, self.root.clone())
+        Entry::inline(EntryKind::File, self.root.clone())
     }
 }
 
 /// A guest's commit of which some or all snapshots are missing from a state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::session) struct Unheard {
+pub(in crate::session) struct UnmergedCommit {
     pub(super) device: DeviceId,
     /// The vector of the guest's newest head.
     pub(super) newest: VersionVector,
-    pub(in crate::session) link: Link,
+    pub(in crate::session) link: CommitLink,
     /// The entries that are missing; 1 if not even their number is known.
     pub(in crate::session) entries: u64,
-    pub(in crate::session) cause: Cause,
+    pub(in crate::session) cause: UnmergedCause,
 }
 
-impl Unheard {
-    pub(super) fn new(newest: &SignedHead, link: Link, entries: u64, cause: Cause) -> Self {
+impl UnmergedCommit {
+    pub(super) fn new(newest: &SignedHead, link: CommitLink, entries: u64, cause: UnmergedCause) -> Self {
         Self { device: newest.device.device(), newest: newest.vector.clone(), link, entries, cause }
     }
 
     /// Returns whether the owner may abandon the commit. The other causes are resolved by an upgrade, or by accepting
     /// another loss.
     pub(in crate::session) fn is_loss(&self) -> bool {
-        matches!(self.cause, Cause::Unreachable(..) | Cause::Damaged(_))
+        matches!(self.cause, UnmergedCause::Unreachable(..) | UnmergedCause::Damaged(_))
     }
 }
 
 /// Why a guest's snapshots are missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::session) enum Cause {
+pub(in crate::session) enum UnmergedCause {
     /// Too few shards of this object can be reached.
     Unreachable(PendingPointer, String),
     /// The bytes can be read, but are invalid.
@@ -105,7 +105,7 @@ pub(in crate::session) enum Cause {
     Blocked,
 }
 
-impl Cause {
+impl UnmergedCause {
     fn of(error: VaultError, object: PendingPointer) -> Self {
         match SessionError::from(error) {
             SessionError::Read(why) => Self::Unreachable(object, why.to_string()),
@@ -119,32 +119,32 @@ fn is_newer(error: &DecodeError) -> bool {
     matches!(error, DecodeError::Version { found, known, .. } if found > known)
 }
 
-impl fmt::Display for Unheard {
+impl fmt::Display for UnmergedCommit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "backups of device {} are missing, as ", self.device.short())?;
         match &self.cause {
-            Cause::Unreachable(_, why) | Cause::Damaged(why) => f.write_str(why),
-            Cause::Blocked => f.write_str("a part of the vault's list of snapshots cannot be read"),
-            Cause::Newer(why) => write!(f, "its {why}"),
+            UnmergedCause::Unreachable(_, why) | UnmergedCause::Damaged(why) => f.write_str(why),
+            UnmergedCause::Blocked => f.write_str("a part of the vault's list of snapshots cannot be read"),
+            UnmergedCause::Newer(why) => write!(f, "its {why}"),
         }
     }
 }
 
 /// A snapshot as its guest wrote it.
-pub(super) struct Offered {
+pub(super) struct OfferedSnapshot {
     pub(super) snapshot: Snapshot,
     pub(super) entry: Entry,
 }
 
 /// Everything that one guest's heads reference.
 #[derive(Default)]
-pub(super) struct Offer {
+pub(super) struct GuestOffer {
     /// The tree of snapshots of the only head, if all of it can be read.
     pub(super) tree: Root,
-    pub(super) snapshots: BTreeMap<Bytes, Offered>,
+    pub(super) snapshots: BTreeMap<Bytes, OfferedSnapshot>,
     /// The links that were followed.
-    pub(super) links: BTreeSet<Link>,
-    pub(super) unheard: Vec<Unheard>,
+    pub(super) links: BTreeSet<CommitLink>,
+    pub(super) unmerged: Vec<UnmergedCommit>,
 }
 
 /// The readable part of one commit.
@@ -152,13 +152,13 @@ pub(super) struct Offer {
 struct CommitContents {
     tree: Root,
     nodes: HashSet<ChunkId>,
-    snapshots: Vec<(Bytes, Offered)>,
-    links: Vec<Link>,
+    snapshots: Vec<(Bytes, OfferedSnapshot)>,
+    links: Vec<CommitLink>,
     /// The entries that are missing, and the cause that matters most.
-    missing: Option<(u64, Cause)>,
+    missing: Option<(u64, UnmergedCause)>,
 }
 
-impl Offer {
+impl GuestOffer {
     /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `included_counter`.
     ///
     /// If the guest's key was stolen, the thief's commits come after the genuine ones. So the first entry for a key
@@ -179,7 +179,7 @@ impl Offer {
         let mut known = HashSet::new();
         let mut done = BTreeSet::new();
         for head in heads {
-            let mut wanted = vec![Link::to(head)];
+            let mut wanted = vec![CommitLink::to(head)];
             while let Some(link) = wanted.pop() {
                 if !done.insert(link.clone()) {
                     continue;
@@ -197,12 +197,12 @@ impl Offer {
                 }
                 offer.take(&mut contents);
                 if let Some((entries, cause)) = contents.missing {
-                    offer.unheard.push(Unheard::new(newest, link, entries, cause));
+                    offer.unmerged.push(UnmergedCommit::new(newest, link, entries, cause));
                     continue;
                 }
                 // Later commits share most of these nodes.
                 known.extend(contents.nodes);
-                if heads.len() == 1 && link == Link::to(head) {
+                if heads.len() == 1 && link == CommitLink::to(head) {
                     offer.tree = contents.tree;
                 }
             }
@@ -227,17 +227,19 @@ impl Offer {
         let rank = |of: &Snapshot| (of.time_ms.max(of.after_ms), of.complete, of.took_ms);
         let source = |of: &Snapshot| (of.host.clone(), of.paths.clone());
         let mut latest = BTreeMap::new();
-        for Offered { snapshot, .. } in self.snapshots.values() {
+        for OfferedSnapshot { snapshot, .. } in self.snapshots.values() {
             let best = latest.entry(source(snapshot)).or_insert(rank(snapshot));
             *best = rank(snapshot).max(*best);
         }
         let is_latest = |of: &Snapshot| latest.get(&source(of)) == Some(&rank(of));
-        self.snapshots.retain(|_, Offered { snapshot, .. }| snapshot.complete || is_latest(snapshot));
+        self.snapshots.retain(|_, OfferedSnapshot { snapshot, .. }| snapshot.complete || is_latest(snapshot));
     }
 
     /// Returns whether `old` is incomplete, and one of these snapshots continues its backup.
     pub(super) fn replaces(&self, old: &Snapshot) -> bool {
-        let continues = |Offered { snapshot, .. }: &Offered| snapshot.host == old.host && snapshot.paths == old.paths;
+        let continues = |OfferedSnapshot { snapshot, .. }: &OfferedSnapshot| {
+            snapshot.host == old.host && snapshot.paths == old.paths
+        };
         !old.complete && self.snapshots.values().any(continues)
     }
 }
@@ -248,8 +250,8 @@ async fn prefetch<S: NodeStore>(store: &S, keys: &VaultKeys, head: &SignedHead) 
     store.load(&commit.snapshots?.pointer).await.ok()
 }
 
-fn too_many() -> Cause {
-    Cause::Damaged("the device has listed more than a device may".into())
+fn too_many() -> UnmergedCause {
+    UnmergedCause::Damaged("the device has listed more than a device may".into())
 }
 
 impl CommitContents {
@@ -258,14 +260,14 @@ impl CommitContents {
         store: &S,
         keys: &VaultKeys,
         device: DeviceId,
-        link: &Link,
+        link: &CommitLink,
         known: &HashSet<ChunkId>,
     ) -> Self {
         let mut contents = Self::default();
         let root = match RootPointer::open(keys, &link.root) {
             Ok(root) => root,
             Err(VaultError::Decode { source, .. }) if is_newer(&source) => {
-                contents.record_missing(1, Cause::Newer(source));
+                contents.record_missing(1, UnmergedCause::Newer(source));
                 return contents;
             }
             // No program writes such a root, and it leads to nothing that could be lost.
@@ -276,7 +278,7 @@ impl CommitContents {
         };
         match Commit::load(store, keys, &root).await {
             Ok(commit) => contents.tree = commit.snapshots,
-            Err(error) => contents.record_missing(1, Cause::of(error, root.pointer.into())),
+            Err(error) => contents.record_missing(1, UnmergedCause::of(error, root.pointer.into())),
         }
         let mut walk = Walk::new(keys, &contents.tree);
         let folder = guest_folder(&device);
@@ -285,13 +287,13 @@ impl CommitContents {
             entries += 1;
             match walk.next_new(store, |node| known.contains(&node.id)).await {
                 Ok(None) => return contents,
-                Ok(Some(Part::Subtree(_, node))) => _ = contents.nodes.insert(node.id),
-                Ok(Some(Part::Entry(key, entry))) if key.starts_with(&folder) => contents.take(key, entry),
-                Ok(Some(Part::Entry(key, entry))) => contents.links.extend(Link::of(&key, &entry)),
+                Ok(Some(TreeItem::Subtree(_, node))) => _ = contents.nodes.insert(node.id),
+                Ok(Some(TreeItem::Entry(key, entry))) if key.starts_with(&folder) => contents.take(key, entry),
+                Ok(Some(TreeItem::Entry(key, entry))) => contents.links.extend(CommitLink::of(&key, &entry)),
                 Err(error) => {
                     let skipped = walk.skip().map(|part| (part.entries, part.pointer));
                     let (entries, object) = skipped.unwrap_or((1, root.pointer.into()));
-                    contents.record_missing(entries, Cause::of(error, object));
+                    contents.record_missing(entries, UnmergedCause::of(error, object));
                 }
             }
         }
@@ -300,19 +302,21 @@ impl CommitContents {
     }
 
     fn take(&mut self, key: Bytes, entry: Entry) {
-        if entry.kind != Kind::Snapshot {
+        if entry.kind != EntryKind::Snapshot {
             return;
         }
         match Snapshot::of(&entry) {
-            Ok(snapshot) => self.snapshots.push((key, Offered { snapshot, entry })),
-            Err(error) => self.record_missing(1, Cause::Damaged(format!("a snapshot cannot be decoded ({error})"))),
+            Ok(snapshot) => self.snapshots.push((key, OfferedSnapshot { snapshot, entry })),
+            Err(error) => {
+                self.record_missing(1, UnmergedCause::Damaged(format!("a snapshot cannot be decoded ({error})")))
+            }
         }
     }
 
-    fn record_missing(&mut self, entries: u64, cause: Cause) {
+    fn record_missing(&mut self, entries: u64, cause: UnmergedCause) {
         let (all, first) = self.missing.get_or_insert((0, cause.clone()));
         *all = all.saturating_add(entries);
-        if matches!(cause, Cause::Newer(_)) {
+        if matches!(cause, UnmergedCause::Newer(_)) {
             *first = cause;
         }
     }
@@ -325,12 +329,12 @@ mod tests {
     /// Golden: FORMAT.md, "Guests".
     #[test]
     fn a_link_is_as_documented() {
-        let link = Link { counter: 258, root: Bytes::from_static(b"root") };
+        let link = CommitLink { counter: 258, root: Bytes::from_static(b"root") };
         assert_eq!(link.key(), format!("earlier/0000000000000102-{}", blake3::hash(b"root")));
-        assert_eq!(link.entry(), Entry::inline(Kind::File, "root"));
-        assert_eq!(Link::of(&link.key(), &link.entry()), Some(link.clone()));
+        assert_eq!(link.entry(), Entry::inline(EntryKind::File, "root"));
+        assert_eq!(CommitLink::of(&link.key(), &link.entry()), Some(link.clone()));
         for key in ["earlier/", "earlier/0102", "earlier/000000000000010é", "later/0000000000000102"] {
-            assert_eq!(Link::of(key.as_bytes(), &link.entry()), None, "{key}");
+            assert_eq!(CommitLink::of(key.as_bytes(), &link.entry()), None, "{key}");
         }
     }
 }

@@ -8,25 +8,25 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use super::offer::GUEST_LIMIT;
-use super::{GUESTS, guest_folder, guest_of};
-use crate::vault::entry::{Entry, Kind};
+use super::{GUEST_PREFIX, guest_folder, guest_of};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::check_key;
-use crate::vault::tree::{self, Change, Diff, Root, Scan};
+use crate::vault::tree::{self, Diff, Root, Scan, TreeChange};
 use crate::vault::{NodeStore, VaultError};
 
 /// Key prefix of tombstones in the snapshot tree.
 const KEY_PREFIX: &str = "gone/";
 
 /// The first key after all tombstones.
-pub(in crate::session) const END: &str = "gone0";
+pub(in crate::session) const END_KEY: &str = "gone0";
 
 fn key_of(snapshot: &[u8]) -> Bytes {
     [KEY_PREFIX.as_bytes(), snapshot].concat().into()
 }
 
 /// Returns whether this is the key of a tombstone.
-pub(in crate::session) fn is_one(key: &[u8]) -> bool {
+pub(in crate::session) fn is_tombstone(key: &[u8]) -> bool {
     key.starts_with(KEY_PREFIX.as_bytes())
 }
 
@@ -42,17 +42,17 @@ pub(super) async fn covers<S: NodeStore>(
 
 /// Returns the tombstone changes that an owner's `changes` require. A guest's commit holds at most `GUEST_LIMIT`
 /// snapshots, so only that many earlier tombstones of each guest are kept.
-pub(in crate::session) async fn following<S: NodeStore>(
+pub(in crate::session) async fn changes_for<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     root: &Root,
-    changes: &[Change],
-) -> Result<Vec<Change>, VaultError> {
+    changes: &[TreeChange],
+) -> Result<Vec<TreeChange>, VaultError> {
     let mut following = Vec::new();
     let mut guests = BTreeSet::new();
     for (key, entry) in changes {
         if let Some(guest) = guest_of(key).filter(|_| check_key(&key_of(key)).is_ok()) {
-            following.push((key_of(key), entry.is_none().then(|| Entry::inline(Kind::File, Bytes::new()))));
+            following.push((key_of(key), entry.is_none().then(|| Entry::inline(EntryKind::File, Bytes::new()))));
             guests.insert(guest);
         }
     }
@@ -86,7 +86,7 @@ pub(super) async fn enforce<S: NodeStore + Send>(
     let mut gone = Vec::new();
     while let Some(difference) = diff.next(&*store).await? {
         if let Some(key) = difference.key.strip_prefix(KEY_PREFIX.as_bytes())
-            && key.starts_with(GUESTS.as_bytes())
+            && key.starts_with(GUEST_PREFIX.as_bytes())
             && covers(&*store, keys, merged, key).await?
         {
             gone.push((Bytes::copy_from_slice(key), None));
@@ -111,12 +111,12 @@ mod tests {
         let device = DeviceId([4; 32]);
         let forget = |number: u64| (Bytes::from(format!("by/{device}/{number:05}")), None);
         let tombstone = |number: u64| Bytes::from(format!("gone/by/{device}/{number:05}"));
-        let all: Vec<Change> = (0..GUEST_LIMIT + 2).map(forget).chain([("the owner's".into(), None)]).collect();
-        let all = now(following(&store, &keys, &None, &all)).unwrap();
+        let all: Vec<TreeChange> = (0..GUEST_LIMIT + 2).map(forget).chain([("the owner's".into(), None)]).collect();
+        let all = now(changes_for(&store, &keys, &None, &all)).unwrap();
         assert_eq!(all.len() as u64, GUEST_LIMIT + 2);
-        assert_eq!(all[7], (tombstone(7), Some(Entry::inline(Kind::File, ""))));
+        assert_eq!(all[7], (tombstone(7), Some(Entry::inline(EntryKind::File, ""))));
         let root = now(tree::apply(&mut store, &keys, &None, all)).unwrap();
-        let next = now(following(&store, &keys, &root, &[forget(20_000)])).unwrap();
+        let next = now(changes_for(&store, &keys, &root, &[forget(20_000)])).unwrap();
         assert_eq!(next[1..], [(tombstone(0), None), (tombstone(1), None)]);
     }
 }

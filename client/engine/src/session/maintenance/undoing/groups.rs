@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{NAMES, Undoing};
+use super::{MAX_NAME_ATTEMPTS, UndoRun};
 use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, file_groups};
-use crate::vault::merge::marked_name;
+use crate::vault::merge::name_with_suffix;
 use crate::vault::tree::{Difference, GroupState};
 
 /// What to do with the old state of a group that has changed since.
@@ -26,7 +26,7 @@ pub(super) enum IfChanged {
     Ignore,
 }
 
-impl Undoing<'_> {
+impl UndoRun<'_> {
     /// Returns the group that a differing key belongs to, or `None` for an ordinary file or folder.
     pub(super) async fn group_of(&mut self, difference: &Difference, sides: [&Reader; 2]) -> Option<FileGroup> {
         let Difference { key, left, right } = difference;
@@ -58,7 +58,7 @@ impl Undoing<'_> {
         let (Ok(old), Ok(current)) =
             (older.group_state(group).await, file_groups::group_state(&self.writer, group).await)
         else {
-            self.done.unreadable += 1;
+            self.report.unreadable += 1;
             return Ok(());
         };
         let differing = old.differing_keys(&current, older.keys());
@@ -74,18 +74,18 @@ impl Undoing<'_> {
         if !group_exists(&current) || (is_repository && has_only_lost_members) {
             if self.is_readable_or_salvage(older, &old, &current).await? {
                 self.replace_group(&current, &old).await?;
-                self.done.files += missing as u64;
+                self.report.files += missing as u64;
             }
         } else if if_changed == IfChanged::Revert {
             if self.is_readable_or_salvage(older, &old, &current).await? {
                 self.replace_group(&current, &old).await?;
-                self.done.reverted += differing.len() as u64;
+                self.report.reverted += differing.len() as u64;
             }
         } else if if_changed == IfChanged::CopyOldStateBeside {
-            self.done.changed += (differing.len() - missing) as u64;
+            self.report.changed += (differing.len() - missing) as u64;
             let may_have_lost_data = has_only_lost_members || (is_repository && missing > 0);
             if may_have_lost_data && self.is_readable_or_salvage(older, &old, &current).await? {
-                self.done.older_copies += u64::from(self.put_copy_beside(&old, "older").await? == Placement::New);
+                self.report.older_copies += u64::from(self.put_copy_beside(&old, "older").await? == Placement::New);
             }
         }
         Ok(())
@@ -101,7 +101,7 @@ impl Undoing<'_> {
         for (key, entry) in &old.members {
             let is_wanted = !current.members.contains_key(key) && !old.group.is_reader_trace(key, entry.size);
             if is_wanted && self.add(older, key, entry.clone()).await? {
-                self.done.files += u64::from(!key.ends_with(b"/"));
+                self.report.files += u64::from(!key.ends_with(b"/"));
             }
         }
         Ok(())
@@ -111,7 +111,7 @@ impl Undoing<'_> {
     pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
         let (Ok(new), Ok(old)) = (newer.group_state(group).await, file_groups::group_state(&self.writer, group).await)
         else {
-            self.done.unreadable += 1;
+            self.report.unreadable += 1;
             return Ok(());
         };
         let differing = old.differing_keys(&new, newer.keys()).len() as u64;
@@ -119,7 +119,7 @@ impl Undoing<'_> {
             return Ok(());
         }
         if new.is_empty() {
-            self.done.files += differing;
+            self.report.files += differing;
             return Ok(());
         }
         let members = new.members.len();
@@ -127,14 +127,14 @@ impl Undoing<'_> {
         if old.is_empty() && new.members.len() == members {
             return self.replace_group(&old, &new).await;
         }
-        self.done.reverted += if old.is_empty() { 0 } else { differing };
+        self.report.reverted += if old.is_empty() { 0 } else { differing };
         self.put_copy_beside(&new, "newer").await.map(drop)
     }
 
     async fn readable_part(&mut self, reader: &Reader, state: &GroupState) -> GroupState {
         let mut members = BTreeMap::new();
         for (key, entry) in &state.members {
-            if self.is_whole(reader, entry).await {
+            if self.check_available(reader, entry).await {
                 members.insert(key.clone(), entry.clone());
             }
         }
@@ -156,7 +156,7 @@ impl Undoing<'_> {
         }
         if !self.is_subset(&readable, current) {
             let placement = self.put_copy_beside(&readable, "incomplete").await?;
-            self.done.incomplete_copies += u64::from(placement == Placement::New);
+            self.report.incomplete_copies += u64::from(placement == Placement::New);
         }
         Ok(false)
     }
@@ -186,9 +186,9 @@ impl Undoing<'_> {
     /// the copy goes below `undeleted/`.
     async fn put_copy_beside(&mut self, state: &GroupState, label: &str) -> Result<Placement, SessionError> {
         let root = state.group.root();
-        for number in 1..=NAMES {
+        for number in 1..=MAX_NAME_ATTEMPTS {
             let count = if number > 1 { format!(" {number}") } else { String::new() };
-            let beside = marked_name(root, &format!(" ({label}{count})"));
+            let beside = name_with_suffix(root, &format!(" ({label}{count})"));
             for name in [beside, [format!("undeleted{count}/").as_bytes(), root].concat().into()] {
                 let name = state.fitting_root(name);
                 let existing = file_groups::group_state(&self.writer, &state.group.at(name.clone())).await?.members;
@@ -208,7 +208,7 @@ impl Undoing<'_> {
                 break;
             }
         }
-        self.done.unreadable += 1;
+        self.report.unreadable += 1;
         Ok(Placement::NoName)
     }
 
@@ -216,7 +216,7 @@ impl Undoing<'_> {
     async fn put_group(&mut self, state: &GroupState, root: &Bytes) -> Result<bool, SessionError> {
         let members = state.copied_to(root);
         for key in members.keys() {
-            match self.writer.place_for(key).await {
+            match self.writer.check_put(key).await {
                 Err(SessionError::WrongKind { .. }) => return Ok(false),
                 checked => checked?,
             };

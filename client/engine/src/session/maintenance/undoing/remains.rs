@@ -4,30 +4,30 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::StripeId;
 
-use crate::session::read::traversal::Whose;
+use crate::session::read::traversal::TreeLabel;
 use crate::session::{Reader, Session};
-use crate::vault::content::References;
+use crate::vault::content::ContentRefs;
 use crate::vault::entry::Entry;
 use crate::vault::tree::Root;
 
 /// Caches the availability of stripes, so that the nodes are asked about each stripe only once.
-pub(super) struct Remains<'a> {
+pub(super) struct AvailabilityCache<'a> {
     session: &'a Session,
     is_available: BTreeMap<StripeId, bool>,
 }
 
-impl<'a> Remains<'a> {
+impl<'a> AvailabilityCache<'a> {
     pub(super) fn new(session: &'a Session) -> Self {
         Self { session, is_available: BTreeMap::new() }
     }
 
     pub(super) async fn has_tree(&mut self, reader: &Reader, files: &Root) -> bool {
-        let survey = reader.clone().with_catalog().survey(vec![(Whose::Files, files.clone())]).await;
+        let survey = reader.clone().with_catalog().survey(vec![(TreeLabel::Files, files.clone())]).await;
         survey.broken.is_empty() && self.has_all(survey.footprint.stripes().collect()).await
     }
 
     pub(super) async fn has_file(&mut self, reader: &Reader, file: &Entry) -> bool {
-        let mut references = References::of(file);
+        let mut references = ContentRefs::of(file);
         let mut stripes = BTreeSet::new();
         loop {
             match references.next_new(reader, &self.session.inner.keys, |_, _| false).await {
@@ -41,7 +41,7 @@ impl<'a> Remains<'a> {
     async fn has_all(&mut self, stripes: BTreeSet<StripeId>) -> bool {
         let new = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.is_available.contains_key(stripe)));
         if !new.is_empty() {
-            let missing = self.session.cluster().auditor().missing_among(&new).await.stripes;
+            let missing = self.session.cluster().auditor().find_missing(&new).await.stripes;
             self.is_available.extend(new.into_iter().map(|stripe| (stripe, !missing.contains_key(&stripe))));
         }
         stripes.iter().all(|stripe| self.is_available[stripe])

@@ -14,10 +14,10 @@ use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::id::StripeId;
 
 use super::Fetcher;
-use crate::cluster::{Proof, ReadError};
+use crate::cluster::{ReadError, VerifyWhen};
 use crate::local::catalog::Catalog;
-use crate::local::catalog::journal::Journal;
-use crate::session::{Portion, SessionError};
+use crate::local::catalog::journal::JobJournal;
+use crate::session::{SessionError, StripeSample};
 use crate::vault::VaultError;
 use crate::vault::pointer::Pointer;
 
@@ -29,38 +29,38 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 
 /// Where a reader gets tree nodes and chunk lists.
 #[derive(Clone, Default)]
-pub(in crate::session) enum Source {
+pub(in crate::session) enum MetadataSource {
     /// From the cluster. A session with a cache on disk tries the catalog first.
     #[default]
     Cluster,
     /// From the catalog. Objects that it lacks are fetched and added.
     Catalog,
     /// Like `Catalog`, but each object in the sample is fetched from the cluster once, which the journal records.
-    Again(Arc<(Portion, Arc<Journal>)>),
+    Recheck(Arc<(StripeSample, Arc<JobJournal>)>),
     /// From the catalog even if their stripe is suspect, for a job that stores lost objects again.
     Salvage,
     /// From the catalog alone. What it lacks counts as lost.
     CatalogOnly,
 }
 
-impl fmt::Debug for Source {
+impl fmt::Debug for MetadataSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Cluster => "Cluster",
             Self::Catalog => "Catalog",
-            Self::Again(_) => "Again",
+            Self::Recheck(_) => "Again",
             Self::Salvage => "Salvage",
             Self::CatalogOnly => "CatalogOnly",
         })
     }
 }
 
-impl Source {
+impl MetadataSource {
     /// Returns the journal and the key under which a fetch of this object must be recorded, if any.
-    fn journal_key(&self, at: &Pointer) -> Option<(&Journal, i64)> {
-        let Self::Again(again) = self else { return None };
+    fn journal_key(&self, at: &Pointer) -> Option<(&JobJournal, i64)> {
+        let Self::Recheck(again) = self else { return None };
         let (portion, journal) = &**again;
-        if !portion.has(&at.stripe) {
+        if !portion.contains(&at.stripe) {
             return None;
         }
         Some((&**journal, journal.name(&[b"object", &at.stripe.0, &at.offset.to_le_bytes()])))
@@ -73,30 +73,31 @@ impl Fetcher {
     }
 
     /// Bypasses the catalog for these stripes from now on. Returns whether any of them was not suspect before.
-    pub(in crate::session) fn doubt(&self, stripes: impl IntoIterator<Item = StripeId>) -> bool {
-        let mut suspects = self.doubted.lock();
+    pub(in crate::session) fn mark_suspect(&self, stripes: impl IntoIterator<Item = StripeId>) -> bool {
+        let mut suspects = self.suspect_stripes.lock();
         let count_before = suspects.len();
         suspects.extend(stripes);
         suspects.len() > count_before
     }
 
-    pub(in crate::session) fn doubts(&self, stripe: &StripeId) -> bool {
-        self.doubted.lock().contains(stripe)
+    pub(in crate::session) fn is_suspect(&self, stripe: &StripeId) -> bool {
+        self.suspect_stripes.lock().contains(stripe)
     }
 
-    fn may_use_catalog(&self, at: &Pointer, source: &Source) -> bool {
-        let is_trusted = matches!(source, Source::Salvage | Source::CatalogOnly) || !self.doubts(&at.stripe);
+    fn may_use_catalog(&self, at: &Pointer, source: &MetadataSource) -> bool {
+        let is_trusted =
+            matches!(source, MetadataSource::Salvage | MetadataSource::CatalogOnly) || !self.is_suspect(&at.stripe);
         is_trusted && source.journal_key(at).is_none_or(|(journal, name)| journal.has(name))
     }
 
     /// Returns the plaintext of an object from `source`. The caller verifies the object's id.
     pub(in crate::session) fn object_from<'a>(
         &'a self,
-        source: &'a Source,
+        source: &'a MetadataSource,
         at: &'a Pointer,
     ) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         Box::pin(async move {
-            if matches!(source, Source::Cluster) {
+            if matches!(source, MetadataSource::Cluster) {
                 return self.object(at).await;
             }
             // Yield to the runtime, so that a long traversal of the catalog does not delay timeouts and signals.
@@ -111,7 +112,7 @@ impl Fetcher {
                     return Ok(plain);
                 }
             }
-            if matches!(source, Source::CatalogOnly) {
+            if matches!(source, MetadataSource::CatalogOnly) {
                 return Err(SessionError::from(ReadError::NotFound { stripe: at.stripe, asked: 0 }).into());
             }
             let (stored, plain) = self.read_object(at).await?;
@@ -126,20 +127,20 @@ impl Fetcher {
     }
 
     /// Saves verified objects in the catalog, or in memory if that fails. Each has its stored bytes and its plaintext.
-    async fn save_objects(&self, source: &Source, objects: Vec<(Pointer, Bytes, Bytes)>) {
+    async fn save_objects(&self, source: &MetadataSource, objects: Vec<(Pointer, Bytes, Bytes)>) {
         let stored = Vec::from_iter(objects.iter().map(|(at, stored, _)| (*at, stored.clone())));
         let catalog = self.catalog.clone();
-        let is_saved = self.executor.run(move || catalog.keep_objects(&stored)).await == Ok(true);
+        let is_saved = self.executor.run(move || catalog.store_objects(&stored)).await == Ok(true);
         for (at, _, plain) in objects {
             if let Some((journal, name)) = source.journal_key(&at) {
                 journal.set(name, &[]);
             }
             if !is_saved {
                 self.overflowed.lock().insert(at.stripe, (), 1);
-                self.keep(at.hash, plain);
+                self.cache(at.hash, plain);
             }
         }
-        if let Source::Again(again) = source {
+        if let MetadataSource::Recheck(again) = source {
             again.1.save_if_due();
         }
     }
@@ -147,23 +148,23 @@ impl Fetcher {
     /// Fetches the `wanted` objects that the catalog lacks. Adjacent objects share a read. Failures are ignored.
     pub(in crate::session) fn prefetch<'a>(
         &'a self,
-        source: &'a Source,
+        source: &'a MetadataSource,
         mut wanted: Vec<Pointer>,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            if matches!(source, Source::CatalogOnly) {
+            if matches!(source, MetadataSource::CatalogOnly) {
                 return;
             }
             let is_cached = |at: &Pointer| {
                 self.catalog.has_object(at) || (self.has_overflowed(at) && self.kept(&at.hash).is_some())
             };
-            wanted.retain(|at| !(self.doubts(&at.stripe) || (self.may_use_catalog(at, source) && is_cached(at))));
+            wanted.retain(|at| !(self.is_suspect(&at.stripe) || (self.may_use_catalog(at, source) && is_cached(at))));
             let reads = runs(wanted).into_iter().map(|run| self.fetch_run(source, run));
             stream::iter(Vec::from_iter(reads)).buffer_unordered(MAX_CONCURRENT_RUNS).count().await;
         })
     }
 
-    async fn fetch_run(&self, source: &Source, run: Vec<Pointer>) -> Option<()> {
+    async fn fetch_run(&self, source: &MetadataSource, run: Vec<Pointer>) -> Option<()> {
         let stripe = run.first()?.stripe;
         let start = run.first()?.range().start;
         let end = run.iter().map(|at| at.range().end).max()?;
@@ -171,7 +172,7 @@ impl Fetcher {
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.reader().header(stripe).await.ok()?;
         }
-        let bytes = self.read_alone(stripe, start..end, Proof::Now, 0).await.ok()?;
+        let bytes = self.read_directly(stripe, start..end, VerifyWhen::Now, 0).await.ok()?;
         let mut objects = Vec::new();
         for at in run {
             let stored = bytes.get((at.range().start - start) as usize..(at.range().end - start) as usize)?;

@@ -18,17 +18,17 @@ use potluck_proto::id::StripeId;
 use potluck_proto::sync::Mutex;
 use tokio::sync::OnceCell;
 
-use crate::cluster::{Cluster, Proof};
-use crate::local::disk_cache::{DiskCache, Route};
+use crate::cluster::{Cluster, VerifyWhen};
+use crate::local::disk_cache::{DiskCache, WriteMode};
 use crate::lru::Lru;
 use crate::vault::keys::VaultKeys;
-use crate::vault::pages::Pages;
+use crate::vault::pages::PageCipher;
 
 /// Bytes in an area.
 const AREA_LEN: u64 = 1 << 20;
 
 /// Maximum bytes in a read that counts as small.
-pub(super) const SMALL: u64 = 256 << 10;
+pub(super) const SMALL_READ_LEN: u64 = 256 << 10;
 
 /// After this many small reads in an area, the whole area is fetched.
 const SMALL_READS_PER_FETCH: usize = 8;
@@ -55,11 +55,11 @@ type AreaKey = (StripeId, u64);
 type AreaFetch = Arc<OnceCell<Option<Bytes>>>;
 
 /// A part of a read.
-pub(super) enum Part {
+pub(super) enum CoalescedRead {
     /// Verified bytes.
-    Here(Bytes),
+    Cached(Bytes),
     /// This range is in no fetched area, so the caller must read it directly.
-    Lacking(Range<u64>),
+    Uncached(Range<u64>),
 }
 
 /// How an area has been read.
@@ -136,33 +136,33 @@ impl ReadKind {
     fn of(len: u64, lead: u64) -> Self {
         match len {
             _ if lead >= STREAMING_LEAD => Self::Streamed,
-            ..=SMALL => Self::Small,
+            ..=SMALL_READ_LEN => Self::Small,
             _ => Self::Large,
         }
     }
 }
 
 /// Serves reads from whole areas of stripes, and fetches those areas.
-pub(super) struct Neighbours {
+pub(super) struct ReadCoalescer {
     cluster: Cluster,
     keys: VaultKeys,
     disk: Arc<DiskCache>,
     areas: Mutex<AreaPolicy>,
 }
 
-impl Neighbours {
+impl ReadCoalescer {
     pub(super) fn new(cluster: Cluster, keys: VaultKeys, disk: Arc<DiskCache>) -> Arc<Self> {
         Arc::new(Self { cluster, keys, disk, areas: Mutex::new(AreaPolicy::new()) })
     }
 
     /// Reports that a whole file or a tree node of `len` bytes must be fetched. Small ones indicate a folder traversal,
     /// and earn credit. The first chunk of a large file is small too, but must not be reported.
-    pub(super) fn note_whole(&self, len: u64) {
-        self.areas.lock().earn(if len <= SMALL { CREDIT_PER_BYTE * len } else { 0 });
+    pub(super) fn report_whole_fetch(&self, len: u64) {
+        self.areas.lock().earn(if len <= SMALL_READ_LEN { CREDIT_PER_BYTE * len } else { 0 });
     }
 
     /// Reads a range of a stripe as far as whole areas cover it. The caller needs it after `lead` other bytes.
-    pub(super) async fn read(self: &Arc<Self>, stripe: StripeId, range: Range<u64>, lead: u64) -> Vec<Part> {
+    pub(super) async fn read(self: &Arc<Self>, stripe: StripeId, range: Range<u64>, lead: u64) -> Vec<CoalescedRead> {
         let kind = ReadKind::of(range.end.saturating_sub(range.start), lead);
         let numbers = range.start / AREA_LEN..range.end.div_ceil(AREA_LEN);
         let reads = numbers.map(|number| {
@@ -173,9 +173,9 @@ impl Neighbours {
         let mut served = 0;
         for part in join_all(Vec::from_iter(reads)).await {
             match (parts.last_mut(), part) {
-                (Some(Part::Lacking(before)), Part::Lacking(next)) => before.end = next.end,
+                (Some(CoalescedRead::Uncached(before)), CoalescedRead::Uncached(next)) => before.end = next.end,
                 (_, part) => {
-                    served += if let Part::Here(bytes) = &part { bytes.len() as u64 } else { 0 };
+                    served += if let CoalescedRead::Cached(bytes) = &part { bytes.len() as u64 } else { 0 };
                     parts.push(part);
                 }
             }
@@ -198,7 +198,7 @@ impl Neighbours {
     }
 
     /// Reads a `range` of the stripe that lies within one area.
-    async fn read_part(&self, key @ (_, number): AreaKey, range: Range<u64>, kind: ReadKind) -> Part {
+    async fn read_part(&self, key @ (_, number): AreaKey, range: Range<u64>, kind: ReadKind) -> CoalescedRead {
         let len = range.end - range.start;
         let start = (range.start - number * AREA_LEN) as usize;
         let within = start..start + len as usize;
@@ -208,13 +208,13 @@ impl Neighbours {
             Ok::<_, ()>(bytes.slice_ref(bytes.get(within.clone()).ok_or(())?))
         });
         match self.disk.read_or(self.pages(key), within.clone(), fetch).await {
-            Ok(bytes) if bytes.len() as u64 == len => Part::Here(bytes),
-            _ => Part::Lacking(range),
+            Ok(bytes) if bytes.len() as u64 == len => CoalescedRead::Cached(bytes),
+            _ => CoalescedRead::Uncached(range),
         }
     }
 
-    fn pages(&self, (stripe, number): AreaKey) -> Pages {
-        Pages::of_area(&self.keys, &stripe, number)
+    fn pages(&self, (stripe, number): AreaKey) -> PageCipher {
+        PageCipher::of_area(&self.keys, &stripe, number)
     }
 
     /// Begins to fetch the stripe's other areas, nearest first, as far as the credit goes.
@@ -244,8 +244,8 @@ impl Neighbours {
         let fetch = || async {
             let len = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len);
             let range = number * AREA_LEN..len.min((number + 1) * AREA_LEN);
-            let bytes = self.cluster.reader().read_ahead(stripe, range, Proof::Now, lead).await.ok()?.join();
-            self.disk.keep([(self.pages(key), bytes.clone())], Route::Buffered);
+            let bytes = self.cluster.reader().read_ahead(stripe, range, VerifyWhen::Now, lead).await.ok()?.join();
+            self.disk.keep([(self.pages(key), bytes.clone())], WriteMode::Buffered);
             Some(bytes)
         };
         area.get_or_init(|| Box::pin(fetch())).await.clone()
@@ -269,13 +269,13 @@ mod tests {
         assert!(serves(areas, 0, AREA_LEN, Streamed) && !serves(areas, 1, 1000, Small));
         areas.earn(AREA_LEN);
         assert!(!serves(areas, 2, 1000, Streamed), "a stream spends no credit");
-        assert!(serves(areas, 3, 2 * SMALL, Large) && !serves(areas, 4, 2 * SMALL, Large));
+        assert!(serves(areas, 3, 2 * SMALL_READ_LEN, Large) && !serves(areas, 4, 2 * SMALL_READ_LEN, Large));
     }
 
     #[test]
     fn an_area_of_which_much_was_read_alone_is_not_fetched_again() {
         let areas = &mut AreaPolicy::new();
-        assert!(!serves(areas, 0, 2 * SMALL, Large));
+        assert!(!serves(areas, 0, 2 * SMALL_READ_LEN, Large));
         areas.credit = CREDIT_LIMIT;
         assert!((0..2 * SMALL_READS_PER_FETCH).all(|_| !serves(areas, 0, 1000, Small)));
     }

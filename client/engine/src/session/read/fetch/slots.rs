@@ -11,14 +11,14 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::sync::Mutex;
 
 /// Holds a verified chunk once it has been fetched.
-pub(in crate::session) type Slot = tokio::sync::Mutex<Option<Bytes>>;
+pub(in crate::session) type ChunkSlot = tokio::sync::Mutex<Option<Bytes>>;
 
 /// The slots in use, by chunk id.
 #[derive(Default)]
-pub(super) struct Slots(Mutex<HashMap<ChunkId, Weak<Slot>>>);
+pub(super) struct ChunkSlots(Mutex<HashMap<ChunkId, Weak<ChunkSlot>>>);
 
-impl Slots {
-    fn table(&self) -> MutexGuard<'_, HashMap<ChunkId, Weak<Slot>>> {
+impl ChunkSlots {
+    fn table(&self) -> MutexGuard<'_, HashMap<ChunkId, Weak<ChunkSlot>>> {
         self.0.lock()
     }
 
@@ -27,7 +27,7 @@ impl Slots {
     }
 
     /// Returns the chunk's slot, and creates it if nobody holds it.
-    pub(super) fn hold(&self, id: ChunkId) -> Arc<Slot> {
+    pub(super) fn hold(&self, id: ChunkId) -> Arc<ChunkSlot> {
         let mut table = self.table();
         if let Some(slot) = table.get(&id).and_then(Weak::upgrade) {
             return slot;

@@ -6,7 +6,7 @@ use std::ops::Range;
 const MAX_REORDERING: u64 = 16;
 
 /// A read never continues a run from further away than this many bytes.
-pub(super) const SLACK: u64 = 2 << 20;
+pub(super) const MAX_READ_DISTANCE: u64 = 2 << 20;
 
 /// A run of up to this many bytes gets no read-ahead. Many programs look only at the start of a file.
 const MIN_RUN_LEN: u64 = 256 << 10;
@@ -19,7 +19,7 @@ const LONG_RUN_LEN: u64 = 16 << 20;
 
 /// A sequence of reads at roughly consecutive offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Run {
+pub(super) struct SequentialRun {
     start: u64,
     /// The end of the furthest read.
     pub(super) end: u64,
@@ -27,15 +27,15 @@ pub(super) struct Run {
     read: u64,
 }
 
-impl Run {
+impl SequentialRun {
     pub(super) fn new(read: &Range<u64>) -> Self {
         Self { start: read.start, end: read.end, read: read.end - read.start }
     }
 
     /// Returns the run extended by one read, or `None` if that read is too far from its end.
-    pub(super) fn with(self, read: &Range<u64>) -> Option<Self> {
+    pub(super) fn extended(self, read: &Range<u64>) -> Option<Self> {
         let len = read.end - read.start;
-        let is_near = read.start.abs_diff(self.end) <= SLACK.min(len.saturating_mul(MAX_REORDERING));
+        let is_near = read.start.abs_diff(self.end) <= MAX_READ_DISTANCE.min(len.saturating_mul(MAX_REORDERING));
         is_near.then(|| Self { end: self.end.max(read.end), read: self.read.saturating_add(len), ..self })
     }
 
@@ -60,8 +60,8 @@ mod tests {
 
     fn window(len: u64, numbers: impl IntoIterator<Item = u64>) -> Option<u64> {
         let mut reads = numbers.into_iter().map(|number| number * len..(number + 1) * len);
-        let first = Run::new(&reads.next()?);
-        reads.try_fold(first, |run, read| run.with(&read)).map(Run::window)
+        let first = SequentialRun::new(&reads.next()?);
+        reads.try_fold(first, |run, read| run.extended(&read)).map(SequentialRun::window)
     }
 
     #[test]
@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn a_run_is_long_by_its_length_and_not_by_its_offset() {
         assert_eq!(
-            [LONG_RUN_LEN - 1, LONG_RUN_LEN].map(|len| Run::new(&(LONG_RUN_LEN..LONG_RUN_LEN + len)).is_long()),
+            [LONG_RUN_LEN - 1, LONG_RUN_LEN]
+                .map(|len| SequentialRun::new(&(LONG_RUN_LEN..LONG_RUN_LEN + len)).is_long()),
             [false, true]
         );
     }

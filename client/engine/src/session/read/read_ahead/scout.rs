@@ -12,9 +12,9 @@ use potluck_proto::id::ChunkId;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::run::{Run, SLACK};
-use crate::local::disk_cache::Route;
-use crate::session::read::fetch::Slot;
+use super::run::{MAX_READ_DISTANCE, SequentialRun};
+use crate::local::disk_cache::WriteMode;
+use crate::session::read::fetch::ChunkSlot;
 use crate::session::read::file::{FileReader, GROUP_LIMIT};
 use crate::session::read::window_cost;
 use crate::vault::pointer::Pointer;
@@ -26,20 +26,20 @@ const BUDGET_BYTES: u64 = 64 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The memory for read-ahead, shared by all open files.
-pub(in crate::session) struct Budget {
+pub(in crate::session) struct ReadAheadBudget {
     bytes: Arc<Semaphore>,
     /// Each prefetcher holds a clone, so the reference count shows how many there are.
     prefetchers: Arc<()>,
 }
 
-impl Default for Budget {
+impl Default for ReadAheadBudget {
     fn default() -> Self {
         Self { bytes: Arc::new(Semaphore::new(BUDGET_BYTES as usize)), prefetchers: Arc::default() }
     }
 }
 
 #[cfg(test)]
-impl Budget {
+impl ReadAheadBudget {
     pub(in crate::session) fn free(&self) -> &Semaphore {
         &self.bytes
     }
@@ -59,13 +59,13 @@ struct Prefetcher {
     /// The first file offset that has not been considered for prefetching.
     next: u64,
     /// The held chunks in file order, each with its end offset, its slot and its share of the budget.
-    held: VecDeque<(u64, Arc<Slot>, Arc<OwnedSemaphorePermit>)>,
+    held: VecDeque<(u64, Arc<ChunkSlot>, Arc<OwnedSemaphorePermit>)>,
     fetches: JoinSet<()>,
 }
 
 /// Fetches ahead of the run until the run is dropped or becomes idle.
-pub(super) async fn follow(file: FileReader, mut run: watch::Receiver<Run>) {
-    let prefetchers = file.shared().ahead.prefetchers.clone();
+pub(super) async fn run_prefetcher(file: FileReader, mut run: watch::Receiver<SequentialRun>) {
+    let prefetchers = file.shared().read_ahead_budget.prefetchers.clone();
     let mut prefetcher = Prefetcher { file, prefetchers, next: 0, held: VecDeque::new(), fetches: JoinSet::new() };
     loop {
         let seen = *run.borrow_and_update();
@@ -90,17 +90,17 @@ impl Prefetcher {
     }
 
     /// Releases the chunks that the reader has passed, and fetches up to the end of the window.
-    async fn advance(&mut self, run: Run) {
+    async fn advance(&mut self, run: SequentialRun) {
         while self.fetches.try_join_next().is_some() {}
         // Half of a prefetcher's share is for chunks behind the reader and for the group that crosses the window's end.
         let window = run.window().min(BUDGET_BYTES / 2 / (Arc::strong_count(&self.prefetchers) as u64 - 1));
-        self.held.retain(|(end, ..)| end.saturating_add(SLACK.min(window)) > run.end);
+        self.held.retain(|(end, ..)| end.saturating_add(MAX_READ_DISTANCE.min(window)) > run.end);
         self.next = self.next.max(run.end);
         while self.next < self.file.size().min(run.end.saturating_add(window)) {
             let mut group = Vec::new();
             let lead = self.next - run.end;
             let can_continue = self.claim(&mut group, window).await.is_some();
-            self.fetch(group, lead, if run.is_long() { Route::Direct } else { Route::Buffered });
+            self.fetch(group, lead, if run.is_long() { WriteMode::Direct } else { WriteMode::Buffered });
             if !can_continue {
                 return;
             }
@@ -122,12 +122,12 @@ impl Prefetcher {
             {
                 break;
             }
-            if shared.fetcher.is_at_hand(&chunk).await {
+            if shared.fetcher.is_cached(&chunk).await {
                 self.next = end;
                 break;
             }
             let cost = u32::try_from(window_cost(chunk.size)).ok()?;
-            let share = Arc::new(shared.ahead.bytes.clone().try_acquire_many_owned(cost).ok()?);
+            let share = Arc::new(shared.read_ahead_budget.bytes.clone().try_acquire_many_owned(cost).ok()?);
             let slot = shared.fetcher.slot(chunk.id);
             self.held.push_back((end, slot.clone(), share.clone()));
             self.next = end;
@@ -139,15 +139,15 @@ impl Prefetcher {
         Some(())
     }
 
-    fn fetch(&mut self, group: Vec<ClaimedChunk>, lead: u64, route: Route) {
+    fn fetch(&mut self, group: Vec<ClaimedChunk>, lead: u64, route: WriteMode) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
         let stripe = first.pointer.stripe;
         let range = first.pointer.range().start..last.pointer.range().end;
         let shared = self.file.shared().clone();
         self.fetches.spawn(async move {
             let wanted = group.iter().map(|claim| (claim.id, claim.pointer)).collect();
-            let opened = shared.fetcher.chunks(stripe, range, wanted, lead).await.unwrap_or_default();
-            shared.fetcher.keep_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), route);
+            let opened = shared.fetcher.fetch_chunks(stripe, range, wanted, lead).await.unwrap_or_default();
+            shared.fetcher.cache_verified_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), route);
             for (mut claim, plain) in group.into_iter().zip(opened) {
                 *claim.slot = Some(plain);
             }

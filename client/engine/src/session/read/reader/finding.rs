@@ -9,12 +9,12 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
 use crate::session::{Reader, SessionError};
-use crate::vault::content::{Piece, Pieces};
+use crate::vault::content::{FilePart, FileParts};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 
 /// The locations of some chunks and chunk lists in one state.
 #[derive(Debug, Default)]
-pub struct Found {
+pub(crate) struct ChunkLocations {
     /// The locations are valid in all states with this live set. `None` if a part of the vault could not be searched.
     pub(in crate::session) live_set: Option<Digest>,
     /// The ids that were searched for.
@@ -24,18 +24,18 @@ pub struct Found {
 
 /// How a splice handles stored chunks that have been moved or lost.
 #[derive(Default)]
-pub struct Salvage<'a> {
+pub(crate) struct SalvageOptions<'a> {
     /// The new locations of moved chunks.
-    pub found: Option<&'a Found>,
+    pub(crate) locations: Option<&'a ChunkLocations>,
     /// Whether to replace lost chunks by zeros. A chunk that the vault may still reference counts as lost only if all
     /// nodes answer.
-    pub accepts_loss: bool,
+    pub(crate) accepts_loss: bool,
     /// Bytes that zeros have replaced.
-    pub lost: u64,
+    pub(crate) lost_bytes: u64,
 }
 
 /// Returns the references that are stored in the entry itself: its chunks, or its top-level chunk list.
-pub(in crate::session) fn outermost(entry: &Entry) -> &[ChunkRef] {
+pub(in crate::session) fn top_level_refs(entry: &Entry) -> &[ChunkRef] {
     match &entry.content {
         Content::Inline(_) => &[],
         Content::Chunks(chunks) => chunks,
@@ -43,10 +43,10 @@ pub(in crate::session) fn outermost(entry: &Entry) -> &[ChunkRef] {
     }
 }
 
-impl Found {
+impl ChunkLocations {
     /// Returns whether the whole vault could be searched.
     #[must_use]
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.live_set.is_some()
     }
 
@@ -56,7 +56,7 @@ impl Found {
 
     /// Returns the entry with its new locations, if the vault has all of its content.
     #[must_use]
-    pub fn entry(&self, old: &Entry) -> Option<Entry> {
+    pub(crate) fn entry(&self, old: &Entry) -> Option<Entry> {
         let content = match &old.content {
             Content::Inline(_) => old.content.clone(),
             Content::Chunks(chunks) => {
@@ -68,14 +68,20 @@ impl Found {
     }
 
     /// Reads a range of an older entry, each chunk from its new location if it has one.
-    pub async fn read(&self, reader: &Reader, old: &Entry, offset: u64, len: usize) -> Result<Bytes, SessionError> {
-        let mut pieces = Pieces::new(old, offset..offset.saturating_add(len as u64));
+    pub(crate) async fn read(
+        &self,
+        reader: &Reader,
+        old: &Entry,
+        offset: u64,
+        len: usize,
+    ) -> Result<Bytes, SessionError> {
+        let mut pieces = FileParts::new(old, offset..offset.saturating_add(len as u64));
         let mut parts = Vec::new();
         while let Some(piece) = pieces.next(reader, &reader.shared.keys).await? {
             parts.push(match piece {
-                Piece::Inline(bytes) => bytes,
-                Piece::Chunk { chunk, from, to } => {
-                    reader.shared.fetcher.part(self.chunk(&chunk).unwrap_or(&chunk), from..to).await?
+                FilePart::Inline(bytes) => bytes,
+                FilePart::Chunk { chunk, from, to } => {
+                    reader.shared.fetcher.chunk_range(self.chunk(&chunk).unwrap_or(&chunk), from..to).await?
                 }
             });
         }

@@ -3,13 +3,13 @@
 
 use super::OwnNode;
 use crate::cluster::join;
-use crate::session::setup::{CLOSE_DEADLINE, contacts, stranger};
+use crate::session::setup::{CLOSE_TIMEOUT, initial_contacts, vault_key_endpoint};
 use crate::session::{Environment, SessionError};
 
 impl OwnNode<'_> {
     /// Retires this member's node if the cluster has two nodes and this one does not answer. Returns its label in that
     /// case.
-    pub async fn retire_own_machine(self, env: &Environment) -> Result<Option<String>, SessionError> {
+    pub async fn retire_in_cluster_of_two(self, env: &Environment) -> Result<Option<String>, SessionError> {
         let table = self.session.cluster().members().table();
         if table.members().count() != 2 {
             return Ok(None);
@@ -23,15 +23,15 @@ impl OwnNode<'_> {
             return Ok(None);
         };
 
-        let mut survivor = self.session.access().contacts();
+        let mut survivor = self.session.access().bootstrap_nodes();
         survivor.retain(|contact| contact.node != lost.node());
-        let endpoint = stranger(env, self.session.secret()?, table.cluster())?;
+        let endpoint = vault_key_endpoint(env, self.session.secret()?, table.cluster())?;
         let asked = async {
-            let survivor = contacts(env, &endpoint, &survivor).await?;
+            let survivor = initial_contacts(env, &endpoint, &survivor).await?;
             join::fetch_vault_without(&endpoint, table.cluster(), &survivor, Some(lost)).await
         };
         let asked = asked.await;
-        endpoint.close(CLOSE_DEADLINE).await;
+        endpoint.close(CLOSE_TIMEOUT).await;
         self.session.cluster().members().merge(&asked?.1);
         if self.session.cluster().connect().await?.ring.contains(&lost.node()) {
             return Err(join::JoinError::Refused("its Potluck is too old for this".into()).into());

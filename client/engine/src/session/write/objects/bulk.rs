@@ -15,14 +15,16 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::error::ObjectError;
-use super::queue::Queue;
-use crate::cluster::{Departure, Flow};
-use crate::session::write::destination::Destination;
-use crate::session::write::sealers::{Preparer, Sealed, Sealers};
-use crate::session::write::upload::{STRIPES, STRIPES_WITH_HELPERS, Unplaced, Upload, full_at};
+use super::queue::UploadQueue;
+use crate::cluster::{SentTo, UploadContext};
+use crate::session::write::destination::UploadDestination;
+use crate::session::write::sealers::{SealOutcome, SealerPool, SourcePreparer};
+use crate::session::write::upload::{
+    MAX_SENDING_STRIPES, MAX_STRIPES_IN_FLIGHT, UnplacedBytes, Upload, stripe_data_limit,
+};
 use crate::session::{Session, SessionError};
 use crate::vault::entry::ChunkRef;
-use crate::vault::pack::{self, OpenStripe, Packer};
+use crate::vault::pack::{self, ClosedStripe, Packer};
 
 /// Bytes per second from which the uplink counts as fast. On a slower one, stripes are sent one at a time.
 const FAST_UPLINK_RATE: f64 = 4e6;
@@ -35,8 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct BulkState {
     /// Is given each stripe's id once that stripe is placed.
     packer: Packer,
-    signer: pack::Writer,
-    queue: Queue,
+    signer: pack::StripeSigner,
+    queue: UploadQueue,
     /// Stripes that are closed but not yet placed.
     in_flight: usize,
     /// Of those, the stripes that still occupy the uplink.
@@ -47,32 +49,32 @@ struct BulkState {
 }
 
 /// Packs and sends the stripes of all large files. Each writer has its own.
-pub(super) struct Bulk {
-    destination: Destination,
-    pub(super) preparer: Preparer,
+pub(super) struct BulkUploader {
+    destination: UploadDestination,
+    pub(super) preparer: SourcePreparer,
     /// A stripe is closed once it has this many bytes.
     stripe_limit: usize,
     /// Bytes that the writer must count against the quota, because the nodes do not count them yet.
-    unplaced: Unplaced,
+    unplaced: UnplacedBytes,
     state: Mutex<BulkState>,
     changed: Notify,
     /// The error that ended this uploader and its writer.
-    pub(super) fate: OnceLock<ObjectError>,
+    pub(super) failure: OnceLock<ObjectError>,
 }
 
-impl Bulk {
-    pub(super) fn beside(session: &Session, upload: &Upload) -> Arc<Self> {
-        let destination = Destination::of(session);
+impl BulkUploader {
+    pub(super) fn new(session: &Session, upload: &Upload) -> Arc<Self> {
+        let destination = UploadDestination::of(session);
         let scheme = upload.scheme();
-        let sealers = Arc::new(Sealers::new(destination.keys.clone(), session.inner.fetcher.clone()));
+        let sealers = Arc::new(SealerPool::new(destination.keys.clone(), session.inner.fetcher.clone()));
         let packer = Packer::new(scheme);
         let signer = upload.signer();
-        let queue = Queue::default();
+        let queue = UploadQueue::default();
         Arc::new(Self {
-            preparer: Preparer { executor: destination.executor.clone(), sealers },
+            preparer: SourcePreparer { executor: destination.executor.clone(), sealers },
             destination,
-            stripe_limit: full_at(scheme),
-            unplaced: upload.unplaced_beside(),
+            stripe_limit: stripe_data_limit(scheme),
+            unplaced: upload.unplaced_bulk_bytes(),
             state: Mutex::new(BulkState {
                 packer,
                 signer,
@@ -83,7 +85,7 @@ impl Bulk {
                 is_fast: false,
             }),
             changed: Notify::new(),
-            fate: OnceLock::new(),
+            failure: OnceLock::new(),
         })
     }
 
@@ -94,8 +96,8 @@ impl Bulk {
         self.preparer.sealers.known.lock().clear();
     }
 
-    /// See [`Sealers::verify`].
-    pub(super) async fn verify(&self, chunks: Vec<Sealed>) -> Result<Vec<Sealed>, SessionError> {
+    /// See [`SealerPool::verify`].
+    pub(super) async fn verify(&self, chunks: Vec<SealOutcome>) -> Result<Vec<SealOutcome>, SessionError> {
         let placed = |sequence| self.state.lock().packer.resolve(sequence);
         let mut verified = Vec::with_capacity(chunks.len());
         for chunk in chunks {
@@ -109,7 +111,7 @@ impl Bulk {
     }
 
     /// Waits until all stripes in flight are placed.
-    pub(super) async fn settle(&self) -> Result<(), ObjectError> {
+    pub(super) async fn wait_until_placed(&self) -> Result<(), ObjectError> {
         self.wait_until(|state| (state.in_flight == 0).then_some(())).await
     }
 
@@ -124,7 +126,7 @@ impl Bulk {
         while Instant::now() < deadline {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(error) = self.fate.get() {
+            if let Some(error) = self.failure.get() {
                 return Err(error.clone());
             }
             if let Some(value) = ready(&mut self.state.lock()) {
@@ -139,7 +141,7 @@ impl Bulk {
     /// Starts sending the open stripe, or returns `None` if the uplink is busy. A stripe that is not full waits for an
     /// idle uplink, and keeps filling meanwhile.
     fn close(self: &Arc<Self>, state: &mut BulkState, is_full: bool) -> Option<()> {
-        let max_in_flight = STRIPES_WITH_HELPERS.min(STRIPES + state.with_helpers);
+        let max_in_flight = MAX_STRIPES_IN_FLIGHT.min(MAX_SENDING_STRIPES + state.with_helpers);
         if state.in_flight >= max_in_flight || (state.on_uplink > 0 && !(is_full && state.is_fast)) {
             return None;
         }
@@ -150,7 +152,7 @@ impl Bulk {
         let bulk = self.clone();
         state.in_flight += 1;
         state.on_uplink += 1;
-        let is_followed = is_full || state.queue.first(Instant::now(), state.is_fast).is_some();
+        let has_more_stripes = is_full || state.queue.first(Instant::now(), state.is_fast).is_some();
         tokio::spawn(async move {
             let began = Instant::now();
             let departed = OnceLock::new();
@@ -160,26 +162,31 @@ impl Bulk {
                     bulk.change(|state| {
                         state.on_uplink -= 1;
                         state.is_fast = is_fast;
-                        state.with_helpers += usize::from(departure == Departure::ToHelper);
+                        state.with_helpers += usize::from(departure == SentTo::Helper);
                     });
                 }
             };
-            let placed = Box::pin(bulk.place(open, signer, Flow { is_followed, left: &left })).await;
-            let placed = placed.map_err(|error| bulk.fate.get_or_init(|| error.into()));
-            left(Departure::ToHolders);
+            let placed = Box::pin(bulk.place(open, signer, UploadContext { has_more_stripes, on_sent: &left })).await;
+            let placed = placed.map_err(|error| bulk.failure.get_or_init(|| error.into()));
+            left(SentTo::Holders);
             bulk.unplaced.fetch_sub(len, Ordering::Relaxed);
             bulk.change(|state| {
                 state.in_flight -= 1;
-                state.with_helpers -= usize::from(departed.get() == Some(&Departure::ToHelper));
+                state.with_helpers -= usize::from(departed.get() == Some(&SentTo::Helper));
                 if let Ok(id) = placed {
-                    state.packer.finished(sequence, id);
+                    state.packer.record_id(sequence, id);
                 }
             });
         });
         Some(())
     }
 
-    async fn place(&self, open: OpenStripe, signer: pack::Writer, flow: Flow<'_>) -> Result<StripeId, SessionError> {
+    async fn place(
+        &self,
+        open: ClosedStripe,
+        signer: pack::StripeSigner,
+        flow: UploadContext<'_>,
+    ) -> Result<StripeId, SessionError> {
         let now = self.destination.clock.now_ms();
         let live_set = signer.born;
         let coded = self.destination.executor.run(move || open.seal(&signer, now)).await?;
@@ -190,16 +197,16 @@ impl Bulk {
 }
 
 /// The upload of one large file.
-pub(super) struct Shipment {
-    bulk: Arc<Bulk>,
+pub(super) struct LargeUpload {
+    bulk: Arc<BulkUploader>,
     ticket: u64,
     /// The packed chunks that `take_placed` has not returned yet, in file order.
     packed: VecDeque<ChunkRef>,
 }
 
-impl Shipment {
-    pub(super) fn new(bulk: Arc<Bulk>) -> Self {
-        let ticket = bulk.state.lock().queue.ticket();
+impl LargeUpload {
+    pub(super) fn new(bulk: Arc<BulkUploader>) -> Self {
+        let ticket = bulk.state.lock().queue.next_ticket();
         Self { bulk, ticket, packed: VecDeque::new() }
     }
 
@@ -208,28 +215,28 @@ impl Shipment {
     }
 
     /// Waits until this file is first in the queue.
-    pub(super) async fn queue(&self) -> Result<(), ObjectError> {
+    pub(super) async fn wait_for_turn(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.wait(self.ticket, Instant::now()));
         self.bulk.wait_until(|state| self.is_first(state).then_some(())).await
     }
 
     /// Packs the file's next chunks. Call it after `wait_for_turn`. It waits while the uplink is busy.
-    pub(super) async fn pack(&mut self, chunks: Vec<Sealed>) -> Result<(), ObjectError> {
+    pub(super) async fn pack(&mut self, chunks: Vec<SealOutcome>) -> Result<(), ObjectError> {
         for chunk in chunks {
             let packed = self.bulk.wait_until(|state| self.try_pack(state, &chunk)).await?;
             self.packed.push_back(packed);
         }
-        self.bulk.change(|state| state.queue.step_away(self.ticket, Instant::now()));
+        self.bulk.change(|state| state.queue.end_turn(self.ticket, Instant::now()));
         Ok(())
     }
 
     /// Packs one chunk, or returns `None` if it has to wait for its turn or for the uplink.
-    fn try_pack(&self, state: &mut BulkState, chunk: &Sealed) -> Option<ChunkRef> {
+    fn try_pack(&self, state: &mut BulkState, chunk: &SealOutcome) -> Option<ChunkRef> {
         let bulk = &self.bulk;
         let sealers = &self.bulk.preparer.sealers;
         let new = match chunk {
-            Sealed::Known { chunk, .. } => return Some(chunk.clone()),
-            Sealed::New(new) => new,
+            SealOutcome::Known { chunk, .. } => return Some(chunk.clone()),
+            SealOutcome::New(new) => new,
         };
         if let Some(known) = sealers.remembered(&new.id) {
             return Some(known);
@@ -248,7 +255,7 @@ impl Shipment {
     }
 
     /// Removes and returns the file's next chunks that are stored on the nodes.
-    pub(super) fn placed(&mut self) -> Vec<ChunkRef> {
+    pub(super) fn take_placed(&mut self) -> Vec<ChunkRef> {
         let state = self.bulk.state.lock();
         let mut placed = Vec::new();
         while let Some(chunk) = self.packed.front()
@@ -261,7 +268,7 @@ impl Shipment {
     }
 
     /// Ends the file, and waits until all its chunks are placed.
-    pub(super) async fn deliver(&self) -> Result<(), ObjectError> {
+    pub(super) async fn finish(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.leave(self.ticket));
         let is_placed = |state: &mut BulkState| {
             let unplaced = |it: &ChunkRef| it.pointer.resolve(|sequence| state.packer.resolve(sequence)).err();
@@ -275,7 +282,7 @@ impl Shipment {
     }
 }
 
-impl Drop for Shipment {
+impl Drop for LargeUpload {
     fn drop(&mut self) {
         self.bulk.change(|state| state.queue.leave(self.ticket));
     }

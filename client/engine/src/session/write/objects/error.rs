@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use potluck_proto::human::rough;
+use potluck_proto::human::format_size;
 
 use crate::session::SessionError;
 use crate::vault::VaultError;
@@ -25,7 +25,7 @@ pub enum ObjectError {
     /// A file was refused before its upload.
     #[error(
         "the file has {}, and the vault's share or quota has room for {}. Remove files, then run 'potluck prune' (with \
-         --now if the vault is locked)", rough(*size), rough(*left)
+         --now if the vault is locked)", format_size(*size), format_size(*left)
     )]
     NoRoom {
         /// The file's size in bytes.
@@ -35,7 +35,7 @@ pub enum ObjectError {
     },
     /// The change exceeds a limit.
     #[error("{0}. Nothing was changed")]
-    TooMuch(&'static str),
+    LimitExceeded(&'static str),
 }
 
 impl From<SessionError> for ObjectError {

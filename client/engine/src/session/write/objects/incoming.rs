@@ -8,15 +8,15 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::bulk::Shipment;
-use super::desk::{Desk, Lease, Shift};
+use super::bulk::LargeUpload;
+use super::desk::{SharedWriter, UploadBinding, WriterLease};
 use super::error::ObjectError;
-use crate::session::write::intake::Named;
-use crate::session::write::sealers::{Prepared, Sealed};
-use crate::session::{Progress, SessionError, Stored};
+use crate::session::write::intake::HashedChunk;
+use crate::session::write::sealers::{PreparedSource, SealOutcome};
+use crate::session::{Progress, SessionError, UploadStats};
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MAX, CHUNK_MIN, Chunker};
 use crate::vault::content::{ContentBuilder, inline_file};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::{VaultError, seal};
 
 /// Bytes that are buffered before they are cut into chunks.
@@ -26,13 +26,13 @@ const BUFFER_LEN: usize = CHUNK_MAX + CHUNK_MAX / 2;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A file that is being uploaded. After an error, drop it.
-pub struct Incoming {
-    desk: Arc<Desk>,
+pub struct ObjectUpload {
+    shared_writer: Arc<SharedWriter>,
     large: Arc<Semaphore>,
     /// A slot among the large uploads. Only a large file has this and `large_upload`.
     permit: Option<OwnedSemaphorePermit>,
-    large_upload: Option<Shipment>,
-    lease: Option<Arc<Lease>>,
+    large_upload: Option<LargeUpload>,
+    binding: Option<Arc<UploadBinding>>,
     /// Whether the file may exceed the quota slightly.
     has_grace: bool,
     uncut: Vec<u8>,
@@ -40,16 +40,16 @@ pub struct Incoming {
 }
 
 /// A completely received file that has no path yet. A transaction turns it into an entry.
-pub struct Uploaded {
-    upload: Incoming,
+pub struct UploadedObject {
+    upload: ObjectUpload,
     /// The only chunk of a small file, which is sent with the commit.
-    last: Vec<Sealed>,
+    last: Vec<SealOutcome>,
 }
 
-impl Incoming {
-    pub(super) fn new(desk: Arc<Desk>, large: Arc<Semaphore>) -> Self {
-        let (permit, large_upload, lease, uncut, file) = Default::default();
-        Self { desk, large, permit, large_upload, lease, has_grace: false, uncut, file }
+impl ObjectUpload {
+    pub(super) fn new(shared_writer: Arc<SharedWriter>, large: Arc<Semaphore>) -> Self {
+        let (permit, large_upload, binding, uncut, file) = Default::default();
+        Self { shared_writer, large, permit, large_upload, binding, has_grace: false, uncut, file }
     }
 
     pub(super) fn with_grace(self) -> Self {
@@ -75,19 +75,19 @@ impl Incoming {
     }
 
     /// Ends the file. When this returns, a large file is stored on the nodes.
-    pub fn finish(mut self) -> BoxFuture<'static, Result<Uploaded, ObjectError>> {
+    pub fn finish(mut self) -> BoxFuture<'static, Result<UploadedObject, ObjectError>> {
         Box::pin(async move {
             let mut last = if self.inline().is_some() { Vec::new() } else { self.seal(true).await? };
             self.uncut.shrink_to_fit();
             if self.permit.is_some() {
-                Box::pin(self.send_chunks(std::mem::take(&mut last))).await?.deliver().await?;
+                Box::pin(self.send_chunks(std::mem::take(&mut last))).await?.finish().await?;
             }
-            Ok(Uploaded { upload: self, last })
+            Ok(UploadedObject { upload: self, last })
         })
     }
 
     fn inline(&self) -> Option<Entry> {
-        if self.lease.is_some() {
+        if self.binding.is_some() {
             return None;
         }
         inline_file(&self.uncut)
@@ -95,22 +95,22 @@ impl Incoming {
 
     /// Cuts the buffered bytes into chunks and seals them. Unless `is_last`, the bytes after the last cut stay
     /// buffered.
-    async fn seal(&mut self, is_last: bool) -> Result<Vec<Sealed>, ObjectError> {
-        let mut first = (self.lease.is_none() && self.uncut.len() > CHUNK_MIN).then_some(CHUNK_FIRST);
-        let lease = match &self.lease {
+    async fn seal(&mut self, is_last: bool) -> Result<Vec<SealOutcome>, ObjectError> {
+        let mut first = (self.binding.is_none() && self.uncut.len() > CHUNK_MIN).then_some(CHUNK_FIRST);
+        let lease = match &self.binding {
             Some(lease) => lease,
-            None => self.lease.insert(self.desk.lease().await?),
+            None => self.binding.insert(self.shared_writer.binding().await?),
         };
         let preparer = if self.permit.is_some() { &lease.bulk.preparer } else { &lease.preparer };
         let sealers = preparer.sealers.clone();
         let mut uncut = std::mem::take(&mut self.uncut);
-        let sealed = preparer.executor.run_on(uncut.len(), move || {
+        let sealed = preparer.executor.run_sized(uncut.len(), move || {
             let chunker = Chunker::new(sealers.keys.chunking_seed());
             let mut chunks = Vec::new();
             let mut from = 0;
             while let Some(len) = first.take().or_else(|| chunker.cut(&uncut[from..], is_last)) {
                 let plain = Bytes::copy_from_slice(&uncut[from..from + len]);
-                chunks.push(Named { id: seal::chunk_id(&sealers.keys, &plain), plain });
+                chunks.push(HashedChunk { id: seal::chunk_id(&sealers.keys, &plain), plain });
                 from += len;
             }
             uncut.drain(..from);
@@ -122,17 +122,18 @@ impl Incoming {
     }
 
     /// Charges the next chunks of a large file to the quota and packs them. It locks the writer only briefly.
-    async fn send_chunks(&mut self, chunks: Vec<Sealed>) -> Result<&Shipment, ObjectError> {
-        let bulk = self.lease.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
+    async fn send_chunks(&mut self, chunks: Vec<SealOutcome>) -> Result<&LargeUpload, ObjectError> {
+        let bulk = self.binding.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
         let chunks = bulk.verify(chunks).await?;
-        self.large_upload.get_or_insert_with(|| Shipment::new(bulk.clone())).queue().await?;
-        let new = chunks.iter().map(|chunk| if let Sealed::New(new) = chunk { new.stored_len() as u64 } else { 0 });
+        self.large_upload.get_or_insert_with(|| LargeUpload::new(bulk.clone())).wait_for_turn().await?;
+        let new =
+            chunks.iter().map(|chunk| if let SealOutcome::New(new) = chunk { new.stored_len() as u64 } else { 0 });
         let new = new.sum();
         loop {
             // A stripe in flight is counted both here and, in part, by the nodes. So retry once it is placed.
             let was_sending = bulk.is_sending();
             match self.charge(new).await {
-                Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.settle().await?,
+                Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.wait_until_placed().await?,
                 charged => break charged?,
             }
         }
@@ -142,26 +143,26 @@ impl Incoming {
     }
 
     async fn charge(&mut self, bytes: u64) -> Result<(), ObjectError> {
-        let shift = &mut self.desk.turn(false).await?.shift;
+        let shift = &mut self.shared_writer.lock(false).await?.lease;
         self.catch_up(shift).await?;
-        let charged = shift.writer.upload.make_room(bytes).await;
-        shift.judge(charged)
+        let charged = shift.writer.upload.charge_quota(bytes).await;
+        shift.check(charged)
     }
 
     /// Prepares the writer for this file, and adds the chunks placed so far to the file's chunk list. Returns whether
     /// the vault has been pruned since the upload began.
-    async fn catch_up(&mut self, shift: &mut Shift) -> Result<bool, ObjectError> {
-        let was_pruned = shift.honours(self.lease.as_ref().ok_or(ObjectError::Interrupted)?)?;
-        shift.writer.upload.has_grace = self.has_grace;
-        for chunk in self.large_upload.as_mut().map(Shipment::placed).unwrap_or_default() {
+    async fn catch_up(&mut self, shift: &mut WriterLease) -> Result<bool, ObjectError> {
+        let was_pruned = shift.check_binding(self.binding.as_ref().ok_or(ObjectError::Interrupted)?)?;
+        shift.writer.upload.may_exceed_quota = self.has_grace;
+        for chunk in self.large_upload.as_mut().map(LargeUpload::take_placed).unwrap_or_default() {
             let listed = self.file.push_ref(&mut shift.writer.upload, chunk).await;
-            shift.judge(listed)?;
+            shift.check(listed)?;
         }
         Ok(was_pruned)
     }
 }
 
-impl Uploaded {
+impl UploadedObject {
     /// Returns the entry if the file is short enough to be stored inline. Putting that entry needs no quota.
     #[must_use]
     pub fn inline(&self) -> Option<Entry> {
@@ -169,26 +170,26 @@ impl Uploaded {
     }
 
     /// Stores the file's last chunk and its chunk list through the writer, and returns its entry.
-    pub(super) async fn into_entry(self, shift: &mut Shift) -> Result<Entry, ObjectError> {
+    pub(super) async fn into_entry(self, shift: &mut WriterLease) -> Result<Entry, ObjectError> {
         let Self { mut upload, last } = self;
         if let Some(entry) = upload.inline() {
-            shift.writer.upload.has_grace = upload.has_grace;
-            let source = Prepared::<std::io::Cursor<Bytes>>::Inline(entry);
-            let counted = shift.writer.upload.file(source, None, &Progress::default()).await;
-            return Ok(shift.judge(counted)?.0);
+            shift.writer.upload.may_exceed_quota = upload.has_grace;
+            let source = PreparedSource::<std::io::Cursor<Bytes>>::Inline(entry);
+            let counted = shift.writer.upload.upload_file(source, None, &Progress::default()).await;
+            return Ok(shift.check(counted)?.0);
         }
         // A prune has not listed the file's first stripes, since no tree referenced them. The commit must then protect
         // them.
         let was_pruned = Box::pin(upload.catch_up(shift)).await?;
-        shift.writer.joined.mixed |= was_pruned;
+        shift.writer.working.has_mixed_live_sets |= was_pruned;
         for chunk in last {
-            let packed = shift.writer.upload.pack_new(chunk, &mut Stored::default(), &Progress::default()).await;
-            let packed = shift.judge(packed)?;
+            let packed = shift.writer.upload.pack_new(chunk, &mut UploadStats::default(), &Progress::default()).await;
+            let packed = shift.check(packed)?;
             let listed = upload.file.push_ref(&mut shift.writer.upload, packed).await;
-            shift.judge(listed)?;
+            shift.check(listed)?;
         }
         let finished = upload.file.finish(&mut shift.writer.upload).await;
-        let (size, content) = shift.judge(finished)?;
-        Ok(Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) })
+        let (size, content) = shift.check(finished)?;
+        Ok(Entry { size, content, ..Entry::inline(EntryKind::File, Bytes::new()) })
     }
 }

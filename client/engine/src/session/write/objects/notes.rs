@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::Digest;
 
-use super::Objects;
+use super::ObjectStore;
 use crate::vault::entry::{ENTRY_LIMIT, Entry};
 
 const TAG_NOTES: u64 = 21;
@@ -15,9 +15,9 @@ const TAG_NOTES: u64 = 21;
 const CONTENT_ID_PREFIX_LEN: usize = 8;
 
 /// A file's gateway metadata, as names and values.
-pub type Notes = BTreeMap<String, String>;
+pub type ObjectNotes = BTreeMap<String, String>;
 
-impl Objects {
+impl ObjectStore {
     /// Returns a keyed hash of an entry's content, which also depends on its chunk boundaries.
     #[must_use]
     pub fn content_id(&self, entry: &Entry) -> Digest {
@@ -27,7 +27,7 @@ impl Objects {
     /// Returns an entry's notes. They are empty once another front end has changed the content, as the checksums would
     /// be wrong.
     #[must_use]
-    pub fn notes(&self, entry: &Entry) -> Notes {
+    pub fn notes(&self, entry: &Entry) -> ObjectNotes {
         let value = entry.other.iter().find(|(tag, _)| *tag == TAG_NOTES);
         let value = value.and_then(|(_, value)| value.strip_prefix(&self.content_id(entry).0[..CONTENT_ID_PREFIX_LEN]));
         value.and_then(|value| decode(value).ok()).unwrap_or_default()
@@ -35,7 +35,7 @@ impl Objects {
 
     /// Returns `entry` with its notes replaced by `notes`.
     #[must_use]
-    pub fn noted(&self, mut entry: Entry, notes: &Notes) -> Entry {
+    pub fn with_notes(&self, mut entry: Entry, notes: &ObjectNotes) -> Entry {
         entry.other.retain(|(tag, _)| *tag != TAG_NOTES);
         if !notes.is_empty() {
             let mut value = Encoder::new();
@@ -50,9 +50,9 @@ impl Objects {
     }
 }
 
-fn decode(value: &[u8]) -> Result<Notes, DecodeError> {
+fn decode(value: &[u8]) -> Result<ObjectNotes, DecodeError> {
     let mut decoder = Decoder::new(value);
-    let mut notes = Notes::new();
+    let mut notes = ObjectNotes::new();
     while decoder.left() > 0 {
         let mut text = || decoder.bytes("note", ENTRY_LIMIT).map(|text| String::from_utf8_lossy(text).into_owned());
         notes.insert(text()?, text()?);

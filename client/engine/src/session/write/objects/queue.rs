@@ -34,13 +34,13 @@ impl QueueEntry {
 
 /// The large uploads by ticket. Older uploads have lower tickets.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct UploadQueue {
     uploads: BTreeMap<u64, QueueEntry>,
     last_ticket: u64,
 }
 
-impl Queue {
-    pub(super) fn ticket(&mut self) -> u64 {
+impl UploadQueue {
+    pub(super) fn next_ticket(&mut self) -> u64 {
         self.last_ticket += 1;
         self.last_ticket
     }
@@ -52,7 +52,7 @@ impl Queue {
     }
 
     /// Records that the upload has packed its chunks.
-    pub(super) fn step_away(&mut self, ticket: u64, now: Instant) {
+    pub(super) fn end_turn(&mut self, ticket: u64, now: Instant) {
         if let Some(entry) = self.uploads.get_mut(&ticket) {
             let priority_turns = if entry.is_overdue(now) { PRIORITY_TURNS } else { entry.priority_turns };
             *entry = QueueEntry { is_waiting: false, since: now, priority_turns: priority_turns.saturating_sub(1) };
@@ -79,13 +79,13 @@ mod tests {
 
     #[test]
     fn the_oldest_goes_first_unless_it_is_slow_or_another_is_overdue() {
-        let mut queue = Queue::default();
+        let mut queue = UploadQueue::default();
         let now = Instant::now();
-        let old = queue.ticket();
-        let young = queue.ticket();
+        let old = queue.next_ticket();
+        let young = queue.next_ticket();
         queue.wait(young, now);
         queue.wait(old, now);
-        queue.step_away(old, now);
+        queue.end_turn(old, now);
         assert_eq!([queue.first(now, false), queue.first(now, true)], [Some(old), Some(young)]);
         assert_eq!(queue.first(now + REFILL_GRACE_PERIOD, false), Some(young));
         queue.wait(old, now + REFILL_GRACE_PERIOD);
@@ -96,7 +96,7 @@ mod tests {
         );
         for _ in 0..PRIORITY_TURNS {
             assert_eq!(queue.first(overdue, false), Some(young));
-            queue.step_away(young, overdue);
+            queue.end_turn(young, overdue);
             queue.wait(young, overdue);
         }
         assert_eq!(queue.first(overdue, false), Some(old));

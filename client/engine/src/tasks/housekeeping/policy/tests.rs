@@ -5,18 +5,18 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::computers::Service;
+use crate::computers::ComputerStatus;
 use crate::vault::snapshot::{NEVER, Snapshot};
 
 const DEVICE: DeviceId = DeviceId([1; 32]);
-const NOTHING: Keep = Keep { days: 0, weeks: 0, months: 0, years: 0 };
-const WEEK: Keep = Keep { days: 7, ..NOTHING };
+const NOTHING: RetentionPeriods = RetentionPeriods { days: 0, weeks: 0, months: 0, years: 0 };
+const WEEK: RetentionPeriods = RetentionPeriods { days: 7, ..NOTHING };
 const SEEDS: u64 = 40;
 
 #[derive(Clone)]
 struct MadeBackup {
     listed: ListedSnapshot,
-    wish: Option<Wish>,
+    wish: Option<RetentionPreference>,
     seen_ms: Option<u64>,
     /// Stands for all its files.
     version: u32,
@@ -28,7 +28,7 @@ struct ModelVault {
     computer: ComputerRecord,
     household: Vec<ComputerRecord>,
     backups: Vec<MadeBackup>,
-    keep: Keep,
+    keep: RetentionPeriods,
     announced_ms: Option<u64>,
     losses: Vec<LargeLoss>,
     is_revoked: bool,
@@ -39,7 +39,7 @@ struct ModelVault {
 }
 
 impl ModelVault {
-    fn add(&mut self, wish: Option<Wish>, version: u32) -> &mut ListedSnapshot {
+    fn add(&mut self, wish: Option<RetentionPreference>, version: u32) -> &mut ListedSnapshot {
         self.made += 1;
         let snapshot = Snapshot {
             time_ms: self.now_ms,
@@ -61,40 +61,42 @@ impl ModelVault {
         self.committed_ms = now_ms;
         self.backups.sort_by_key(|it| it.listed.snapshot.made_ms(now_ms));
         self.backups.iter_mut().for_each(|it| _ = it.seen_ms.get_or_insert(now_ms));
-        let terms = ThinningTerms {
+        let terms = RetentionContext {
             computer: &self.computer,
-            household: &self.household,
-            keep: self.keep,
+            all_computers: &self.household,
+            periods: self.keep,
             series: BTreeMap::new(),
             announced_ms: self.announced_ms,
             losses: &self.losses,
-            needs_room: true,
+            needs_space: true,
             now_ms,
             zone: TimeZone::UTC,
         };
         let is_suspect = self.is_revoked;
         let known = self.backups.iter().map(|it| KnownBackup {
             listed: &it.listed,
-            wish: it.wish,
+            preference: it.wish,
             seen_ms: it.seen_ms,
             is_suspect,
         });
         let proposal = terms.propose(&Vec::from_iter(known));
         let versions = BTreeMap::from_iter(self.backups.iter().map(|it| (it.listed.id.clone(), it.version)));
-        let id = |it: &Candidate, step: usize| proposal.series[it.series][it.place + step].id.clone();
+        let id = |it: &ForgetCandidate, step: usize| proposal.series[it.series][it.position + step].id.clone();
         // A thief changes files in steps that are too small to count as vanishing.
-        let goes =
-            |it: &&Candidate| it.protected != Protected::EveryVersion || versions[&id(it, 0)] == versions[&id(it, 1)];
-        let gone = BTreeSet::from_iter(proposal.candidates.iter().filter(goes).take(proposal.most).map(|it| id(it, 0)));
-        let awaits_notice = proposal.awaits_notice;
+        let goes = |it: &&ForgetCandidate| {
+            it.protected != ProtectedFiles::EveryVersion || versions[&id(it, 0)] == versions[&id(it, 1)]
+        };
+        let gone =
+            BTreeSet::from_iter(proposal.candidates.iter().filter(goes).take(proposal.daily_limit).map(|it| id(it, 0)));
+        let awaits_notice = proposal.awaits_notification;
         self.backups.retain(|it| !gone.contains(&it.listed.id));
         awaits_notice
     }
 
-    fn nights(&mut self, count: u64, thinning: Consent, keep: Keep) {
+    fn nights(&mut self, count: u64, consent: RetentionConsent, keep: RetentionPeriods) {
         for _ in 0..count {
             self.now_ms += DAY_MS;
-            self.add(Some(Wish { thinning, keep }), 0);
+            self.add(Some(RetentionPreference { consent, keep }), 0);
             self.apply_retention();
         }
     }
@@ -103,7 +105,8 @@ impl ModelVault {
     fn flood(&mut self, rng: &mut StdRng, most: u32) {
         let now_ms = self.now_ms;
         for _ in 0..rng.random_range(1..=most) {
-            let wish = rng.random_bool(0.9).then_some(Wish { thinning: Consent::Given, keep: NOTHING });
+            let wish =
+                rng.random_bool(0.9).then_some(RetentionPreference { consent: RetentionConsent::Given, keep: NOTHING });
             let snapshot = &mut self.add(wish, u32::MAX).snapshot;
             snapshot.time_ms = match rng.random_range(0..3) {
                 0 => rng.random_range(0..now_ms),
@@ -128,7 +131,7 @@ fn the_last_true_files_outlive_a_theft_by_90_days() {
     for seed in 0..SEEDS {
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut vault = ModelVault { keep: NOTHING, ..ModelVault::default() };
-        vault.nights(rng.random_range(1..20), Consent::Given, NOTHING);
+        vault.nights(rng.random_range(1..20), RetentionConsent::Given, NOTHING);
         // While the agent is away, nothing bounds a false date.
         vault.now_ms += rng.random_range(0..200) * DAY_MS;
         for day in (0..=90).step_by(10) {
@@ -145,12 +148,17 @@ fn a_flood_displaces_no_more_than_a_true_backup_on_each_day_would() {
     let mut thinned = 0;
     for seed in 0..SEEDS {
         let rng = &mut StdRng::seed_from_u64(seed);
-        let [keep, wished] =
-            [(); 2].map(|()| Keep { days: rng.random_range(0..30), weeks: rng.random_range(0..9), ..NOTHING });
-        let thinning = [Consent::Given, Consent::Given, Consent::Unsaid, Consent::Refused][rng.random_range(0..4)];
+        let [keep, wished] = [(); 2].map(|()| RetentionPeriods {
+            days: rng.random_range(0..30),
+            weeks: rng.random_range(0..9),
+            ..NOTHING
+        });
+        let consent =
+            [RetentionConsent::Given, RetentionConsent::Given, RetentionConsent::Undecided, RetentionConsent::Refused]
+                [rng.random_range(0..4)];
         let mut honest = ModelVault { keep, ..ModelVault::default() };
         for _ in 0..rng.random_range(1..6) {
-            honest.nights(rng.random_range(1..12), thinning, wished);
+            honest.nights(rng.random_range(1..12), consent, wished);
             honest.add(None, 0).snapshot.tags.push("mine".into());
         }
         let mut robbed = honest.clone();
@@ -162,9 +170,13 @@ fn a_flood_displaces_no_more_than_a_true_backup_on_each_day_would() {
             robbed.apply_retention();
         }
         // A date may be a day ahead. A flood also speeds up the gentle pace, so backups of other folders do that here.
-        honest.nights(days + 1, thinning, wished);
+        honest.nights(days + 1, consent, wished);
         for folder in 0..50 {
-            honest.add(Some(Wish { thinning, keep: wished }), 0).snapshot.paths.push(folder.to_string().into());
+            honest
+                .add(Some(RetentionPreference { consent, keep: wished }), 0)
+                .snapshot
+                .paths
+                .push(folder.to_string().into());
         }
         honest.apply_retention();
         let lost = &(&before & &honest.ids()) - &robbed.ids();
@@ -177,22 +189,22 @@ fn a_flood_displaces_no_more_than_a_true_backup_on_each_day_would() {
 #[test]
 fn backups_for_which_nobody_has_asked_wait_for_the_notice_and_30_days() {
     let mut vault = ModelVault { keep: WEEK, ..ModelVault::default() };
-    vault.nights(7, Consent::Unsaid, WEEK);
+    vault.nights(7, RetentionConsent::Undecided, WEEK);
     assert!(!vault.apply_retention(), "nothing would go yet");
-    vault.nights(40, Consent::Unsaid, WEEK);
+    vault.nights(40, RetentionConsent::Undecided, WEEK);
     assert!(vault.apply_retention());
     vault.announced_ms = Some(vault.now_ms);
-    vault.nights(29, Consent::Unsaid, WEEK);
+    vault.nights(29, RetentionConsent::Undecided, WEEK);
     assert_eq!(vault.backups.len(), 76);
 
     let mut refused = vault.clone();
-    refused.nights(20, Consent::Refused, WEEK);
+    refused.nights(20, RetentionConsent::Refused, WEEK);
     assert!(!refused.apply_retention() && refused.backups.len() == 96);
     let mut revoked = ModelVault { is_revoked: true, ..vault.clone() };
-    revoked.nights(20, Consent::Given, WEEK);
+    revoked.nights(20, RetentionConsent::Given, WEEK);
     assert!(!revoked.apply_retention() && revoked.backups.len() == 96);
 
-    vault.nights(1, Consent::Unsaid, WEEK);
+    vault.nights(1, RetentionConsent::Undecided, WEEK);
     assert_eq!(vault.backups.len(), 77 - 77 / DAILY_REMOVAL_DIVISOR);
     assert!(!vault.apply_retention());
 }
@@ -200,22 +212,24 @@ fn backups_for_which_nobody_has_asked_wait_for_the_notice_and_30_days() {
 #[test]
 fn a_longer_preference_is_not_lost_with_its_backup() {
     let mut vault = ModelVault { keep: WEEK, ..ModelVault::default() };
-    vault.nights(40, Consent::Given, Keep { months: 1, ..WEEK });
-    vault.nights(1, Consent::Given, Keep { months: 12, ..WEEK });
+    vault.nights(40, RetentionConsent::Given, RetentionPeriods { months: 1, ..WEEK });
+    vault.nights(1, RetentionConsent::Given, RetentionPeriods { months: 12, ..WEEK });
     let witness = vault.made.to_string();
-    vault.nights(60, Consent::Given, NOTHING);
+    vault.nights(60, RetentionConsent::Given, NOTHING);
     assert!(vault.ids().contains(&witness) && vault.backups.len() == 8);
 }
 
 #[test]
 fn the_rule_of_a_lost_agent_holds_for_the_backups_of_its_time() {
-    let wish = Wish { thinning: Consent::Given, keep: Keep { days: 99, ..NOTHING } };
-    let agent = ComputerRecord { may_prune: true, wish, rule: Some(wish), ..ComputerRecord::default() };
+    let retention =
+        RetentionPreference { consent: RetentionConsent::Given, keep: RetentionPeriods { days: 99, ..NOTHING } };
+    let agent =
+        ComputerRecord { may_prune: true, retention, signed_retention: Some(retention), ..ComputerRecord::default() };
     let mut vault = ModelVault { keep: WEEK, household: vec![agent], ..ModelVault::default() };
-    vault.nights(20, Consent::Given, WEEK);
+    vault.nights(20, RetentionConsent::Given, WEEK);
     vault.household[0].backed_up_ms = Some(vault.now_ms);
-    vault.household[0].service = Service::Revoked;
-    vault.nights(20, Consent::Given, WEEK);
+    vault.household[0].status = ComputerStatus::Revoked;
+    vault.nights(20, RetentionConsent::Given, WEEK);
     assert_eq!(vault.backups.len(), 20 + 7);
 }
 
@@ -223,9 +237,9 @@ fn the_rule_of_a_lost_agent_holds_for_the_backups_of_its_time() {
 fn a_promised_backup_stays_for_its_90_days() {
     let mut vault = ModelVault { keep: WEEK, ..ModelVault::default() };
     vault.losses.push(LargeLoss { found_ms: 2 * DAY_MS, before_ms: DAY_MS, ..LargeLoss::default() });
-    vault.nights(92, Consent::Given, WEEK);
+    vault.nights(92, RetentionConsent::Given, WEEK);
     assert!(vault.ids().contains("1"));
-    vault.nights(1, Consent::Given, WEEK);
+    vault.nights(1, RetentionConsent::Given, WEEK);
     assert!(!vault.ids().contains("1"));
 }
 
@@ -235,7 +249,8 @@ fn a_renamed_computer_has_one_calendar_and_twins_have_two() {
         let mut vault = ModelVault { keep: WEEK, ..ModelVault::default() };
         for day in 0..40 {
             vault.now_ms += DAY_MS;
-            vault.add(Some(Wish { thinning: Consent::Given, keep: WEEK }), 0).snapshot.host = host(day).into();
+            vault.add(Some(RetentionPreference { consent: RetentionConsent::Given, keep: WEEK }), 0).snapshot.host =
+                host(day).into();
             vault.apply_retention();
         }
         vault.backups.len()

@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::Overlay;
 use crate::vault::path::{self, PATH_LIMIT};
-use crate::vault::tree::Detail;
+use crate::vault::tree::EntryDetail;
 use crate::volume::VolumeError;
-use crate::volume::redirects::{Probe, Redirects};
-use crate::volume::staging::{FolderMove, Origin, Put};
-use crate::volume::view::Found;
-use crate::volume::view::base::{SNAPSHOTS, Stop, after};
+use crate::volume::redirects::{ProbeResult, Redirects};
+use crate::volume::staging::{DraftOrigin, FolderMove, StagedPut};
+use crate::volume::view::KeyedDraft;
+use crate::volume::view::base::{Interruption, SNAPSHOTS, next_key};
 
 /// A rename checks the new path lengths of at most this many entries, so that its cost is independent of the folder's
 /// size. The commit relocates any other path that has become too long.
@@ -20,9 +20,9 @@ const CHECKED_ENTRIES: usize = 64;
 
 /// The result of seeking a key in the base.
 #[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
-pub(super) enum Stored {
+pub(super) enum SeekResult {
     /// The first entry, and the key at which it is shown.
-    At(Bytes, Origin),
+    At(Bytes, DraftOrigin),
     /// There is no entry before this key, and the search must continue from it.
     NothingBefore(Bytes),
     Nothing,
@@ -44,64 +44,64 @@ impl AppliedMoves {
     }
 }
 
-fn probe(found: Result<Option<Origin>, Stop>) -> Result<Probe, Stop> {
+fn probe(found: Result<Option<DraftOrigin>, Interruption>) -> Result<ProbeResult, Interruption> {
     match found {
-        Ok(found) => Ok(found.map_or(Probe::End, |origin| Probe::Key(origin.key))),
-        Err(Stop::Lost(_)) => Ok(Probe::Lost),
+        Ok(found) => Ok(found.map_or(ProbeResult::End, |origin| ProbeResult::Key(origin.key))),
+        Err(Interruption::LostTreeNode(_)) => Ok(ProbeResult::Lost),
         Err(stop) => Err(stop),
     }
 }
 
 impl Overlay {
     /// Brings the redirects up to date. Progress is kept across an interruption.
-    fn apply_moves(&mut self) -> Result<(), Stop> {
+    fn apply_moves(&mut self) -> Result<(), Interruption> {
         let Some(staging) = &self.staging else { return Ok(()) };
         for staged_move in &staging.moves_since(self.moves.first)[self.moves.count..] {
             self.moves
                 .redirects
-                .apply(staged_move, &mut |key| probe(self.base.seek(&mut self.nodes, key, Detail::Kind)))?;
+                .apply(staged_move, &mut |key| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind)))?;
             self.moves.count += 1;
         }
         Ok(())
     }
 
     /// Returns the base's entry that is shown at exactly this key.
-    pub(super) fn stored_at(&mut self, key: &Bytes) -> Result<Option<Origin>, Stop> {
+    pub(super) fn stored_at(&mut self, key: &Bytes) -> Result<Option<DraftOrigin>, Interruption> {
         self.apply_moves()?;
-        self.moves.redirects.stored_key(key).map_or(Ok(None), |stored| self.stored(&stored))
+        self.moves.redirects.stored_key(key).map_or(Ok(None), |stored| self.base_entry(&stored))
     }
 
     /// Seeks the first of the base's entries that is shown at or after `from`.
-    pub(super) fn seek_stored(&mut self, from: &Bytes, detail: Detail) -> Result<Stored, Stop> {
+    pub(super) fn seek_stored(&mut self, from: &Bytes, detail: EntryDetail) -> Result<SeekResult, Interruption> {
         self.apply_moves()?;
         let unmoved = Redirects::default();
         let redirects = if from.starts_with(SNAPSHOTS) { &unmoved } else { &self.moves.redirects };
         let region = redirects.region(&Bytes::new(), from.clone());
         let found = match region.stored_start().map(|start| self.base.seek(&mut self.nodes, &start, detail)) {
-            Some(Err(Stop::Lost(next))) => {
-                return Err(Stop::Lost(next.and_then(|next| region.shown_key(&next)).or(region.end)));
+            Some(Err(Interruption::LostTreeNode(next))) => {
+                return Err(Interruption::LostTreeNode(next.and_then(|next| region.shown_key(&next)).or(region.end)));
             }
             found => found.transpose()?.flatten(),
         };
         Ok(match found.and_then(|origin| Some((region.shown_key(&origin.key)?, origin))) {
-            Some((key, origin)) => Stored::At(key, origin),
-            None => region.end.map_or(Stored::Nothing, Stored::NothingBefore),
+            Some((key, origin)) => SeekResult::At(key, origin),
+            None => region.end.map_or(SeekResult::Nothing, SeekResult::NothingBefore),
         })
     }
 
     /// Stages the move of a folder to a `target` that is absent, or that is the empty folder `replaced`.
     pub(in crate::volume::view) fn move_folder(
         &mut self,
-        (source, mut draft): Found,
+        (source, mut draft): KeyedDraft,
         target: Bytes,
-        replaced: Option<&Found>,
-        mut puts: Vec<Put>,
-    ) -> Result<(), Stop> {
+        replaced: Option<&KeyedDraft>,
+        mut puts: Vec<StagedPut>,
+    ) -> Result<(), Interruption> {
         self.check_path_lengths(&source, &target)?;
         self.stage_retained_in(&source)?;
         let staged_move = self.folder_move(source.clone(), target.clone())?;
         let mut moves = Vec::new();
-        puts.extend(replaced.map(|(key, old)| Put::of(key.clone(), Some(old.version), None)));
+        puts.extend(replaced.map(|(key, old)| StagedPut::new(key.clone(), Some(old.version), None)));
         // Staged removals at the target must not hide the entries that arrive there. So the old target is first moved
         // to the name of a conflict copy, which only materializes if another device has changed something in it.
         if replaced.is_some() || self.changes().range(path::range_of(&target)).next().is_some() {
@@ -110,22 +110,22 @@ impl Overlay {
         }
         moves.push(staged_move);
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
-        puts.push(Put::of(source, Some(draft.version), Some(draft)));
+        puts.push(StagedPut::new(source, Some(draft.version), Some(draft)));
 
         let now_ms = self.now_ms();
         self.empty_ranges.remove(path::range_of(&target));
         Ok(self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put_and_move(puts, moves, now_ms)?)
     }
 
-    fn folder_move(&mut self, source: Bytes, target: Bytes) -> Result<FolderMove, Stop> {
+    fn folder_move(&mut self, source: Bytes, target: Bytes) -> Result<FolderMove, Interruption> {
         self.apply_moves()?;
-        let mut seek = |key: &[u8]| probe(self.base.seek(&mut self.nodes, key, Detail::Kind));
+        let mut seek = |key: &[u8]| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
         let is_stored = self.moves.redirects.has_entries(&source, &mut seek)? != Some(false);
         let moves_stored = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
         Ok(FolderMove { source, target, moves_stored, time_ms: self.now_ms(), position: 0 })
     }
 
-    fn free_conflict_name(&mut self, staged_move: &FolderMove) -> Result<Bytes, Stop> {
+    fn free_conflict_name(&mut self, staged_move: &FolderMove) -> Result<Bytes, Interruption> {
         let mut number = 1;
         loop {
             let name = staged_move.conflict_name(number);
@@ -139,18 +139,18 @@ impl Overlay {
         }
     }
 
-    fn check_path_lengths(&mut self, source: &Bytes, target: &Bytes) -> Result<(), Stop> {
-        let mut from = after(source);
+    fn check_path_lengths(&mut self, source: &Bytes, target: &Bytes) -> Result<(), Interruption> {
+        let mut from = next_key(source);
         for _ in 0..CHECKED_ENTRIES {
-            let key = match self.meet(source, from, Detail::Kind) {
+            let key = match self.seek(source, from, EntryDetail::Kind) {
                 Ok(Some((key, _))) => key,
-                Ok(None) | Err(Stop::Lost(_)) => break,
+                Ok(None) | Err(Interruption::LostTreeNode(_)) => break,
                 Err(stop) => return Err(stop),
             };
             if key.len() - source.len() + target.len() > PATH_LIMIT {
                 return Err(VolumeError::NameTooLong.into());
             }
-            from = after(&key);
+            from = next_key(&key);
         }
         Ok(())
     }
