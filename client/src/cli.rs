@@ -15,7 +15,8 @@ mod files;
 mod gaps;
 mod help;
 mod hosted;
-mod machine;
+mod local_system;
+mod maintenance;
 #[cfg_attr(not(unix), path = "cli/no_mount.rs")]
 mod mount;
 pub(crate) mod node;
@@ -28,7 +29,6 @@ mod setup;
 mod sheet;
 mod status;
 mod terminal;
-mod upkeep;
 mod vault;
 
 use std::ffi::OsString;
@@ -98,7 +98,7 @@ enum Command {
     /// Restore files from a snapshot
     Restore(backups::restore::RestoreArgs),
     /// Keep the whole vault in a folder, as on a disk of your own
-    Copy(upkeep::copy::CopyArgs),
+    Copy(maintenance::copy::CopyArgs),
     /// Write a file of a snapshot, or a folder as an archive, to standard output
     Dump(backups::dump::DumpArgs),
     /// Search all snapshots for files by name or path
@@ -106,7 +106,7 @@ enum Command {
     /// Forget snapshots, by id or by a retention rule
     Forget(backups::snapshots::ForgetArgs),
     /// Free the space that no file or snapshot needs any more
-    Prune(upkeep::prune::PruneArgs),
+    Prune(maintenance::prune::PruneArgs),
     /// List snapshots that were forgotten, or bring them back
     Undelete(backups::undelete::UndeleteArgs),
     /// Run a profile: back up, forget old snapshots, prune, check
@@ -114,13 +114,13 @@ enum Command {
     /// Run a profile every day
     Schedule(profile::ScheduleArgs),
     /// Show how much space the vault uses
-    Stats(upkeep::prune::StatsArgs),
+    Stats(maintenance::prune::StatsArgs),
     /// Add or remove tags of snapshots
     Tag(backups::snapshots::TagArgs),
     /// Show what differs between two snapshots
     Diff(backups::snapshots::DiffArgs),
     /// Verify that all data in the vault is present and intact
-    Check(upkeep::check::CheckArgs),
+    Check(maintenance::check::CheckArgs),
     /// Restore some random files as a test, and say how long it took
     Drill(backups::drill::DrillArgs),
     /// Give a stored file or folder to another member, without uploading it again
@@ -178,7 +178,7 @@ enum Command {
 
 /// The log filter of the agent and the gateway, unless `RUST_LOG` sets another.
 const DEFAULT_LOG_FILTER: &str =
-    "potluck::agent=warn,potluck::page=warn,potluck_gateway=warn,potluck_engine::session::write::objects=warn";
+    "potluck::agent=warn,potluck::web_ui=warn,potluck_gateway=warn,potluck_engine::session::write::objects=warn";
 
 const FROM_NOT_ACCEPTED: &str = "--from is for commands that read files, such as restore, mount, ls and check";
 
@@ -502,15 +502,15 @@ async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::
             Command::Backup(args) => backups::backup::backup(&context()?, args).await.map(|(ending, _)| ending.code),
             Command::Snapshots(args) => backups::snapshots::snapshots(&brief()?, args).await,
             Command::Restore(args) => backups::restore::restore(&context()?, args).await,
-            Command::Copy(args) => upkeep::copy::copy(&context()?, args).await,
+            Command::Copy(args) => maintenance::copy::copy(&context()?, args).await,
             Command::Dump(args) => backups::dump::dump(&context()?, args).await,
             Command::Find(args) => backups::find::find(&context()?, args).await,
             Command::Forget(args) => backups::snapshots::forget(&context()?, args).await,
-            Command::Prune(args) => upkeep::prune::prune(&context()?, args).await,
+            Command::Prune(args) => maintenance::prune::prune(&context()?, args).await,
             Command::Undelete(args) => backups::undelete::undelete(&context()?, args).await,
             Command::Tag(args) => backups::snapshots::tag(&brief()?, args).await,
             Command::Diff(args) => backups::snapshots::diff(&context()?, args).await,
-            Command::Check(args) => upkeep::check::check(&context()?, args).await,
+            Command::Check(args) => maintenance::check::check(&context()?, args).await,
             Command::Put(args) => files::put::put(&context()?, args).await,
             Command::Get(args) => files::get::get(&context()?, args).await,
             Command::Cat(args) => files::get::cat(&context()?, args).await,
@@ -523,7 +523,7 @@ async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::
             Command::Serve(args) => Box::pin(serve::run(&context()?, args)).await,
             Command::Cluster(args) => cluster::run(&context()?, args).await,
             Command::Ls(args) => files::list::ls(&if args.recursive { context() } else { brief() }?, args).await,
-            Command::Stats(_) => upkeep::prune::stats(&context()?).await,
+            Command::Stats(_) => maintenance::prune::stats(&context()?).await,
             Command::Run(args) => profile::run_profile(args, &options, screen).await,
             Command::Schedule(args) => profile::schedule(args, &options, screen),
             Command::Node(command) => node::run(command).await.map(ExitCode::of_number),

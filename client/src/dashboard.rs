@@ -17,7 +17,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use potluck_web::{BoundedListener, ConnectionInfo, HttpAccess, ListenerLimits, look};
+use potluck_web::{BoundedListener, ConnectionInfo, HttpAccess, ListenerLimits, assets};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -31,14 +31,14 @@ const PERIODS: [u64; 5] = [900, 21_600, 86_400, 604_800, 2_592_000];
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const ASSETS: [(&str, &str, &str); 9] = [
     ("/", "text/html; charset=utf-8", include_str!("dashboard/web/index.html")),
-    ("/look.css", "text/css; charset=utf-8", look::STYLE),
+    ("/look.css", "text/css; charset=utf-8", assets::STYLE),
     ("/page.css", "text/css; charset=utf-8", include_str!("dashboard/web/page.css")),
-    ("/icon.svg", "image/svg+xml", look::ICON),
+    ("/icon.svg", "image/svg+xml", assets::ICON),
     ("/panels.js", SCRIPT, include_str!("dashboard/web/panels.js")),
     ("/fields.js", SCRIPT, include_str!("dashboard/web/fields.js")),
     ("/graph.js", SCRIPT, include_str!("dashboard/web/graph.js")),
     ("/ring.js", SCRIPT, include_str!("dashboard/web/ring.js")),
-    ("/page/web/dom.js", SCRIPT, include_str!("page/web/dom.js")),
+    ("/web_ui/web/dom.js", SCRIPT, include_str!("web_ui/web/dom.js")),
 ];
 
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \

@@ -22,5 +22,5 @@ mod explain;
 pub mod mount;
 mod operations;
 mod os;
-mod page;
 mod system;
+mod web_ui;

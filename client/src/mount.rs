@@ -5,21 +5,21 @@
 //! `StagingServer` answers other processes, such as `potluck umount`. However a mount ends, no change is dropped.
 
 mod anchor;
+mod cancellation;
 mod control;
 mod erase_protocol;
 pub(crate) mod erasing;
 mod error;
+mod events;
 mod filesystem;
-mod keeper;
 mod kernel;
 mod leftovers;
 mod logind;
-mod news;
 mod page_cache;
-mod place;
+mod server;
+mod staging_folder;
 mod suspend;
 mod translate;
-mod waiter;
 mod writers;
 
 use std::path::Path;
@@ -39,17 +39,17 @@ use tokio::time::MissedTickBehavior;
 
 pub(crate) use self::control::{ControlRequest, StagingReport};
 pub use self::error::MountError;
+use self::events::EVENTS_LIMIT;
+pub use self::events::MountEvent;
+pub(crate) use self::events::describe_amount;
 use self::filesystem::FuseFilesystem;
-use self::keeper::StagingServer;
 use self::kernel::KernelMount;
 pub use self::kernel::MountFlags;
 pub(crate) use self::kernel::{ExistingMount, Mountpoint};
 pub(crate) use self::leftovers::{upload, upload_to_successor};
-use self::news::EVENTS_LIMIT;
-pub use self::news::MountEvent;
-pub(crate) use self::news::describe_amount;
-pub(crate) use self::place::Claim;
-pub use self::place::StagingFolder;
+use self::server::StagingServer;
+pub(crate) use self::staging_folder::Claim;
+pub use self::staging_folder::StagingFolder;
 
 /// The interval between attempts to unmount a busy mount.
 const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,37 +5,37 @@
 //! calls `handle`. Most operations then connect to the running node with an `AdminClient`.
 
 pub mod about;
+pub mod client;
+pub mod config_file;
 pub mod disks;
 pub mod doctor;
 pub mod error;
 pub mod invite;
-pub mod keep;
 pub mod key;
 pub mod leave;
-pub mod operator;
+pub mod preview;
 mod request;
+pub mod selector;
 pub mod setup;
-pub mod survey;
-pub mod which;
 
 use std::path::Path;
 
 use futures_util::future::LocalBoxFuture;
-use potluck_proto::club::ChangePreview;
+use potluck_proto::capacity::cluster::ChangePreview;
 use potluck_proto::human::{Address, NODE_PORT};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
 use serde::{Deserialize, Serialize};
 
 pub use self::about::{NodeFacts, NodeInfo};
+use self::client::AdminClient;
 use self::disks::AddOptions;
 pub use self::doctor::ReachabilityReport;
 pub use self::error::{AdminError, FailureKind, RequestError};
 pub use self::invite::{CreatedInvite, OpenInvite};
-use self::operator::AdminClient;
+pub use self::preview::{JoinForecast, SchemeChoice};
 pub use self::request::{AsText, ClusterDecision, InviteScope, InviteTerms, Readmission, Request, Setting};
 use self::setup::{ConfigUpdate, SettingsParser};
-pub use self::survey::{JoinForecast, SchemeChoice};
 use crate::identity;
 
 /// The successful result of a `Request`. Each request documents the variant that it returns.
@@ -65,7 +65,7 @@ pub enum Reply {
 
 /// Resolves a node's name, or a prefix of its id, as a person has typed it.
 pub fn find_node(table: &MemberTable, typed: &str) -> Result<NodeId, String> {
-    let which = typed.parse::<which::NodeSelector>().map_err(|why| why.to_string())?;
+    let which = typed.parse::<selector::NodeSelector>().map_err(|why| why.to_string())?;
     which.full_id().map_or_else(|| which.find(table).map_err(|why| why.to_string()), Ok)
 }
 
@@ -118,18 +118,18 @@ async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result
         Request::Meet { doors } => Reply::Met(setup::meet(data, &parse_addresses(&doors)?).await?),
         Request::Examine => Reply::Examined(with_node(data, doctor::test_reachability).await?.report),
         Request::PreviewCapacity { bytes } => {
-            Reply::Preview(with_node(data, async |node| survey::preview_capacity(node, bytes).await).await?)
+            Reply::Preview(with_node(data, async |node| preview::preview_capacity(node, bytes).await).await?)
         }
         Request::PreviewJoin { name, replaces } => {
             let replaced = replaces.map(|AsText(node)| node);
-            Reply::JoinPreview(with_node(data, async |node| survey::preview_join(node, &name, replaced).await).await?)
+            Reply::JoinPreview(with_node(data, async |node| preview::preview_join(node, &name, replaced).await).await?)
         }
         Request::PreviewDecisions { decisions } => {
             let changes = Vec::from_iter(decisions.into_iter().filter_map(ClusterDecision::effect));
-            let (_, cluster) = with_node(data, survey::cluster_model).await?;
+            let (_, cluster) = with_node(data, preview::cluster_model).await?;
             Reply::Preview(cluster.preview(&changes))
         }
-        Request::Choices => Reply::Choices(with_node(data, survey::scheme_choices).await?),
+        Request::Choices => Reply::Choices(with_node(data, preview::scheme_choices).await?),
         Request::Decide { decisions, key } => with_node(data, async |node| decide(node, &decisions, key).await).await?,
         Request::Invite(terms) => {
             Reply::Invited(with_node(data, async |node| invite::create(node, &terms).await).await?)
@@ -159,7 +159,7 @@ enum NodeOrigin {
 
 async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> Result<Reply, AdminError> {
     let config = update.sources.load()?;
-    let edit = keep::ConfigFileEdit::plan(&config, &update.sources, |flag| update.is_explicit(flag))?;
+    let edit = config_file::ConfigFileEdit::plan(&config, &update.sources, |flag| update.is_explicit(flag))?;
 
     match origin {
         NodeOrigin::NewCluster => {

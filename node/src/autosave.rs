@@ -16,7 +16,7 @@ use crate::context::{NodeContext, Subsystem};
 use crate::identity::TABLE_FILE;
 use crate::membership::Membership;
 use crate::membership::own_record::is_declared_lost;
-use crate::policy::shift;
+use crate::throttle::disk_hours;
 use crate::vaults::Vaults;
 
 /// The time between two saves of the running time, while the log changes.
@@ -54,7 +54,8 @@ pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::R
 
         // An idle node saves rarely, to let its disk spin down. A crash then only keeps the trash for longer.
         let log_bytes = vaults.store.with_table(|table| table.bytes());
-        let must_save = log_bytes != saved_log_bytes || shift::is_time_to_save(vaults.ctx.now_ms(), saved_at.elapsed());
+        let must_save =
+            log_bytes != saved_log_bytes || disk_hours::is_time_to_save(vaults.ctx.now_ms(), saved_at.elapsed());
         if must_save {
             saved_at = Instant::now();
             saved_log_bytes = log_bytes;

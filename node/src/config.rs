@@ -14,9 +14,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use potluck_net::{EndpointLimits, MIN_RATE_LIMIT};
-use potluck_proto::advertisement::NAMES_LIMIT;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
-use potluck_proto::name::NodeName;
+use potluck_proto::records::advertisement::NAMES_LIMIT;
+use potluck_proto::text::node_name::NodeName;
 use potluck_proto::text::{Text, TextError, bare, format_parse_error};
 use serde::{Deserialize, Serialize};
 pub use values::{parse_advertised_address, parse_listen_address};

@@ -14,7 +14,7 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::node_folder::{CLUSTER_KEY, NAMES};
 use potluck_sys::durable;
 
-use crate::store::segments::disk::{STORE_FOLDER, shelves};
+use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 
 const NODE_KEY: &str = "node.key";
 
@@ -168,7 +168,7 @@ pub fn cluster_key(folder: &Path) -> Result<SecretKey, IdentityError> {
 pub fn erase(folder: &Path) -> Result<(), IdentityError> {
     let _lock = lock(folder)?;
     let store = folder.join(STORE_FOLDER);
-    shelves::erase(&store).map_err(|source| IdentityError::Io { path: store, source })?;
+    data_dirs::erase(&store).map_err(|source| IdentityError::Io { path: store, source })?;
     for path in NAMES.iter().map(|name| folder.join(name)) {
         match fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(IdentityError::Io { path, source }),

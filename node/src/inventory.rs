@@ -6,14 +6,14 @@
 //!
 //! Only `sync` uses the network. README.md in this folder explains the protocol.
 
-mod assurance;
-pub(crate) mod book;
+mod completeness;
 mod count;
+pub(crate) mod file;
+mod holders_file;
 pub(crate) mod holdings;
 mod listing;
-pub(crate) mod own;
+pub(crate) mod local_source;
 pub(crate) mod report;
-mod saved;
 pub(crate) mod sources;
 pub(crate) mod stripes;
 pub(crate) mod sync;
@@ -37,11 +37,11 @@ use smallvec::SmallVec;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use self::assurance::Completeness;
-pub(crate) use self::assurance::replicated;
-use self::book::{FileEntry, InventoryFile};
+use self::completeness::Completeness;
+pub(crate) use self::completeness::replicated;
+use self::file::{FileEntry, InventoryFile};
 use self::holdings::{Holding, MAX_RANGES_PER_CALL, MAX_VAULTS_PER_CALL, bounds, shard_checksum};
-use self::own::LocalSource;
+use self::local_source::LocalSource;
 use self::report::CachedCounts;
 use self::sources::{Poll, PollResult, Sources};
 use self::stripes::{ListState, Prefix, prefix};

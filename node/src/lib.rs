@@ -32,7 +32,6 @@ pub mod network;
 pub mod node;
 pub mod os;
 pub mod parts;
-pub mod policy;
 pub mod repair;
 pub mod rpc;
 pub mod simulate;

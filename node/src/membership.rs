@@ -6,6 +6,7 @@
 //! reads. A *rival* is another process that runs with this node's key.
 
 pub(crate) mod absence;
+pub(crate) mod backoff;
 pub mod clocks;
 pub(crate) mod dismissals;
 pub mod exchange;
@@ -14,10 +15,10 @@ pub mod handle;
 pub mod import;
 pub mod invites;
 pub mod join;
-pub mod outside;
 pub(crate) mod own_record;
-pub(crate) mod pace;
+pub mod public_addresses;
 pub(crate) mod replacements;
+pub mod scores;
 pub mod swim;
 pub(crate) mod vetting;
 
@@ -29,29 +30,29 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::advertisement::{Advertisement, Capabilities, SchemeVote};
+use potluck_proto::capacity::cluster::CapacityModel;
 use potluck_proto::cert::VaultCert;
 use potluck_proto::clocks::DualTimestamp;
-use potluck_proto::club::CapacityModel;
-use potluck_proto::ending::VaultEnding;
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{
     AgedNodes, MemberRecord, MemberStatus, MemberTable, MergeStats, RemovalStatement, SignedRecord,
 };
 use potluck_proto::peer::Peer;
+use potluck_proto::placement::ring::{PresentNodes, Ring};
+use potluck_proto::records::advertisement::{Advertisement, Capabilities, SchemeVote};
+use potluck_proto::records::loss_vote::LossVote;
+use potluck_proto::records::vault_ending::VaultEnding;
 use potluck_proto::replica::ReplicaList;
-use potluck_proto::ring::{PresentNodes, Ring};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
-use potluck_proto::vote::LossVote;
 use potluck_proto::wire;
 use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::clocks::PeerClocks;
-use self::outside::PublicAddresses;
+use self::public_addresses::PublicAddresses;
 use crate::WallClock;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
@@ -196,7 +197,7 @@ impl View {
     #[must_use]
     pub(crate) fn head_replicas_before_joining(&self, vault: &VaultId) -> ReplicaList {
         let others = self.table.members().filter(|record| !record.leaving && record.node() != self.me);
-        let ring = Ring::new(others.map(|record| potluck_proto::ring::RingEntry {
+        let ring = Ring::new(others.map(|record| potluck_proto::placement::ring::RingEntry {
             node: record.node(),
             zone: record.cert.zone().to_string(),
             capacity: record.weight(),

@@ -8,8 +8,8 @@ use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use potluck_proto::short::Reason;
 use potluck_proto::sync::Mutex;
+use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::Code;
 use prometheus::core::Collector;
 use prometheus::{

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::identity::{LISTENING_FILE, RUNNING_TIME_FILE};
 use crate::os::route::bindable;
 use crate::store::StoreError;
-use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, shelves};
+use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, data_dirs};
 use crate::store::segments::format::StoreId;
 use crate::store::segments::log::segment_number;
 use crate::store::segments::recovery::{ReplayProgress, STORE_NAME};
@@ -50,7 +50,7 @@ pub(crate) fn log_store() -> OpenStore {
         let disk = FolderDisk::open(&path)?;
         let space = disk.space()?;
         // Space that the store already uses counts towards the default capacity.
-        let folders = shelves::listed(&path)?.into_iter().chain([path.clone()]).filter(|_| config.capacity.is_none());
+        let folders = data_dirs::listed(&path)?.into_iter().chain([path.clone()]).filter(|_| config.capacity.is_none());
         let used = folders.map(|folder| used_bytes(&folder)).sum::<std::io::Result<u64>>()?;
         let capacity = config.capacity_on(space.free, used);
         let options = StoreOptions {

@@ -6,13 +6,13 @@
 //! All calls block, so the node runs them on its executor. A put is durable when it returns. Every read is verified
 //! against the stripe header, by the store or by the reader (see `VerifyBy`).
 
+pub mod offline;
 pub mod segments;
-pub mod stopped;
 
 use std::io;
 
 use bytes::Bytes;
-use potluck_proto::blocks::BlockTree;
+use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::stripe::Scheme;
 

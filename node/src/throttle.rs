@@ -4,6 +4,9 @@
 //! charged at a multiple of its size while clients are being served. The user can also *pause* the node through a file
 //! (FORMAT.md, "Pause"). A paused node still answers calls, but starts no transfer of its own.
 
+pub mod cost;
+pub(crate) mod disk_hours;
+
 use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,8 +16,8 @@ use potluck_net::RateLimiter;
 use potluck_proto::time_units::DAY_MS;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::cost::{background_cost, seek_pause};
 use crate::context::NodeContext;
-use crate::policy::budget::{background_cost, seek_pause};
 
 /// The file in the data folder that holds the end of a pause, in milliseconds since 1970.
 pub const PAUSE: &str = "pause";

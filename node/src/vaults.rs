@@ -30,7 +30,7 @@ use self::shares::ShareAccounts;
 use crate::context::{NodeContext, Subsystem};
 use crate::membership::Membership;
 use crate::membership::own_record::OwnRecord;
-use crate::policy::scores::PeerScores;
+use crate::membership::scores::PeerScores;
 use crate::store::ShardInfo;
 use crate::store::segments::SegmentStore;
 use crate::throttle::Throttle;

@@ -4,12 +4,14 @@
 //! A vault's key signs those of its devices. Decoding verifies the signature, but the caller must still check that a
 //! certificate belongs to *this* cluster and is still in force. Layout: FORMAT.md, "Certificates".
 
+pub mod delegation;
+
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::delegation::{Delegation, DelegationKind};
+use self::delegation::{Delegation, DelegationKind};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, DeviceId, NodeId, VaultId};
 use crate::key::{PublicKey, SecretKey, SignatureContext};

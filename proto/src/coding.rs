@@ -1,2 +1,7 @@
 //! Erasure coding and the integrity of shards: the Reed-Solomon codec, hash trees, audit proofs, and the
 //! availability that a scheme gives.
+
+pub mod availability;
+pub mod block_tree;
+pub mod codec;
+pub mod proof;

@@ -2,11 +2,10 @@
 
 use std::net::Ipv6Addr;
 
-use crate::blocks::hash_shard;
+use crate::cert::delegation::{Delegation, DelegationKind};
 use crate::cert::{DeviceCert, Issuer, MemberCert, Revocation, Rights, VaultCert};
-use crate::codec::{Codec, CodecError};
-use crate::delegation::{Delegation, DelegationKind};
-use crate::ending::VaultEnding;
+use crate::coding::block_tree::hash_shard;
+use crate::coding::codec::{Codec, CodecError};
 use crate::head::{Head, SignedHead, VersionVector};
 use crate::human::Address;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, StripeId, VaultId};
@@ -14,10 +13,11 @@ use crate::invite::{ClaimKind, InviteKind, InviteToken, ShortToken, TokenScope};
 use crate::key::SecretKey;
 use crate::live_set::LiveSet;
 use crate::member::{MemberRecord, RemovalReason, RemovalStatement, SignedRecord};
-use crate::ring::{Ring, RingEntry, positions};
+use crate::placement::ring::{Ring, RingEntry, positions};
+use crate::records::loss_vote::LossVote;
+use crate::records::vault_ending::VaultEnding;
+use crate::records::vault_policy::{DEFAULT_DELAY, PolicyTerms};
 use crate::stripe::{Scheme, SchemeError, SignedHeader, StripeHeader};
-use crate::vault_policy::{DEFAULT_DELAY, PolicyTerms};
-use crate::vote::LossVote;
 
 const FORMAT: &str = include_str!("../FORMAT.md");
 

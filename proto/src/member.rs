@@ -8,13 +8,13 @@
 //! subject, such as `table.routes()` or `table.delegations()`.
 
 mod admin_records;
-mod arrivals;
 mod delegates;
-mod directions;
+mod exchange;
 mod labels;
-mod losses;
-mod pages;
-mod vault_policies;
+mod loss_reports;
+mod routes;
+mod vault_states;
+mod vetting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,25 +25,25 @@ use bytes::Bytes;
 
 pub use self::admin_records::AdminRecords;
 pub(crate) use self::admin_records::SchemeChoice;
-pub use self::arrivals::{AgedNodes, Arrivals, MIN_VETTED_NODES, VETTING_PERIOD};
 pub use self::delegates::Delegations;
-pub use self::directions::Routes;
+pub use self::exchange::{EndlessTable, MEMBER_LIMIT, TableExchange, TableSync};
 pub use self::labels::NodeNames;
-pub use self::losses::{LossKind, LossReport, LossReports, NodeOfComputer};
-pub use self::pages::{EndlessTable, MEMBER_LIMIT, TableExchange, TableSync};
-pub use self::vault_policies::VaultStates;
-use crate::admin_record::{AdminRecord, DecisionSubject};
-use crate::advertisement::SignedAdvertisement;
+pub use self::loss_reports::{LossKind, LossReport, LossReports, NodeOfComputer};
+pub use self::routes::Routes;
+pub use self::vault_states::VaultStates;
+pub use self::vetting::{AgedNodes, Arrivals, MIN_VETTED_NODES, VETTING_PERIOD};
+use crate::cert::delegation::Delegation;
 use crate::cert::{MemberCert, Revocation, VaultCert};
-use crate::delegation::Delegation;
 use crate::encoding::{DecodeError, Encoder, decode_address, encode_address};
-use crate::ending::VaultEnding;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
 use crate::key::{SecretKey, SignatureContext};
-use crate::ring::{Ring, RingEntry};
+use crate::placement::ring::{Ring, RingEntry};
+use crate::records::admin_record::{AdminRecord, DecisionSubject};
+use crate::records::advertisement::SignedAdvertisement;
+use crate::records::loss_vote::{LossVote, witnesses};
+use crate::records::vault_ending::VaultEnding;
+use crate::records::vault_policy::VaultPolicy;
 use crate::signed::{check, seal, signed_part};
-use crate::vault_policy::VaultPolicy;
-use crate::vote::{LossVote, witnesses};
 use crate::wire;
 
 /// The newest format version of a member record and of a removal statement.

@@ -38,18 +38,18 @@
 //! intact nodes have answered it: in each list, enough to share more than `f` with any quorum. A newcomer has
 //! acknowledged nothing, so it has not forgotten.
 
-mod dating;
-mod former;
+mod history;
+mod superseded;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::dating::merge_histories;
-pub use self::former::MAX_SUPERSEDED_HEADS;
-use self::former::SupersededHeads;
+pub use self::history::merge_histories;
+pub use self::superseded::MAX_SUPERSEDED_HEADS;
+use self::superseded::SupersededHeads;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::head::{CONCURRENT_BYTES, CONCURRENT_LIMIT, HeadSet, HeadSetLimit, OfferOutcome, SignedHead};
 use crate::id::{Digest, NodeId};
-use crate::quorum::{head_faults, head_quorum};
+use crate::placement::quorum::{head_faults, head_quorum};
 use crate::wire;
 
 /// The most nodes in a decoded list. Merged lists are long.

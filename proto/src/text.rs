@@ -4,6 +4,7 @@
 //! and Unicode forms. This module removes them. It opens no file and does not interpret lines.
 
 pub mod gauges;
+pub mod node_name;
 pub mod phrase;
 pub mod toml;
 

@@ -6,14 +6,15 @@
 //! limits.
 
 mod cluster;
-mod entrances;
+mod entry_points;
 mod findings;
 mod members;
 mod quorums;
+mod rules;
+pub mod shortfall;
 mod spare;
 mod stripes;
-mod wording;
-mod words;
+mod verdict_text;
 
 use std::collections::BTreeMap;
 
@@ -23,12 +24,12 @@ use self::cluster::ClusterFacts;
 use self::findings::Findings;
 pub use self::members::{MemberState, MemberSummary, VaultUsageSummary};
 pub use self::quorums::MissingQuorum;
+use self::rules::{Reader, ReadingPlace};
 pub use self::stripes::{SPARE_BUCKETS, StripeTotals};
-pub use self::wording::{VerdictAdvice, VerdictRemedy, VerdictText};
-use self::words::{Reader, ReadingPlace};
+pub use self::verdict_text::{VerdictAdvice, VerdictRemedy, VerdictText};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberStatus, MemberTable};
-use crate::ring::Ring;
+use crate::placement::ring::Ring;
 use crate::wire::StatusReply;
 
 /// The advice for when nodes that are switched on do not reach each other.
@@ -139,10 +140,10 @@ impl ClusterAssessment {
     ) -> (Self, VerdictText) {
         let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
         let findings = cluster.by_vault(Some(ring));
-        let by_vault = findings.iter().map(|(vault, worst)| (*vault, words::verdict(&cluster, worst))).collect();
+        let by_vault = findings.iter().map(|(vault, worst)| (*vault, rules::verdict(&cluster, worst))).collect();
         let worst = Findings::worst(findings.into_values());
         let vaults_without_quorum = worst.without_quorum.len();
-        let wording = words::wording(&cluster, &worst, Reader { owns: false, place: ReadingPlace::Dashboard });
+        let wording = rules::wording(&cluster, &worst, Reader { owns: false, place: ReadingPlace::Dashboard });
         (Self { overview: ClusterOverview::with(cluster, worst), by_vault, vaults_without_quorum }, wording)
     }
 }
@@ -171,8 +172,8 @@ impl MemberVerdict {
         let owns = own.is_some();
         let worst = own.unwrap_or_else(|| Findings::worst(findings.into_values()));
         Self {
-            at_terminal: words::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::Terminal }),
-            on_page: words::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::MemberPage }),
+            at_terminal: rules::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::Terminal }),
+            on_page: rules::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::MemberPage }),
         }
     }
 }
@@ -197,7 +198,7 @@ impl ClusterOverview {
     fn with(cluster: ClusterFacts<'_>, worst: Findings) -> Self {
         let present = || cluster.members.iter().filter(|member| member.state != MemberState::Lost);
         Self {
-            verdict: words::verdict(&cluster, &worst),
+            verdict: rules::verdict(&cluster, &worst),
             majority: cluster.majority,
             capacity_bytes: total(present().map(|member| member.capacity_bytes)),
             used_bytes: total(present().map(|member| member.used_bytes)),
@@ -219,7 +220,7 @@ impl ClusterOverview {
     ) -> Option<Verdict> {
         let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
         let findings = cluster.by_vault(None).remove(&vault)?;
-        Some(words::wording(&cluster, &findings, Reader { owns: true, place: ReadingPlace::Terminal }).into())
+        Some(rules::wording(&cluster, &findings, Reader { owns: true, place: ReadingPlace::Terminal }).into())
     }
 }
 

@@ -20,7 +20,7 @@ use potluck_node::store::ShardKey;
 use potluck_proto::human::Span;
 use potluck_proto::id::StripeId;
 use potluck_proto::member::MemberStatus;
-use potluck_proto::ring::Ring;
+use potluck_proto::placement::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -23,7 +23,7 @@ use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::log::segment_name;
 use potluck_node::store::segments::table::ShardEntry;
 use potluck_node::{WallClock, identity};
-use potluck_proto::blocks::{BLOCK_LEN, block_count};
+use potluck_proto::coding::block_tree::{BLOCK_LEN, block_count};
 use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, InviteToken};

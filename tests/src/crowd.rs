@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use potluck_proto::admin_record::{RecordedDecision, VaultOwner};
-use potluck_proto::advertisement::{Advertisement, Reachability};
 use potluck_proto::cert::{MemberCert, VaultCert};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberRecord, MemberTable};
+use potluck_proto::records::admin_record::{RecordedDecision, VaultOwner};
+use potluck_proto::records::advertisement::{Advertisement, Reachability};
 use potluck_proto::wire;
 
 use crate::sim::seed_of;

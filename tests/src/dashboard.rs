@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use potluck_node::metrics::{Description, Kind};
-use potluck_proto::advertisement::Reachability;
+use potluck_proto::records::advertisement::Reachability;
 use potluck_proto::verdict::MemberState;
 use serde_json::Value;
 

@@ -15,7 +15,7 @@ use potluck_node::config::Settings;
 use potluck_node::metrics::Metrics;
 use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::cert::{DeviceCert, Rights};
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::codec::Codec;
 use potluck_proto::human::Span;
 use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::key::SecretKey;

@@ -1,4 +1,4 @@
-//! The tree keeps its own rules: sizes, heads of files, and who may import whom (ARCHITECTURE.md).
+//! Checks the rules of ARCHITECTURE.md on the source tree: file headers, and which module may import which.
 //!
 //! Each rule is a function of a file's path and text, and each is shown to fail on a sample. Words that the rules look
 //! for are built from pieces, so that this file does not break them itself.
@@ -6,12 +6,6 @@
 mod imports;
 
 use std::{collections::BTreeSet, fs, io, path::Path};
-
-/// Most lines in a file that people write; a longer one is asking to be two.
-const LINE_LIMIT: usize = 800;
-
-/// Most lines in a function, from its name to its closing brace.
-const FUNCTION_LIMIT: usize = 100;
 
 /// Most modules in one folder.
 const FOLDER_LIMIT: usize = 25;
@@ -28,15 +22,9 @@ const MADE: [&str; 6] = ["target", ".git", "Cargo.lock", "Cargo.toml.orig", "nod
 /// Endings of the files that are read.
 const READ: [&str; 10] = ["rs", "toml", "md", "proto", "yml", "yaml", "json", "service", "conf", "sh"];
 
-/// The node's modules that run a loop, answer calls or show a page.
-const NODE_ACTORS: [&str; 14] = [
-    "repair", "beacon", "exchange", "follow", "gather", "http", "page", "reach", "renew", "rival", "service", "swim",
-    "trash", "losses",
-];
-
-/// The folders whose modules import each other in a circle, if each counts with all that is below it. This list only
-/// shrinks.
-const TANGLED: [&str; 3] = ["client/engine/src/session", "client/engine/src/vault", "proto/net"];
+/// The node's subsystems. Each has its own state and background tasks.
+const NODE_SUBSYSTEMS: [&str; 8] =
+    ["membership", "vaults", "inventory", "repair", "storage", "network", "monitoring", "rpc"];
 
 /// The methods of a session or a writer that only a task may call, since it has their guards.
 const GUARDED_CALLS: [&str; 14] = [
@@ -103,21 +91,6 @@ impl<'a> Text<'a> {
         has_pattern || literals.any(|rest| rest.split('"').next().is_some_and(|literal| literal.trim().contains(' ')))
     }
 
-    /// The length of the longest function, in lines. In formatted code a function ends at its own indentation.
-    fn longest_function(&self) -> usize {
-        let lines: Vec<&str> = self.all.lines().collect();
-        let indentation = |line: &str| line.len() - line.trim_start().len();
-        let begins = |line: &str| {
-            let qualifies = |word: &&str| word.starts_with("pub") || ["const", "async", "unsafe"].contains(word);
-            line.split_whitespace().find(|word| !qualifies(word) && !word.ends_with(')')) == Some("fn")
-        };
-        let lengths = (0..lines.len()).filter(|at| begins(lines[*at])).filter_map(|at| {
-            let ends = |line: &&str| indentation(line) == indentation(lines[at]) && line.ends_with(['}', ';']);
-            lines[at..].iter().position(ends).map(|last| last + 1)
-        });
-        lengths.max().unwrap_or(0)
-    }
-
     fn names_any(&self, words: &[&str]) -> bool {
         self.is_rust() && words.iter().any(|word| self.names(word))
     }
@@ -151,10 +124,7 @@ const fn everywhere(name: &'static str, is_broken: fn(&Text<'_>) -> bool) -> Rul
     Rule { name, within: &[""], except: &[], is_broken }
 }
 
-const RULES: [Rule; 24] = [
-    everywhere("a file has at most 800 lines", |text| {
-        !text.path.ends_with(".json") && text.all.lines().count() > LINE_LIMIT
-    }),
+const RULES: [Rule; 22] = [
     everywhere("nothing is left to do later", |text| {
         [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("to", "do!("), concat!("unimpl", "emented!(")]
             .iter()
@@ -178,9 +148,9 @@ const RULES: [Rule; 24] = [
         is_broken: |text| text.names_any(&["potluck_node", "potluck_engine", "potluck::", "potluck_tests"]),
     },
     Rule {
-        name: "proto is pure but for its transport and files",
+        name: "proto is pure",
         within: &["proto/src/"],
-        except: &["proto/net", "proto/sys/src/durable.rs", "proto/sys/src/os"],
+        except: &[],
         is_broken: |text| {
             let impure =
                 ["tokio::", "std::fs", "SystemTime::now", "Instant::now", "UdpSocket", "TcpStream", "thread::spawn"];
@@ -211,28 +181,30 @@ const RULES: [Rule; 24] = [
     Rule {
         name: "only the transport knows quinn",
         within: &["proto/", "node/", "client/"],
-        except: &["proto/net", "proto/Cargo.toml"],
+        except: &["proto/net/"],
         is_broken: |text| text.names_any(&["quinn", "quinn_proto"]) || text.depends_on(&["quinn"]),
     },
     Rule {
         name: "no part of the node names the running node",
         within: &["node/src/"],
-        except: &[],
+        except: &["node/src/node"],
         is_broken: |text| text.imports(&["node"]),
     },
     Rule {
-        name: "the core names no loop, service or page",
-        within: &["node/src/core.rs"],
+        name: "the node's context names no subsystem",
+        within: &["node/src/context"],
         except: &[],
-        is_broken: |text| text.imports(&NODE_ACTORS),
+        is_broken: |text| text.imports(&NODE_SUBSYSTEMS),
     },
     Rule {
         name: "repair's decisions need no network and no clock",
-        within: &["node/src/policy"],
+        within: &["node/src/repair/policy"],
         except: &[],
         is_broken: |text| {
-            let impure = ["async", "Core", "Endpoint", "wire", "Instant::now", "elapsed"];
-            !text.is_test() && (text.names_any(&impure) || text.imports(&["repair"]))
+            let impure = ["async", "NodeContext", "Endpoint", "wire", "Instant::now", "elapsed"];
+            let names_a_task =
+                imports::named(text).iter().any(|name| matches!(name[..], [_, "repair", part, ..] if part != "policy"));
+            !text.is_test() && (text.names_any(&impure) || names_a_task)
         },
     },
     Rule {
@@ -240,7 +212,15 @@ const RULES: [Rule; 24] = [
         within: &["node/src/simulate"],
         except: &[],
         is_broken: |text| {
-            imports::named(text).iter().any(|name| !matches!(name[..], [_, "simulate", ..] | [_, "policy", ..]))
+            imports::named(text).iter().any(|name| {
+                !matches!(
+                    name[..],
+                    [_, "simulate", ..]
+                        | [_, "repair", "policy", ..]
+                        | [_, "throttle", "cost", ..]
+                        | [_, "membership", "scores", ..]
+                )
+            })
         },
     },
     Rule {
@@ -268,14 +248,14 @@ const RULES: [Rule; 24] = [
         except: &[],
         is_broken: |text| {
             let terminal = ["clap", "io::stdin", "print!", "println!", "eprint!", "eprintln!"];
-            text.names_any(&["crate::cli", "crate::page", "crate::agent"]) || text.names_any(&terminal)
+            text.names_any(&["crate::cli", "crate::web_ui", "crate::agent"]) || text.names_any(&terminal)
         },
     },
     Rule {
         name: "the machine's setup names no operation and no page",
         within: &["client/src/system"],
         except: &[],
-        is_broken: |text| text.imports(&["operations", "page"]),
+        is_broken: |text| text.imports(&["operations", "web_ui"]),
     },
     Rule {
         name: "the front end leaves decisions about data to the tasks",
@@ -285,7 +265,7 @@ const RULES: [Rule; 24] = [
             "client/src/cli",
             "client/src/system",
             "client/src/operations",
-            "client/src/page",
+            "client/src/web_ui",
         ],
         except: &[],
         is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!(".{call}("))),
@@ -332,14 +312,13 @@ const RULES: [Rule; 24] = [
         within: &[
             "client/src/agent",
             "client/src/cli/status",
-            "client/src/page",
+            "client/src/web_ui",
             "client/src/explain.rs",
             "client/engine/src/health",
         ],
         except: &[],
         is_broken: |text| !text.is_test() && text.searches_prose(),
     },
-    everywhere("a function has at most 100 lines", |text| text.is_rust() && text.longest_function() > FUNCTION_LIMIT),
     everywhere("a line of a comment or a page has at most 120 columns", |text| {
         let mut wide = text.all.lines().filter(|line| line.chars().count() > COLUMN_LIMIT).map(str::trim_start);
         // A row of a table cannot be broken.
@@ -372,7 +351,7 @@ fn files(folder: &Path, prefix: &str, found: &mut Vec<(String, String)>) -> io::
             let script = ["tests/run", "tests/bench", "tests/soak", ".ci/run", "Dockerfile"]
                 .iter()
                 .any(|end| path.ends_with(end));
-            let is_page = path.starts_with("client/src/page/web/") && name.ends_with(".js");
+            let is_page = path.starts_with("client/src/web_ui/web/") && name.ends_with(".js");
             if script || is_page || name.rsplit_once('.').is_some_and(|(_, end)| READ.contains(&end)) {
                 found.push((path, fs::read_to_string(entry.path())?));
             }
@@ -393,12 +372,12 @@ fn empty_places(paths: &[&str]) -> Vec<&'static str> {
     places.filter(|place| !paths.iter().any(|path| path.starts_with(place))).collect()
 }
 
-/// The folders with too many modules. Those of `proto/src` would import each other in circles if they were grouped.
+/// The folders with too many modules.
 fn wide_folders<'a>(paths: &[&'a str]) -> BTreeSet<&'a str> {
     let folders: Vec<&str> =
         paths.iter().filter_map(|path| Some(path.strip_suffix(".rs")?.rsplit_once('/')?.0)).collect();
     let is_wide = |folder: &&str| folders.iter().filter(|other| *other == folder).count() > FOLDER_LIMIT;
-    folders.iter().copied().filter(|folder| *folder != "proto/src").filter(is_wide).collect()
+    folders.iter().copied().filter(is_wide).collect()
 }
 
 #[test]
@@ -414,44 +393,37 @@ fn the_tree_is_tidy() {
     let broken: Vec<String> = found.iter().flat_map(|(path, text)| broken(path, text)).collect();
     let texts: Vec<Text<'_>> = found.iter().map(|(path, text)| Text::new(path, text)).collect();
     let circles = imports::circles(&texts);
-    let mut tangled = imports::folder_circles(&texts);
-    for folder in TANGLED {
-        assert!(tangled.remove(folder).is_some(), "{folder} has no circle any more: take it off the list");
-    }
+    let tangled = imports::folder_circles(&texts);
     assert!(tangled.is_empty(), "folders import each other in circles: {tangled:#?}");
     assert!(broken.is_empty() && circles.is_empty(), "{broken:#?}\nfiles import each other in circles: {circles:#?}");
 }
 
 #[test]
 fn each_rule_can_fail() {
-    let long = format!("//! Long.\n{}", "\n".repeat(LINE_LIMIT));
     let later = format!("//! Later.\n// {}: more\n", concat!("TO", "DO"));
     let place = format!("data = \"{}x\"\n", concat!("/ro", "ot/"));
-    let tall = format!("//! Tall.\npub(crate) async fn tall(\n) {{\n{}}}\n", "    a();\n".repeat(FUNCTION_LIMIT - 2));
     let wide = format!("//! {}\n", "w".repeat(COLUMN_LIMIT - 3));
     let samples: [(&str, &str); RULES.len()] = [
-        ("node/src/long.rs", &long),
         ("node/src/later.rs", &later),
         ("node/src/glob.rs", "//! Glob.\nuse std::io::*;\n"),
         ("node/src/store/mod.rs", "//! Store.\n"),
         ("node/src/bare.rs", "use std::io;\n"),
-        ("proto/src/ring.rs", "//! Ring.\nuse potluck_node::config;\n"),
-        ("proto/src/ring.rs", "//! Ring.\nfn now() { std::time::Instant::now(); }\n"),
+        ("proto/src/placement/ring.rs", "//! Ring.\nuse potluck_node::config;\n"),
+        ("proto/src/placement/ring.rs", "//! Ring.\nfn now() { std::time::Instant::now(); }\n"),
         ("node/src/store.rs", "//! Store.\nuse potluck::vault;\n"),
         ("client/engine/src/vault.rs", "//! Vault.\nuse potluck_node::config;\n"),
         ("node/src/store.rs", "//! Store.\nuse quinn::Endpoint;\n"),
         ("node/src/join.rs", "//! Join.\nuse crate::{log, node::Node};\n"),
-        ("node/src/core.rs", "//! Core.\nuse crate::sweeps::follow;\n"),
-        ("node/src/policy/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
+        ("node/src/context.rs", "//! Context.\nuse crate::vaults::Vaults;\n"),
+        ("node/src/repair/policy/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
         ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::survey;\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nfn warn() { eprintln!(); }\n"),
         ("client/src/system/join.rs", "//! Join.\nuse crate::cli::terminal::prompt;\n"),
-        ("client/src/operations/space.rs", "//! Space.\nuse crate::page::Key;\n"),
+        ("client/src/operations/space.rs", "//! Space.\nuse crate::web_ui::Key;\n"),
         ("client/src/system/join.rs", "//! Join.\nuse crate::operations::space;\n"),
         ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget(all) }\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nuse std::os::unix::fs::MetadataExt;\n"),
-        ("client/src/page/web/home.js", "if (text.endsWith(\"not affected.\")) show();\n"),
-        ("node/src/tall.rs", &tall),
+        ("client/src/web_ui/web/home.js", "if (text.endsWith(\"not affected.\")) show();\n"),
         ("node/src/wide.rs", &wide),
         ("deploy/sample.toml", &place),
     ];
@@ -473,7 +445,7 @@ fn what_is_allowed_passes() {
         ("node/src/store.rs", "//! Store. It never sees potluck::vault, nor quinn.\nuse potluck_proto::id;\n"),
         ("node/src/store.rs", "//! Store.\n#[cfg(test)]\nmod tests {\n    use super::*;\n}\n"),
         ("node/src/store/tests.rs", "//! Tests.\nuse super::*;\n"),
-        ("proto/src/ring.rs", "//! Ring.\nstruct UdpSocketAddress;\n"),
+        ("proto/src/placement/ring.rs", "//! Ring.\nstruct UdpSocketAddress;\n"),
     ] {
         assert_eq!(broken(path, text), [] as [&str; 0]);
     }

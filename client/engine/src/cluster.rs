@@ -5,10 +5,11 @@
 //! module never sees vault keys or plaintext. It moves shards and signed heads, and verifies every byte it receives.
 
 pub mod address;
+mod audit;
 mod cache;
 mod calls;
 mod clocks;
-mod enrolling;
+mod enrollment;
 mod error;
 mod fetch;
 pub mod gate;
@@ -16,16 +17,15 @@ mod headers;
 pub mod heads;
 mod helpers;
 pub mod join;
+mod live_sets;
+mod local_sources;
 pub mod members;
 pub(crate) mod missing;
-mod nearby;
 mod placement;
-mod proving;
 mod quorum;
 mod schedule;
 pub mod status;
 pub mod stripes;
-mod sweeping;
 mod uplink;
 mod verify;
 
@@ -35,7 +35,6 @@ use std::time::Duration;
 
 use cache::StripeCache;
 use calls::NodeCalls;
-use enrolling::PendingEnrollments;
 pub use error::ReadError;
 pub(crate) use fetch::{StripeBytes, VerifyWhen};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
@@ -45,12 +44,13 @@ use potluck_net::{CallError, Endpoint};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::wire;
 use potluck_sys::executor::Executor;
-pub(crate) use proving::StripeAudit;
 use rand::rngs::StdRng;
 pub use status::NodeStatus;
 pub use stripes::{PutError, StripePlacement};
 use tokio::time::Instant;
 
+pub(crate) use self::audit::StripeAudit;
+use self::enrollment::PendingEnrollments;
 pub(crate) use self::heads::vault_policies::{PolicyRound, PolicyVote};
 pub(crate) use self::helpers::{SentTo, UploadContext};
 
@@ -94,7 +94,7 @@ pub struct Cluster {
     scheduler: Arc<fetch::ReadScheduler>,
     pending_enrollments: Arc<PendingEnrollments>,
     helpers: Arc<helpers::SharedWriteSchedule>,
-    local_sources: Arc<nearby::LocalSources>,
+    local_sources: Arc<local_sources::LocalSources>,
     /// The first zone found whose failure alone would make an uploaded stripe unreadable.
     vital_zone: Arc<OnceLock<String>>,
 }

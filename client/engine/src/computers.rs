@@ -14,7 +14,7 @@ pub mod history;
 pub(crate) mod losses;
 pub(crate) mod notes;
 pub(crate) mod path_map;
-mod wish;
+mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +27,8 @@ use self::facts::{BackupFacts, series_of, signer_of};
 pub(crate) use self::losses::recent_losses;
 use self::notes::ComputerNotes;
 pub use self::notes::{AgentRule, ComputerNote, LargeLoss};
-pub(crate) use self::wish::RetentionConsent;
-pub use self::wish::{RetentionPeriods, RetentionPreference};
+pub(crate) use self::retention::RetentionConsent;
+pub use self::retention::{RetentionPeriods, RetentionPreference};
 use crate::session::{Device, ListedSnapshot, Session, SessionError, State, is_loss};
 
 /// How long a deleted file stays in the backups: 90 days, and one more for a clock that is slightly wrong.

@@ -6,9 +6,9 @@
 
 mod aliases;
 mod contents;
+mod duplicates;
 pub mod exclusions;
 mod live_path;
-mod other_places;
 mod rewriting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,9 @@ use potluck_proto::text::same_name;
 use serde::Serialize;
 
 use self::contents::ErasedContents;
+pub use self::duplicates::DuplicatePaths;
 pub use self::live_path::LivePath;
 pub(crate) use self::live_path::is_version_of;
-pub use self::other_places::DuplicatePaths;
 use self::rewriting::{EraseExtent, EraseTarget};
 use crate::archive::{databases, hosts};
 use crate::computers::facts::signer_of;
@@ -371,7 +371,7 @@ impl Erasure {
         state: &State,
     ) -> Result<DuplicatePaths, TaskError> {
         let targets = Vec::from_iter(self.with_aliases().map(|erasure| &erasure.target));
-        Ok(other_places::find(&targets, preview, session, state).await?)
+        Ok(duplicates::find(&targets, preview, session, state).await?)
     }
 
     /// Removes the path and its conflict copies from the snapshots and the live files.

@@ -10,14 +10,14 @@ mod answer;
 mod dismissals;
 mod facts;
 mod legacy;
-mod page;
+mod notifications;
 mod policy;
 mod problem;
 mod rules;
 mod summary;
-mod telling;
 #[cfg(test)]
 mod tests;
+mod web_ui;
 
 pub use self::answer::Concern;
 pub use self::dismissals::Dismissals;
@@ -25,8 +25,8 @@ pub use self::facts::{
     ComputerBackups, HealthStatus, LatestBackups, LocalFacts, NodeReports, ScheduledBackup, TheftProtection,
     staleness_warnings,
 };
-pub use self::page::{SpaceUsage, WebUiStatus};
+pub use self::notifications::{HealthFindings, NotificationState, PendingNotification};
 pub use self::policy::{Effect, Policy, ProblemKind};
 pub use self::problem::Problem;
-pub use self::telling::{HealthFindings, NotificationState, PendingNotification};
+pub use self::web_ui::{SpaceUsage, WebUiStatus};
 pub use crate::message::Remedy;

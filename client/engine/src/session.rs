@@ -83,10 +83,10 @@ pub use self::liveness::Liveness;
 pub use self::maintenance::Maintenance;
 pub use self::maintenance::checking::{CheckReport, DegradedStripe};
 pub use self::maintenance::losses::{TreeLoss, UnavailableNodes, VaultLosses};
-pub(crate) use self::maintenance::mending::TreeRepairReport;
 pub use self::maintenance::pruning::{PrunePlan, PruneReport};
 pub use self::maintenance::recoding::WeakStripes;
 pub use self::maintenance::repack::RepackReport;
+pub(crate) use self::maintenance::tree_repair::TreeRepairReport;
 pub use self::maintenance::undoing::{UndoOptions, UndoReport};
 pub use self::offline::Offline;
 pub(crate) use self::offline::pins::pin_bases;
@@ -100,9 +100,9 @@ use self::read::fetch::Fetcher;
 pub use self::read::file::{FileReader, FileStream};
 pub(crate) use self::read::holes::SparseRead;
 pub use self::read::holes::is_zeros;
-pub use self::read::portion::StripeSample;
 pub use self::read::read_ahead::ReadAhead;
 pub use self::read::reader::{Differences, DirListing, EntryScan, Reader};
+pub use self::read::sample::StripeSample;
 pub use self::read::traversal::{TreeLabel, UnreadablePart};
 pub use self::setup::RecoveredVault;
 pub use self::setup::own_node::OwnNode;
@@ -110,12 +110,12 @@ pub(crate) use self::write::chunks::FileChunks;
 pub(crate) use self::write::copying::StreamedFile;
 pub use self::write::objects;
 pub use self::write::outcome::{CommitResult, Meta, UploadStats};
+pub(crate) use self::write::resumable::PackedFile;
 pub use self::write::scheme_choice::SchemeChoice;
+pub(crate) use self::write::size_estimate::SizeEstimate;
 pub use self::write::snapshots::{ListedSnapshot, SnapshotDraft, SnapshotList, UnreadableRecords, latest};
 pub(crate) use self::write::splice::{FileSpan, StoredVersion};
-pub(crate) use self::write::unfinished::PackedFile;
 pub(crate) use self::write::unpublished::UnpublishedUpload;
-pub(crate) use self::write::weighing::SizeEstimate;
 use self::write::writer;
 pub use self::write::writer::{CHECKPOINT_INTERVAL, PendingSource, Writer};
 use crate::cluster::Cluster;
@@ -395,7 +395,7 @@ impl Session {
         token: &DeviceToken,
         protection: Protection<'_>,
     ) -> Result<(Session, RecoveredVault), SessionError> {
-        setup::succession::replace_device(env, folder, token, protection).await
+        setup::device_replacement::replace_device(env, folder, token, protection).await
     }
 }
 

@@ -5,6 +5,7 @@
 //! it reports events to an [`Observer`], which chooses the wording. A task's errors state facts and leave the advice
 //! to the front end, except for some `SessionError`s, whose messages name a command.
 
+pub mod auto_maintenance;
 pub mod browse;
 pub mod check;
 pub mod delete;
@@ -14,18 +15,17 @@ pub mod dump;
 mod error;
 pub mod find;
 pub mod forget;
-pub mod housekeeping;
 pub mod json;
 pub mod lookup;
-pub mod moving;
+pub mod move_vault;
 mod observer;
-pub mod pieces;
 pub mod prune;
 pub mod recode;
 pub mod retag;
 pub mod retention;
 pub mod rollback;
 pub mod selection;
+pub mod shards;
 pub mod storage;
 pub mod tags;
 pub mod theft;

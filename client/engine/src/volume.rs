@@ -9,19 +9,19 @@
 mod closing;
 mod commit;
 pub mod conflicts;
+mod connectivity;
 mod erasing;
 mod error;
 mod events;
-mod line;
 mod offline;
 mod paths;
 mod reading;
 mod rebase;
 mod redirects;
-mod room;
 mod search;
 pub mod settings;
 mod shortage;
+mod space;
 pub mod staging;
 pub mod takeover;
 mod uploads;
@@ -37,17 +37,17 @@ use tokio::sync::{Notify, mpsc, watch};
 
 pub use self::commit::UploadError;
 use self::conflicts::new_conflicts;
+use self::connectivity::may_be_outage;
 pub use self::erasing::UploadPause;
 pub use self::error::VolumeError;
 use self::events::EventNotifier;
 pub use self::events::VolumeEvent;
-use self::line::may_be_outage;
 use self::offline::PinnedBases;
 use self::reading::HandleReader;
 use self::rebase::IfUnreadable;
-use self::room::SpaceEstimate;
-pub use self::room::VolumeTotals;
 pub use self::settings::{VolumeContent, VolumeSettings};
+use self::space::SpaceEstimate;
+pub use self::space::VolumeTotals;
 pub use self::staging::{PendingChanges, PendingPath, Staging, StagingError};
 use self::uploads::UploadStatus;
 use self::view::{BaseState, DirEntry, FileHistory, Interruption, ListRequest, TreeNodes, View, nanoseconds};
@@ -68,7 +68,7 @@ pub struct Volume {
     /// The read-ahead state of each open file, by file handle.
     readers: Mutex<HashMap<u64, HandleReader>>,
     notifier: EventNotifier,
-    connectivity: line::Connectivity,
+    connectivity: connectivity::Connectivity,
     /// The newest state of the vault that has been read from the cluster.
     newest: watch::Sender<State>,
     pinned: Mutex<PinnedBases>,
@@ -115,7 +115,7 @@ impl Volume {
             settings,
             readers: Mutex::default(),
             notifier: EventNotifier::new(session.clone(), events),
-            connectivity: line::Connectivity::new(session.clone(), !state.is_cached()),
+            connectivity: connectivity::Connectivity::new(session.clone(), !state.is_cached()),
             newest: watch::Sender::new(state.clone()),
             pinned: Mutex::default(),
             space: Mutex::new(space),

@@ -22,10 +22,10 @@ use tokio::task::JoinHandle;
 
 use super::hung_shares::HungShareDetector;
 use super::worker::{Worker, WorkerExit};
-use crate::page::WebUiServer;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::{AgentActivity, AgentReport};
 use crate::system::{copies, metered, migrate, now_ms, power};
+use crate::web_ui::WebUiServer;
 
 /// The time between two ticks while idle, and while a worker runs or the web UI is open.
 const TICK: Duration = Duration::from_secs(2);

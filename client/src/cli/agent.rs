@@ -24,11 +24,11 @@ use super::open::{start, start_with_node};
 use super::options::CommonOptions;
 use super::{signalled, status};
 use crate::agent::supervisor;
-use crate::page::thumbnail;
 use crate::system::agent::LocalAgent;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::AgentReport;
 use crate::system::job::program;
+use crate::web_ui::thumbnail;
 
 /// A longer pause is probably a typo.
 const MAX_PAUSE: Duration = Duration::from_secs(90 * 86_400);
@@ -164,7 +164,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: Agent) -> anyhow::Re
         Some(AgentCommand::Set(args)) => set::set(context, args)?,
         Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
         Some(AgentCommand::Look) => Box::pin(health_check::run_health_check(context)).await?,
-        Some(AgentCommand::Copy) => Box::pin(super::upkeep::copy::update_due_copies(context)).await?,
+        Some(AgentCommand::Copy) => Box::pin(super::maintenance::copy::update_due_copies(context)).await?,
         Some(AgentCommand::Serve) => Box::pin(super::serve::run_with_saved_settings(context)).await?,
         Some(AgentCommand::Verdict) => {
             let status = Box::pin(status::unattended(context, None)).await?;

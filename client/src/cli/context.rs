@@ -29,8 +29,8 @@ use super::failure::UncertainError;
 use super::options::{CommonOptions, StateSelector, VAULT_VARIABLE};
 use super::process::Hosted;
 use super::terminal::passphrase;
+use super::terminal::phrase::read_secret;
 use super::terminal::screen::Screen;
-use super::terminal::words::read_secret;
 
 /// What a command needs in order to open the selected vault and to report to the user.
 pub(super) struct CommandContext<'a> {

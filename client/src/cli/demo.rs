@@ -5,10 +5,10 @@
 //! succeeds only if every byte compares equal.
 
 mod check;
-mod choice;
-mod goods;
+mod narrator;
 mod nodes;
-mod story;
+mod test_files;
+mod victims;
 mod watching;
 
 use std::path::PathBuf;
@@ -27,9 +27,9 @@ use potluck_proto::invite::InviteKind;
 use potluck_proto::stripe::Scheme;
 
 use self::check::ShardCensus;
-use self::goods::{DemoFiles, ReadBackStats};
+use self::narrator::{DemoSummary, Narrator};
 use self::nodes::DemoCluster;
-use self::story::{DemoSummary, Narrator};
+use self::test_files::{DemoFiles, ReadBackStats};
 use super::terminal::meter::ProgressMeter;
 use super::terminal::screen::Screen;
 
@@ -81,7 +81,7 @@ pub(super) async fn run(demo: DemoArgs, screen: &Screen) -> anyhow::Result<ExitC
             if !screen.json {
                 watching::prepare(&mut nodes, &home, screen).await?;
             }
-            story::print_next_steps(screen, &mut nodes, &home)?;
+            narrator::print_next_steps(screen, &mut nodes, &home)?;
         }
         Ok(ExitCode::Success)
     });
@@ -150,7 +150,7 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
             human::count(stored.left_out, "file")
         ));
     }
-    let victims = choice::first_victims(&nodes.zones(), nodes.founder(), &sheet_nodes(&sheet), scheme.m());
+    let victims = victims::first_victims(&nodes.zones(), nodes.founder(), &sheet_nodes(&sheet), scheme.m());
     narrator.holdings(nodes, &census, &victims)?;
     narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
 
@@ -201,7 +201,11 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
 }
 
 /// Stores the files and closes the session. Also returns how long storing took.
-async fn put(goods: &DemoFiles, session: Session, screen: &Screen) -> anyhow::Result<(goods::StoredFiles, Duration)> {
+async fn put(
+    goods: &DemoFiles,
+    session: Session,
+    screen: &Screen,
+) -> anyhow::Result<(test_files::StoredFiles, Duration)> {
     let progress = std::sync::Arc::new(Progress::default());
     let mut meter = ProgressMeter::bytes(screen, "put", goods.bytes());
     meter.follow(&progress, &session);
@@ -256,7 +260,7 @@ async fn second_loss(
     screen: &Screen,
 ) -> anyhow::Result<usize> {
     let views = census.views(original, nodes);
-    let Some(second) = choice::second_victims(&nodes.alive(), &views, scheme.m(), &sheet_nodes(sheet)) else {
+    let Some(second) = victims::second_victims(&nodes.alive(), &views, scheme.m(), &sheet_nodes(sheet)) else {
         bail!(
             "no {} of the nodes can be lost without losing more than {} holders of some stripe",
             scheme.m(),
@@ -285,7 +289,7 @@ async fn read_back(
     environment: &Environment,
     sheet: &RecoverySheet,
     client: &str,
-    stored: &goods::StoredFiles,
+    stored: &test_files::StoredFiles,
     narrator: &mut Narrator<'_>,
     screen: &Screen,
 ) -> anyhow::Result<(ReadBackStats, State)> {

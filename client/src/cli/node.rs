@@ -8,7 +8,6 @@ macro_rules! say {
     ($($text:tt)*) => { $crate::cli::node::print(&format!("{}\n", format_args!($($text)*)))? };
 }
 
-mod club;
 mod consent;
 mod daemon;
 mod disks;
@@ -20,6 +19,7 @@ mod key;
 mod leave;
 mod meet;
 mod reports;
+mod scheme;
 mod setup;
 mod shares;
 mod status;
@@ -34,9 +34,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
+use potluck_node::admin::client::AdminClient;
 use potluck_node::admin::error::error_line;
-use potluck_node::admin::operator::AdminClient;
-use potluck_node::admin::which::NodeSelector;
+use potluck_node::admin::selector::NodeSelector;
 use potluck_node::identity;
 use potluck_process::output;
 use potluck_proto::id::NodeId;
@@ -96,7 +96,7 @@ pub(crate) enum NodeCommand {
     /// Let each member take only what it brings, or lift that (on the founding node)
     Shares(shares::SharesArgs),
     /// Show what more safety or more room would cost the members, or choose (on the founding node)
-    Scheme(club::SchemeArgs),
+    Scheme(scheme::SchemeArgs),
     /// Send a notice when a member's backups have stopped, as a dead machine cannot
     Watch(watch::WatchArgs),
     /// Show the 24 words of the cluster key (on the founding node)
@@ -176,7 +176,7 @@ async fn dispatch(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
         NodeCommand::Watch(args) => watch::run(args).await,
         NodeCommand::Shares(args) => shares::run(args).await,
-        NodeCommand::Scheme(args) => club::scheme(args).await,
+        NodeCommand::Scheme(args) => scheme::scheme(args).await,
         NodeCommand::RestoreKey(args) => key::restore(&args.own.data).await,
         NodeCommand::Fsck(args) => Ok(tokio::task::spawn_blocking(move || fsck::fsck(&args)).await?),
         NodeCommand::Store(store::StoreCommand::Stats(args)) => {

@@ -60,7 +60,7 @@ pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
 
 /// Starts whatever has not started by itself after a reboot. The node comes first, because a backup may be due at once.
 pub(super) fn start_with_node(context: &CommandContext<'_>) -> anyhow::Result<RunningAgent> {
-    super::machine::resume_node(context);
+    super::local_system::resume_node(context);
     start(context)
 }
 

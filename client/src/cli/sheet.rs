@@ -15,10 +15,10 @@ use potluck_engine::vault::sheet::{RecoverySheet, SheetError};
 use potluck_sys::durable;
 use zeroize::Zeroizing;
 
+use super::terminal::phrase::{read_phrase_or_sheet, read_sheet};
 use crate::cli::context::CommandContext;
 use crate::cli::failure::{KeyError, UsageError};
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::words::{read_phrase_or_sheet, read_sheet};
 use crate::cli::terminal::{prompt, qr};
 
 /// How many attempts the user gets to type a word back.

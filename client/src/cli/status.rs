@@ -17,7 +17,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::{self, AgentFile, AgentSettings};
 use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
-use potluck_proto::shares::MemberAccount;
+use potluck_proto::capacity::shares::MemberAccount;
 use serde_json::json;
 
 use super::cluster::reports::{StatusOptions, through_node};
@@ -133,7 +133,7 @@ pub(super) async fn unattended(
 
 fn check_local_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
     if status.may_miss_a_node() {
-        super::machine::note_absent_node(context, status);
+        super::local_system::note_absent_node(context, status);
     }
 }
 

@@ -37,12 +37,13 @@ pub(super) use self::recover::{print_lockout, theft_advice};
 use self::redundancy::{planner_for, readability_facts, scheme_object, scheme_text, warn_of_no_parity};
 use super::context::CommandContext;
 use super::failure::{KeyError, UsageError};
+use super::maintenance::recode;
+use super::maintenance::recode::RecodeArgs;
 use super::options::CommonOptions;
 use super::sheet::{self, NewSheetFile};
 use super::terminal::passphrase;
 use super::terminal::prompt::{self, confirm};
 use super::terminal::table::{Cell, Table};
-use super::upkeep::recode::{self, RecodeArgs};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VaultCommand {

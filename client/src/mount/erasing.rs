@@ -16,9 +16,9 @@ use tokio::sync::mpsc;
 use super::control::{ControlConnection, ControlRequest};
 use super::erase_protocol::{EraseReply, EraseRequest, Removal, call};
 use super::error::MountError;
-use super::keeper::StagingServer;
-use super::news::EVENTS_LIMIT;
-use super::place::{Claim, StagingFolder};
+use super::events::EVENTS_LIMIT;
+use super::server::StagingServer;
+use super::staging_folder::{Claim, StagingFolder};
 
 /// How often a staging is tried. The process that holds it may be about to exit.
 const MAX_ATTEMPTS: usize = 3;

@@ -29,10 +29,10 @@ use rustix::fs::OFlags;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
+use super::cancellation::CallingThread;
 use super::page_cache::PageCache;
 use super::suspend::SuspendWatch;
 use super::translate::{attributes, file_type, requested};
-use super::waiter::CallingThread;
 use super::writers::OpenWriters;
 
 /// The maximum number of requests that wait concurrently.

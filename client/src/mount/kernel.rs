@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::error::{MountError, run_on_new_thread};
+use super::events::MountEvent;
 use super::filesystem::FuseFilesystem;
-use super::news::MountEvent;
 
 const DEVICE: &str = "/dev/fuse";
 

@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 
 use super::control::ControlRequest;
 use super::error::MountError;
-use super::keeper::StagingServer;
-use super::news::{EVENTS_LIMIT, MountEvent};
-use super::place::{Claim, StagingFolder};
+use super::events::{EVENTS_LIMIT, MountEvent};
+use super::server::StagingServer;
+use super::staging_folder::{Claim, StagingFolder};
 
 /// The first and the longest delay between two attempts in the background.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@
 
 use potluck_engine::message::Message;
 use potluck_node::admin::{ClusterDecision, NodeInfo, ReachabilityReport, Reply, Request, SchemeChoice};
-use potluck_proto::club::ChangePreview;
+use potluck_proto::capacity::cluster::ChangePreview;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberStatus, MemberTable};
 use potluck_proto::text::phrase;

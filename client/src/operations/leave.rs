@@ -13,7 +13,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::session::{Session, SessionError};
 use potluck_node::admin::{NodeInfo, Reply, Request};
-use potluck_proto::club::ChangePreview;
+use potluck_proto::capacity::cluster::ChangePreview;
 use serde::Serialize;
 
 use crate::system::agent::LocalAgent;

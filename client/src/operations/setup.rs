@@ -31,8 +31,8 @@ use potluck_node::admin::{NodeInfo, Setting};
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::{Invitation, ShortToken, TokenScope};
 use potluck_proto::member::MemberTable;
-use potluck_proto::name::NodeName;
-use potluck_proto::notice::NotificationTargets;
+use potluck_proto::notification::NotificationTargets;
+use potluck_proto::text::node_name::NodeName;
 use potluck_proto::text::{bare, same_name};
 use zeroize::Zeroizing;
 

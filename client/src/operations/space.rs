@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use potluck_engine::human;
 use potluck_engine::message::Message;
-use potluck_proto::club::ChangePreview;
+use potluck_proto::capacity::cluster::ChangePreview;
 use potluck_proto::human::ByteSize;
 
 use crate::system::SystemError;

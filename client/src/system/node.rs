@@ -14,8 +14,8 @@ use potluck_engine::local::home::{Home, expanded};
 use potluck_engine::message::Message;
 use potluck_node::admin::{CreatedInvite, InviteTerms, NodeFacts, NodeInfo, Reply, Request, RequestError};
 use potluck_node::identity::{Identity, IdentityError};
-use potluck_node::store::segments::disk::shelves;
-use potluck_proto::club::ChangePreview;
+use potluck_node::store::segments::disk::data_dirs;
+use potluck_proto::capacity::cluster::ChangePreview;
 use potluck_proto::human::Address;
 use potluck_proto::text::phrase;
 use potluck_sys::{durable, os};
@@ -136,7 +136,7 @@ impl<'a> LocalNode<'a> {
     /// Returns the free bytes on `disks`, or on the disk of the data directory if `disks` is empty.
     pub(crate) fn free_space(&self, disks: &[PathBuf]) -> Result<u64, SystemError> {
         let nearest = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
-        Ok(shelves::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
+        Ok(data_dirs::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
     }
 
     /// Returns a command that runs this program, through sudo if `as_root` requires that.
@@ -432,5 +432,5 @@ impl<'a> LocalNode<'a> {
 
 /// Returns the free bytes on the disk that holds `folder`.
 pub(crate) fn free_in(folder: &Path) -> Result<u64, SystemError> {
-    Ok(shelves::space(folder, &[]).map_err(step(format!("cannot find the disk of {}", human::path(folder))))?.free)
+    Ok(data_dirs::space(folder, &[]).map_err(step(format!("cannot find the disk of {}", human::path(folder))))?.free)
 }

@@ -13,12 +13,12 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::client::AdminClient;
 use super::error::AdminError;
-use super::operator::AdminClient;
 use crate::config::ConfigSources;
 use crate::identity;
 use crate::identity::{Identity, IdentityError, TABLE_FILE};
-use crate::store::segments::disk::{STORE_FOLDER, shelves};
+use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 
 /// How long to wait for a node that has just started to reach another member.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -145,7 +145,7 @@ pub(crate) async fn node_facts(data: &Path, wait: bool) -> Result<Option<NodeFac
         http,
         listen: config.listen,
         maps_port: config.port_mapping,
-        disks: shelves::listed(&data.join(STORE_FOLDER))?,
+        disks: data_dirs::listed(&data.join(STORE_FOLDER))?,
         members,
         absent,
         is_leaving_or_left,

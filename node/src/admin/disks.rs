@@ -9,7 +9,7 @@ use potluck_sys::os;
 use super::error::AdminError;
 use crate::os::owner;
 use crate::store::segments::check::reserve;
-use crate::store::segments::disk::{STORE_FOLDER, shelves};
+use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 
 /// Options for adding disks.
 #[derive(Debug, Clone, Copy)]
@@ -23,14 +23,14 @@ pub struct AddOptions {
 /// Adds the disks that `folders` are on, and returns all additional data directories.
 pub fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<PathBuf>, AdminError> {
     let store = data.join(STORE_FOLDER);
-    let mut data_dirs = shelves::listed(&store)?;
+    let mut data_dirs = data_dirs::listed(&store)?;
     let planned = if options.move_shards && store.is_dir() { Some(PlannedMove::to(folders, &store)?) } else { None };
 
     for folder in folders {
         let unusable = |source| AdminError::UnusableDisk { folder: folder.clone(), source };
-        let Some(data_dir) = shelves::prepare(folder, &data_dirs).map_err(unusable)? else { continue };
+        let Some(data_dir) = data_dirs::prepare(folder, &data_dirs).map_err(unusable)? else { continue };
         if !options.dry_run {
-            shelves::add(&store, &data_dir).map_err(unusable)?;
+            data_dirs::add(&store, &data_dir).map_err(unusable)?;
             owner::give_to_owner_of(data, &data_dir);
             owner::hand_over(&store);
         }
@@ -40,7 +40,7 @@ pub fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Resul
     if !options.dry_run
         && let Some(PlannedMove { sources, targets }) = planned
     {
-        shelves::begin_draining(&sources, &targets).map_err(AdminError::MoveNotSaved)?;
+        data_dirs::begin_draining(&sources, &targets).map_err(AdminError::MoveNotSaved)?;
         for folder in &sources {
             owner::give_to_owner_of(data, folder);
         }
@@ -50,7 +50,7 @@ pub fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Resul
 
 /// Returns the total size of the segment files in `folder`.
 pub fn segment_bytes_in(folder: &Path) -> Result<u64, AdminError> {
-    let segments = shelves::segments_in(folder).map_err(|source| AdminError::Read { path: folder.into(), source })?;
+    let segments = data_dirs::segments_in(folder).map_err(|source| AdminError::Read { path: folder.into(), source })?;
     Ok(segments.iter().map(|(_, bytes)| bytes).sum())
 }
 
@@ -68,13 +68,13 @@ impl PlannedMove {
         };
         let targets: Vec<_> = disks
             .iter()
-            .map(|disk| canonical(disk).map(|path| path.join(shelves::DATA_DIR_NAME)))
+            .map(|disk| canonical(disk).map(|path| path.join(data_dirs::DATA_DIR_NAME)))
             .collect::<Result<_, _>>()?;
-        let mut sources = shelves::listed(store)?;
+        let mut sources = data_dirs::listed(store)?;
         sources.push(store.into());
         sources.retain(|folder| !targets.contains(folder));
 
-        let space = shelves::space(store, disks)?;
+        let space = data_dirs::space(store, disks)?;
         let bytes = sources.iter().map(|folder| segment_bytes_in(folder)).sum::<Result<u64, _>>()?;
         let needed = bytes.saturating_add(reserve(space));
         if needed > space.free {

@@ -2,15 +2,15 @@
 
 use std::net::SocketAddr;
 
-use potluck_proto::advertisement::Reachability;
 use potluck_proto::human::NODE_PORT;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
+use potluck_proto::records::advertisement::Reachability;
 use potluck_proto::wire::{self, admin};
 use serde::{Deserialize, Serialize};
 
+use super::client::AdminClient;
 use super::error::AdminError;
-use super::operator::AdminClient;
 use crate::identity;
 use crate::os::route::port_forwarding_advice;
 

@@ -3,18 +3,18 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use potluck_proto::advertisement::is_global_ipv4;
 use potluck_proto::human::{Address, NODE_PORT, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::member::MemberTable;
+use potluck_proto::records::advertisement::is_global_ipv4;
 use potluck_proto::text::bare;
 use potluck_proto::wire::admin;
 use potluck_proto::{clocks, wire};
 use serde::{Deserialize, Serialize};
 
+use super::client::AdminClient;
 use super::error::AdminError;
-use super::operator::AdminClient;
 use super::request::{AsText, InviteScope, InviteTerms};
 use crate::config::zone;
 use crate::os::route::is_in_private_network;

@@ -8,8 +8,8 @@ use potluck_proto::cert::MemberCert;
 use potluck_proto::key::SecretKey;
 use potluck_proto::wire::admin;
 
+use super::client::{AdminClient, check_key};
 use super::error::AdminError;
-use super::operator::{AdminClient, check_key};
 use crate::identity::{self, IdentityError};
 
 /// Formats the key as its 24 numbered BIP-39 words, in four lines.

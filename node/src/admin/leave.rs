@@ -6,8 +6,8 @@ use potluck_proto::human::format_size;
 use potluck_proto::wire::{self, admin};
 use tokio::time::Instant;
 
+use super::client::AdminClient;
 use super::error::AdminError;
-use super::operator::AdminClient;
 use crate::identity;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

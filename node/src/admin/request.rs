@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use potluck_proto::club::ClusterChange;
+use potluck_proto::capacity::cluster::ClusterChange;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;

@@ -6,20 +6,20 @@ use std::path::Path;
 
 use futures_util::future::join_all;
 use potluck_net::look_up;
-use potluck_proto::admin_record::RecordedDecision;
 use potluck_proto::cert::MemberCert;
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::Invitation;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::MemberTable;
+use potluck_proto::records::admin_record::RecordedDecision;
 use potluck_proto::wire::{self, admin};
 use potluck_sys::durable;
 use prost::Message;
 use rand::SeedableRng;
 
+use super::client::AdminClient;
+use super::config_file::ConfigFileEdit;
 use super::error::AdminError;
-use super::keep::ConfigFileEdit;
-use super::operator::AdminClient;
 use super::request::{Readmission, Setting};
 use crate::config::{Config, ConfigSources};
 use crate::identity::{self, TABLE_FILE};

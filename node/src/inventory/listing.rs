@@ -11,7 +11,7 @@ use std::time::Duration;
 use potluck_proto::id::{NodeId, StripeId};
 use tokio::time::Instant;
 
-use super::book::{FileEntry, pages};
+use super::file::{FileEntry, pages};
 use super::stripes::{ListState, prefix};
 use super::{EnrolledStripe, Inventory, InventoryState, ROWS_PER_LOCK, UNPROVEN_LIMIT};
 use crate::store::VaultTag;

@@ -3,7 +3,7 @@
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
-use super::book::pages;
+use super::file::pages;
 use super::holdings::HeldShards;
 use super::testing::{Club, TAG, VAULT};
 use super::*;

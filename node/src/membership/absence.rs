@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberStatus;
-use potluck_proto::vote::{LossVote, WITNESSES, witnesses};
+use potluck_proto::records::loss_vote::{LossVote, WITNESSES, witnesses};
 use tokio::sync::watch;
 
 use super::Membership;
+use super::scores::{Absence, PeerScores};
 use crate::context::NodeContext;
 use crate::membership::View;
-use crate::policy::scores::{Absence, PeerScores};
 
 /// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::admin_record::VaultOwner;
 use potluck_proto::cert::{CERT_LIMIT, MemberCert, VaultCert};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::invite::{CANCELLED, InviteKind};
 use potluck_proto::key::PublicKey;
-use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
+use potluck_proto::placement::quorum::HEAD_REPLICAS_LIMIT;
+use potluck_proto::records::admin_record::VaultOwner;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code};
 use potluck_sys::durable;

@@ -22,7 +22,7 @@ use super::{Membership, View};
 use crate::context::{NodeContext, SOFTWARE, Subsystem};
 use crate::identity::RUNNING_TIME_FILE;
 use crate::store::segments::SegmentStore;
-use crate::store::segments::disk::{STORE_FOLDER, shelves};
+use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 
 /// The reason why a node signs a new record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -221,7 +221,7 @@ impl OwnRecord {
         let folder = &self.ctx.identity.folder;
         // The store may be on a separate disk.
         let store = folder.join(STORE_FOLDER);
-        let disk = shelves::space(if store.is_dir() { &store } else { folder }, &shelves::in_use(&store)?)?;
+        let disk = data_dirs::space(if store.is_dir() { &store } else { folder }, &data_dirs::in_use(&store)?)?;
         let usage = self.store.usage();
         let measured = self.ctx.config.capacity_on(disk.free, usage.live + usage.trash);
         let next = AnnouncedCapacity::next(*announced, measured, self.ctx.running_ms());

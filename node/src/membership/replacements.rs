@@ -8,7 +8,7 @@ use std::sync::Arc;
 use potluck_proto::id::NodeId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberTable, RemovalReason, RemovalStatement};
-use potluck_proto::vote::{LossVote, witnesses};
+use potluck_proto::records::loss_vote::{LossVote, witnesses};
 use tokio::sync::watch;
 
 use super::Membership;

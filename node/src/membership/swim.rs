@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
+use super::backoff::Backoff;
 use super::handle::{SwimHandle, SwimInput, SwimQueue};
-use super::pace::Backoff;
 use super::{Membership, View, exchange};
 
 /// The largest gossip datagram.
@@ -662,7 +662,7 @@ async fn answers_probe(endpoint: &Endpoint, view: &View, node: &NodeId) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::grace::UNRESPONSIVE_GRACE;
+    use crate::repair::policy::grace::UNRESPONSIVE_GRACE;
 
     #[test]
     fn a_failure_is_detected_before_repair_stops_waiting_for_a_silent_node() {

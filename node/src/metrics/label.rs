@@ -1,6 +1,6 @@
 //! The labels of the metrics: closed sets of values, so that no input from outside can make a new time series.
 
-use potluck_proto::short::Reason;
+use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::{Code, request};
 
 /// A label whose values are all known beforehand.

@@ -2,7 +2,7 @@
 //!
 //! Counters are incremented where the work happens. Gauges are instead copied from the node's current status.
 
-use potluck_proto::short::Reason;
+use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire;
 
 use super::Monitor;

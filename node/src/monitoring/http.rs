@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::future::BoxFuture;
-use potluck_web::{AccessRefusal, BoundedListener, ConnectionInfo, ListenerLimits, look};
+use potluck_web::{AccessRefusal, BoundedListener, ConnectionInfo, ListenerLimits, assets};
 pub use potluck_web::{CredentialFileError, HttpAccess};
 use tokio::net::TcpListener;
 
@@ -42,10 +42,10 @@ const LIMITS: ListenerLimits = ListenerLimits {
 /// The page's files: path, type and text. They hold no data, so a browser can load them and then ask for the token.
 const ASSETS: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
-    ("/page.css", "text/css; charset=utf-8", look::STYLE),
+    ("/page.css", "text/css; charset=utf-8", assets::STYLE),
     ("/draw.js", "text/javascript; charset=utf-8", include_str!("page/draw.js")),
     ("/refresh.js", "text/javascript; charset=utf-8", include_str!("page/refresh.js")),
-    ("/icon.svg", "image/svg+xml", look::ICON),
+    ("/icon.svg", "image/svg+xml", assets::ICON),
 ];
 
 /// The path and the type of each report.

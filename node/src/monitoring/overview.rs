@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use potluck_proto::capacity::planner::FreeCapacity;
+use potluck_proto::capacity::shares::Shares;
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::planner::FreeCapacity;
-use potluck_proto::shares::Shares;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{ClusterOverview, Verdict, VerdictText};
 use potluck_proto::wire;

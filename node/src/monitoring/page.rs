@@ -181,7 +181,7 @@ fn short_json(short: &[wire::Shortfall]) -> serde_json::Value {
 
 #[cfg(test)]
 mod tests {
-    use potluck_proto::short::Reason;
+    use potluck_proto::verdict::shortfall::Reason;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use potluck_proto::head::SignedHead;
 use potluck_proto::human::Span;
 use potluck_proto::id::VaultId;
-use potluck_proto::notice::{Notification, NotificationChannel, NotificationTargets};
+use potluck_proto::notification::{Notification, NotificationChannel, NotificationTargets};
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_sys::durable;
 use serde::de::DeserializeOwned;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
-use potluck_proto::short::Reason;
+use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::verdict::{VAULTS_LIMIT, short_id_prefix, vault_prefix};
 use potluck_proto::wire;
 use tokio::time::Instant;
@@ -18,11 +18,11 @@ use super::Monitor;
 use crate::context::SOFTWARE;
 use crate::inventory::{report, sync};
 use crate::membership::View;
+use crate::membership::scores::Trust;
 use crate::metrics::label::AuditResult;
 use crate::network::reach;
-use crate::policy::counts::StripeCounts;
-use crate::policy::progress::RepairProgress;
-use crate::policy::scores::Trust;
+use crate::repair::policy::counts::StripeCounts;
+use crate::repair::policy::progress::RepairProgress;
 use crate::storage::scrub::schedule;
 
 /// The maximum number of absent members that a status names.

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::Network;
 use crate::context::StopReason;
+use crate::membership::backoff::Backoff;
 use crate::membership::own_record::Renewal;
-use crate::membership::pace::Backoff;
 use crate::vaults::heads::HeadReplicas;
 
 /// This soon after a start, an unknown newer record may only mean that the folder was restored from an older copy. Once

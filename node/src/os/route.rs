@@ -7,7 +7,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
-use potluck_proto::advertisement::is_global;
+use potluck_proto::records::advertisement::is_global;
 
 use crate::os::{self, network_table};
 

@@ -18,16 +18,16 @@ use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::policy::agenda::ASSESSMENT_BATCH;
+use super::policy::audit_schedule::{
+    AUDITS_PER_ROUND, INTERVAL, SUSPECT_AUDITS_PER_ROUND, challenge_target, cycle, due_positions, position_of,
+};
+use super::policy::census::shards;
 use super::{Repair, challenge, poll};
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::{AuditResult, Loop};
-use crate::policy::agenda::ASSESSMENT_BATCH;
-use crate::policy::audit_schedule::{
-    AUDITS_PER_ROUND, INTERVAL, SUSPECT_AUDITS_PER_ROUND, challenge_target, cycle, due_positions, position_of,
-};
-use crate::policy::census::shards;
-use crate::policy::shift;
+use crate::throttle::disk_hours;
 
 /// The maximum number of due stripes that a round samples from. A node with 8 TB has a third as many.
 const MAX_DUE_STRIPES: usize = 4096;
@@ -48,7 +48,7 @@ const RECHECK_ONE_IN: u32 = 16;
 pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     repair.ctx.metrics.loop_started(Loop::Audit, repair.ctx.uptime());
     let mut rng = repair.ctx.rng();
-    let mut last_ms = shift::working_ms(repair.ctx.now_ms());
+    let mut last_ms = disk_hours::working_ms(repair.ctx.now_ms());
     let mut saved_at = Instant::now();
     loop {
         tokio::select! {
@@ -57,7 +57,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
             () = tokio::time::sleep(INTERVAL) => {}
         }
         let began = Instant::now();
-        let now_ms = shift::working_ms(repair.ctx.now_ms());
+        let now_ms = disk_hours::working_ms(repair.ctx.now_ms());
         let due = due(&repair, std::mem::replace(&mut last_ms, now_ms), now_ms, &mut rng);
         let new = new_stripes(&repair, StripeId(rng.random()));
         let view = repair.membership.view();
@@ -112,7 +112,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
                 }
             }
         }
-        if shift::is_time_to_save(repair.ctx.now_ms(), saved_at.elapsed()) {
+        if disk_hours::is_time_to_save(repair.ctx.now_ms(), saved_at.elapsed()) {
             saved_at = Instant::now();
             if let Err(error) =
                 repair.blocking(move |repair| repair.scores.write(&repair.ctx.identity.folder)).await.flatten()

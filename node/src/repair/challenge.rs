@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::CallError;
+use potluck_proto::coding::proof::verify_proof;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::proof::verify_proof;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 use tokio::time::Instant;
 
 use super::Repair;
+use super::policy::census::live_indices;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::census::live_indices;
 use crate::store::{ShardKey, StoreError};
 
 /// The number of challenges that a node must pass before another copy of its shard is dropped.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::blocks::BlockTree;
+use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 use tokio::sync::watch;
@@ -21,11 +21,11 @@ use tokio::time::Instant;
 use self::rows::RowRebuild;
 use self::sources::{Source, SourceState};
 use super::challenge::{ask_to_check, challenge_with_header};
+use super::policy::agenda::ASSESSMENT_BATCH;
 use super::{Repair, notify};
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::agenda::ASSESSMENT_BATCH;
 use crate::store::{ShardInfo, ShardKey, ShardState, StoreError, VaultTag};
 use crate::vaults::live_sets::followed::Liveness;
 

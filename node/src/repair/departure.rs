@@ -14,12 +14,12 @@ use potluck_proto::id::{NodeId, StripeId};
 
 use super::Repair;
 use super::challenge::proves_reliably;
+use super::policy::census::NodesByStripe;
+use super::policy::moves::{AssessedBatch, Handoff, MAX_OFFERS};
 use super::rebuild::{self, SendResult};
 use crate::context::Subsystem;
 use crate::membership::own_record::Renewal;
 use crate::membership::{View, exchange};
-use crate::policy::census::NodesByStripe;
-use crate::policy::moves::{AssessedBatch, Handoff, MAX_OFFERS};
 
 /// The peers with which tables were exchanged, so that each side knows whether the other is leaving.
 #[derive(Debug, Default)]

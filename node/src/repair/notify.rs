@@ -11,11 +11,11 @@ use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, request};
 
 use super::Repair;
+use super::policy::census::NodesByStripe;
+use super::policy::ledger::RepairLedger;
+use super::policy::moves::AssessedBatch;
 use super::poll::{CENSUS_TIMEOUT, MAX_CONCURRENT_CALLS};
 use crate::membership::View;
-use crate::policy::census::NodesByStripe;
-use crate::policy::ledger::RepairLedger;
-use crate::policy::moves::AssessedBatch;
 
 /// Informs the ledger, and each stripe's holders and homes, of the nodes whose shards have changed.
 pub(super) async fn moved(repair: &Repair, ledger: &mut RepairLedger, batch: &AssessedBatch, changes: NodesByStripe) {

@@ -14,8 +14,8 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, reply, request};
 
 use super::Repair;
+use super::policy::census::{Census, CensusBatch, HeadReference};
 use crate::membership::View;
-use crate::policy::census::{Census, CensusBatch, HeadReference};
 use crate::store::VaultTag;
 use crate::store::segments::LINEAGE_LEN;
 

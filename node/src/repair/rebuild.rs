@@ -14,8 +14,9 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, StreamExt};
 use potluck_net::{CallError, frame_timeout};
-use potluck_proto::blocks::{self, BlockTree};
-use potluck_proto::codec::{Codec, CodecError};
+use potluck_proto::coding::block_tree;
+use potluck_proto::coding::block_tree::BlockTree;
+use potluck_proto::coding::codec::{Codec, CodecError};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
@@ -28,16 +29,16 @@ use self::sources::download;
 use self::turn::Slots;
 use super::Repair;
 use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, challenge_with_header, mark_complete, proves_reliably};
+use super::policy::ledger::RepairOutcome;
+use super::policy::links::{MAX_SLOTS, SourceLinks};
+use super::policy::moves::AssessedBatch;
+use super::policy::plan::{RepairPlan, RepairStep, StripeCondition};
+use super::policy::refusals::RefusalReason;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::budget::shard_cost;
-use crate::policy::ledger::RepairOutcome;
-use crate::policy::lines::{MAX_SLOTS, SourceLinks};
-use crate::policy::moves::AssessedBatch;
-use crate::policy::plan::{RepairPlan, RepairStep, StripeCondition};
-use crate::policy::refusals::RefusalReason;
 use crate::store::{ShardKey, StoreError, VaultTag, VerifyBy};
+use crate::throttle::cost::shard_cost;
 
 /// The slots for stripes that are being fetched, and as many for those being placed: two of 16 MiB, or four small ones.
 /// With k = 2 a stripe comes over only one link, so two stripes would leave links idle.
@@ -349,7 +350,7 @@ async fn rebuild(
         let mut room: Vec<&mut [u8]> = shards.iter_mut().map(|shard| &mut shard[..]).collect();
         Codec::new(header.scheme).rebuild_into(&present, &wanted, &mut room)?;
         let checked = wanted.iter().zip(shards).map(|(&index, shard)| {
-            let (root, tree) = blocks::hash_shard(&shard);
+            let (root, tree) = block_tree::hash_shard(&shard);
             (root == header.shards[index]).then_some((index, shard.freeze(), tree))
         });
         Ok::<_, CodecError>(checked.collect())

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use super::Repair;
 use super::challenge::challenge;
+use super::policy::census::CensusBatch;
 use super::rebuild::delivers_intact;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::census::CensusBatch;
 
 /// Discounts the claims that have failed an audit. With `retry`, each node may first clear its claim by sending the
 /// shard.

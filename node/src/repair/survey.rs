@@ -7,7 +7,7 @@
 //! Repairs run in short steps, so alerts are handled soon however long the queue is. Everything is idempotent: a step
 //! that is cut short or runs twice does no harm.
 
-mod meanwhile;
+mod interim;
 mod pass;
 mod rebalance;
 mod shedding;
@@ -24,14 +24,14 @@ use tokio::time::{Instant, sleep_until};
 use self::pass::{CompletedPass, inventoried};
 use self::shedding::Shedding;
 use self::steps::RunningRepairs;
+use super::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
+use super::policy::census::live_indices;
+use super::policy::context::RepairContext;
+use super::policy::ledger::RepairLedger;
+use super::policy::moves::AssessedBatch;
+pub use super::policy::moves::STEADY_AFTER;
 use super::{Repair, notify, poll, rebuild, retrial};
 use crate::metrics::label::Loop;
-use crate::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
-use crate::policy::census::live_indices;
-use crate::policy::ledger::RepairLedger;
-use crate::policy::moves::AssessedBatch;
-pub use crate::policy::moves::STEADY_AFTER;
-use crate::policy::situation::RepairContext;
 
 /// How long changes of the view are batched before the pass that they trigger.
 const VIEW_BATCH_DELAY: Duration = Duration::from_millis(500);

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::{CallError, Caller, PeerRole};
-use potluck_proto::admin_record::{RecordedDecision, VaultOwner};
 use potluck_proto::cert::{Issuer, MemberCert, VaultCert, ZONE_LIMIT};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{
@@ -17,7 +16,8 @@ use potluck_proto::invite::{
 };
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
-use potluck_proto::vote::LossVote;
+use potluck_proto::records::admin_record::{RecordedDecision, VaultOwner};
+use potluck_proto::records::loss_vote::LossVote;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, admin, reply, request};
 use rand::Rng;

@@ -13,7 +13,7 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code};
 
 use super::Rpc;
-use crate::policy::scores::Trust;
+use crate::membership::scores::Trust;
 use crate::repair::poll;
 use crate::store::ShardState;
 use crate::vaults::quota::{QuotaAccount, is_stored, part_of};

@@ -11,15 +11,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_net::{Caller, PeerRole, ServiceResponse};
 use potluck_proto::cert::Rights;
+use potluck_proto::coding::{block_tree, proof};
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
+use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply};
-use potluck_proto::{blocks, proof, wire};
 
 use super::{Rpc, device_of, quota};
 use crate::context::Subsystem;
 use crate::metrics::label::FoundBy;
-use crate::policy::census::live_indices;
+use crate::repair::policy::census::live_indices;
 use crate::storage::trash;
 use crate::store::segments::format::shard_extent;
 use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError, VaultTag, VerifyBy};
@@ -119,7 +120,7 @@ pub(super) async fn put(
         if payload.len() != header.shard_len as usize {
             return Err(wire::Error::new(Code::BadRequest, "the shard's length does not match its header"));
         }
-        let (root, tree) = blocks::hash_shard(&payload);
+        let (root, tree) = block_tree::hash_shard(&payload);
         if root != *expected {
             return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
         }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use potluck_net::{Caller, frame_timeout};
 use potluck_proto::cert::Rights;
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::codec::Codec;
 use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire;

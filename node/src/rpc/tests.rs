@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use potluck_proto::blocks;
 use potluck_proto::cert::VaultCert;
+use potluck_proto::coding::block_tree;
 use potluck_proto::human::ByteSize;
 use potluck_proto::id::{Digest, VaultId};
 use potluck_proto::key::SecretKey;
@@ -88,7 +88,7 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
     let rpc = node.rpc();
     let data = Bytes::from(vec![5; 128 << 10]);
     let header = stripe(&key(3), &data);
-    let (_, tree) = blocks::hash_shard(&data);
+    let (_, tree) = block_tree::hash_shard(&data);
     assert!(rpc.store.put(&header, 2, &data, &tree, 0).unwrap());
     let id = Bytes::copy_from_slice(header.id().as_bytes());
     let get = wire::GetShard { stripe: id.clone(), index: Some(2), ..Default::default() };
@@ -118,7 +118,13 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
         let last = data.len() as u64 - 1;
         let len = data.len() as u64;
         let proof = shards::prove(rpc, &caller, prove(last)).await.unwrap();
-        assert!(potluck_proto::proof::verify_proof(&header.shards[2], len, last, &proof.chunk, &proof.siblings));
+        assert!(potluck_proto::coding::proof::verify_proof(
+            &header.shards[2],
+            len,
+            last,
+            &proof.chunk,
+            &proof.siblings
+        ));
         for behind in [len, u64::MAX] {
             assert_eq!(shards::prove(rpc, &caller, prove(behind)).await.unwrap_err().code(), Code::BadRequest);
         }
@@ -223,7 +229,7 @@ async fn a_whole_shard_is_reserved_for_at_its_full_length() {
     let node = node(folder.path()).await;
     let data = Bytes::from(vec![5; 9 << 20]);
     let header = stripe(&key(3), &data);
-    let (_, tree) = blocks::hash_shard(&data);
+    let (_, tree) = block_tree::hash_shard(&data);
     assert!(node.store().put(&header, 0, &data, &tree, 0).unwrap());
     let service = NodeService(Arc::downgrade(node.rpc()));
     let reserved = |stripe: &[u8], index, length| {
@@ -253,7 +259,7 @@ async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
     let leave = wire::Admin { kind: Some(wire::admin::Kind::Leave(wire::admin::Leave {})), ..Default::default() };
     let data = Bytes::from(vec![5; 1024]);
     let header = stripe(&key(3), &data);
-    let (_, tree) = blocks::hash_shard(&data);
+    let (_, tree) = block_tree::hash_shard(&data);
     assert!(rpc.store.put(&header, 0, &data, &tree, 0).unwrap());
     let said = operator::admin(rpc, &operator, leave.clone()).await.unwrap().text;
     assert!(said.contains("1 of the stripes") && said.contains("2 nodes"), "{said}");
@@ -313,7 +319,7 @@ async fn the_trash_sets_the_running_time_only_where_that_is_lost() {
         let fill = |store: &SegmentStore| {
             let data = Bytes::from(vec![5; 128 << 10]);
             let header = stripe(&key(3), &data);
-            store.put(&header, 0, &data, &blocks::hash_shard(&data).1, 0).unwrap();
+            store.put(&header, 0, &data, &block_tree::hash_shard(&data).1, 0).unwrap();
             store.trash(ShardKey { stripe: header.id(), index: 0 }, 6 * DAY_MS).unwrap();
             if let Some(running_ms) = written {
                 std::fs::write(folder.path().join(identity::RUNNING_TIME_FILE), running_ms.to_le_bytes()).unwrap();

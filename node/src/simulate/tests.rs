@@ -1,6 +1,6 @@
 //! Checks the simulation against closed forms, where they exist.
 
-use potluck_proto::scheme::stripe_availability;
+use potluck_proto::coding::availability::stripe_availability;
 
 use super::*;
 

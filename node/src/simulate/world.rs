@@ -3,27 +3,28 @@
 //!
 //! Times are seconds since the start. Nodes, stripes and files are identified by their index in the world's vectors.
 
-mod alone;
-mod spoiled;
+mod isolated;
+mod silent_loss;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use potluck_proto::capacity::planner::NODE_REPLACEMENT_TIME;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::planner::NODE_REPLACEMENT_TIME;
-use potluck_proto::ring::{BYTES_PER_POINT, POINTS_MIN, PresentNodes, Ring, RingEntry};
+use potluck_proto::placement::ring::{BYTES_PER_POINT, POINTS_MIN, PresentNodes, Ring, RingEntry};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::report::{DayStats, SimulationReport};
 use super::{Churn, ClusterModel, SMALL_CLUSTER};
-use crate::policy::grace::{self, GraceInputs};
-use crate::policy::plan::{
+use crate::membership::scores::HISTORY_LEN;
+use crate::repair::policy::grace;
+use crate::repair::policy::grace::GraceInputs;
+use crate::repair::policy::plan::{
     RepairPlan, RepairStep, StripeCondition, StripeFacts, Surplus, assignment, plan, surplus_by,
 };
-use crate::policy::scores::HISTORY_LEN;
 
 const DAY: u64 = 86_400;
 

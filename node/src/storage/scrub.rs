@@ -18,9 +18,9 @@ use tokio::time::Instant;
 use super::Storage;
 use crate::context::{Subsystem, sleep_unless_stopped};
 use crate::metrics::label::{FoundBy, Loop};
-use crate::policy::shift;
 use crate::store::segments::format::RecordKind;
 use crate::store::segments::scrub::{ScrubCursor, ScrubResult};
+use crate::throttle::disk_hours;
 
 /// For this long after a start, scrub runs at any hour. The disk is spinning anyway, and may have been handled.
 const STARTUP_SCRUB_TIME: Duration = Duration::from_secs(600);
@@ -38,8 +38,11 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         let stored = storage.store.with_table(|table| table.bytes());
         let keeps_disk_hours = schedule::fits_in_disk_hours(&storage.ctx.config, stored);
         let scrub_time =
-            schedule::period(&storage.ctx.config, stored) / if keeps_disk_hours { shift::CYCLE_HOURS } else { 1 };
-        if keeps_disk_hours && storage.ctx.uptime() > STARTUP_SCRUB_TIME && !shift::is_disk_hour(storage.ctx.now_ms()) {
+            schedule::period(&storage.ctx.config, stored) / if keeps_disk_hours { disk_hours::CYCLE_HOURS } else { 1 };
+        if keeps_disk_hours
+            && storage.ctx.uptime() > STARTUP_SCRUB_TIME
+            && !disk_hours::is_disk_hour(storage.ctx.now_ms())
+        {
             storage.ctx.metrics.loop_ran(Loop::Scrub, Duration::ZERO, storage.ctx.uptime());
             pause = schedule::MAX_PAUSE;
             continue;
@@ -72,7 +75,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         };
         cursor = next.unwrap_or_default();
         *storage.scrub_cursor.lock() = cursor;
-        if saved.elapsed() >= shift::SAVE_INTERVAL {
+        if saved.elapsed() >= disk_hours::SAVE_INTERVAL {
             save_cursor(&storage, cursor).await;
             saved = Instant::now();
         }

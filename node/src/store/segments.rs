@@ -36,7 +36,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use potluck_proto::blocks::BlockTree;
+use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::id::{Digest, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 

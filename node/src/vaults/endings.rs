@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
-use potluck_proto::ending::ENDED_VAULT_RETENTION;
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
+use potluck_proto::records::vault_ending::ENDED_VAULT_RETENTION;
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 

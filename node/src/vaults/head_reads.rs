@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use potluck_proto::id::VaultId;
-use potluck_proto::vault_policy::{RankPromise, VaultPolicy};
+use potluck_proto::records::vault_policy::{RankPromise, VaultPolicy};
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 

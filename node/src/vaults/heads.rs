@@ -25,7 +25,7 @@ use potluck_net::Endpoint;
 use potluck_proto::cert::Rights;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{HeadId, NodeId, VaultId};
-use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
+use potluck_proto::placement::quorum::HEAD_REPLICAS_LIMIT;
 use potluck_proto::replica::{RefusedHead, Replica, ReplicaAnswer, ReplicaList, SettleProgress, merge_histories};
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code, reply, request};

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use potluck_proto::id::VaultId;
+use potluck_proto::records::vault_policy::RankPromise;
 use potluck_proto::sync::Mutex;
-use potluck_proto::vault_policy::RankPromise;
 use potluck_sys::durable;
 
 const FILE: &str = "promises";

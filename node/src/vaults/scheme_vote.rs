@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::club::{CapacityModel, VOTERS_LIMIT};
+use potluck_proto::capacity::cluster::{CapacityModel, VOTERS_LIMIT};
 use potluck_proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 use quinn::WriteError;

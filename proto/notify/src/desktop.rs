@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::process::Stdio;
 
-use potluck_proto::notice::Notification;
+use potluck_proto::notification::Notification;
 use tokio::process::Command;
 
 const SERVICE: &str = "org.freedesktop.Notifications";

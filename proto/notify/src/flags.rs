@@ -2,7 +2,7 @@
 //! agent's and the node's commands share them.
 
 use clap::Args;
-use potluck_proto::notice::{NotificationChannel, NotificationTargets};
+use potluck_proto::notification::{NotificationChannel, NotificationTargets};
 use potluck_proto::text::trimmed;
 
 use crate::NotifyError;

@@ -4,7 +4,7 @@
 use std::io::Read;
 use std::sync::Arc;
 
-use potluck_proto::notice::{Notification, NotificationChannel, NotificationTargets, Urgency};
+use potluck_proto::notification::{Notification, NotificationChannel, NotificationTargets, Urgency};
 use serde_json::{Value, json};
 use ureq::http::Uri;
 use ureq::tls::{RootCerts, TlsConfig};

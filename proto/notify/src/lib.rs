@@ -12,7 +12,7 @@ mod server;
 
 use std::time::Duration;
 
-use potluck_proto::notice::{Notification, NotificationChannel, NotificationTargets, Urgency};
+use potluck_proto::notification::{Notification, NotificationChannel, NotificationTargets, Urgency};
 
 pub use self::desktop::desktop_needs_confirmation;
 pub use self::flags::TargetFlags;

@@ -6,7 +6,7 @@ use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Tls, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{Message, SmtpTransport, Transport};
-use potluck_proto::notice::{Notification, NotificationTargets};
+use potluck_proto::notification::{Notification, NotificationTargets};
 
 use crate::server::{Security, SmtpServer};
 

@@ -40,7 +40,7 @@ impl Address {
     #[must_use]
     pub fn is_lan_only(&self) -> bool {
         match self {
-            Self::Numeric(address) => !crate::advertisement::is_global(address.ip()),
+            Self::Numeric(address) => !crate::records::advertisement::is_global(address.ip()),
             Self::Named(host, _) => {
                 let host = host.trim_end_matches('.').to_ascii_lowercase();
                 !host.contains('.')

@@ -6,11 +6,11 @@
 use bytes::Bytes;
 
 use super::MemberTable;
-use crate::admin_record::{AdminRecord, DecisionSubject, RecordedDecision, VaultOwner};
 use crate::cert::Issuer;
-use crate::delegation::Delegation;
+use crate::cert::delegation::Delegation;
 use crate::id::{NodeId, VaultId};
 use crate::key::SecretKey;
+use crate::records::admin_record::{AdminRecord, DecisionSubject, RecordedDecision, VaultOwner};
 use crate::stripe::Scheme;
 use crate::text::same_name;
 use crate::wire;

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 
 use super::{MemberStatus, MemberTable, SignedRecord};
-use crate::admin_record::DecisionSubject;
+use crate::cert::delegation::{Delegation, DelegationKind};
 use crate::cert::{MemberCert, VaultCert};
-use crate::delegation::{Delegation, DelegationKind};
 use crate::id::{NodeId, VaultId};
 use crate::key::SecretKey;
+use crate::records::admin_record::DecisionSubject;
 use crate::wire;
 
 /// The most void nodes, and the most void vaults, that are kept per delegate. A dismissed delegate can sign any number.

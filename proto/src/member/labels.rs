@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::MemberTable;
 use crate::human::escape_controls;
 use crate::id::NodeId;
-use crate::name::{NodeName, is_one_word};
+use crate::text::node_name::{NodeName, is_one_word};
 
 /// A read-only view of the nodes' names and labels.
 #[derive(Debug, Clone, Copy)]

@@ -42,7 +42,7 @@ fn labels_tell_alike_names_apart() {
     let mut source = empty();
     let mut table = empty();
     for (number, name) in (2..).zip(["attic", "Büro", "ＢU\u{308}RO", ""]) {
-        let said = crate::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
+        let said = crate::records::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
         source.add_record(record(number, 1));
         source.add_advertisement(said.sign(source.cluster(), 1, &node(number)));
     }
@@ -61,7 +61,7 @@ fn only_a_name_of_one_word_goes_without_quotes() {
     let nameless = NodeId::from(node(9).public()).short();
     let names = ["anns-nas_2", "Büro", "barn is back", "up.", "aʺb", "upꓸ", &nameless];
     for (number, name) in (2..).zip(names) {
-        let said = crate::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
+        let said = crate::records::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
         table.add_record(record(number, 1));
         table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
     }
@@ -352,7 +352,7 @@ fn void_certificates_do_not_grow_the_table() {
     let with_extras = |number| {
         let key = node(number);
         let mut table = admitted_by(&delegation, number, 0);
-        let said = crate::advertisement::Advertisement::default().sign(cluster().public().into(), 1, &key);
+        let said = crate::records::advertisement::Advertisement::default().sign(cluster().public().into(), 1, &key);
         table.advertisement.push(said.bytes);
         table.votes.push(LossVote::cast(cluster().public().into(), key.public().into(), 1, &key, 0).as_bytes().clone());
         table.revocations.push(Revocation::issue(&key, DeviceId([3; 32]), 0).as_bytes().clone());
@@ -400,7 +400,7 @@ fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
 
 #[test]
 fn a_token_names_addresses_that_a_stranger_can_reach() {
-    use crate::advertisement::{Advertisement, Reachability};
+    use crate::records::advertisement::{Advertisement, Reachability};
     let doors = |members: &[(Reachability, &[&str])]| {
         let mut table = empty();
         for (number, (way, addresses)) in (2..).zip(members) {

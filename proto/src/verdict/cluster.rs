@@ -6,17 +6,17 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::entrances::EntryPoints;
+use super::entry_points::EntryPoints;
 use super::findings::Findings;
 use super::quorums::Quorums;
+use super::shortfall::Reason;
 use super::spare::{self, Nodes};
 use super::{MemberState, MemberSummary, Replies, StripeTotals, id_prefix, members};
+use crate::coding::availability::{ASSUMED_UPTIME, default_scheme};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberStatus, MemberTable};
-use crate::quorum::head_replicas;
-use crate::ring::Ring;
-use crate::scheme::{ASSUMED_UPTIME, default_scheme};
-use crate::short::Reason;
+use crate::placement::quorum::head_replicas;
+use crate::placement::ring::Ring;
 use crate::stripe::SHARDS_LIMIT;
 use crate::wire::{Count, StatusReply, VaultCount};
 

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use super::{Replies, short_id_prefix, vault_prefix};
 use crate::id::{NodeId, VaultId};
 use crate::member::MemberTable;
-use crate::quorum::{head_quorum, head_replicas};
-use crate::ring::Ring;
+use crate::placement::quorum::{head_quorum, head_replicas};
+use crate::placement::ring::Ring;
 use crate::wire::Stall;
 
 /// Too few of a vault's head replicas answer, so no backup of that vault can be saved.

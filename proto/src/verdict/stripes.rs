@@ -4,10 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Replies, total};
+use super::{Replies, shortfall, total};
 use crate::id::NodeId;
 use crate::member::MemberTable;
-use crate::short;
 use crate::wire::{Shortfall, StatusReply};
 
 /// The number of buckets in the histogram of spare shards.
@@ -105,7 +104,7 @@ impl StripeTotals {
             by_spare: (0..buckets).map(bucket).collect(),
             leaving_shards: sum(&|status| if status.leaving { status.shards } else { 0 }),
             moving_shards: sum(&|status| status.moving_shards),
-            shortfalls: short::sum(replies.values().flat_map(|status| &status.shortfalls)),
+            shortfalls: shortfall::sum(replies.values().flat_map(|status| &status.shortfalls)),
         }
     }
 

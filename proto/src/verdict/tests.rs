@@ -5,11 +5,11 @@ use std::sync::LazyLock;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
+use super::shortfall::Reason;
 use super::*;
 use crate::cert::{MemberCert, VaultCert};
 use crate::key::SecretKey;
 use crate::member::{MemberRecord, RemovalStatement};
-use crate::short::Reason;
 use crate::wire::{Count, HolderSet, Loss, Margin, Shortfall, Source, VaultBytes, VaultCount};
 
 const VAULT: VaultId = VaultId([7; 32]);

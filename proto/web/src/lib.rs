@@ -5,9 +5,9 @@
 //! [`HttpAccess::admit`] before each response that is not public.
 
 mod access;
+pub mod assets;
 mod files;
 mod listener;
-pub mod look;
 mod stream;
 
 pub use self::access::{AccessRefusal, HttpAccess, HttpClient};

@@ -13,7 +13,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use potluck_proto::codec::{Codec, SimdLevel};
+use potluck_proto::coding::codec::{Codec, SimdLevel};
 use potluck_proto::stripe::Scheme;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::policy::locations::LocationCache;
+use potluck_node::repair::policy::locations::LocationCache;
 use potluck_proto::human::ByteSize;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_tests::cluster::SimCluster;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::time::Instant;
 
-use potluck_proto::assignment::assign;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::ring::{Ring, RingEntry};
+use potluck_proto::placement::assignment::assign;
+use potluck_proto::placement::ring::{Ring, RingEntry};
 use potluck_proto::stripe::Scheme;
 
 use super::{Effort, Figure, Goal};

@@ -12,8 +12,8 @@ use potluck_engine::vault::chunker::Chunker;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::seal;
 use potluck_engine::vault::seal::{Opener, Sealer};
-use potluck_proto::blocks::{BLOCK_LEN, chaining_values};
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::block_tree::{BLOCK_LEN, chaining_values};
+use potluck_proto::coding::codec::Codec;
 use potluck_sys::buffers::BufferPool;
 
 use super::load::{plain, scheme};

@@ -3,7 +3,7 @@
 
 #![expect(clippy::expect_used, reason = "what does not hold is shown by panicking")]
 
-use potluck_proto::codec::{Codec, CodecError, SimdLevel};
+use potluck_proto::coding::codec::{Codec, CodecError, SimdLevel};
 use potluck_proto::stripe::Scheme;
 use reed_solomon_erasure::galois_8::ReedSolomon;
 

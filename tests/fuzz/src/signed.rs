@@ -1,20 +1,20 @@
 //! Certificates, records, headers, heads, replicas and tokens must decode without a panic and round-trip.
 
 use bytes::Bytes;
-use potluck_proto::admin_record::AdminRecord;
-use potluck_proto::advertisement::SignedAdvertisement;
-use potluck_proto::blocks::BlockTree;
+use potluck_proto::cert::delegation::Delegation;
 use potluck_proto::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
-use potluck_proto::delegation::Delegation;
-use potluck_proto::ending::VaultEnding;
+use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::StripeId;
 use potluck_proto::invite::{Invitation, TokenClaim};
 use potluck_proto::member::{Arrivals, RemovalStatement, SignedRecord};
+use potluck_proto::records::admin_record::AdminRecord;
+use potluck_proto::records::advertisement::SignedAdvertisement;
+use potluck_proto::records::loss_vote::LossVote;
+use potluck_proto::records::vault_ending::VaultEnding;
+use potluck_proto::records::vault_policy::{RankPromise, VaultPolicy};
 use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::vault_policy::{RankPromise, VaultPolicy};
-use potluck_proto::vote::LossVote;
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {

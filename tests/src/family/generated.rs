@@ -15,8 +15,8 @@ use potluck_node::store::segments::format::{
 use potluck_node::store::segments::log::{segment_name, segment_number};
 use potluck_node::store::segments::recovery::STORE_NAME;
 use potluck_node::store::segments::{SEGMENT_BYTES, SegmentStore, StoreOptions};
-use potluck_proto::blocks::chaining_values;
 use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::coding::block_tree::chaining_values;
 use potluck_proto::id::Digest;
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme, StripeHeader};

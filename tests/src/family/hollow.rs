@@ -18,8 +18,8 @@ use potluck_node::store::segments::disk::DiskFile;
 use potluck_node::store::segments::format::{
     BLOCK, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId, encode_footer,
 };
-use potluck_proto::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN, chaining_values};
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::block_tree::{BLOCK_LEN, BlockTree, VALUE_LEN, chaining_values};
+use potluck_proto::coding::codec::Codec;
 use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme, SignedHeader, StripeHeader, shard_len};
 

@@ -12,7 +12,7 @@ use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Progress, Session};
 use potluck_engine::tasks::Unobserved;
-use potluck_engine::tasks::housekeeping::{AutoMaintenance, MaintenanceState, RetentionPeriods};
+use potluck_engine::tasks::auto_maintenance::{AutoMaintenance, MaintenanceState, RetentionPeriods};
 use potluck_engine::tasks::prune::{Prune, PruneOptions};
 use potluck_engine::tasks::recode::Recode;
 use potluck_engine::vault::entry::Entry;

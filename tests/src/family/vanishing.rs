@@ -7,8 +7,8 @@ use potluck_engine::archive::{Backup, BackupOptions, Pattern, Patterns, Source};
 use potluck_engine::health::HealthStatus;
 use potluck_engine::session::Session;
 use potluck_engine::tasks::Unobserved;
+use potluck_engine::tasks::auto_maintenance::{AutoMaintenance, MaintenanceState, RetentionPeriods};
 use potluck_engine::tasks::find::find;
-use potluck_engine::tasks::housekeeping::{AutoMaintenance, MaintenanceState, RetentionPeriods};
 use potluck_engine::tasks::selection::SnapshotFilter;
 use potluck_engine::vault::gaps::GapKind;
 

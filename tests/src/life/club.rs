@@ -73,7 +73,7 @@ struct ClubLife {
 /// Lives a cluster that grows to `most` members. That of each tenth seed has equal disks.
 pub fn live(seed: &LifeSeed, most: usize) -> anyhow::Result<ClubReport> {
     desk::simulate("club", seed.seed, DAYS, async |network, top| {
-        potluck_proto::ring::MODEL_SCALE.set(SCALE);
+        potluck_proto::placement::ring::MODEL_SCALE.set(SCALE);
         let mut life = ClubLife::found(Desk::set_up(network, top, seed.seed, 1, "30d").await?, seed).await?;
         if let Err(error) = life.grow_and_shrink(most).await {
             life.fault("the life cannot go on", format!("{error:#}"));

@@ -12,7 +12,7 @@ use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, NextRun, RunConditions};
 use potluck_engine::os::simulated;
 use potluck_engine::session::Environment;
-use potluck_proto::notice::Notification;
+use potluck_proto::notification::Notification;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 use super::members::text;

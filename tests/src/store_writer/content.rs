@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use potluck_proto::blocks::{BlockTree, hash_shard};
 use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::coding::block_tree::{BlockTree, hash_shard};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
 use potluck_sys::buffers::BufferPool;

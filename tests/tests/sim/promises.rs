@@ -14,8 +14,9 @@ use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::head::Head;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::key::SecretKey;
-use potluck_proto::short::{self, Reason};
 use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::shortfall;
+use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::{self, reply, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::life::script::Script;
@@ -315,7 +316,7 @@ fn nothing_stalls_in_silence() {
         store(&session, &files).await;
         sleep(seconds(60)).await;
         let stalled = |cluster: &SimCluster| {
-            short::sum(&cluster.running().flat_map(|node| node.status().shortfalls).collect::<Vec<_>>())
+            shortfall::sum(&cluster.running().flat_map(|node| node.status().shortfalls).collect::<Vec<_>>())
         };
         cluster.destroy(3).await;
         let explained =

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use potluck_node::config::Settings;
 use potluck_node::metrics::label::AuditResult;
-use potluck_node::policy::audit_schedule::{CYCLE, INTERVAL};
+use potluck_node::repair::policy::audit_schedule::{CYCLE, INTERVAL};
 use potluck_node::store::{ShardKey, ShardState};
-use potluck_proto::blocks::hash_shard;
+use potluck_proto::coding::block_tree::hash_shard;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;

@@ -14,7 +14,7 @@ use potluck_engine::os::simulated;
 use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{ListedSnapshot, Progress, Session, StripeSample};
 use potluck_engine::tasks::Unobserved;
-use potluck_engine::tasks::moving::VaultMove;
+use potluck_engine::tasks::move_vault::VaultMove;
 use potluck_engine::vault::content::ContentRefs;
 use potluck_engine::vault::entry::Entry;
 use potluck_proto::stripe::Scheme;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_net::{CallError, Endpoint, EndpointLimits};
-use potluck_proto::advertisement::Reachability;
 use potluck_proto::peer::{Peer, RouteHints};
+use potluck_proto::records::advertisement::Reachability;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::peers::{Obliging, Open, get, key};
@@ -244,7 +244,7 @@ fn an_idle_node_stays_reachable_for_little() {
         sleep(60 * MINUTE).await;
         let month = network.passed(ip(3)).bytes * 24 * 30 / RENDEZVOUS_NODES.len() as u64;
         println!("sent to each go-between: {month} bytes a month");
-        assert!(month * potluck_proto::advertisement::RENDEZVOUS_NODES as u64 <= 20_000_000);
+        assert!(month * potluck_proto::records::advertisement::RENDEZVOUS_NODES as u64 <= 20_000_000);
         fetch(&start(&network, 4, None, EndpointLimits::client()), 3, 1).await.unwrap();
     });
 }

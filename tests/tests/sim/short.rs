@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_node::config::Settings;
 use potluck_node::store::segments::format::RecordKind;
-use potluck_proto::blocks::hash_shard;
+use potluck_proto::coding::block_tree::hash_shard;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::StripeId;
-use potluck_proto::short;
 use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::shortfall;
 use potluck_proto::wire::{self, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::shards::{Writer, whole};
@@ -54,7 +54,7 @@ async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluste
 fn reasons(cluster: &SimCluster, numbers: impl IntoIterator<Item = usize>) -> BTreeMap<&'static str, u64> {
     let running = numbers.into_iter().filter_map(|number| cluster.node(number));
     let told: Vec<_> = running.flat_map(|node| node.status().shortfalls).collect();
-    short::sum(&told).iter().map(|part| (part.reason().name(), part.stripes)).collect()
+    shortfall::sum(&told).iter().map(|part| (part.reason().name(), part.stripes)).collect()
 }
 
 async fn until(cluster: &SimCluster, limit: Duration, expected: &[(&'static str, u64)]) {
@@ -260,7 +260,7 @@ fn repair_reports_how_long_it_waits_and_then_that_nodes_are_missing() {
         cluster.destroy(4).await;
         until(&cluster, seconds(180), &[("away", held)]).await;
         let told: Vec<_> = cluster.running().flat_map(|node| node.status().shortfalls).collect();
-        let wait = short::sum(&told)[0].wait_ms;
+        let wait = shortfall::sum(&told)[0].wait_ms;
         assert!((400_000..=600_000).contains(&wait), "{wait} ms");
         until(&cluster, 2 * LAZY, &[]).await;
         assert!(writer.put.keys().all(|stripe| whole(&cluster, stripe, scheme())));

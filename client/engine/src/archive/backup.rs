@@ -4,8 +4,8 @@
 //! Files with unchanged metadata are not opened. A file that cannot be read keeps its last stored version, and the
 //! snapshot records it as a *gap*. A stopped backup commits an incomplete snapshot, from which the next one resumes.
 
-mod frozen;
 pub(crate) mod hosts;
+mod identity_check;
 mod links;
 mod lock;
 mod moves;
@@ -13,10 +13,10 @@ mod parent;
 mod pass;
 mod recheck;
 mod related;
-mod relatives;
 mod screened;
 mod skipped;
 mod source;
+mod stable_copy;
 mod stat;
 
 use std::sync::Arc;
@@ -26,11 +26,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use self::identity_check::IdentityCheck;
 use self::lock::BackupLock;
 use self::parent::find_parent;
 use self::pass::{BackupPass, LastNightly, SnapshotInProgress};
 use self::related::RelatedSnapshots;
-use self::relatives::IdentityCheck;
 use self::screened::is_screened;
 pub use self::source::Source;
 use super::error::StoreError;

@@ -10,15 +10,15 @@
 
 mod displaced;
 mod files;
-mod finished;
+mod journal;
 mod metadata;
 mod outdated;
-mod places;
 mod queue;
 mod renamer;
 mod replacing;
 mod rounds;
 mod sparse;
+mod target_tree;
 mod versions;
 mod wave;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_net::CallError;
-use potluck_proto::blocks::{BLOCK_LEN, widen_to_blocks};
+use potluck_proto::coding::block_tree::{BLOCK_LEN, widen_to_blocks};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::wire::{self, reply, request};

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::Endpoint;
-use potluck_proto::club::CapacityModel;
+use potluck_proto::capacity::cluster::CapacityModel;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::{AgedNodes, MemberTable};
 use potluck_proto::peer::Peer;
+use potluck_proto::placement::ring::Ring;
 use potluck_proto::replica::ReplicaList;
-use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::head::{Causality, HeadSet, SignedHead};
 use potluck_proto::id::{HeadId, NodeId};
-use potluck_proto::quorum::head_faults;
+use potluck_proto::placement::quorum::head_faults;
 use potluck_proto::replica::{ReplicaAnswer, ReplicaList, RequiredList};
 use potluck_proto::wire::{self, Code};
 

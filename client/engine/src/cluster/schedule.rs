@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::schedule::LinkEstimate;
+use potluck_proto::placement::link_estimate::LinkEstimate;
 
 pub(super) use self::choice::Distance;
 use self::holders::HolderSearch;

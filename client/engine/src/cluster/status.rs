@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use potluck_net::CallError;
+use potluck_proto::capacity::shares::{MAX_USAGE_REPORTS, MemberAccount, Shares, UsableSpace};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberRecord, MemberStatus};
-use potluck_proto::shares::{MAX_USAGE_REPORTS, MemberAccount, Shares, UsableSpace};
 use potluck_proto::wire::{self, reply, request};
 
 use super::StatusClient;

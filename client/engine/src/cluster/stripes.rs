@@ -10,9 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_net::{CallError, frame_timeout};
+use potluck_proto::coding::availability;
+use potluck_proto::coding::availability::ClusterTooSmall;
 use potluck_proto::human;
 use potluck_proto::id::NodeId;
-use potluck_proto::scheme::{self, ClusterTooSmall};
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code, reply, request};
@@ -157,7 +158,7 @@ impl<'c> StripeWriter<'c> {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
             view = self.cluster.refresh().await.unwrap_or(view);
         }
-        scheme::check_cluster_size(placed, view.ring.len())?;
+        availability::check_cluster_size(placed, view.ring.len())?;
 
         let mut walk = candidates(&view, header);
         if self.cluster.members().has_vetted_nodes() {

@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use potluck_proto::blocks::{BLOCK_LEN, BlockTree};
+use potluck_proto::coding::block_tree::{BLOCK_LEN, BlockTree};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire;
 

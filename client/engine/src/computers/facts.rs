@@ -8,7 +8,7 @@ use bytes::Bytes;
 use potluck_proto::encoding::Encoder;
 use potluck_proto::id::DeviceId;
 
-use super::wish::RetentionPreference;
+use super::retention::RetentionPreference;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::EntryKind;
 use crate::vault::setup::{BackupTimes, ComputerSetup, selection_id};

@@ -12,7 +12,7 @@ use potluck_proto::id::DeviceId;
 use serde::{Deserialize, Serialize};
 
 use super::DELETED_FILE_RETENTION_MS;
-use super::wish::RetentionPreference;
+use super::retention::RetentionPreference;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::{Content, Entry, EntryKind};
 use crate::vault::tree::TreeChange;

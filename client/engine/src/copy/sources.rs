@@ -10,9 +10,9 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
-use potluck_proto::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN, block_count, widen_to_blocks};
 use potluck_proto::cert::VaultCert;
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::block_tree::{BLOCK_LEN, BlockTree, VALUE_LEN, block_count, widen_to_blocks};
+use potluck_proto::coding::codec::Codec;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{Digest, StripeId, VaultId};
 use potluck_proto::member::MemberTable;

@@ -10,7 +10,7 @@ use potluck_proto::cert::{Revocation, VaultCert};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{StripeId, VaultId};
-use potluck_proto::vault_policy::VaultPolicy;
+use potluck_proto::records::vault_policy::VaultPolicy;
 use potluck_proto::wire;
 
 const MAGIC: &[u8; 8] = b"potstate";

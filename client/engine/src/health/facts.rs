@@ -4,34 +4,34 @@
 //! A failure to get one part does not hide the others.
 
 mod backups;
-mod club;
+pub(super) mod capacity_drop;
 mod computer;
-mod guard;
 mod local;
-mod newcomers;
+mod members;
+mod new_nodes;
 pub(super) mod outlook;
 mod past_data;
+mod pending_work;
 mod reports;
-pub(super) mod room_loss;
-mod waits;
+mod theft;
 
 use std::time::Duration;
 
+use potluck_proto::capacity::shares::MemberAccount;
 use potluck_proto::id::{Digest, VaultId};
-use potluck_proto::shares::MemberAccount;
 use potluck_proto::verdict::{ClusterOverview, MemberState, SafetyAnswer, Verdict, VerdictAdvice};
 use tokio::time::Instant;
 
 pub use self::backups::LatestBackups;
-pub(super) use self::club::MemberOverview;
+use self::capacity_drop::CapacityDrop;
 pub use self::computer::ComputerBackups;
 pub(super) use self::computer::MANUAL_BACKUP_VALIDITY_MS;
-pub use self::guard::TheftProtection;
 pub use self::local::{LocalFacts, ScheduledBackup};
-pub(super) use self::newcomers::NewNode;
+pub(super) use self::members::MemberOverview;
+pub(super) use self::new_nodes::NewNode;
 use self::outlook::ClusterOutlook;
 pub use self::reports::NodeReports;
-use self::room_loss::CapacityDrop;
+pub use self::theft::TheftProtection;
 use crate::archive::readable_snapshots;
 use crate::computers::ComputerRecord;
 use crate::local::catalog::fault::CatalogFault;
@@ -39,7 +39,7 @@ use crate::local::home::VaultFolder;
 use crate::local::recovery;
 use crate::message::capital;
 use crate::session::{Freshness, ListedSnapshot, Quota, Session, SessionError};
-use crate::tasks::housekeeping::MaintenanceState;
+use crate::tasks::auto_maintenance::MaintenanceState;
 use crate::tasks::prune::reclaimable::ReclaimableSpace;
 use crate::tasks::{Observer, TaskError, waiting};
 use crate::volume::conflicts::{SavedConflict, open_conflicts};
@@ -158,7 +158,7 @@ impl HealthStatus {
         let read = tokio::time::timeout(deadline, self.read_vault(session, observer));
         let read = waiting(observer, "the vault's newest state", read).await;
         let mut guard = TheftProtection::of(session);
-        let patience = self.theft_search_timeout.unwrap_or(deadline.min(guard::SEARCH_TIMEOUT));
+        let patience = self.theft_search_timeout.unwrap_or(deadline.min(theft::SEARCH_TIMEOUT));
         if let Ok(Ok(state)) = &read {
             let last = self
                 .last_backup()
@@ -176,7 +176,7 @@ impl HealthStatus {
             self.members = self
                 .reports
                 .iter()
-                .flat_map(|reports| club::members(session, &reports.overview, last_backups.clone()))
+                .flat_map(|reports| members::members(session, &reports.overview, last_backups.clone()))
                 .collect();
         }
         self.guard = Some(guard);
@@ -348,10 +348,10 @@ impl HealthStatus {
     pub fn unfinished_work(&self) -> Vec<String> {
         let overview = self.reports.as_ref().map(|reports| &reports.overview);
         let mut all = self.pending_work.clone();
-        all.extend(overview.into_iter().flat_map(|overview| waits::cluster_work(&overview.stripes)));
+        all.extend(overview.into_iter().flat_map(|overview| pending_work::cluster_work(&overview.stripes)));
         if self.own_absence.is_none() {
-            all.extend(overview.and_then(waits::offline_node_advice));
-            all.extend(overview.and_then(waits::partition_advice));
+            all.extend(overview.and_then(pending_work::offline_node_advice));
+            all.extend(overview.and_then(pending_work::partition_advice));
         }
         all
     }

@@ -1,7 +1,7 @@
 //! The table of all kinds of problems: how each affects the answer to "is the data safe?", and when and how urgently
 //! the agent sends a notification. A test checks that manual/reference/problems.md matches this table.
 
-use potluck_proto::notice::Urgency;
+use potluck_proto::notification::Urgency;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
 

@@ -3,11 +3,11 @@
 //! `RULES`.
 
 mod backups;
-mod club;
+mod cluster;
 mod computers;
+mod maintenance;
 mod reminders;
 mod stored;
-mod upkeep;
 
 use std::time::Duration;
 
@@ -31,10 +31,10 @@ const RULES: [(FactSource, Rule); 26] = [
     (FactSource::Computer, backups::other_writers),
     (FactSource::Computer, computers::succession),
     (FactSource::Computer, computers::recovered),
-    (FactSource::Computer, upkeep::maintenance_steps),
+    (FactSource::Computer, maintenance::maintenance_steps),
     (FactSource::Computer, reminders::own_reminders),
     (FactSource::Nodes, stored::verdict),
-    (FactSource::Nodes, club::own_node),
+    (FactSource::Nodes, cluster::own_node),
     (FactSource::Vault, stored::state),
     (FactSource::Vault, stored::low_space),
     (FactSource::Vault, computers::all),
@@ -42,13 +42,13 @@ const RULES: [(FactSource, Rule); 26] = [
     (FactSource::Vault, backups::new_folders),
     (FactSource::Vault, backups::conflicts),
     (FactSource::Vault, reminders::cluster_news),
-    (FactSource::Vault, club::redundancy),
-    (FactSource::Vault, club::own_disks),
-    (FactSource::Vault, club::nodes),
-    (FactSource::Vault, club::thefts),
-    (FactSource::Vault, club::absences),
-    (FactSource::Vault, club::capacity_drop),
-    (FactSource::Vault, club::members),
+    (FactSource::Vault, cluster::redundancy),
+    (FactSource::Vault, cluster::own_disks),
+    (FactSource::Vault, cluster::nodes),
+    (FactSource::Vault, cluster::thefts),
+    (FactSource::Vault, cluster::absences),
+    (FactSource::Vault, cluster::capacity_drop),
+    (FactSource::Vault, cluster::members),
     (FactSource::History, stored::theft),
 ];
 

@@ -10,12 +10,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use potluck_proto::capacity::planner::strength;
 use potluck_proto::cert::{DeviceCert, VaultCert};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ClusterId, DeviceId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::planner::strength;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError, bare, excerpt, expand_home, format_parse_error, same_name};
 use potluck_proto::wire;

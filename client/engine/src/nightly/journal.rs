@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AgentFile, FinishedStep, NotificationCause, StepKind};
 use crate::exit::ExitCode;
-use crate::tasks::housekeeping::MaintenanceState;
+use crate::tasks::auto_maintenance::MaintenanceState;
 use crate::vault::gaps::{GapKind, Gaps};
 
 /// The maximum number of runs in the journal.

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use potluck_proto::human::Span;
-use potluck_proto::notice::NotificationTargets;
+use potluck_proto::notification::NotificationTargets;
 use potluck_proto::text::format_parse_error;
 use potluck_proto::text::toml::set;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::files::{self, AgentError, error_at};
 use crate::dates::time_of_day;
 use crate::local::home::VaultFolder;
-use crate::tasks::housekeeping::RetentionPeriods;
+use crate::tasks::auto_maintenance::RetentionPeriods;
 
 const FILE: &str = "agent.toml";
 const PREFACE: &str =
@@ -103,7 +103,7 @@ impl AgentSettings {
     }
 
     /// Parses the interval between backups.
-    pub(crate) fn interval(text: &str) -> Result<Duration, String> {
+    pub fn interval(text: &str) -> Result<Duration, String> {
         let Span(time) = text.parse::<Span>().map_err(|error| error.to_string())?;
         let fits = (HOUR_MS.into()..=DAY_MS.into()).contains(&time.as_millis());
         if fits { Ok(time) } else { Err("backups can be from 1h to 1d apart".into()) }

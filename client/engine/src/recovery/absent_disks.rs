@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use super::computers::LostComputer;
-use super::places::relative_to;
+use super::locations::relative_to;
 use crate::disks::{FolderOnDisk, MountedDisks};
 use crate::os::names;
 

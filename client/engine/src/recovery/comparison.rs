@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::ledger::{FileLocation, RecoveryLedger, ShortHash, short_hash};
-use super::likeness::LocalFile;
+use super::local_file::LocalFile;
 use super::occupant::{GroupMember, Occupant};
 use super::repositories::{MatchBy, RepositoryAction, RepositoryPlan};
 use super::source::PartSource;

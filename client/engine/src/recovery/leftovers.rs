@@ -15,7 +15,7 @@ use bytes::Bytes;
 use potluck_proto::id::Digest;
 use potluck_proto::text::composed;
 
-use super::likeness::LocalFile;
+use super::local_file::LocalFile;
 use super::repositories::MatchBy;
 use super::source::{Destination, PartSource};
 use crate::archive::LocalRepository;

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use super::likeness::LocalFile;
+use super::local_file::LocalFile;
 use super::source::{Destination, PartSource};
 use crate::archive::{Event, Reporter};
 use crate::file_group::FileGroup;

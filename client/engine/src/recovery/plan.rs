@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::absent_disks::AbsentFolder;
 use super::computers::{LostComputer, PathSetBackup};
 use super::exclusions::{ExcludedPath, recent_exclusions};
-use super::places::{RecoveryLocations, relative_to, stored_path, usual_home};
+use super::locations::{RecoveryLocations, relative_to, stored_path, usual_home};
 use crate::archive::size_of;
 use crate::computers::facts::lineage_of;
 use crate::computers::{CURRENT_BACKUP_AGE_MS, LargeLoss, recent_losses};

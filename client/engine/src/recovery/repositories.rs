@@ -9,7 +9,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::ledger::{FileLocation, RecoveryLedger, ShortHash, short_hash};
-use super::likeness::LocalFile;
+use super::local_file::LocalFile;
 use super::source::{Destination, PartSource};
 use crate::archive::{LocalRepository, UnreadableParts};
 use crate::file_group::FileGroup;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use potluck_proto::sync::Mutex;
 
 use super::disks::resolve_links;
-use super::places::RecoveryLocations;
+use super::locations::RecoveryLocations;
 use super::plan::{PlanPart, RecoveryPlan};
 use crate::archive::ReplaceableFiles;
 use crate::computers::coverage::Coverage;

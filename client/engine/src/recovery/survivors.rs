@@ -6,7 +6,7 @@ use std::io;
 
 use super::absent_disks::AbsentFolder;
 use super::computers::LostComputer;
-use super::places::relative_to;
+use super::locations::relative_to;
 use super::plan::RecoveryPlan;
 use crate::disks::MountedDisks;
 use crate::human;

@@ -3,11 +3,11 @@
 //!
 //! Quotas and disks count *shard bytes*, which include parity. Most results here are *file bytes*, which do not.
 
+use potluck_proto::capacity::cluster::CapacityModel;
+use potluck_proto::capacity::planner::{SchemePlanner, capacity_for_stripes, free_shard_space};
 use potluck_proto::cert::VaultCert;
-use potluck_proto::club::CapacityModel;
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::member::FILL_PARTS;
-use potluck_proto::planner::{SchemePlanner, capacity_for_stripes, free_shard_space};
 use potluck_proto::stripe::Scheme;
 
 use crate::cluster::Cluster;

@@ -6,8 +6,8 @@ use std::collections::{HashMap, HashSet};
 
 use potluck_proto::id::ChunkId;
 
+use super::read::reader::chunk_locations::{ChunkLocations, top_level_refs};
 use crate::session::error::unless_lost;
-use crate::session::read::reader::finding::{ChunkLocations, top_level_refs};
 use crate::session::write::snapshots::SnapshotList;
 use crate::session::{Reader, SessionError, State, UnpublishedUpload};
 use crate::vault::content::ContentRefs;

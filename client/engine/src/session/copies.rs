@@ -86,6 +86,6 @@ impl<'a> VaultCopies<'a> {
     /// Restores to the cluster what it has lost of a copy's last state, unless the cluster has a newer state. Does not
     /// write to the copy. Returns whether the state itself had to be restored.
     pub fn restore_cluster_from(self, copy: &'a CopyFolder) -> BoxFuture<'a, Result<bool, CopyUpdateError>> {
-        Box::pin(update::giving_back::restore_cluster_from(self.session, copy))
+        Box::pin(update::restore_cluster::restore_cluster_from(self.session, copy))
     }
 }

@@ -1,7 +1,7 @@
 //! The end of a vault's life: the owner deletes all its contents, or the cluster's operator ends it, which makes it
 //! read-only.
 
-use potluck_proto::ending::VaultEnding;
+use potluck_proto::records::vault_ending::VaultEnding;
 
 use crate::session::{Session, SessionError, VaultEnded, Writer};
 

@@ -2,9 +2,9 @@
 //! and say what state remains and what to do next.
 
 use potluck_net::BindError;
-use potluck_proto::ending::ENDED_VAULT_RETENTION;
+use potluck_proto::coding::availability::ClusterTooSmall;
 use potluck_proto::human;
-use potluck_proto::scheme::ClusterTooSmall;
+use potluck_proto::records::vault_ending::ENDED_VAULT_RETENTION;
 use potluck_proto::stripe::Scheme;
 use potluck_sys::executor::ExecutorError;
 

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 
 use potluck_proto::head::SignedHead;
 use potluck_proto::key::SecretKey;
+use potluck_proto::records::vault_policy::VaultPolicy;
 use potluck_proto::sync::Mutex;
-use potluck_proto::vault_policy::VaultPolicy;
 
 use super::SessionError;
 use crate::cluster::Cluster;

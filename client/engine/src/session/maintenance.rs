@@ -7,10 +7,10 @@ pub mod checking;
 pub mod erased;
 pub mod last_backups;
 pub mod losses;
-pub mod mending;
 pub mod pruning;
 pub mod recoding;
 pub mod repack;
+pub mod tree_repair;
 pub mod undoing;
 
 use super::Session;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use potluck_proto::id::NodeId;
-use potluck_proto::quorum::{head_quorum, head_replicas};
+use potluck_proto::placement::quorum::{head_quorum, head_replicas};
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 

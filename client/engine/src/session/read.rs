@@ -9,15 +9,15 @@ pub mod file;
 pub mod footprint;
 pub mod holes;
 pub mod lists;
-pub mod portion;
 pub mod read_ahead;
 pub mod reader;
+pub mod sample;
 pub mod survey;
 pub mod traversal;
 
 use std::sync::Arc;
 
-use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_sys::executor::Executor;
 
 use self::fetch::Fetcher;

@@ -4,8 +4,8 @@
 //! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
 //! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
+pub mod device_replacement;
 pub mod own_node;
-pub mod succession;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,15 +13,16 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use potluck_net::Endpoint;
 use potluck_proto::cert::{DeviceCert, Rights, VaultCert};
+use potluck_proto::coding::availability;
+use potluck_proto::coding::availability::ASSUMED_UPTIME;
 use potluck_proto::head::SignedHead;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, DeviceId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::MemberTable;
-use potluck_proto::scheme::ASSUMED_UPTIME;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::{scheme, wire};
+use potluck_proto::wire;
 use potluck_sys::executor::Executor;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -302,8 +303,9 @@ async fn create_vault(
 
     let cert = owner_cert(env, &folder, &secrets, &vault);
     let session = connect_new_device(env, folder, secrets, (cert, vault_cert), &table, scheme).await?;
-    let fits = scheme
-        .map_or(Ok(()), |scheme| scheme::check_cluster_size(scheme, session.inner.cluster.members().ring().len()));
+    let fits = scheme.map_or(Ok(()), |scheme| {
+        availability::check_cluster_size(scheme, session.inner.cluster.members().ring().len())
+    });
     if let Err(error) = fits {
         session.close().await;
         return Err(SessionError::SchemeRefused(error));
@@ -390,7 +392,7 @@ impl SchemeChoice<'_> {
         let nodes = self.session.inner.cluster.members().ring().len();
         match unless_lost(self.recorded_choice(state).await)? {
             Some(Some(chosen)) => {
-                self.adopt_choice(chosen.filter(|chosen| scheme::check_cluster_size(*chosen, nodes).is_ok()))?
+                self.adopt_choice(chosen.filter(|chosen| availability::check_cluster_size(*chosen, nodes).is_ok()))?
             }
             Some(None) => self.adopt_scheme_of_commit(heads, nodes).await?,
             // The record is lost, but the files matter more. Let the cluster's size decide.
@@ -415,9 +417,9 @@ impl SchemeChoice<'_> {
         let root = RootPointer::open(&self.session.inner.keys, &newest.root)?;
         let used = self.session.inner.cluster.reader().header(root.pointer.stripe).await?.scheme;
         // The default of a smaller cluster was not the user's choice.
-        let suggested =
-            (1..=nodes.min(scheme::COMPUTED_FROM)).any(|nodes| used == scheme::default_scheme(nodes, ASSUMED_UPTIME));
-        let was_chosen = !suggested && scheme::check_cluster_size(used, nodes).is_ok();
+        let suggested = (1..=nodes.min(availability::COMPUTED_FROM))
+            .any(|nodes| used == availability::default_scheme(nodes, ASSUMED_UPTIME));
+        let was_chosen = !suggested && availability::check_cluster_size(used, nodes).is_ok();
         let scheme = was_chosen.then_some(used);
         self.session.change_profile(|profile| VaultSettings { scheme, ..profile })
     }

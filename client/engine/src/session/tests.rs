@@ -728,6 +728,6 @@ fn an_address_of_a_home_is_not_reached_from_elsewhere() {
         ("fe80::1", false),
         ("2620:fe::fe", true),
     ] {
-        assert_eq!(potluck_proto::advertisement::is_global(address.parse().unwrap()), global, "{address}");
+        assert_eq!(potluck_proto::records::advertisement::is_global(address.parse().unwrap()), global, "{address}");
     }
 }

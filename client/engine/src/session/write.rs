@@ -3,24 +3,24 @@
 //! Start at `writer` (the interface), `upload` (chunks to stripes to nodes) and `commit` (publishing a new head).
 //! `snapshots` serves backups, `splice` serves the mount, and `objects` serves the gateways.
 
+pub mod chunk_reader;
 pub mod chunks;
 pub mod commit;
 pub mod copying;
 pub mod dedup;
 pub mod destination;
-pub mod earlier;
-pub mod footing;
-pub mod intake;
+pub mod history_lookup;
 pub mod objects;
 pub mod outcome;
 pub mod recording;
+pub mod resumable;
 pub mod reuse;
+pub mod rollback_guard;
 pub mod scheme_choice;
 pub mod sealers;
+pub mod size_estimate;
 pub mod snapshots;
 pub mod splice;
-pub mod unfinished;
 pub mod unpublished;
 pub mod upload;
-pub mod weighing;
 pub mod writer;

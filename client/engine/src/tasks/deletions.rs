@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use potluck_proto::records::vault_policy::DEFAULT_DELAY;
 use potluck_proto::time_units::DAY_MS;
-use potluck_proto::vault_policy::DEFAULT_DELAY;
 use serde::Serialize;
 
 use crate::known_paths::is_precious;

@@ -4,8 +4,8 @@
 //! accepted each such *loss* by name. The types enforce the order [`Prune::plan`], [`Prune::accept`],
 //! [`AcceptedPrune::run`], so that this check cannot be skipped.
 
-pub(super) mod mending;
 pub mod reclaimable;
+pub(super) mod repair_step;
 
 use std::time::Duration;
 
@@ -140,8 +140,8 @@ impl Prune {
         // A repair commits, which a writer that abandons a state or has a blocked merge may not do before the losses
         // are accepted.
         if plan.lacks_data && !abandons_state && !is_merging {
-            let repaired = mending::repair_trees(&mut writer, observer).await?;
-            if let Some(text) = mending::describe_repair(&repaired) {
+            let repaired = repair_step::repair_trees(&mut writer, observer).await?;
+            if let Some(text) = repair_step::describe_repair(&repaired) {
                 observer.notice(Notice::TreesRepaired(&text));
                 plan = options.plan(session, writer.base(), observer).await?;
             }

@@ -1,7 +1,7 @@
 //! Implements `potluck vault recode` and its nightly form: re-encodes *weak* stripes, those whose erasure-coding scheme
 //! is weaker than the one that new data gets. The caller then runs a prune to free the old stripes.
 
-use potluck_proto::planner::is_worth_recoding;
+use potluck_proto::capacity::planner::is_worth_recoding;
 use potluck_proto::time_units::HOUR_MS;
 use serde::Serialize;
 

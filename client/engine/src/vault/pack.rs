@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use potluck_proto::blocks::{BLOCK_LEN, BlockTreeBuilder};
 use potluck_proto::cert::DeviceCert;
-use potluck_proto::codec::{Codec, CodecError};
+use potluck_proto::coding::block_tree::{BLOCK_LEN, BlockTreeBuilder};
+use potluck_proto::coding::codec::{Codec, CodecError};
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, SignedHeader, StripeHeader, padded_len, shard_len};
@@ -304,7 +304,7 @@ fn code(
 #[cfg(test)]
 mod tests {
     use potluck_proto::cert::{DeviceCert, Rights};
-    use potluck_proto::codec::Codec;
+    use potluck_proto::coding::codec::Codec;
     use potluck_proto::id::{ChunkId, DeviceId, StripeId};
     use potluck_proto::key::SecretKey;
     use potluck_proto::stripe::{DATA_LIMIT, Scheme, SignedHeader};

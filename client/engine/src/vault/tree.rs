@@ -14,8 +14,8 @@ mod node;
 mod outline;
 mod relocate;
 mod scan;
+mod search;
 mod seek;
-mod sieve;
 
 use bytes::Bytes;
 
@@ -30,9 +30,9 @@ use self::node::NodeItems;
 pub(crate) use self::relocate::{Relocated, relocate};
 pub use self::scan::{ListedChild, Scan, SkippedSubtree};
 pub(crate) use self::scan::{Listing, TreeItem, Walk};
+pub(crate) use self::search::TreeSearch;
 pub use self::seek::UnloadedNode;
 pub(crate) use self::seek::{EntryDetail, PinnedNodes};
-pub(crate) use self::sieve::TreeSearch;
 use super::entry::Entry;
 use super::keys::VaultKeys;
 pub(crate) use super::subtree::HEIGHT_LIMIT;

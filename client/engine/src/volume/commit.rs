@@ -35,7 +35,7 @@ use crate::cluster::ReadError;
 use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::read::reader::{ChunkLocations, SalvageOptions};
-use crate::session::write::{earlier, splice};
+use crate::session::write::{history_lookup, splice};
 use crate::session::{Progress, Session, SessionError, StoredVersion, UnpublishedUpload, Writer, is_loss};
 use crate::vault::entry::{Content, Entry, EntryKind};
 use crate::vault::merge::{Conflict, MergeSide, copy_name};
@@ -403,7 +403,7 @@ impl CommitBuilder<'_> {
                 && seen.insert(folder.clone())
                 && matches!(self.before.has_name(&folder).await, Ok(false))
             {
-                let former = earlier::deleted_folder_entry(&self.writer, &folder).await;
+                let former = history_lookup::deleted_folder_entry(&self.writer, &folder).await;
                 self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE_MODE, ..Entry::dir() })).await?;
             }
         }
@@ -420,7 +420,7 @@ impl CommitBuilder<'_> {
 
     /// Returns the name of the device that stored an entry.
     async fn writer_of(&mut self, key: &Bytes, entry: &Entry) -> String {
-        earlier::last_writing_host(&self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
+        history_lookup::last_writing_host(&self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
     }
 
     /// Returns an entry with the origin's content whose chunks are all in the live set, if there is one.

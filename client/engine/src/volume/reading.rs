@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::line::may_be_outage;
+use super::connectivity::may_be_outage;
 use super::staging::{ContentVersion, DraftOrigin};
 use super::view::OpenMode;
 use super::{Volume, VolumeError};

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use self::attempt::{UploadAttempt, UploadOutcome};
 use super::commit::UploadError;
-use super::line::may_be_outage;
+use super::connectivity::may_be_outage;
 use super::staging::{PendingChanges, Staging, UploadScope};
 use super::{Volume, VolumeError, run_blocking};
 use crate::session::{Progress, Session, SessionError};

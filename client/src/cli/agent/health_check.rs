@@ -9,7 +9,7 @@ use potluck_engine::health::{HealthFindings, NotificationState};
 use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, lacks_redundancy, vault_to_recode};
 use potluck_engine::session::Session;
-use potluck_proto::notice::Urgency;
+use potluck_proto::notification::Urgency;
 
 use crate::cli::context::CommandContext;
 use crate::cli::status;

@@ -9,11 +9,11 @@ use potluck_engine::dates::time_of_day;
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::nightly::{AgentSettings, WorkingHours};
-use potluck_engine::tasks::housekeeping::RetentionPeriods;
+use potluck_engine::tasks::auto_maintenance::RetentionPeriods;
 use potluck_engine::{ExitCode, human};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
-use potluck_proto::notice::NotificationChannel;
+use potluck_proto::notification::NotificationChannel;
 use serde_json::json;
 
 use crate::cli::context::CommandContext;

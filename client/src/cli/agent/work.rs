@@ -14,10 +14,10 @@ use potluck_engine::nightly::{
 };
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Environment, Session, SessionError};
-use potluck_engine::tasks::housekeeping::AutoMaintenance;
+use potluck_engine::tasks::auto_maintenance::AutoMaintenance;
 use potluck_engine::vault::gaps::GapKind;
 use potluck_engine::{ExitCode, human};
-use potluck_proto::notice::{Notification, NotificationChannel};
+use potluck_proto::notification::{Notification, NotificationChannel};
 
 use crate::cli::context::CommandContext;
 use crate::cli::profile::ProfileRun;

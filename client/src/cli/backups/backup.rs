@@ -27,7 +27,7 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::text;
 
 use self::summary::{print_dry_run, print_summary};
-use super::typed;
+use super::pattern_files;
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
 use crate::cli::files::input::StdinFlags;
@@ -146,7 +146,7 @@ impl ExcludeFlags {
     fn apply(self, source: Source<'_>) -> anyhow::Result<Source<'_>> {
         let mut patterns = Pattern::arguments(&self.exclude);
         for file in &self.exclude_file {
-            patterns.extend(typed::patterns_in(file)?);
+            patterns.extend(pattern_files::patterns_in(file)?);
         }
         // These come last, so that no exception brings them back.
         for path in self.exclude_path {

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
-use crate::cli::machine::host_context;
+use crate::cli::local_system::host_context;
 use crate::cli::options::CommonOptions;
 use crate::cli::{os, signalled};
 use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, ScrapeConfig};

@@ -104,7 +104,7 @@ fn node_object(reports: &NodeReports, node: &NodeStatus, doubts: Distrust) -> Va
 
 #[cfg(test)]
 mod tests {
-    use potluck_proto::short::Reason;
+    use potluck_proto::verdict::shortfall::Reason;
 
     use super::*;
 

@@ -5,9 +5,11 @@
 use clap::Args;
 use owo_colors::Style;
 use potluck_engine::{ExitCode, human};
+use potluck_proto::capacity::planner::SchemePlanner;
+use potluck_proto::coding::availability::{
+    ASSUMED_UPTIME, check_cluster_size, file_availability, schemes_for, stripes_of_file,
+};
 use potluck_proto::human::{ByteSize, Percent};
-use potluck_proto::planner::SchemePlanner;
-use potluck_proto::scheme::{ASSUMED_UPTIME, check_cluster_size, file_availability, schemes_for, stripes_of_file};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::bare;
 use serde_json::json;

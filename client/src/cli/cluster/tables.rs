@@ -7,8 +7,7 @@ use potluck_engine::cluster::NodeStatus;
 use potluck_engine::health::NodeReports;
 use potluck_engine::human;
 use potluck_proto::member::{FILL_PARTS, MemberStatus};
-use potluck_proto::short;
-use potluck_proto::verdict::{MemberState, MemberSummary};
+use potluck_proto::verdict::{MemberState, MemberSummary, shortfall};
 
 use crate::cli::terminal::table::{Cell, Table};
 
@@ -102,7 +101,7 @@ pub(super) fn facts(reports: &NodeReports) -> Table {
         let node = reports.label(node);
         facts.labelled_row(
             "too much",
-            format!("{node} holds {}", short::excess_message(status.excess, status.excess_left_ms)),
+            format!("{node} holds {}", shortfall::excess_message(status.excess, status.excess_left_ms)),
         );
     }
     let moving = [

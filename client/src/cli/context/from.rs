@@ -18,14 +18,14 @@ use crate::cli::failure::{KeyError, NotFoundError};
 use crate::system::copies;
 
 mod nodes {
-    pub(super) use potluck_node::store::stopped::is_node;
+    pub(super) use potluck_node::store::offline::is_node;
 
     use super::{FolderSources, Path, PathBuf, VaultId};
 
     /// Adds the vault's shards and heads in a stopped node's data directory to `sources`. Returns the unreadable files.
     pub(super) fn add(sources: &mut FolderSources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
         let mut found = |shard, file: &_, header, start| sources.add_shard(shard, file, header, start);
-        let known = potluck_node::store::stopped::read(path, vault, &mut found);
+        let known = potluck_node::store::offline::read(path, vault, &mut found);
         sources.add_heads(known.heads, &known.table);
         known.unread
     }

@@ -15,8 +15,8 @@ use potluck_proto::peer::Peer;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::wire::{self, reply, request};
 
-use super::choice::StripeHolders;
 use super::nodes::DemoCluster;
+use super::victims::StripeHolders;
 
 /// How long a node may take to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);

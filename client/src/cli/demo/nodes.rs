@@ -19,7 +19,7 @@ use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
-use potluck_proto::name::NodeName;
+use potluck_proto::text::node_name::NodeName;
 use potluck_proto::verdict::{ClusterOverview, Verdict};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

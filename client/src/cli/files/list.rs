@@ -10,8 +10,8 @@ use potluck_engine::archive::UnreadableParts;
 use potluck_engine::session::Reader;
 use potluck_engine::tasks::json::{entry_object, kind_name};
 use potluck_engine::tasks::lookup::{find, link_target};
-use potluck_engine::tasks::pieces::{FileShards, ShardHolder};
-use potluck_engine::tasks::{pieces, waiting};
+use potluck_engine::tasks::shards::{FileShards, ShardHolder};
+use potluck_engine::tasks::{shards, waiting};
 use potluck_engine::vault::entry::{Content, Entry, EntryKind};
 use potluck_engine::{ExitCode, dates, human};
 use potluck_process::output;
@@ -210,7 +210,7 @@ pub(crate) async fn stat(context: &CommandContext<'_>, stat: StatArgs) -> anyhow
             }
         }
         let pieces = if entry.kind == EntryKind::File && stat.options.sources.is_empty() {
-            waiting(screen, "the machines", Box::pin(pieces::of_file(&session, &reader, &entry))).await
+            waiting(screen, "the machines", Box::pin(shards::of_file(&session, &reader, &entry))).await
         } else {
             Ok(None)
         };

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use potluck_engine::human;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::Session;
-use potluck_engine::tasks::moving::predecessors;
+use potluck_engine::tasks::move_vault::predecessors;
 
 use super::reporter::MountReporter;
 use super::start::open_folder;

@@ -14,7 +14,7 @@ use potluck_node::parts::Parts;
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_process::signals::StopSignals;
 use potluck_proto::human::format_size;
-use potluck_proto::name::NodeName;
+use potluck_proto::text::node_name::NodeName;
 
 use super::EXIT_OK;
 use crate::system::service::RUNS_ELSEWHERE;

@@ -9,7 +9,7 @@ use potluck_node::admin::disks::{AddOptions, segment_bytes_in};
 use potluck_node::identity;
 use potluck_node::identity::Identity;
 use potluck_node::os::owner;
-use potluck_node::store::segments::disk::{STORE_FOLDER, shelves};
+use potluck_node::store::segments::disk::{STORE_FOLDER, data_dirs};
 use potluck_proto::human::{format_size, pluralize};
 use potluck_sys::os;
 
@@ -52,11 +52,11 @@ pub(super) fn run(DisksArgs { own: DataDirArgs { data }, add, moves, drop, dry_r
     if listed.is_empty() {
         say!("The shards are in {}.", store.display());
     }
-    for folder in listed.iter().chain([&store]).filter(|folder| shelves::is_draining(folder)) {
+    for folder in listed.iter().chain([&store]).filter(|folder| data_dirs::is_draining(folder)) {
         say!("{}: {} still have to move", folder.display(), format_size(segment_bytes_in(folder)?));
     }
-    for dir in shelves::in_use(&store)? {
-        match shelves::file_names(&dir).and_then(|names| Ok((names.len() as u64, os::disk_space(&dir)?.free))) {
+    for dir in data_dirs::in_use(&store)? {
+        match data_dirs::file_names(&dir).and_then(|names| Ok((names.len() as u64, os::disk_space(&dir)?.free))) {
             Ok((count, free)) => {
                 say!("{}: {}, {} free", dir.display(), pluralize(count, "segment", "segments"), format_size(free))
             }
@@ -73,15 +73,15 @@ fn drop_disk(data: &Path, folder: &Path) -> anyhow::Result<()> {
     let folder = os::canonical(folder).or_else(|_| std::path::absolute(folder))?;
 
     // The user may name the data directory itself, or the folder that contains it.
-    let dir = shelves::listed(&store)?.into_iter().find(|dir| dir.ancestors().take(2).any(|path| path == folder));
+    let dir = data_dirs::listed(&store)?.into_iter().find(|dir| dir.ancestors().take(2).any(|path| path == folder));
     let dir = dir.with_context(|| format!("{} is none of this node's disks", folder.display()))?;
     anyhow::ensure!(
-        !shelves::file_names(&dir).is_ok_and(|names| !names.is_empty()),
+        !data_dirs::file_names(&dir).is_ok_and(|names| !names.is_empty()),
         "{} still has segments: 'potluck join --disk OTHER --move' moves them. If the disk is broken, unmount it",
         dir.display()
     );
 
-    shelves::remove(&store, &dir)?;
+    data_dirs::remove(&store, &dir)?;
     owner::hand_over(&store);
     Ok(())
 }

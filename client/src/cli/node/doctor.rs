@@ -6,8 +6,8 @@ use std::time::Duration;
 use potluck_node::admin::{ReachabilityReport, doctor};
 use potluck_node::network::reach;
 use potluck_node::os::DoctorCheck;
-use potluck_proto::advertisement::Reachability;
 use potluck_proto::human::Span;
+use potluck_proto::records::advertisement::Reachability;
 use potluck_proto::verdict::CUT_OFF_ADVICE;
 use potluck_sys::os::sleep_warning;
 

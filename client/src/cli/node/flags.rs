@@ -13,7 +13,7 @@ use potluck_node::config::{
 };
 use potluck_node::log::LogFormat;
 use potluck_proto::human::{Address, ByteSize, Span};
-use potluck_proto::name::NodeName;
+use potluck_proto::text::node_name::NodeName;
 use potluck_proto::text::{bare, expand_home};
 
 /// The options from the command line and the environment, for `#[command(flatten)]`.

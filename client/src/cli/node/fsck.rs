@@ -1,8 +1,8 @@
 //! `potluck node fsck`: reads the whole store of a stopped node and explains any damage. On request it makes the
 //! repairs that need no other node.
 
-mod anew;
-mod words;
+mod new_store;
+mod output;
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ pub(crate) struct FsckArgs {
 
 /// Checks a store and returns the exit code.
 pub(super) fn fsck(args: &FsckArgs) -> u8 {
-    let done = if args.new_store { anew::begin(&args.path).map(|()| true) } else { check_and_repair(args) };
+    let done = if args.new_store { new_store::begin(&args.path).map(|()| true) } else { check_and_repair(args) };
     match done {
         Ok(true) => EXIT_OK,
         Ok(false) => EXIT_DAMAGED,
@@ -80,14 +80,14 @@ fn check_and_repair(args: &FsckArgs) -> anyhow::Result<bool> {
     let report = check::check_store(&*disk, CheckDepth::Full, &mut progress())
         .with_context(|| format!("the store in {} cannot be checked", folder.display()))?;
     if !args.json {
-        super::print(&words::findings(&report, began.elapsed()))?;
+        super::print(&output::findings(&report, began.elapsed()))?;
     }
 
     let done = if args.repair { Some(repair_store(&disk, &folder, &report)?) } else { None };
     if args.json {
-        say!("{:#}", words::json(&report, done.as_ref()));
+        say!("{:#}", output::json(&report, done.as_ref()));
     } else {
-        super::print(&words::outcome(&report, done.as_ref(), &args.path))?;
+        super::print(&output::outcome(&report, done.as_ref(), &args.path))?;
     }
     Ok(report.is_sound())
 }

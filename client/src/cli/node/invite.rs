@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal};
 
 use clap::Args;
-use potluck_node::admin::operator::AdminClient;
-use potluck_node::admin::{AsText, InviteScope, InviteTerms, OpenInvite, invite, survey};
+use potluck_node::admin::client::AdminClient;
+use potluck_node::admin::{AsText, InviteScope, InviteTerms, OpenInvite, invite, preview};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::wire::admin;
 use serde_json::json;
@@ -87,7 +87,7 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
 
     let reply = invite::create(&operator, &terms).await?;
     if args.both {
-        match survey::preview_join(&operator, &reply.name, replaces).await {
+        match preview::preview_join(&operator, &reply.name, replaces).await {
             Ok(forecast) => eprintln!("{forecast}"),
             Err(why) => eprintln!("warning: the consequences cannot be shown: {why:#}"),
         }

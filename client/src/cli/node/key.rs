@@ -7,8 +7,8 @@ use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::Context;
+use potluck_node::admin::client::check_key;
 use potluck_node::admin::key;
-use potluck_node::admin::operator::check_key;
 use potluck_node::identity;
 use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;

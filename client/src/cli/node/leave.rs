@@ -2,9 +2,9 @@
 
 use clap::Args;
 use potluck_node::admin::leave;
-use potluck_proto::club::ClusterChange;
+use potluck_proto::capacity::cluster::ClusterChange;
 
-use super::club::print_preview;
+use super::scheme::print_preview;
 use super::{DataDirArgs, EXIT_OK, connect};
 
 /// Options of `leave`.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use futures_util::future::LocalBoxFuture;
-use potluck_node::admin::survey::{StatusReplies, collect_statuses};
+use potluck_node::admin::preview::{StatusReplies, collect_statuses};
 use potluck_proto::member::MemberTable;
 
 /// Returns the member table of the running node in `data`, and the status of each member that answers it.

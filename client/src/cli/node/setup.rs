@@ -4,7 +4,7 @@ use std::io;
 
 use anyhow::Context;
 use clap::Args;
-use potluck_node::admin::{AdminError, keep, setup};
+use potluck_node::admin::{AdminError, config_file, setup};
 use potluck_node::config::{Config, ConfigSources};
 use potluck_node::identity::{self, IdentityError};
 use potluck_node::membership::join::JoinError;
@@ -42,11 +42,11 @@ pub(crate) struct JoinArgs {
 pub(super) async fn init(start: NodeSetupArgs) -> anyhow::Result<u8> {
     let mut sources = ConfigSources::from(start.config);
     let config = consent::load(&mut sources).await?;
-    let edit = keep::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
+    let edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let (cluster_key, cert) = setup::found(&config)?;
 
     // Report a failure to save the settings only after the recovery phrase has been shown.
-    let saved = edit.map_or(Ok(()), keep::ConfigFileEdit::write);
+    let saved = edit.map_or(Ok(()), config_file::ConfigFileEdit::write);
     say!("Cluster {} is founded.\n", cert.cluster());
     say!(
         "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down.\n\
@@ -75,7 +75,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
 
     let mut sources = ConfigSources::from(args.start.config);
     let config = consent::load(&mut sources).await?;
-    let edit = keep::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
+    let edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let needs_only_addresses = is_member && !args.start.run && edit.is_none();
     let cert = match setup::join(&config, token).await {

@@ -8,7 +8,7 @@ use potluck_node::network::reach;
 use potluck_proto::human::{Span, format_size, pluralize};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
-use potluck_proto::short::excess_message;
+use potluck_proto::verdict::shortfall::excess_message;
 use potluck_proto::{clocks, wire};
 
 use super::{EXIT_OK, StatusArgs, connect, print};

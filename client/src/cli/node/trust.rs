@@ -5,17 +5,17 @@ use std::path::Path;
 
 use clap::Args;
 use potluck_node::admin::ClusterDecision;
-use potluck_node::admin::operator::AdminClient;
-use potluck_node::admin::which::NodeSelector;
+use potluck_node::admin::client::AdminClient;
+use potluck_node::admin::selector::NodeSelector;
 use potluck_node::identity;
 use potluck_node::parts::system_clock;
-use potluck_proto::club::ClusterChange;
+use potluck_proto::capacity::cluster::ClusterChange;
 use potluck_proto::human::Span;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::time_units::DAY_MS;
 
-use super::club::{confirm_on_terminal, print_preview};
+use super::scheme::{confirm_on_terminal, print_preview};
 use super::{DataDirArgs, EXIT_OK, TargetNodeArgs};
 
 /// Options of `confirm`.

@@ -8,17 +8,17 @@ use clap::{Args, Subcommand};
 use potluck_node::config::zone;
 use potluck_node::context::running_ms;
 use potluck_node::vaults::endings::Endings;
-use potluck_proto::club::ClusterChange;
-use potluck_proto::ending::ENDED_VAULT_RETENTION;
+use potluck_proto::capacity::cluster::ClusterChange;
 use potluck_proto::human::{ByteSize, format_size};
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
+use potluck_proto::records::vault_ending::ENDED_VAULT_RETENTION;
 use potluck_proto::text::bare;
 use potluck_proto::wire;
 use potluck_proto::wire::{admin, reply, request};
 
-use super::club::print_preview;
 use super::flags::{path, variable};
+use super::scheme::print_preview;
 use super::{DataDirArgs, EXIT_OK, NodeSelector};
 
 /// Options of `vaults`.

@@ -8,7 +8,7 @@ use clap::Args;
 use potluck_node::monitoring::stale_backups::{VaultWatch, WATCHES, read};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
-use potluck_proto::notice::{NotificationChannel, NotificationTargets};
+use potluck_proto::notification::{NotificationChannel, NotificationTargets};
 use potluck_proto::time_units::DAY_MS;
 use potluck_sys::durable;
 

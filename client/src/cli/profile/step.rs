@@ -12,12 +12,12 @@ use crate::cli::backups::backup::{BackupArgs, backup};
 use crate::cli::backups::snapshots::{ForgetArgs, forget};
 use crate::cli::context::CommandContext;
 use crate::cli::failure::{self, UsageError};
+use crate::cli::maintenance::check::{CheckArgs, check};
+use crate::cli::maintenance::prune::{PruneArgs, prune};
+use crate::cli::maintenance::recode::{RecodeArgs, recode};
 use crate::cli::mount::{Mount, mount};
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::upkeep::check::{CheckArgs, check};
-use crate::cli::upkeep::prune::{PruneArgs, prune};
-use crate::cli::upkeep::recode::{RecodeArgs, recode};
 use crate::cli::{FROM_NOT_ACCEPTED, unless_interrupted};
 
 #[derive(Debug, Clone)]

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use self::form::FormDialogue;
 use super::web_prompter::read_line;
 use crate::cli::context::CommandContext;
-use crate::page::HexPath;
+use crate::web_ui::HexPath;
 
 /// The request that starts an action. Nodes and vaults are identified by their short ids.
 #[derive(Deserialize)]

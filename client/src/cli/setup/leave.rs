@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::passphrase_if_any;
 use crate::cli::context::CommandContext;
-use crate::cli::machine::host_context;
+use crate::cli::local_system::host_context;
 use crate::cli::mount::leaving;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::prompt;

@@ -22,7 +22,7 @@ use super::{finish_setup, needs_terminal, read_cluster_key, switch};
 use crate::cli::context::CommandContext;
 use crate::cli::context::from::SourceFolders;
 use crate::cli::failure::{UncertainError, UsageError};
-use crate::cli::machine::host_context;
+use crate::cli::local_system::host_context;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::prompt;

@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 
 use crate::cli::context::CommandContext;
 use crate::cli::failure::{Interrupted, UsageError};
-use crate::cli::machine::node_command;
+use crate::cli::local_system::node_command;
 use crate::cli::sheet::{self, NewSheetFile};
-use crate::cli::terminal::words::read_phrase_or_sheet;
+use crate::cli::terminal::phrase::read_phrase_or_sheet;
 use crate::cli::terminal::{passphrase, prompt};
 use crate::operations::setup::{
     BackupSummary, ComputerSummary, FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion,

@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use super::pdf;
 use crate::cli::context::CommandContext;
 use crate::cli::failure::{Interrupted, UsageError};
-use crate::cli::machine::host_context;
+use crate::cli::local_system::host_context;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::theft_advice;

@@ -3,7 +3,7 @@
 
 use potluck_engine::health::{Effect, HealthStatus, ProblemKind, SpaceUsage};
 use potluck_engine::human;
-use potluck_proto::notice::Urgency;
+use potluck_proto::notification::Urgency;
 use potluck_proto::verdict::{MemberState, SafetyAnswer};
 
 use super::backups::time_with_age;

@@ -7,10 +7,10 @@ use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use crate::cli::context::CommandContext;
+use crate::cli::maintenance::prune;
 use crate::cli::mount::staged::Doomed;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::prompt::confirm;
-use crate::cli::upkeep::prune;
 
 #[derive(Debug, Args)]
 #[command(

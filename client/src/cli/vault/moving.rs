@@ -9,7 +9,7 @@ use potluck_engine::local::home::MOVED;
 use potluck_engine::session::write::unpublished;
 use potluck_engine::session::{OUTAGE_TIMEOUT, Progress, State};
 use potluck_engine::tasks::TaskError;
-use potluck_engine::tasks::moving::VaultMove;
+use potluck_engine::tasks::move_vault::VaultMove;
 use potluck_engine::{ExitCode, dates, human};
 use potluck_sys::durable;
 use serde_json::json;

@@ -26,8 +26,8 @@ use crate::cli::mount::staged;
 use crate::cli::options::CommonOptions;
 use crate::cli::sheet::SheetInput;
 use crate::cli::terminal::exposure::warn_after_theft;
+use crate::cli::terminal::phrase::read_secret;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::words::read_secret;
 use crate::cli::terminal::{passphrase, prompt};
 
 #[derive(Debug, Args)]

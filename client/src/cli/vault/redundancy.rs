@@ -3,8 +3,8 @@
 
 use potluck_engine::human;
 use potluck_engine::session::Session;
-use potluck_proto::planner::SchemePlanner;
-use potluck_proto::scheme::stripes_of_file;
+use potluck_proto::capacity::planner::SchemePlanner;
+use potluck_proto::coding::availability::stripes_of_file;
 use potluck_proto::stripe::Scheme;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 // Reads a Grafana panel's settings: names, units and colours.
 /** @import { Field, Panel, Series } from "./types" */
-import { date, size, span } from "../../page/web/dom.js";
+import { date, size, span } from "../../web_ui/web/dom.js";
 
 /**
  * @param {Panel} panel

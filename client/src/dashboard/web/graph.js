@@ -1,6 +1,6 @@
 // Draws a panel's curves, with axes, a legend, and marks where a machine went or returned.
 /** @import { Board, Curve, Mark, Panel } from "./types" */
-import { count, date, make } from "../../page/web/dom.js";
+import { count, date, make } from "../../web_ui/web/dom.js";
 import { fieldOf, format, moment, seriesOf, shape } from "./fields.js";
 
 /** In pixels. */

@@ -1,6 +1,6 @@
 // Lays Grafana's panels out, draws its tiles and tables, and keeps all of them current.
 /** @import { Board, Field, Panel, Series } from "./types" */
-import { Failure, attempt, capital, make, part, typed } from "../../page/web/dom.js";
+import { Failure, attempt, capital, make, part, typed } from "../../web_ui/web/dom.js";
 import { colourAt, fieldOf, format, numberOf, seriesOf } from "./fields.js";
 import { graph } from "./graph.js";
 import { ring } from "./ring.js";

@@ -1,6 +1,6 @@
 // Draws each machine's part of the ring: the machines outside, coloured by state, and their zones inside.
 /** @import { Panel } from "./types" */
-import { count, make } from "../../page/web/dom.js";
+import { count, make } from "../../web_ui/web/dom.js";
 import { fieldOf, format, numberOf, seriesOf, shape } from "./fields.js";
 
 /** Radii, in the drawing's units. */

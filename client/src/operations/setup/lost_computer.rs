@@ -85,7 +85,7 @@ pub(super) async fn renew_key<P: Prompter>(
         }
         let turn = AgentFolder::of(host.home).lock_work(vault).await;
         let _turn = turn.map_err(step("a backup is running: try again after it"))?;
-        potluck_engine::session::setup::succession::renew_device(
+        potluck_engine::session::setup::device_replacement::renew_device(
             host.environment,
             vault,
             words.clone(),

@@ -9,7 +9,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::sheet::RecoverySheet;
-use potluck_proto::club::OfferEstimate;
+use potluck_proto::capacity::cluster::OfferEstimate;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 

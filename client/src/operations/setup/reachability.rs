@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use potluck_net::dht::Dht;
 use potluck_node::admin::{NodeInfo, Setting};
 use potluck_node::network::route::{IpFamily, is_in_private_network, own_address, port_forwarding_advice};
-use potluck_proto::advertisement::is_global;
 use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
+use potluck_proto::records::advertisement::is_global;
 
 use super::SetupOptions;
 use super::prompter::{Prompter, TextQuestion, Wizard, YesNoQuestion, reject};

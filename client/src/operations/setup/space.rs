@@ -10,7 +10,7 @@ use std::time::Duration;
 use potluck_engine::archive::{Excludes, PathKind, Pattern, Source};
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::message::Message;
-use potluck_proto::club::OfferEstimate;
+use potluck_proto::capacity::cluster::OfferEstimate;
 use potluck_proto::human::ByteSize;
 use zeroize::Zeroizing;
 

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use potluck_node::store::segments::disk::shelves::DATA_DIR_NAME;
+use potluck_node::store::segments::disk::data_dirs::DATA_DIR_NAME;
 use potluck_sys::durable;
 
 use super::freedesktop::SERVICE_DATA;

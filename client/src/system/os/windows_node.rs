@@ -9,7 +9,7 @@ use std::os::windows::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use potluck_node::store::segments::disk::shelves::DATA_DIR_NAME;
+use potluck_node::store::segments::disk::data_dirs::DATA_DIR_NAME;
 use potluck_sys::durable;
 use potluck_sys::os::retry_while_locked;
 use potluck_sys::os::windows::{SERVICE, access};

@@ -16,8 +16,8 @@ use crate::inventory::EnrolledStripe;
 use crate::inventory::holdings::HeldShards;
 use crate::inventory::stripes::ListState;
 use crate::os::memory;
-use crate::policy::shift;
 use crate::store::{ShardInfo, VaultTag};
+use crate::throttle::disk_hours;
 
 /// Shards that are read from the store's table at once.
 const PAGE_SIZE: usize = 4096;
@@ -51,7 +51,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         if inventory.has_unwritten() {
             let _ = sync.blocking(|sync| sync.inventory.flush()).await;
         }
-        if saved.elapsed() >= SAVE_INTERVAL && shift::is_time_to_save(sync.ctx.now_ms(), saved.elapsed()) {
+        if saved.elapsed() >= SAVE_INTERVAL && disk_hours::is_time_to_save(sync.ctx.now_ms(), saved.elapsed()) {
             saved = Instant::now();
             if let Err(error) = sync.blocking(|sync| sync.inventory.save()).await.flatten() {
                 tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{CALL_TIMEOUT, InventorySync};
 use crate::context::Subsystem;
-use crate::inventory::book::pages;
+use crate::inventory::file::pages;
 use crate::inventory::{EnrolledStripe, replicated};
 use crate::membership::View;
 use crate::store::VaultTag;

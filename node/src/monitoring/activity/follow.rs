@@ -14,7 +14,7 @@ use super::history::{ActivityEvent, HourlyFigures, Level};
 use crate::context::{Subsystem, sleep_unless_stopped};
 use crate::metrics::label::AuditResult;
 use crate::monitoring::Monitor;
-use crate::policy::shift;
+use crate::throttle::disk_hours;
 
 /// The time between two samples. A shorter change may be missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) 
                 repair.note(&monitor);
             }
         }
-        if is_important || shift::is_time_to_save(monitor.ctx.now_ms(), saved.elapsed()) {
+        if is_important || disk_hours::is_time_to_save(monitor.ctx.now_ms(), saved.elapsed()) {
             could_save = save(&monitor, could_save).await;
             saved = Instant::now();
         }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use potluck_proto::capacity::planner::FreeCapacity;
+use potluck_proto::capacity::shares::Shares;
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::planner::FreeCapacity;
-use potluck_proto::shares::Shares;
 use potluck_proto::verdict::{ClusterAssessment, SafetyAnswer, Verdict};
 use potluck_proto::wire::{self, StatusReply, reply, request};
 use prost::Message;

@@ -7,12 +7,12 @@ mod repair;
 
 use std::time::Duration;
 
+use potluck_proto::capacity::shares::{MemberAccount, Shares};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::shares::{MemberAccount, Shares};
-use potluck_proto::short::Reason;
 use potluck_proto::text::gauges::{Gauges, label};
+use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::verdict::{ClusterOverview, MemberSummary, SafetyAnswer, Verdict};
 
 use crate::monitoring::Monitor;

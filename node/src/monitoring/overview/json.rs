@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use potluck_proto::advertisement::is_global;
+use potluck_proto::records::advertisement::is_global;
 use potluck_proto::verdict::MemberState;
 use serde_json::{Value, json};
 

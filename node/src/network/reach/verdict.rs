@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use potluck_net::ReachabilityTest;
-use potluck_proto::advertisement::{Reachability, is_global};
 use potluck_proto::human::pluralize;
+use potluck_proto::records::advertisement::{Reachability, is_global};
 use potluck_proto::wire;
 
-use crate::membership::outside::routers_address;
+use crate::membership::public_addresses::routers_address;
 use crate::network::mapping::{Failure, State};
 
 const KEPT_OUT: &str = "a router or firewall keeps others out";

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use potluck_proto::blocks::{self, BLOCK_LEN, BlockTree, block_count};
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::block_tree;
+use potluck_proto::coding::block_tree::{BLOCK_LEN, BlockTree, block_count};
+use potluck_proto::coding::codec::Codec;
 use potluck_proto::stripe::SignedHeader;
 
 const ROW_LEN: u64 = BLOCK_LEN as u64;
@@ -44,7 +45,7 @@ impl RowRebuild {
     pub(super) fn wanted_from(&self, index: usize) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for (row, _) in self.missing.iter().filter(|(_, siblings)| !siblings.contains_key(&index)) {
-            let block = blocks::widen_to_blocks(row * ROW_LEN, 1, self.header.shard_len.into());
+            let block = block_tree::widen_to_blocks(row * ROW_LEN, 1, self.header.shard_len.into());
             match ranges.last_mut() {
                 Some(last) if last.end == block.start && block.end - last.start <= REQUEST_BYTES => {
                     last.end = block.end
@@ -90,7 +91,7 @@ impl RowRebuild {
         if !self.missing.is_empty() {
             return None;
         }
-        let (root, tree) = blocks::hash_shard(&self.shard);
+        let (root, tree) = block_tree::hash_shard(&self.shard);
         (self.header.shards.get(self.index) == Some(&root)).then(|| (self.shard.into(), tree))
     }
 }

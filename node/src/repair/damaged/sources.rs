@@ -13,10 +13,10 @@ use potluck_proto::wire::{self, reply, request};
 use super::rows::Blocks;
 use crate::context::Subsystem;
 use crate::membership::View;
-use crate::policy::budget::shard_cost;
 use crate::repair::rebuild::transfer_timeout;
 use crate::repair::{Repair, poll};
 use crate::store::{ShardKey, ShardState, VerifyBy};
+use crate::throttle::cost::shard_cost;
 
 /// How far a source can be relied on, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,11 +16,11 @@ use tokio::time::{Instant, timeout};
 
 use super::{Sibling, SlowNodes, StripeRepair, transfer_timeout};
 use crate::membership::View;
-use crate::policy::budget::{shard_cost, transfer_len};
-use crate::policy::lines::ShardFetch;
 use crate::repair::Repair;
 use crate::repair::challenge::ask_to_check;
+use crate::repair::policy::links::ShardFetch;
 use crate::store::{ShardKey, VerifyBy};
+use crate::throttle::cost::{shard_cost, transfer_len};
 
 /// How often a fetch checks for a slow source.
 const HEDGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{StripeRepair, delivers_intact};
 use crate::metrics::label::AuditResult;
-use crate::policy::sharing;
 use crate::repair::challenge::{CALL_TIMEOUT, challenge_with_header};
+use crate::repair::policy::sharing;
 
 /// How often a node asks whether another one is done with a shard.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

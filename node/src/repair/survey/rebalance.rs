@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use potluck_proto::id::StripeId;
 
 use super::Survey;
-use crate::policy::agenda::AssessmentCause;
-use crate::policy::census::{NodesByStripe, has};
-use crate::policy::moves::AssessedBatch;
-use crate::policy::plan::Surplus;
+use crate::repair::policy::agenda::AssessmentCause;
+use crate::repair::policy::census::{NodesByStripe, has};
+use crate::repair::policy::moves::AssessedBatch;
+use crate::repair::policy::plan::Surplus;
 use crate::repair::rebuild::{self, SendResult};
 use crate::repair::{challenge, departure, notify};
 

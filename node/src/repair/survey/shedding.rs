@@ -10,10 +10,10 @@ use potluck_proto::id::{NodeId, StripeId};
 use tokio::time::Instant;
 
 use super::Survey;
-use crate::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
-use crate::policy::census::{NodesByStripe, live_indices};
-use crate::policy::excess::ShedAction;
-use crate::policy::refusals;
+use crate::repair::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
+use crate::repair::policy::census::{NodesByStripe, live_indices};
+use crate::repair::policy::excess::ShedAction;
+use crate::repair::policy::refusals;
 use crate::repair::{departure, notify, rebuild};
 
 /// How long shedding runs before it yields to the next pass. Counts older than ten minutes say little.

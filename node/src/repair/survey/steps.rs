@@ -13,11 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::Survey;
-use crate::policy::agenda::AssessmentCause;
-use crate::policy::census::repair_cost;
-use crate::policy::ledger::RepairOutcome;
-use crate::policy::plan::RepairStep;
-use crate::policy::queue::MAX_BATCH;
+use crate::repair::policy::agenda::AssessmentCause;
+use crate::repair::policy::census::repair_cost;
+use crate::repair::policy::ledger::RepairOutcome;
+use crate::repair::policy::plan::RepairStep;
+use crate::repair::policy::queue::MAX_BATCH;
 use crate::repair::rebuild::{RepairBatch, RepairOrder, RepairResult, STRIPES_AT_ONCE};
 use crate::repair::{Repair, notify};
 

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use potluck_proto::capacity::planner::{free_shard_space, shards_fit};
 use potluck_proto::human::format_size;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::planner::{free_shard_space, shards_fit};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code};
 
 use crate::context::Subsystem;
-use crate::policy::moves::{holders_to_forgo, is_left_behind};
+use crate::repair::policy::moves::{holders_to_forgo, is_left_behind};
 use crate::rpc::{Rpc, report};
 use crate::store::{ShardInfo, ShardState, VaultTag};
 

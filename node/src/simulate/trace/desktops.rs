@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use potluck_proto::planner::NODE_REPLACEMENT_TIME;
+use potluck_proto::capacity::planner::NODE_REPLACEMENT_TIME;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 

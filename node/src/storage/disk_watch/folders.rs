@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::store::segments::disk::shelves::DATA_DIR_NAME;
-use crate::store::segments::disk::{STORE_FOLDER, shelves};
+use crate::store::segments::disk::data_dirs::DATA_DIR_NAME;
+use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 use crate::{identity, os};
 
 /// A folder of the store, with the device that it was on at the start.
@@ -40,7 +40,7 @@ impl OpenFolders {
     pub(crate) fn of(data: &Path) -> Self {
         let store = data.join(STORE_FOLDER);
         // The store has just read the same list.
-        let shelves = shelves::listed(&store).inspect_err(|error| {
+        let shelves = data_dirs::listed(&store).inspect_err(|error| {
             tracing::error!(%error, "the list of further disks cannot be read: their removal would go unnoticed");
         });
         let shelves = shelves.into_iter().flatten().map(Folder::new).collect();
@@ -65,7 +65,7 @@ impl OpenFolders {
         let is_gone =
             |shelf: &&Folder| shelf.has_lost_device() || fs::metadata(shelf.path.join(DATA_DIR_NAME)).is_err();
         // A further disk that was emptied leaves the list before it loses its marker file.
-        let is_listed = |shelf: &PathBuf| shelves::listed(&store.path).is_ok_and(|listed| listed.contains(shelf));
+        let is_listed = |shelf: &PathBuf| data_dirs::listed(&store.path).is_ok_and(|listed| listed.contains(shelf));
         shelves.iter().filter(is_gone).map(|shelf| shelf.path.clone()).find(is_listed)
     }
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::config::{Config, SCRUB_TIME};
-use crate::policy::shift;
+use crate::throttle::disk_hours;
 
 /// The longest pause between two steps, so that a nearly empty node still notices new shards.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ pub(crate) fn period(config: &Config, bytes: u64) -> Duration {
 pub(crate) fn fits_in_disk_hours(config: &Config, bytes: u64) -> bool {
     let time = period(config, bytes);
     let rate = config.background_budget.min(MAX_RATE) / 2;
-    time >= MIN_PERIOD_FOR_DISK_HOURS && bytes <= (time / shift::CYCLE_HOURS).as_secs().saturating_mul(rate)
+    time >= MIN_PERIOD_FOR_DISK_HOURS && bytes <= (time / disk_hours::CYCLE_HOURS).as_secs().saturating_mul(rate)
 }
 
 #[cfg(test)]

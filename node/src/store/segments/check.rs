@@ -4,7 +4,7 @@
 //! verifies every record that recovery knows only from a footer, and says whether each damaged one matters. It needs
 //! memory for the table, one record, and one entry per damaged part. `repair` then fixes what needs no other node.
 
-mod mend;
+mod repair;
 mod segment;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use std::io;
 
 use potluck_proto::id::StripeId;
 
-pub use self::mend::{RepairSummary, StoreRepairError, repair};
+pub use self::repair::{RepairSummary, StoreRepairError, repair};
 use self::segment::{Checker, check_segment};
 use super::disk::{Disk, StoreSpace};
 use super::format::{FormatError, RecordKind, StoreId};

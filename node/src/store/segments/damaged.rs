@@ -8,7 +8,8 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
-use potluck_proto::blocks::{self, BLOCK_LEN, BlockTree};
+use potluck_proto::coding::block_tree;
+use potluck_proto::coding::block_tree::{BLOCK_LEN, BlockTree};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 
@@ -84,7 +85,7 @@ impl SegmentStore {
             let wide = if range.is_empty() {
                 0..len
             } else {
-                blocks::widen_to_blocks(range.start, range.end - range.start, len)
+                block_tree::widen_to_blocks(range.start, range.end - range.start, len)
             };
             let read = self.read_impaired(key, &entry, wide);
             // Compaction may have moved the shard and removed its segment meanwhile.
@@ -136,7 +137,7 @@ impl SegmentStore {
         // The damage is before the payload, so the payload is probably intact. Recompute the chaining values from it.
         let whole = self.read_padded(segment, payload)?;
         let data = whole.slice(range.start as usize..range.end as usize);
-        Ok(ShardRead { header, tree: blocks::chaining_values(&whole), offset, data })
+        Ok(ShardRead { header, tree: block_tree::chaining_values(&whole), offset, data })
     }
 
     fn intact_front(&self, key: ShardKey, entry: &ShardEntry) -> IntactFront {

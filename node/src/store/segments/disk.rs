@@ -3,9 +3,9 @@
 //! `FolderDisk` is the real implementation, which can spread the segments over several disks (`data_dirs`). Tests use
 //! `faults`, an in-memory disk that separates written from synced bytes and injects failures.
 
+pub mod data_dirs;
 #[cfg(any(test, feature = "testing"))]
 pub mod faults;
-pub mod shelves;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -135,11 +135,11 @@ impl FolderDisk {
         let shelves = open_data_dirs(folder, |dir, _| unbuffered::Disk::new(dir))?;
         let disk = Arc::new(unbuffered::Disk::new(folder)?);
 
-        let mut marked = shelves::listed(folder)?;
+        let mut marked = data_dirs::listed(folder)?;
         marked.push(folder.into());
         // The target disk may have been dropped since the move was requested.
-        let has_target = !shelves::in_use(folder)?.is_empty();
-        marked.retain(|path| has_target && shelves::is_draining(path));
+        let has_target = !data_dirs::in_use(folder)?.is_empty();
+        marked.retain(|path| has_target && data_dirs::is_draining(path));
         let draining = marked.into_iter().map(|path| DrainingFolder { path, is_retired: false.into() }).collect();
         Ok(Self { folder: folder.into(), shelves, draining, disk, _lock: Some(lock) })
     }
@@ -174,7 +174,7 @@ impl FolderDisk {
 
     /// Finds a file. A name that does not exist yet resolves to the store's own folder.
     fn find(&self, name: &str) -> io::Result<(PathBuf, &Arc<unbuffered::Disk>)> {
-        for (dir, disk) in self.shelves().filter(|_| shelves::belongs_in_data_dir(name)) {
+        for (dir, disk) in self.shelves().filter(|_| data_dirs::belongs_in_data_dir(name)) {
             if dir.join(name).try_exists()? {
                 return Ok((dir.join(name), disk));
             }
@@ -189,10 +189,10 @@ fn open_data_dirs(
     probe: fn(&Path, Option<&Path>) -> io::Result<unbuffered::Disk>,
 ) -> io::Result<Vec<(PathBuf, Arc<unbuffered::Disk>)>> {
     let open = |dir: PathBuf| {
-        let sample = shelves::file_names(&dir)?.first().map(|name| dir.join(name));
+        let sample = data_dirs::file_names(&dir)?.first().map(|name| dir.join(name));
         probe(&dir, sample.as_deref()).map(|disk| (dir, Arc::new(disk)))
     };
-    shelves::listed(store)?.into_iter().map(open).collect()
+    data_dirs::listed(store)?.into_iter().map(open).collect()
 }
 
 /// Takes the lock, waiting briefly in case its holder is exiting.
@@ -218,7 +218,7 @@ fn acquire_lock(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError
 impl Disk for FolderDisk {
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let (mut path, mut disk) = self.find(name)?;
-        if shelves::belongs_in_data_dir(name) && !path.exists() {
+        if data_dirs::belongs_in_data_dir(name) && !path.exists() {
             let free = |dir: &Path| potluck_sys::os::disk_space(dir).map_or(0, |disk| disk.free);
             if let Some((dir, its_disk)) = self.writable_data_dirs().max_by_key(|(dir, _)| free(dir)) {
                 path = dir.join(name);
@@ -239,11 +239,11 @@ impl Disk for FolderDisk {
             // A name that is not UTF-8 is not one of ours.
             let name = entry?.file_name().into_string().ok();
             names.extend(
-                name.filter(|name| ![LOCK, shelves::LIST_FILE, shelves::DRAINING_MARKER].contains(&name.as_str())),
+                name.filter(|name| ![LOCK, data_dirs::LIST_FILE, data_dirs::DRAINING_MARKER].contains(&name.as_str())),
             );
         }
         for (dir, _) in self.shelves() {
-            names.extend(shelves::file_names(dir)?);
+            names.extend(data_dirs::file_names(dir)?);
         }
         names.sort();
         if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -278,20 +278,20 @@ impl Disk for FolderDisk {
     }
 
     fn space(&self) -> io::Result<StoreSpace> {
-        shelves::space(&self.folder, &Vec::from_iter(self.writable_data_dirs().map(|(dir, _)| dir.clone())))
+        data_dirs::space(&self.folder, &Vec::from_iter(self.writable_data_dirs().map(|(dir, _)| dir.clone())))
     }
 
     fn segments_to_move(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for folder in self.draining.iter().filter(|folder| !folder.is_retired.load(Ordering::Relaxed)) {
-            let segments = shelves::segments_in(&folder.path)?;
+            let segments = data_dirs::segments_in(&folder.path)?;
             // An unplugged disk looks empty too, but lacks the marker file.
-            if segments.is_empty() && shelves::is_draining(&folder.path) {
+            if segments.is_empty() && data_dirs::is_draining(&folder.path) {
                 if folder.path != self.folder {
-                    shelves::remove(&self.folder, &folder.path)?;
+                    data_dirs::remove(&self.folder, &folder.path)?;
                 }
                 folder.is_retired.store(true, Ordering::Relaxed);
-                shelves::end_draining(&folder.path);
+                data_dirs::end_draining(&folder.path);
                 tracing::info!(folder = %folder.path.display(), "all shards have moved out of this folder");
             }
             names.extend(segments.into_iter().map(|(name, _)| name));

@@ -3,7 +3,7 @@
 //! Everything here is pure. Every header has a checksum and names its store, segment and offset, which exposes
 //! misdirected writes and stale data. No input makes a decoder panic, and every length is checked against its limit.
 
-use potluck_proto::blocks::{BlockTree, VALUE_LEN, block_count};
+use potluck_proto::coding::block_tree::{BlockTree, VALUE_LEN, block_count};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::{DATA_LIMIT, SHARDS_LIMIT, Scheme, SignedHeader};

@@ -11,8 +11,8 @@
 //!
 //! Without a writer thread, as in simulations, the first waiting caller writes for all.
 
+mod background;
 mod batch;
-mod chores;
 mod queue;
 
 use std::io;
@@ -21,9 +21,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::id::Digest;
 
+use self::background::BackgroundWork;
 pub(crate) use self::batch::PendingRecord;
 use self::batch::{Batch, BatchLimits, WrittenBatch};
-use self::chores::BackgroundWork;
 use self::queue::{Limits, Queue};
 use super::disk::{Disk, DiskFile};
 use super::format::{BLOCK, RECORD_LEN, RECORDS_LIMIT, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId};

@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use potluck_proto::blocks::{self, BlockTree};
+use potluck_proto::coding::block_tree;
+use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::stripe::SignedHeader;
 
 use super::SegmentStore;
@@ -278,7 +279,7 @@ impl SegmentStore {
             return Err(StoreError::Range);
         }
         let range = if range.is_empty() { 0..len } else { range };
-        let widened = blocks::widen_to_blocks(range.start, range.end - range.start, len);
+        let widened = block_tree::widen_to_blocks(range.start, range.end - range.start, len);
         self.with_shard(key, |entry| {
             let (front, data) = if use_cache {
                 self.read_cached(&key, entry, widened.clone())?

@@ -16,7 +16,7 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 
 use super::checkpoint::{Checkpoint, CheckpointLoader};
-use super::disk::shelves::DROPPED_MARKER;
+use super::disk::data_dirs::DROPPED_MARKER;
 use super::disk::{self, Disk, DiskFile};
 use super::format::{
     BLOCK, FormatError, RECORD_LEN, Record, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId, decode_footer,

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use potluck_proto::blocks::{VALUE_LEN, block_count};
+use potluck_proto::coding::block_tree::{VALUE_LEN, block_count};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;

@@ -5,8 +5,8 @@ mod model;
 mod open_files;
 mod state_machine;
 
-use potluck_proto::blocks::chaining_values;
 use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::coding::block_tree::chaining_values;
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, StripeHeader, shard_len};
 use potluck_sys::buffers::BufferPool;

@@ -13,7 +13,7 @@ use potluck_proto::head::{Causality, Head, SignedHead, VersionVector};
 use potluck_proto::id::{ClusterId, Digest, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::live_set::LiveSet;
-use potluck_proto::quorum::head_quorum;
+use potluck_proto::placement::quorum::head_quorum;
 use potluck_proto::replica::{Replica, ReplicaList};
 use stateright::{Checker, Model, Property};
 

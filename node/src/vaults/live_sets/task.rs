@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use futures_util::stream::StreamExt;
 use potluck_proto::cert::Rights;
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::codec::Codec;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{Digest, NodeId, StripeId, VaultId};
 use potluck_proto::live_set::LiveSet;

@@ -1,7 +1,7 @@
 //! A live set finds the condemned stripes with few disk reads.
 
-use potluck_proto::blocks;
 use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::coding::block_tree;
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, StripeHeader};
 
@@ -27,7 +27,7 @@ fn store_stripe(store: &SegmentStore, vault: &SecretKey, number: u8) -> StripeId
         shards: vec![Digest::of(&data); 2],
     };
     let header = header.sign(&writer);
-    assert!(store.put(&header, 0, &data, &blocks::chaining_values(&data), 0).unwrap());
+    assert!(store.put(&header, 0, &data, &block_tree::chaining_values(&data), 0).unwrap());
     header.id()
 }
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use potluck_proto::capacity::shares::{MAX_USAGE_REPORTS, Shares};
 use potluck_proto::id::{ID_LEN, NodeId, VaultId};
-use potluck_proto::shares::{MAX_USAGE_REPORTS, Shares};
 use potluck_proto::wire;
 use potluck_proto::wire::{UsageReport, reply, request};
 use tokio::sync::watch;

@@ -6,8 +6,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 
+use potluck_proto::capacity::shares::member_hash;
 use potluck_proto::member::FILL_PARTS;
-use potluck_proto::shares::member_hash;
 use potluck_proto::verdict::{VAULTS_LIMIT, vault_prefix};
 use potluck_proto::wire::UsageReport;
 use potluck_proto::wire::usage_report::{Earned, Taken};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use potluck_proto::advertisement::is_global;
+use potluck_proto::records::advertisement::is_global;
 use tokio::time::Instant;
 
 /// Most circuits that end here, and most of them through one relay.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use potluck_node::store::ShardState;
-use potluck_proto::club::ChangePreview;
+use potluck_proto::capacity::cluster::ChangePreview;
 use potluck_proto::invite::Invitation;
 use potluck_proto::wire::{AdminReply, StatusReply, admin};
 use rand::RngExt;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-pub(super) use potluck_proto::club::ClusterChange;
-use potluck_proto::club::{CapacityModel, ChangePreview};
+pub(super) use potluck_proto::capacity::cluster::ClusterChange;
+use potluck_proto::capacity::cluster::{CapacityModel, ChangePreview};
 use potluck_proto::member::{AgedNodes, Arrivals, MemberTable};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use potluck::cli::Exit;
-use potluck_proto::notice::Notification;
+use potluck_proto::notification::Notification;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde_json::Value;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 use potluck::cli::Exit;
 use potluck_engine::health::ProblemKind;
-use potluck_proto::notice::Notification;
+use potluck_proto::notification::Notification;
 use rand::RngExt;
 use serde_json::Value;
 

@@ -10,7 +10,7 @@ use potluck_node::store::segments::format::RecordKind;
 use potluck_node::store::segments::log::segment_name;
 use potluck_node::store::segments::table::RecordLocation;
 use potluck_node::store::{ShardKey, ShardState, VerifyBy};
-use potluck_proto::codec::Codec;
+use potluck_proto::coding::codec::Codec;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{HeadId, StripeId, VaultId};
 use potluck_proto::replica::Replica;

@@ -6,7 +6,7 @@ use std::io::Cursor;
 use potluck_engine::health::NodeReports;
 use potluck_engine::session::{ListedSnapshot, Progress, Session, SnapshotDraft, StripeSample};
 use potluck_engine::tasks::Unobserved;
-use potluck_engine::tasks::housekeeping::{AutoMaintenance, MaintenanceState, RetentionPeriods};
+use potluck_engine::tasks::auto_maintenance::{AutoMaintenance, MaintenanceState, RetentionPeriods};
 use potluck_engine::vault::entry::{Content, Entry};
 use potluck_engine::vault::snapshot::Snapshot;
 use potluck_proto::stripe::Scheme;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_engine::cluster::ReadError;
 use potluck_node::config::Settings;
 use potluck_node::store::{ShardKey, VerifyBy};
-use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::human::Span;
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;

@@ -6,10 +6,10 @@
 
 mod disks;
 mod gaps;
-mod half_sent;
 mod in_use;
 mod omissions;
-mod room;
+mod partial_uploads;
+mod space;
 mod versions;
 mod withheld;
 
@@ -24,9 +24,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use self::gaps::{GapRecorder, is_scratch};
-use self::half_sent::PartialUploads;
 pub(super) use self::omissions::LastNightly;
-use self::room::SpaceCheck;
+use self::partial_uploads::PartialUploads;
+use self::space::SpaceCheck;
 use self::versions::ContentSource;
 use self::withheld::WithheldFile;
 use super::Backup;
@@ -47,7 +47,7 @@ use crate::local::catalog::journal::JobJournal;
 use crate::os::metadata::{Stat, kind};
 use crate::os::xattrs::xattrs;
 use crate::os::{FileIdentity, FileMetadata, Xattrs, names, simulated};
-use crate::session::write::{dedup, unfinished};
+use crate::session::write::{dedup, resumable};
 use crate::session::{
     CHECKPOINT_INTERVAL, ListedSnapshot, PackedFile, PendingSource, Progress, Reader, SessionError, SnapshotDraft,
     SparseRead, Writer,
@@ -708,9 +708,9 @@ impl<'a> BackupPass<'a> {
     ) -> Result<PackedFile, SessionError> {
         let name = journal_key(&self.journal, &found.key, &found.metadata);
         let progress = &*self.backup.progress;
-        let mut file = unfinished::begin_file(writer, source, old, progress).await?;
+        let mut file = resumable::begin_file(writer, source, old, progress).await?;
         if !self.backup.options.reread {
-            unfinished::resume_file(
+            resumable::resume_file(
                 writer,
                 &mut file,
                 (&self.journal, name),
@@ -720,7 +720,7 @@ impl<'a> BackupPass<'a> {
             .await?;
         }
         loop {
-            if let Some(taken) = unfinished::continue_file(writer, &mut file, progress).await? {
+            if let Some(taken) = resumable::continue_file(writer, &mut file, progress).await? {
                 return Ok(taken);
             }
             let start = file.so_far();

@@ -11,7 +11,7 @@ use std::{fs, io};
 use bytes::Bytes;
 
 use super::displaced::{TreeSize, is_same_file};
-use super::finished::RestoreJournal;
+use super::journal::RestoreJournal;
 use super::outdated::ReplaceableFiles;
 use super::queue::{OrderedFiles, RestoreItem};
 use super::renamer::{RenameOutcome, Renamer};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::VaultId;
-use potluck_proto::vault_policy::{RankPromise, VaultPolicy};
+use potluck_proto::records::vault_policy::{RankPromise, VaultPolicy};
 use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::{HeadClient, StaleReason};

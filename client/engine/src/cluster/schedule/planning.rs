@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::schedule::{ASSUMED_UPLINK_RATE, LinkEstimate};
+use potluck_proto::placement::link_estimate::{ASSUMED_UPLINK_RATE, LinkEstimate};
 
 use super::choice::{ColumnNeed, Distance, ShardOffer};
 use super::rows::{ROW_LEN, overlap, rows_of};

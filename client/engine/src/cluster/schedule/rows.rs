@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::id::NodeId;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 

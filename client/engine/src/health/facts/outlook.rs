@@ -3,7 +3,7 @@
 //!
 //! In the structs here, `label` names a node for the terminal, and `name` for the web UI.
 
-use potluck_proto::club::{CapacityModel, ClusterChange, NeededDisks, outdated_nodes};
+use potluck_proto::capacity::cluster::{CapacityModel, ClusterChange, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
 use potluck_proto::stripe::Scheme;

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use potluck_proto::club::CapacityModel;
+use potluck_proto::capacity::cluster::CapacityModel;
+use potluck_proto::capacity::planner::{DurabilityEstimate, FreeCapacity, SchemePlanner};
+use potluck_proto::capacity::shares::Shares;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::member::{AgedNodes, MemberTable};
-use potluck_proto::planner::{DurabilityEstimate, FreeCapacity, SchemePlanner};
-use potluck_proto::ring::Ring;
-use potluck_proto::shares::Shares;
+use potluck_proto::placement::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{ClusterOverview, MemberState, MemberSummary, MemberVerdict, MissingQuorum, Verdict};
 use potluck_proto::wire::StatusReply;

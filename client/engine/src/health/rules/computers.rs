@@ -4,7 +4,7 @@
 use potluck_proto::time_units::DAY_MS;
 
 use super::backups::run_remedy;
-use super::upkeep::add_losses;
+use super::maintenance::add_losses;
 use super::{ProblemList, days, overdue};
 use crate::computers::RetentionConsent;
 use crate::health::facts::{HealthStatus, MANUAL_BACKUP_VALIDITY_MS};

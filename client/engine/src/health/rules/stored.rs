@@ -1,7 +1,7 @@
 //! The health rules about the stored data: the nodes' verdict, faults in the vault's state, a lack of free space, and
 //! signs of theft.
 
-use potluck_proto::planner::narrow_scheme;
+use potluck_proto::capacity::planner::narrow_scheme;
 use potluck_proto::verdict::SafetyAnswer;
 
 use super::ProblemList;
@@ -208,7 +208,7 @@ impl HealthStatus {
             .outlook
             .higher_capacity_scheme
             .as_ref()
-            .map(|offer| format!(" {}", super::club::describe_scheme(offer)));
+            .map(|offer| format!(" {}", super::cluster::describe_scheme(offer)));
         format!("{ways}{}{}", returning.unwrap_or_default(), roomier.unwrap_or_default())
     }
 }

@@ -1,7 +1,7 @@
 //! Simulates years of the agent's scheduling and notifications, on a laptop whose friends' nodes are often off.
 
 use jiff::tz::TimeZone;
-use potluck_proto::notice::NotificationChannel;
+use potluck_proto::notification::NotificationChannel;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS, MINUTE_MS};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use potluck_proto::advertisement::is_global;
+use potluck_proto::records::advertisement::is_global;
 use rand::seq::SliceRandom;
 
 use super::vault_policy::VaultAccess;

@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
-use potluck_proto::vault_policy::{DEFAULT_DELAY, PolicyTerms};
+use potluck_proto::records::vault_policy::{DEFAULT_DELAY, PolicyTerms};
 use potluck_proto::wire;
 use rand::RngExt;
 
 use crate::cluster::{PolicyRound, PolicyVote};
 use crate::local::home::VaultFolder;
 use crate::session::error::unless_lost;
-use crate::session::write::footing::QUORUM_TIMEOUT;
+use crate::session::write::rollback_guard::QUORUM_TIMEOUT;
 use crate::session::write::writer;
 use crate::session::{Session, SessionError};
 use crate::vault::commit::RootPointer;

@@ -8,9 +8,9 @@
 //! they may contain it.
 
 mod freeing;
-pub(crate) mod giving_back;
-mod mending;
 pub(crate) mod reading;
+mod repair_vault;
+pub(crate) mod restore_cluster;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -21,7 +21,7 @@ use crate::local::catalog::journal::JobJournal;
 use crate::session::liveness::MAX_RESTARTS;
 use crate::session::read::fetch::MetadataSource;
 use crate::session::read::footprint::Footprint;
-use crate::session::read::portion::StripeSample;
+use crate::session::read::sample::StripeSample;
 use crate::session::read::survey::TreeSurvey;
 use crate::session::read::traversal::{Traversal, Visit, all_trees, chunk_fingerprint};
 use crate::session::read::{READ_WINDOW, window_cost};

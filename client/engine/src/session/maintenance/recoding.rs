@@ -6,8 +6,8 @@
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
+use potluck_proto::capacity::planner::{failures_tolerated, is_worth_recoding};
 use potluck_proto::id::StripeId;
-use potluck_proto::planner::{failures_tolerated, is_worth_recoding};
 use potluck_proto::stripe::Scheme;
 
 use super::repack::RepackJob;
@@ -201,7 +201,7 @@ pub(crate) async fn recode_until(
     if writer.upload.scheme() != scheme {
         let up = cluster.count_writable();
         let admitted = cluster.members().ring().len();
-        potluck_proto::scheme::check_cluster_size(scheme, admitted)?;
+        potluck_proto::coding::availability::check_cluster_size(scheme, admitted)?;
         return Err(SessionError::TooFewUp { up, admitted, needed: scheme.degraded_minimum(), scheme });
     }
     progress.total.store(weak.bytes, Ordering::Relaxed);

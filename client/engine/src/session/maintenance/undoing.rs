@@ -7,22 +7,22 @@
 //! added to the old state instead. The reason is that ids do not cover where data is stored, so a thief's tree may look
 //! unchanged while its pointers lead nowhere.
 
+mod availability;
 mod groups;
-mod remains;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::Serialize;
 
+use self::availability::AvailabilityCache;
 use self::groups::IfChanged;
-use self::remains::AvailabilityCache;
 use super::{Maintenance, pruning};
 use crate::local::home;
 use crate::session::gifts::record;
 use crate::session::gifts::record::GiftRecord;
 use crate::session::history::merging::MergedState;
-use crate::session::write::footing::QUORUM_TIMEOUT;
+use crate::session::write::rollback_guard::QUORUM_TIMEOUT;
 use crate::session::write::writer;
 use crate::session::{
     CommitLog, Differences, ListedSnapshot, LostState, Progress, PrunePlan, Reader, Session, SessionError, State,

@@ -5,7 +5,7 @@
 //! wherever they are stored. Decryption and verification run on the executor. A session may add a cache on disk.
 
 mod cataloged;
-mod neighbours;
+mod coalescing;
 mod slots;
 
 use std::collections::{HashMap, HashSet};
@@ -22,7 +22,7 @@ use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
 pub(in crate::session) use self::cataloged::MetadataSource;
-use self::neighbours::{CoalescedRead, ReadCoalescer};
+use self::coalescing::{CoalescedRead, ReadCoalescer};
 pub(super) use self::slots::ChunkSlot;
 use self::slots::ChunkSlots;
 use super::holes::{ZEROS, ZerosId};
@@ -363,7 +363,7 @@ impl Fetcher {
     /// Reports that a program has started reading a file of `size` bytes, whose first chunk is `first`.
     pub(super) async fn report_file_start(&self, size: u64, first: &ChunkRef) {
         if let Some(neighbours) = self.coalescer.get()
-            && size <= neighbours::SMALL_READ_LEN
+            && size <= coalescing::SMALL_READ_LEN
             && !self.is_cached(first).await
         {
             neighbours.report_whole_fetch(size);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt};
-use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -3,8 +3,8 @@
 //! Consecutive reads form a *run*. Once a run is long enough, it gets a *prefetcher* task that fetches ahead of it.
 //! Other reads fetch only their own chunks. A read never waits for the prefetchers' memory budget.
 
+mod prefetcher;
 mod run;
-mod scout;
 
 use std::ops::Range;
 
@@ -13,8 +13,8 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+pub(in crate::session) use self::prefetcher::ReadAheadBudget;
 use self::run::SequentialRun;
-pub(in crate::session) use self::scout::ReadAheadBudget;
 use crate::session::{FileReader, SessionError};
 
 /// Maximum runs tracked in one open file. A media player reads audio and video at different offsets.
@@ -93,7 +93,7 @@ impl ReadAhead {
         Some(PrefetcherHandle {
             run: sender,
             woken_at: run.end,
-            task: tokio::spawn(scout::run_prefetcher(self.file.clone(), receiver)),
+            task: tokio::spawn(prefetcher::run_prefetcher(self.file.clone(), receiver)),
         })
     }
 }

@@ -3,7 +3,7 @@
 //! Entries of kind `HALF_SENT`, which hold the beginning of a file that an interrupted backup was uploading, are
 //! hidden.
 
-pub(crate) mod finding;
+pub(crate) mod chunk_locations;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
-pub(crate) use self::finding::{ChunkLocations, SalvageOptions};
+pub(crate) use self::chunk_locations::{ChunkLocations, SalvageOptions};
 use super::ReaderContext;
 use super::fetch::MetadataSource;
 use crate::session::{Session, SessionError};

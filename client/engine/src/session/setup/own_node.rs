@@ -1,14 +1,14 @@
 //! Reports to the cluster that this member's storage node is lost or stolen, and obtains the invite for its
 //! replacement. Used when a lost computer is recovered.
 
-pub mod partner;
+pub mod two_nodes;
 
 use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::ShortToken;
 use potluck_proto::member::{LossKind, LossReport, MemberStatus, NodeOfComputer, SignedRecord};
-use potluck_proto::vote::witnesses;
+use potluck_proto::records::loss_vote::witnesses;
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 use tokio::time::Instant;

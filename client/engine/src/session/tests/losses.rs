@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
-use crate::session::maintenance::{losses, mending, pruning};
+use crate::session::maintenance::{losses, pruning, tree_repair};
 use crate::session::write::writer;
 
 /// Eight nodes, of which the vault's data needs four.
@@ -234,7 +234,7 @@ async fn lost_parts_of_trees_are_stored_again_from_a_catalog_that_has_them() {
     for (device, damaged) in [(&newcomer, 3), (&setup.device, 0)] {
         let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
         assert!(device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap().lacks_data);
-        assert_eq!(mending::repair(&mut writer, &progress).await.unwrap().damaged.len(), damaged);
+        assert_eq!(tree_repair::repair(&mut writer, &progress).await.unwrap().damaged.len(), damaged);
     }
     let state = newcomer.state().await.unwrap();
     let checked = newcomer.maintenance().check(&state, Some(StripeSample::all()), &progress).await.unwrap();

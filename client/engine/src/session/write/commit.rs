@@ -14,8 +14,8 @@ use potluck_proto::id::VaultId;
 use rand::{Rng, RngExt};
 use tokio::time::Instant;
 
-use super::footing::HEADS_MAX_AGE;
 use super::outcome::CommitResult;
+use super::rollback_guard::HEADS_MAX_AGE;
 use super::writer::Writer;
 use crate::cluster::{StaleReason, WriteHeadError};
 use crate::local::home::WriterCounter;

@@ -6,7 +6,7 @@ use std::io::Cursor;
 use bytes::BytesMut;
 
 use super::chunks::FileChunks;
-use super::unfinished::PackedFile;
+use super::resumable::PackedFile;
 use super::writer::{CHECKPOINT_INTERVAL, Writer};
 use crate::session::{FileStream, Progress, SessionError};
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MAX, CHUNK_MIN, Chunker};

@@ -5,12 +5,12 @@
 //! they never delay a commit.
 
 mod bulk;
-mod change;
-mod desk;
 mod error;
 mod incoming;
 mod notes;
 mod queue;
+mod shared_writer;
+mod transaction;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,11 +20,11 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
-pub use self::change::ObjectTransaction;
-use self::desk::{SharedWriter, settled_heads};
 pub use self::error::ObjectError;
 pub use self::incoming::{ObjectUpload, UploadedObject};
 pub use self::notes::ObjectNotes;
+use self::shared_writer::{SharedWriter, settled_heads};
+pub use self::transaction::ObjectTransaction;
 use crate::session::{Reader, Session};
 
 /// Maximum concurrent uploads of large files, which buffer about 3 MiB each. Further ones wait.

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use potluck_proto::id::StripeId;
 
+use super::chunk_reader::HashedChunk;
 use super::destination::UploadDestination;
-use super::intake::HashedChunk;
 use super::sealers::{SealOutcome, SealerPool};
 use crate::cluster::Cluster;
 use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;

@@ -8,8 +8,9 @@
 //! own choice, and in `noted` the name that it last saw recorded, which is empty after the user has made a new choice.
 
 use bytes::Bytes;
-use potluck_proto::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
-use potluck_proto::scheme::{self, ASSUMED_UPTIME};
+use potluck_proto::capacity::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
+use potluck_proto::coding::availability;
+use potluck_proto::coding::availability::ASSUMED_UPTIME;
 use potluck_proto::stripe::Scheme;
 
 use super::writer::Writer;
@@ -24,7 +25,7 @@ use crate::vault::tree::{Root, Scan};
 const KEY_PREFIX: &str = "scheme/";
 
 /// All clusters larger than this have the same default scheme.
-const MAX_DISTINCT_CLUSTER_SIZE: usize = 2 * scheme::DEFAULT_SHARDS_LIMIT;
+const MAX_DISTINCT_CLUSTER_SIZE: usize = 2 * availability::DEFAULT_SHARDS_LIMIT;
 
 /// The name recorded when the planner decides.
 const AUTO_NAME: &str = "auto";
@@ -57,7 +58,7 @@ fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
 fn is_from_a_commit(adopted: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
     let suggested = |nodes| {
         let planner = SchemePlanner::of_equals(nodes, ASSUMED_UPTIME);
-        [scheme::default_scheme(nodes, ASSUMED_UPTIME), planner.scheme(), planner.goal()]
+        [availability::default_scheme(nodes, ASSUMED_UPTIME), planner.scheme(), planner.goal()]
     };
     match chosen {
         Some(chosen) => adopted != chosen && adopted == metadata_scheme(chosen),
@@ -96,7 +97,7 @@ impl SchemeChoice<'_> {
     /// Sets the scheme for new stripes; `None` lets the planner decide. Existing stripes do not change.
     pub fn set(self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         if let Some(scheme) = scheme {
-            scheme::check_cluster_size(scheme, self.session.inner.cluster.members().ring().len())?;
+            availability::check_cluster_size(scheme, self.session.inner.cluster.members().ring().len())?;
         }
         self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(String::new()), ..profile })
     }
@@ -109,7 +110,7 @@ impl SchemeChoice<'_> {
         else {
             return Ok(());
         };
-        if let Some(Err(error)) = scheme.map(|scheme| scheme::check_cluster_size(scheme, nodes)) {
+        if let Some(Err(error)) = scheme.map(|scheme| availability::check_cluster_size(scheme, nodes)) {
             tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
             return Ok(());
         }

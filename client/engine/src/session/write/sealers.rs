@@ -13,7 +13,8 @@ use potluck_proto::sync::Mutex;
 use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
-use super::intake::{self, ChunkReader, HashedChunk, SourceStart};
+use super::chunk_reader;
+use super::chunk_reader::{ChunkReader, HashedChunk, SourceStart};
 use crate::local::catalog::chunks::ChunkIndex;
 use crate::local::disk_cache::WriteMode;
 use crate::session::SessionError;
@@ -141,7 +142,7 @@ impl SealerPool {
 
     /// Reads a source's beginning, and seals it if it is a single chunk.
     pub(super) fn prepare<R: Read>(&self, source: R) -> Result<PreparedSource<R>, SessionError> {
-        let bytes = match intake::begin(source, &self.keys).map_err(SessionError::Source)? {
+        let bytes = match chunk_reader::begin(source, &self.keys).map_err(SessionError::Source)? {
             SourceStart::More(intake) => return Ok(PreparedSource::Longer(intake)),
             SourceStart::Whole(bytes) => bytes,
         };

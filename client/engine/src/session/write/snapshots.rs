@@ -11,11 +11,11 @@ use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::{DeviceId, Digest};
 
 use super::outcome::UploadStats;
-use super::unfinished::PackedFile;
+use super::resumable;
+use super::resumable::PackedFile;
 use super::writer::{MAX_BUFFERED_CHANGES, PendingSource, Writer};
 use crate::session::history::merging::{guest_folder, guest_of, tombstones};
 use crate::session::read::holes::{SparseRead, ZerosId};
-use crate::session::write::unfinished;
 use crate::session::{Progress, Reader, Session, SessionError, State};
 use crate::vault::attributes::Attributes;
 use crate::vault::content::{ContentBuilder, FilePart, FileParts};
@@ -331,7 +331,7 @@ impl Writer {
                 draft.pending_refs += content.pending_refs();
                 draft.pending_lists.push((draft.changes.len(), content));
             }
-            file => unfinished::set_content(self, &mut entry, file).await?,
+            file => resumable::set_content(self, &mut entry, file).await?,
         }
         self.set_in_draft(draft, key, Some(entry)).await
     }
@@ -446,7 +446,7 @@ async fn flush_draft(writer: &mut Writer, draft: &mut SnapshotDraft) -> Result<(
     draft.pending_refs = 0;
     for (position, content) in std::mem::take(&mut draft.pending_lists) {
         if let Some((_, Some(entry))) = changes.get_mut(position) {
-            unfinished::set_content(writer, entry, PackedFile::Chunks(content)).await?;
+            resumable::set_content(writer, entry, PackedFile::Chunks(content)).await?;
         }
     }
     // The sort is stable, so after reversing, `dedup_by` keeps the last change of each key.

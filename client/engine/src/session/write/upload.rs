@@ -16,16 +16,16 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
-use potluck_proto::ring::stripe_target;
+use potluck_proto::placement::ring::stripe_target;
 use potluck_proto::stripe::{DATA_LIMIT, Scheme};
 use potluck_proto::sync::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
+use super::chunk_reader::HashedChunk;
 use super::chunks::FileChunks;
 use super::destination::UploadDestination;
-use super::intake::HashedChunk;
 use super::outcome::UploadStats;
 use super::recording::{CatalogRecording, StripeContents};
 use super::sealers::{LostStripes, PreparedSource, SealOutcome, SealerPool, SourcePreparer};

@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use potluck_proto::capacity::planner::strength;
 use potluck_proto::cert::Rights;
+use potluck_proto::coding::availability;
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::ChunkId;
-use potluck_proto::planner::strength;
-use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
 use potluck_sys::executor::StartedWork;
 use tokio::time::Instant;
 
 use super::destination::UploadDestination;
-use super::footing::{QUORUM_TIMEOUT, RollbackGuard};
 use super::outcome::{CommitResult, Meta, UploadStats};
+use super::rollback_guard::{QUORUM_TIMEOUT, RollbackGuard};
 use super::sealers::{PreparedSource, SourcePreparer};
 use super::upload::Upload;
 use crate::cluster::StaleReason;
@@ -281,7 +281,7 @@ async fn ensure_storable(session: &Session, scheme: Scheme) -> Result<(), Sessio
     let cluster = &session.inner.cluster;
     let needed = scheme.degraded_minimum();
     let ring = cluster.members().ring();
-    scheme::check_cluster_size(scheme, ring.len())?;
+    availability::check_cluster_size(scheme, ring.len())?;
     let up = || ring.nodes().iter().filter(|node| !cluster.members().is_down(node)).count();
     if up() < needed {
         cluster.refresh().await?;

@@ -12,7 +12,7 @@ use potluck_engine::human;
 use potluck_engine::local::home::expanded;
 use potluck_proto::text::{self, Line, Text, TextError};
 
-use crate::cli::backups::typed;
+use crate::cli::backups::pattern_files;
 use crate::cli::failure::UsageError;
 use crate::os::NameBytes;
 
@@ -27,7 +27,7 @@ pub(super) fn read_lines(file: &Path, disks: &MountedDisks) -> anyhow::Result<Ve
             Err(UsageError(format!("{}: {why}. --files-from-raw reads what 'find -print0' writes", human::path(file)))
                 .into())
         }
-        Err(why) => Err(typed::unreadable(file, why)),
+        Err(why) => Err(pattern_files::unreadable(file, why)),
     }
 }
 
@@ -36,8 +36,8 @@ pub(super) fn read_nul_separated(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut bytes = Vec::new();
     match open(file).and_then(|source| Ok(source.take(MAX_LIST_BYTES + 1).read_to_end(&mut bytes)? as u64)) {
         Ok(..=MAX_LIST_BYTES) => Ok(bytes.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(path).collect()),
-        Ok(_) => Err(typed::unreadable(file, TextError::TooLong(MAX_LIST_BYTES))),
-        Err(why) => Err(typed::unreadable(file, why)),
+        Ok(_) => Err(pattern_files::unreadable(file, TextError::TooLong(MAX_LIST_BYTES))),
+        Err(why) => Err(pattern_files::unreadable(file, why)),
     }
 }
 

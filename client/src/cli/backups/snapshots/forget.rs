@@ -17,11 +17,11 @@ use super::row;
 use crate::cli::backups::selection::FilterFlags;
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
+use crate::cli::maintenance::prune;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::notices::NoticeHandler;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::cli::upkeep::prune;
 
 /// The retention rules. Hours, days and so on are in local time, like all dates shown.
 #[derive(Debug, Clone, Default, Args)]

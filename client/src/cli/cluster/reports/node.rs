@@ -11,7 +11,7 @@ use potluck_engine::human;
 use potluck_engine::tasks::waiting;
 use potluck_net::CallError;
 use potluck_node::identity::{self, IdentityError};
-use potluck_proto::club::CapacityModel;
+use potluck_proto::capacity::cluster::CapacityModel;
 use potluck_proto::member::{AgedNodes, MemberStatus};
 
 use crate::cli::failure::{self, NotFoundError, UncertainError};

@@ -6,7 +6,7 @@ use potluck_node::admin::{AsText, ClusterDecision, InviteScope, InviteTerms, Ope
 
 use super::form::{Form, FormDialogue};
 use super::node::{ask_address, survey_local_node};
-use crate::cli::machine::host_context;
+use crate::cli::local_system::host_context;
 use crate::operations::governance::ClusterAdmin;
 use crate::operations::invite::Inviter;
 use crate::operations::setup;

@@ -5,7 +5,7 @@ use potluck_engine::nightly::unattended;
 use potluck_engine::session::Session;
 use potluck_engine::session::access::phrase_check;
 use potluck_engine::vault::keys::VaultSecret;
-use potluck_proto::club::ChangePreview;
+use potluck_proto::capacity::cluster::ChangePreview;
 use serde::Serialize;
 use zeroize::Zeroizing;
 

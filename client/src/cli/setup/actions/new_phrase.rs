@@ -19,7 +19,7 @@ use potluck_proto::invite::{Invitation, ShortToken};
 use super::form::{Form, FormDialogue};
 use super::node::invitation;
 use crate::cli::context::CommandContext;
-use crate::cli::machine::host_context;
+use crate::cli::local_system::host_context;
 use crate::cli::vault::moving::move_into;
 use crate::operations::setup;
 use crate::operations::setup::{Prompter, SetupMode, SetupOptions};

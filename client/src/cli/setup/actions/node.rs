@@ -17,7 +17,7 @@ use potluck_proto::text::{has_token_prefix, phrase};
 use tokio::task::JoinSet;
 
 use super::form::{Form, FormDialogue, PHRASE_LABEL};
-use crate::cli::machine::host_context;
+use crate::cli::local_system::host_context;
 use crate::cli::mount::leaving;
 use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::screen::Screen;

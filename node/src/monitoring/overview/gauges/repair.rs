@@ -1,8 +1,8 @@
 //! The cluster metric `repair_info`, which says in a few words when repair will be done, for a dashboard's tile.
 
 use potluck_proto::id::ClusterId;
-use potluck_proto::short::Reason;
 use potluck_proto::text::gauges::{Gauges, label};
+use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::verdict::{ClusterOverview, SafetyAnswer, StripeTotals};
 
 /// The gauge's value, which gives the tile its colour.
@@ -61,7 +61,7 @@ fn at_most(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use potluck_proto::short;
+    use potluck_proto::verdict::shortfall;
     use potluck_proto::wire::Shortfall;
 
     use super::*;
@@ -71,7 +71,7 @@ mod tests {
         let words = |reasons: &[Reason]| {
             let shortfalls =
                 |reason: &Reason| Shortfall { reason: (*reason).into(), stripes: 1, bytes: 1, wait_ms: 250_000_000 };
-            let shortfalls = short::sum(&Vec::from_iter(reasons.iter().map(shortfalls)));
+            let shortfalls = shortfall::sum(&Vec::from_iter(reasons.iter().map(shortfalls)));
             outlook(&StripeTotals { shortfalls, repairing_ms: 700_000, ..StripeTotals::default() }, true).1
         };
         assert_eq!(words(&[]), "It is done");

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use potluck_proto::blocks::chaining_values;
+use potluck_proto::coding::block_tree::chaining_values;
 
 use super::*;
 use crate::store::StoreError;

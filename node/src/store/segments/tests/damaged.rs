@@ -1,6 +1,6 @@
 //! A damaged shard counts as missing, and still gives its intact blocks.
 
-use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::coding::block_tree::BLOCK_LEN;
 
 use super::super::damaged::RecordRanges;
 use super::*;

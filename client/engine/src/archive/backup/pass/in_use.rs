@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{BackupPass, SnapshotInProgress};
-use crate::archive::backup::frozen::{CopyKind, FileCopy, StableCopies, is_missing_or_empty, make_stable_copies};
+use crate::archive::backup::stable_copy::{CopyKind, FileCopy, StableCopies, is_missing_or_empty, make_stable_copies};
 use crate::archive::backup::stat::is_unmodified;
 use crate::archive::databases;
 use crate::archive::local::{BoundedReader, open};

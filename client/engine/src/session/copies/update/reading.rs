@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::CopyUpdateError;
-use super::giving_back::merge_heads;
+use super::restore_cluster::merge_heads;
 use crate::copy::{CopyError, CopyFolder, FolderSources};
 use crate::local::copies::RegisteredCopies;
 use crate::session::{Freshness, Session};

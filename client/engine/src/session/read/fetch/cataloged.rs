@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
-use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::id::StripeId;
 
 use super::Fetcher;

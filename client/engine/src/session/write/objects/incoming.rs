@@ -9,9 +9,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::bulk::LargeUpload;
-use super::desk::{SharedWriter, UploadBinding, WriterLease};
 use super::error::ObjectError;
-use crate::session::write::intake::HashedChunk;
+use super::shared_writer::{SharedWriter, UploadBinding, WriterLease};
+use crate::session::write::chunk_reader::HashedChunk;
 use crate::session::write::sealers::{PreparedSource, SealOutcome};
 use crate::session::{Progress, SessionError, UploadStats};
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MAX, CHUNK_MIN, Chunker};

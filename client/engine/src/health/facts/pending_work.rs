@@ -1,0 +1,79 @@
+//! Words the cluster's pending work (repairs, rebalancing, nodes that are down) for the output of `potluck status`.
+
+use std::time::Duration;
+
+use potluck_proto::records::advertisement::Reachability;
+use potluck_proto::verdict::shortfall::Reason;
+use potluck_proto::verdict::{CUT_OFF_ADVICE, ClusterOverview, MemberState, SafetyAnswer, StripeTotals};
+
+use crate::human;
+
+/// Returns how to declare a node lost, if nodes that are down put the data at risk.
+pub(super) fn offline_node_advice(overview: &ClusterOverview) -> Option<String> {
+    let away: Vec<_> = overview.members.iter().filter(|member| member.state == MemberState::Away).collect();
+    if overview.verdict.answer == SafetyAnswer::Yes || overview.verdict.counting {
+        return None;
+    }
+    let (which, id) = match &away[..] {
+        [] => return None,
+        [only] => (only.label.as_str(), only.id.short()),
+        _ => ("a machine", "ID".into()),
+    };
+    Some(format!("if {which} is gone for good, the founder says so with 'potluck node lost {id}'"))
+}
+
+/// Returns advice if the network seems partitioned: no publicly reachable node answers, or only a minority does.
+pub(super) fn partition_advice(overview: &ClusterOverview) -> Option<String> {
+    let mut routes = overview.members.iter().filter_map(|member| member.reachability.as_deref());
+    let is_split = !overview.majority || routes.any(|way| way == Reachability::Nobody.name());
+    (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF_ADVICE}"))
+}
+
+/// Describes the repairs and shard moves that are pending, for all vaults.
+pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
+    let span = |ms| human::span(Duration::from_millis(ms));
+    let repairs = stripes.shortfalls.iter().map(|short| {
+        let how = match short.reason() {
+            Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
+            Reason::Repairing => "is under way",
+            Reason::Away if short.wait_ms < 1000 => "is about to begin",
+            Reason::Away if stripes.silent == 0 => &format!("begins in {} at the latest", span(short.wait_ms)),
+            Reason::Away => &format!("begins in {}, unless the machines come back", span(short.wait_ms)),
+            Reason::TooFewShards if stripes.silent == 0 => {
+                "lacks pieces that are lost: 'potluck check' names the files"
+            }
+            Reason::CutOff if stripes.silent == 0 => "waits until the machines reach each other",
+            Reason::TooFewShards | Reason::CutOff => "needs machines that are away",
+            Reason::TooFewNodes => "needs more machines",
+            Reason::Full => "needs room",
+            Reason::Quota => "needs a larger quota",
+            Reason::Malformed => "is impossible: 'potluck check' names the files",
+            Reason::Unknown => "has stopped for a reason that this version does not know",
+        };
+        format!("the repair of {} {how}", human::count(short.stripes, "block"))
+    });
+    let moving = stripes.moving_shards.saturating_add(stripes.leaving_shards);
+    let mut pending: Vec<String> = repairs.collect();
+    if moving > 0 {
+        pending.push(format!("{} must move to other machines", human::count(moving, "piece")));
+    }
+    pending
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::wire::Shortfall;
+
+    use super::*;
+
+    #[test]
+    fn only_a_running_repair_is_under_way() {
+        assert!(cluster_work(&StripeTotals::default()).is_empty());
+        for reason in Reason::ALL {
+            let shortfalls = vec![Shortfall { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
+            let text = cluster_work(&StripeTotals { shortfalls, repairing_ms: 1, ..StripeTotals::default() }).concat();
+            assert_eq!(text.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{text}");
+            assert!(!text.contains("are away") && !text.contains("come back"), "all machines answer: {text}");
+        }
+    }
+}

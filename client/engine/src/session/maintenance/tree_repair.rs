@@ -1,0 +1,280 @@
+//! Repairs files and snapshots after the cluster has lost stripes, using duplicates of the lost chunks.
+//!
+//! The next backup stores lost chunks again, but older trees still point into the lost stripes. This module points
+//! those trees to the duplicates, and stores lost tree nodes and chunk lists again from the catalog. Like a repack, it
+//! changes only locations, so all ids, authors and times stay the same. It never drops data: a chunk without a
+//! duplicate keeps its pointer, because the disk that held it may come back.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::atomic::Ordering;
+
+use futures_util::future::{BoxFuture, join_all};
+use potluck_proto::id::{ChunkId, StripeId};
+
+use super::repack;
+use super::repack::{MAX_COPIES_PER_CHECKPOINT, RepackJob};
+use crate::cluster::ReadError;
+use crate::session::read::fetch::MetadataSource;
+use crate::session::read::footprint::Footprint;
+use crate::session::read::survey::TreeSurvey;
+use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit};
+use crate::session::read::{READ_WINDOW, window_cost};
+use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
+use crate::session::{CheckReport, Progress, Reader, Session, SessionError};
+use crate::vault::entry::ChunkRef;
+use crate::vault::pointer::PendingPointer;
+
+/// The most lost chunks that one run searches for: about 1.7 TB of files, in 40 MB of memory. The next run handles the
+/// rest.
+const MAX_WANTED_CHUNKS: usize = 3_500_000;
+
+/// The result of repairing a vault's trees.
+#[derive(Debug, Default)]
+pub(crate) struct TreeRepairReport {
+    /// The stored bytes that were lost and have been repaired in every tree.
+    pub(crate) bytes: u64,
+    /// The trees that are still damaged. Empty if no stripe was lost.
+    pub(crate) damaged: Vec<TreeLabel>,
+    lost: HashSet<StripeId>,
+}
+
+impl TreeRepairReport {
+    /// Removes the findings that the lost stripes explain from a check's report, so that only other faults remain.
+    pub(crate) fn remove_explained_findings(&self, checked: &mut CheckReport) {
+        checked.degraded.retain(|lacking| !self.lost.contains(&lacking.stripe));
+        checked.broken.retain(|part| match &part.error {
+            SessionError::Read(ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. }) => {
+                !self.lost.contains(stripe)
+            }
+            _ => true,
+        });
+    }
+}
+
+fn bytes_among(footprint: &Footprint, stripes: &HashSet<StripeId>) -> u64 {
+    footprint.iter().filter(|(stripe, _)| stripes.contains(*stripe)).map(|(_, used)| used.bytes()).sum()
+}
+
+/// Shortens an id to save memory in a large set. A collision only postpones one chunk to the next run.
+fn id_prefix(id: &ChunkId) -> u64 {
+    u64::from_le_bytes(id.0.as_chunks().0[0])
+}
+
+/// A search for intact duplicates of lost chunks.
+#[derive(Default)]
+struct DuplicateSearch {
+    /// The id prefixes of the lost chunks that have no verified duplicate yet.
+    wanted: HashSet<u64>,
+    /// The candidates to read next.
+    unverified: Vec<ChunkRef>,
+    /// How much of the read window those candidates need.
+    unverified_bytes: u64,
+    /// The locations of the duplicates that were verified since the last checkpoint.
+    locations: HashMap<ChunkId, PendingPointer>,
+}
+
+impl DuplicateSearch {
+    /// Starts a search for the chunks of `trees` that lie in the `lost` stripes.
+    async fn for_chunks_in(lost: &HashSet<StripeId>, reader: &Reader, trees: LabeledRoots) -> Self {
+        let intact = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.unwanted_parts;
+        let mut damaged = Traversal::over(reader.keys(), trees).without(intact);
+        let mut wanted = HashSet::new();
+        while wanted.len() < MAX_WANTED_CHUNKS
+            && let Some(visit) = damaged.next(reader).await
+        {
+            if let (Some(at), Visit::Chunk(_, chunk)) = (visit.location(), visit)
+                && lost.contains(&at.stripe)
+            {
+                wanted.insert(id_prefix(&chunk.id));
+            }
+        }
+        Self { wanted, ..Self::default() }
+    }
+
+    /// Queues a chunk for verification if it has the id of a lost chunk.
+    fn consider(&mut self, chunk: ChunkRef) {
+        if self.wanted.contains(&id_prefix(&chunk.id)) && !self.unverified.contains(&chunk) {
+            self.unverified_bytes += window_cost(chunk.size.max(chunk.pointer.len.into())).min(READ_WINDOW);
+            self.unverified.push(chunk);
+        }
+    }
+
+    /// Reads the queued candidates. Their ids cannot be trusted, because any guest can write a reference that has the
+    /// right id but points to other bytes.
+    async fn verify(&mut self, session: &Session, progress: &Progress) {
+        let copies = std::mem::take(&mut self.unverified);
+        self.unverified_bytes = 0;
+        let reads = Vec::from_iter(copies.iter().map(|copy| session.inner.fetcher.fetch_uncached(copy, 0)));
+        let results = join_all(reads).await;
+        for (copy, result) in copies.iter().zip(results) {
+            if let Err(error) = result {
+                tracing::debug!(%error, "a copy of a lost chunk cannot be read either");
+            } else if self.wanted.remove(&id_prefix(&copy.id)) {
+                self.locations.insert(copy.id, copy.pointer);
+                Progress::add(&progress.bytes_read, copy.pointer.len.into());
+            }
+        }
+    }
+}
+
+/// The data in a copy (a vault kept in a folder): the trees of its states, and its stripes.
+#[derive(Default)]
+pub(crate) struct CopiedData {
+    pub(crate) trees: LabeledRoots,
+    pub(crate) stripes: BTreeSet<StripeId>,
+}
+
+/// Repairs all trees as far as possible, and commits the result.
+///
+/// Data that offline nodes may hold does not count as lost and is left alone. The nodes keep reporting the lost stripes
+/// as missing until the next prune.
+pub(crate) fn repair<'a>(
+    writer: &'a mut Writer,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<TreeRepairReport, SessionError>> {
+    repair_from_copy(writer, CopiedData::default(), progress)
+}
+
+/// Like `repair`, but also uploads the lost chunks that a copy still has.
+pub(crate) fn repair_from_copy<'a>(
+    writer: &'a mut Writer,
+    copied: CopiedData,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<TreeRepairReport, SessionError>> {
+    Box::pin(async move {
+        writer.session.may_remove()?;
+        writer.upload.write_to_catalog();
+        let (mut reader, trees) = writer.stored_trees(progress).await?;
+        reader.source = MetadataSource::Salvage;
+        let TreeSurvey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
+        let mut stripes = Vec::from_iter(before.stripes());
+        stripes.extend(broken.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
+        let missing = writer.session.cluster().auditor().find_missing_on_reachable(&stripes).await;
+        let lost = HashSet::from_iter(missing.lost(writer.upload.scheme().k()));
+        if lost.is_empty() {
+            return Ok(TreeRepairReport::default());
+        }
+        let lost_bytes = bytes_among(&before, &lost);
+        progress.total.store(lost_bytes, Ordering::Relaxed);
+
+        writer.upload.source = MetadataSource::Salvage;
+        let linked = async {
+            let wanted = link_to_duplicates(writer, &lost, &reader, trees, progress).await?;
+            upload_from_copy(writer, wanted, &lost, &reader, copied, progress).await
+        }
+        .await;
+        writer.upload.read_through_catalog();
+        linked?;
+        writer.checkpoint(progress).await?;
+
+        let (_, trees) = writer.stored_trees(progress).await?;
+        let still_lost = bytes_among(&reader.survey(trees).await.footprint, &lost);
+        let damaged = damaged_trees(writer, &lost, &reader).await?;
+        Ok(TreeRepairReport { bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
+    })
+}
+
+/// Searches all trees for duplicates and points the damaged trees to them. A long search makes checkpoints, so an
+/// interruption loses little. Returns the id prefixes of the chunks that have no duplicate.
+async fn link_to_duplicates(
+    writer: &mut Writer,
+    lost: &HashSet<StripeId>,
+    reader: &Reader,
+    trees: LabeledRoots,
+    progress: &Progress,
+) -> Result<HashSet<u64>, SessionError> {
+    let job = RepackJob { stripes: lost, lost, until_ms: u64::MAX };
+    let mut search = DuplicateSearch::for_chunks_in(lost, reader, trees.clone()).await;
+    let mut traversal = Traversal::over(reader.keys(), trees);
+    loop {
+        let visit = if search.wanted.is_empty() { None } else { traversal.next(reader).await };
+        let is_done = visit.is_none();
+        if let Some(Visit::Chunk(_, chunk)) = visit
+            && chunk.pointer.sealed().is_ok_and(|at| !lost.contains(&at.stripe))
+        {
+            search.consider(chunk);
+        }
+        if !is_done && search.unverified_bytes < READ_WINDOW {
+            continue;
+        }
+        search.verify(&writer.session, progress).await;
+        if is_done
+            || writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
+            || search.locations.len() >= MAX_COPIES_PER_CHECKPOINT
+        {
+            let locations = std::mem::take(&mut search.locations);
+            let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
+            repack::link(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await?;
+            if is_done {
+                return Ok(search.wanted);
+            }
+            writer.try_checkpoint(progress).await?;
+        }
+    }
+}
+
+/// Uploads the `wanted` chunks from a copy. They are packed into new stripes, because the nodes would not keep the
+/// copy's stripes as they are.
+async fn upload_from_copy(
+    writer: &mut Writer,
+    mut wanted: HashSet<u64>,
+    lost: &HashSet<StripeId>,
+    reader: &Reader,
+    copied: CopiedData,
+    progress: &Progress,
+) -> Result<(), SessionError> {
+    let job = RepackJob { stripes: lost, lost, until_ms: u64::MAX };
+    let mut traversal = Traversal::over(reader.keys(), copied.trees);
+    let mut locations = HashMap::new();
+    loop {
+        let visit = if wanted.is_empty() { None } else { traversal.next(reader).await };
+        let is_done = visit.is_none();
+        if let Some(Visit::Chunk(_, chunk)) = visit
+            && wanted.contains(&id_prefix(&chunk.id))
+            && chunk.pointer.sealed().is_ok_and(|at| copied.stripes.contains(&at.stripe))
+        {
+            let id = chunk.id;
+            match writer.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
+                Ok(sealed) => {
+                    // As with repair on the nodes, the quota must not block this.
+                    writer.upload.ignore_quota();
+                    locations.insert(id, writer.upload.pack_moved(&sealed, progress).await?);
+                    wanted.remove(&id_prefix(&id));
+                }
+                Err(error) => tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either"),
+            }
+        }
+        if !locations.is_empty()
+            && (is_done
+                || writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
+                || locations.len() >= MAX_COPIES_PER_CHECKPOINT)
+        {
+            let locations = std::mem::take(&mut locations);
+            let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
+            repack::link(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await?;
+            writer.try_checkpoint(progress).await?;
+        }
+        if is_done {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the trees that still have unreadable parts or point into a lost stripe.
+async fn damaged_trees(
+    writer: &Writer,
+    lost: &HashSet<StripeId>,
+    reader: &Reader,
+) -> Result<Vec<TreeLabel>, SessionError> {
+    let (listed, _) = writer.session.snapshot_list().readable(&writer.base).await?;
+    let mut trees = vec![(TreeLabel::Files, writer.working.files.clone())];
+    trees.extend(listed.into_iter().map(|kept| (TreeLabel::Snapshot(kept.id.into()), kept.snapshot.files)));
+    let mut damaged = Vec::new();
+    for (whose, root) in trees {
+        let survey = reader.survey(vec![(whose.clone(), root)]).await;
+        if !survey.broken.is_empty() || bytes_among(&survey.footprint, lost) > 0 {
+            damaged.push(whose);
+        }
+    }
+    Ok(damaged)
+}

@@ -1,0 +1,77 @@
+//! Detects that the head replicas were rolled back while a writer was open.
+//!
+//! Replicas that are restored from older disk images lose a state together with its data and its inventory. A commit
+//! on top of that state would bring back only the head, and no node would notice that the data is missing.
+
+use std::time::Duration;
+
+use potluck_proto::head::VersionVector;
+use tokio::time::Instant;
+
+use crate::cluster::StaleReason;
+use crate::local::home::SeenState;
+use crate::session::history::state::{Heads, combined_vector};
+use crate::session::write::writer;
+use crate::session::{Session, SessionError};
+
+/// How long a writer assumes that no other device has committed. The next read or commit merges any write in that
+/// window, like any other concurrent write.
+pub(super) const HEADS_MAX_AGE: Duration = Duration::from_secs(1);
+
+/// How long a writer waits for a read quorum.
+pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Remembers the newest state that a quorum has confirmed to a writer, in order to detect a rollback.
+pub(super) struct RollbackGuard {
+    state: SeenState,
+    /// When a quorum last returned `state`.
+    confirmed_at: Instant,
+    /// The number of connections that had been opened, and that had been closed, by then.
+    turnover: (u64, u64),
+}
+
+impl RollbackGuard {
+    /// Starts from these heads. Those of an unsettled quorum are ignored, because later reads need not return them.
+    pub(super) fn new(session: &Session, heads: &Heads) -> Self {
+        let heads = if heads.stale.is_none() { &heads.heads[..] } else { &[] };
+        let committed_ms = heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
+        let state = SeenState { vector: combined_vector(heads), committed_ms };
+        Self { state, confirmed_at: Instant::now(), turnover: session.cluster().connection_counts() }
+    }
+
+    /// Adds an acknowledged commit.
+    pub(super) fn advance(&mut self, vector: &VersionVector, committed_ms: u64) {
+        self.state.vector.join(vector);
+        self.state.committed_ms = committed_ms;
+    }
+
+    /// Reads the heads. Fails with `RolledBack` if a quorum no longer has the remembered state.
+    pub(crate) async fn read_heads(&mut self, session: &Session) -> Result<Heads, SessionError> {
+        let mut heads = session.history().read_heads().await?;
+        if heads.lacks(&self.state) && !matches!(heads.stale, None | Some(StaleReason::TooFew { answered: 0, .. })) {
+            // Only a settled quorum can distinguish a lag from a loss, so wait for one here, before the head is
+            // written.
+            heads = writer::read_quorum_heads(session, QUORUM_TIMEOUT).await?;
+        }
+        if heads.stale.is_none() {
+            if heads.lacks(&self.state) {
+                return Err(SessionError::RolledBack { seen_ms: self.state.committed_ms });
+            }
+            self.confirmed_at = Instant::now();
+            self.turnover = session.cluster().connection_counts();
+        }
+        Ok(heads)
+    }
+
+    /// Checks the heads again if connections have changed. A replica cannot be rolled back without losing its
+    /// connection.
+    pub(super) async fn confirm(&mut self, session: &Session) -> Result<(), SessionError> {
+        let (opened, closed) = session.cluster().connection_counts();
+        let (opened_before, closed_before) = self.turnover;
+        // New connections are normal in the first second, while the slower replicas are still being dialled.
+        if closed != closed_before || (opened != opened_before && self.confirmed_at.elapsed() >= HEADS_MAX_AGE) {
+            self.read_heads(session).await?;
+        }
+        Ok(())
+    }
+}

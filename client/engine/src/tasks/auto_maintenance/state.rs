@@ -1,0 +1,196 @@
+//! The state that automatic maintenance keeps on this computer between runs, as part of the agent's journal.
+//!
+//! It records when each step last ran, and the pending warnings that health checks report. The serde names are a
+//! file format. All times are in milliseconds since 1970.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::time_units::DAY_MS;
+use serde::{Deserialize, Serialize};
+
+use super::{CHECKING, PRUNING};
+use crate::computers::LargeLoss;
+use crate::session::ListedSnapshot;
+use crate::tasks::prune::repair_step::REPAIR_STEP;
+
+/// The time between notifying the member and first applying retention to another computer's backups.
+pub(crate) const NOTIFICATION_PERIOD_MS: u64 = 30 * DAY_MS;
+
+/// After this many consecutive days with a failure, the member is asked to intervene.
+const STUCK_DAYS: u32 = 14;
+
+/// Unfinished maintenance that has made no progress for this long is reported as stalled.
+const STALLED_MS: u64 = 3 * DAY_MS;
+
+/// The state of automatic maintenance, which the caller saves between runs.
+///
+/// Losing it causes repeated work but never costs a snapshot, because retention promises are stored in the vault.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MaintenanceState {
+    /// When retention was last applied.
+    #[serde(rename = "thinned_ms")]
+    pub retention_applied_ms: u64,
+    /// The last time that the live files got their daily snapshot, or needed none.
+    pub(crate) live_snapshot_ms: u64,
+    /// When the last prune finished.
+    pub pruned_ms: u64,
+    /// When a sample was last verified successfully.
+    pub sampled_ms: u64,
+    /// This computer's large losses of the last 90 days. A computer that may prune also notes them in the vault.
+    #[serde(rename = "shrunk")]
+    pub(crate) large_losses: Vec<LargeLoss>,
+    /// The time of the last backup that was searched for large losses.
+    pub(crate) compared_ms: u64,
+    /// The snapshot ids of the last run. Older versions stored here the last snapshot of each series under retention.
+    pub(crate) series: Vec<String>,
+    /// The backups of other computers that were searched for large losses.
+    #[serde(rename = "sightings")]
+    pub(crate) first_seen: FirstSeenTimes,
+    #[serde(rename = "adoptions")]
+    pub(crate) pending_retentions: Vec<PendingRetention>,
+    /// Since when space has been short while backups of deleted files use some of it.
+    #[serde(rename = "crowded_ms")]
+    pub(crate) low_space_since_ms: Option<u64>,
+    /// When the member was warned that those backups will be removed early.
+    pub(crate) warned_ms: Option<u64>,
+    /// The time and the vault's stored bytes for each of the last days.
+    pub(crate) sizes: Vec<(u64, u64)>,
+    /// The time of the last run by the nodes' clocks, if this computer's clock was wrong.
+    #[serde(rename = "true_ms")]
+    pub(crate) corrected_time_ms: Option<u64>,
+    /// When the verification of a sample was last attempted.
+    #[serde(rename = "tried_ms")]
+    pub(crate) sample_attempted_ms: u64,
+    /// When a prune was first planned.
+    #[serde(rename = "first_ms")]
+    pub(crate) first_prune_plan_ms: Option<u64>,
+    /// When a prune was last planned, and the stored bytes that the vault needed then.
+    #[serde(rename = "weighed")]
+    pub(crate) last_prune_plan: (u64, u64),
+    /// The last day (since 1970) on which a step failed, and the number of consecutive such days.
+    failed: (u64, u32),
+    /// The seed of a sample that showed damage. The same sample is read again until it passes.
+    #[serde(rename = "damaged")]
+    pub(crate) damaged_sample_seed: Option<u64>,
+    /// While maintenance is unfinished, when it began or last made progress.
+    #[serde(rename = "advanced_ms")]
+    pub(crate) last_progress_ms: Option<u64>,
+}
+
+/// Another computer whose backups this one will apply retention to, although nobody has asked for that there. The
+/// member is notified first, and has 30 days to object.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PendingRetention {
+    /// The other computer's name.
+    pub(crate) name: String,
+    /// Since when retention would have removed some of its backups.
+    pub(crate) found_ms: u64,
+    /// The id of one of its devices.
+    pub(crate) device: String,
+    /// When the member was notified.
+    #[serde(rename = "told_ms")]
+    pub(crate) notified_ms: Option<u64>,
+}
+
+impl PendingRetention {
+    /// Returns the earliest time at which retention begins.
+    #[must_use]
+    pub(crate) fn begins_ms(&self, now_ms: u64) -> u64 {
+        self.notified_ms.unwrap_or(now_ms).saturating_add(NOTIFICATION_PERIOD_MS)
+    }
+}
+
+/// When this computer first saw each backup of the other computers. Unlike snapshot dates, a guest cannot forge these.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FirstSeenTimes {
+    /// When this computer began to record these times.
+    pub(crate) since_ms: Option<u64>,
+    seen_ms: BTreeMap<String, u64>,
+}
+
+impl FirstSeenTimes {
+    /// Returns the map key for a snapshot. It hashes the snapshot's key, which, unlike its id, includes the signer.
+    fn name(listed: &ListedSnapshot) -> String {
+        blake3::hash(&listed.key).to_hex()[..16].into()
+    }
+
+    pub(crate) fn seen_ms(&self, listed: &ListedSnapshot) -> Option<u64> {
+        self.seen_ms.get(&Self::name(listed)).copied()
+    }
+
+    pub(crate) fn add(&mut self, listed: &ListedSnapshot, now_ms: u64) {
+        self.seen_ms.insert(Self::name(listed), now_ms);
+    }
+
+    pub(crate) fn keep_only<'a>(&mut self, snapshots: impl IntoIterator<Item = &'a ListedSnapshot>) {
+        let names = BTreeSet::from_iter(snapshots.into_iter().map(Self::name));
+        self.seen_ms.retain(|name, _| names.contains(name));
+    }
+}
+
+impl MaintenanceState {
+    /// Returns a message if maintenance needs the member's attention.
+    #[must_use]
+    pub fn trouble(&self) -> Option<&'static str> {
+        if self.damaged_sample_seed.is_some() {
+            Some("Some data came back damaged: run 'potluck check --read-data'.")
+        } else if self.corrected_time_ms.is_some() {
+            Some(
+                "This computer's clock differs from the other machines' by more than a day. Until it is set, no old backup is thinned out.",
+            )
+        } else if self.is_stuck() {
+            Some("Thinning or checking has failed for two weeks.")
+        } else {
+            None
+        }
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.failed.1 >= STUCK_DAYS
+    }
+
+    /// Returns the computers for which retention waits for a notification, or for the 30 days after it.
+    #[must_use]
+    pub(crate) fn pending_retentions(&self) -> &[PendingRetention] {
+        &self.pending_retentions
+    }
+
+    /// Records that the member was notified of the pending retentions that were found up to `event_ms`.
+    pub fn record_retention_notification(&mut self, event_ms: u64, now_ms: u64) {
+        for adoption in self.pending_retentions.iter_mut().filter(|it| it.found_ms <= event_ms) {
+            adoption.notified_ms.get_or_insert(now_ms);
+        }
+    }
+
+    /// Records the start of a run. Save the state at once, so that a run that is killed counts as unfinished.
+    pub fn begin(&mut self, now_ms: u64) {
+        self.last_progress_ms.get_or_insert(now_ms);
+    }
+
+    /// Records progress in the named step, which counts even if the run is killed later.
+    pub fn record_progress(&mut self, step: &str, now_ms: u64) {
+        if [REPAIR_STEP, CHECKING, PRUNING].contains(&step) {
+            self.last_progress_ms = self.last_progress_ms.map(|_| now_ms);
+        }
+    }
+
+    /// Returns for how many milliseconds maintenance has made no progress, if that counts as stalled.
+    pub(crate) fn stalled_ms(&self, now_ms: u64) -> Option<u64> {
+        Some(now_ms.saturating_sub(self.last_progress_ms?)).filter(|ms| *ms >= STALLED_MS)
+    }
+
+    /// Records that the member was warned that backups of deleted files will be removed early.
+    pub fn record_space_warning(&mut self, now_ms: u64) {
+        self.warned_ms = self.low_space_since_ms.and(self.warned_ms.or(Some(now_ms)));
+    }
+
+    /// Records whether all steps of a run succeeded.
+    pub fn record_result(&mut self, succeeded: bool, now_ms: u64) {
+        let day = now_ms / DAY_MS;
+        let (last, days) = self.failed;
+        self.failed = if succeeded { (0, 0) } else { (day, days.saturating_add((day != last).into())) };
+    }
+}

@@ -1,0 +1,36 @@
+//! The first step of automatic maintenance: after the nodes or a sample have reported lost data, repairs older
+//! snapshots by pointing them to other stored copies of the same chunks.
+
+use super::{AutoMaintenance, MaintenanceState};
+use crate::session::TreeRepairReport;
+use crate::tasks::TaskError;
+use crate::tasks::prune::repair_step;
+
+impl AutoMaintenance<'_> {
+    /// Runs the repair. Returns `None` if there is no sign of a loss, or if this key may not change snapshots.
+    pub(crate) async fn repair_trees(
+        &self,
+        saved_state: &MaintenanceState,
+    ) -> Result<Option<TreeRepairReport>, TaskError> {
+        let session = self.session;
+        if session.may_remove().is_err() {
+            return Ok(None);
+        }
+        if saved_state.damaged_sample_seed.is_none()
+            && !session.cluster().auditor().has_lost_data(session.vault_id()).await
+        {
+            return Ok(None);
+        }
+        let mut writer = session.writer().await?;
+        Ok(Some(repair_step::repair_trees(&mut writer, self.observer).await?))
+    }
+
+    /// Describes the repair for the log, or returns `None` if nothing was lost.
+    pub(crate) fn describe_repair(&self, repaired: &TreeRepairReport) -> Option<String> {
+        let mut text = repair_step::describe_repair(repaired)?;
+        if self.retention.is_none() && repaired.damaged.is_empty() {
+            text += " Run 'potluck prune', so that the machines stop missing it.";
+        }
+        Some(text)
+    }
+}

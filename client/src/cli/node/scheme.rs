@@ -1,0 +1,78 @@
+//! `potluck node scheme`, and the preview that other commands print before they change the cluster.
+
+use std::io::{self, IsTerminal};
+
+use anyhow::ensure;
+use clap::Args;
+use potluck_node::admin::ClusterDecision;
+use potluck_node::admin::client::AdminClient;
+use potluck_node::admin::preview::cluster_model;
+use potluck_node::config::Switch;
+use potluck_proto::capacity::cluster::{CapacityModel, ClusterChange};
+use potluck_proto::member::MemberTable;
+use potluck_proto::stripe::Scheme;
+
+use super::{DataDirArgs, EXIT_OK};
+
+/// Options of `scheme`.
+#[derive(Debug, Args)]
+pub(crate) struct SchemeArgs {
+    #[command(flatten)]
+    own: DataDirArgs,
+    /// The scheme for all members' new data. Default: only list the choices, each with its price
+    #[arg(value_name = "K+M")]
+    scheme: Option<Scheme>,
+}
+
+/// Asks a yes-or-no question on the terminal. The default is no.
+pub(super) fn confirm_on_terminal(question: &str) -> bool {
+    eprint!("{question} [y/N] ");
+    io::stdin().lines().next().is_some_and(|line| line.is_ok_and(|line| line.parse() == Ok(Switch::On)))
+}
+
+/// Prints what a change would do. If the preview fails, this only warns.
+pub(super) async fn print_preview(operator: &AdminClient, title: &str, change: ClusterChange) {
+    match cluster_model(operator).await {
+        Ok((_, club)) => eprintln!("{title}:\n{}", club.preview(&[change])),
+        Err(why) => eprintln!("warning: the consequences cannot be shown: {why:#}"),
+    }
+}
+
+pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
+    let operator = super::connect(&args.own.data)?;
+    let (table, club) = cluster_model(&operator).await?;
+    let Some(scheme) = args.scheme else {
+        operator.close().await;
+        return list(&table, &club);
+    };
+
+    club.check_choice(&table, scheme).map_err(|why| anyhow::anyhow!("nothing was changed: {why}"))?;
+    let consequences = club.preview(&[ClusterChange::Choose(scheme)]);
+    eprintln!("With {scheme}:\n{consequences}");
+    let needs_confirmation = consequences.is_harmful() && io::stdin().is_terminal() && io::stderr().is_terminal();
+    ensure!(!needs_confirmation || confirm_on_terminal("Go on?"), "nothing was changed");
+
+    operator.admin(ClusterDecision::Choose(scheme).to_call()).await?;
+    operator.close().await;
+    say!("The club's scheme is {scheme}. It stays until you choose again, or a machine joins or goes.");
+    Ok(EXIT_OK)
+}
+
+/// Prints the current scheme, and a preview of each one that the cluster can choose.
+fn list(table: &MemberTable, club: &CapacityModel) -> anyhow::Result<u8> {
+    say!("The club's scheme is {}.", club.scheme());
+    if let Err(why) = club.check_choice(table, club.scheme()) {
+        say!("It follows the machines, as {why}.");
+        return Ok(EXIT_OK);
+    }
+    if club.signed_scheme() != club.scheme() {
+        say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
+    }
+    for scheme in club.choices() {
+        say!("\nWith 'potluck node scheme {scheme}':\n{}", club.preview(&[ClusterChange::Choose(scheme)]));
+    }
+    if let Some(disks) = club.disks_for_more_parity() {
+        say!("\n{disks}");
+    }
+    Ok(EXIT_OK)
+}

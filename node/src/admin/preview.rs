@@ -1,0 +1,124 @@
+//! Collects all members' status through the running node, and previews how a change would affect the cluster's
+//! capacity and redundancy. Nothing here changes the cluster.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use potluck_proto::capacity::cluster::{CapacityModel, ChangePreview, ClusterChange};
+use potluck_proto::human::format_size;
+use potluck_proto::id::NodeId;
+use potluck_proto::member::MemberTable;
+use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::{StatusReply, admin};
+use serde::{Deserialize, Serialize};
+
+use super::client::AdminClient;
+use super::error::AdminError;
+use super::request::as_text;
+use crate::identity;
+use crate::parts::system_clock;
+
+/// How many members are queried concurrently.
+const MAX_CONCURRENT_QUERIES: usize = 32;
+
+/// The status of each member that has answered.
+pub type StatusReplies = BTreeMap<NodeId, StatusReply>;
+
+/// The predicted effect of adding a typical node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct JoinForecast {
+    /// The capacity that is assumed for the node, in bytes.
+    pub capacity: u64,
+    /// The effect on the cluster.
+    pub consequences: ChangePreview,
+    /// A line of advice on what a different disk size would change.
+    hint: Option<String>,
+}
+
+impl fmt::Display for JoinForecast {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "If the new machine gives {}:\n{}", format_size(self.capacity), self.consequences)?;
+        self.hint.iter().try_for_each(|hint| write!(out, "\n{hint}"))
+    }
+}
+
+/// A scheme that the cluster can choose.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SchemeChoice {
+    /// The scheme.
+    #[serde(with = "as_text")]
+    pub scheme: Scheme,
+    /// The effect of choosing it.
+    pub consequences: ChangePreview,
+}
+
+/// Returns the member table, and the status of each member that answers.
+pub async fn collect_statuses(operator: &AdminClient) -> Result<(MemberTable, StatusReplies), AdminError> {
+    let table = operator.members().await?;
+    let queries = stream::iter(table.members()).map(|record| report(operator, record.node()));
+    let replies: Vec<_> = queries.buffer_unordered(MAX_CONCURRENT_QUERIES).try_collect().await?;
+    Ok((table, replies.into_iter().flatten().collect()))
+}
+
+async fn report(operator: &AdminClient, node: NodeId) -> Result<Option<(NodeId, StatusReply)>, AdminError> {
+    if node == NodeId::from(operator.peer.key) {
+        return Ok(Some((node, operator.status().await?)));
+    }
+    let reply = operator.admin(admin::Kind::Report(admin::State { node: node.0.to_vec().into() })).await;
+    let reply = reply.map_err(|error| AdminError::NoReports(error.into()))?;
+    Ok(reply.report.map(|status| (node, status)))
+}
+
+/// Returns the member table, and a model of the cluster for previews.
+pub async fn cluster_model(operator: &AdminClient) -> Result<(MemberTable, CapacityModel), AdminError> {
+    let (table, replies) = collect_statuses(operator).await?;
+    let reports = replies.iter().map(|(node, report)| (*node, report));
+    // If the file is unreadable, no node counts as vetted by its age. The running node does the same.
+    let aged = identity::read_arrivals(&operator.data).unwrap_or_default().aged_at(system_clock()());
+    let cluster = CapacityModel::of(&table, &aged).with_status_replies(&table, reports);
+    Ok((table, cluster))
+}
+
+/// Previews a change of this node's capacity, or its departure if `capacity` is 0.
+pub(crate) async fn preview_capacity(operator: &AdminClient, capacity: u64) -> Result<ChangePreview, AdminError> {
+    let node = NodeId::from(operator.peer.key);
+    let (table, cluster) = cluster_model(operator).await?;
+    let limit = table.record(&node).map(|record| record.cert.capacity_limit()).filter(|limit| *limit > 0);
+    Ok(cluster.preview(&[match capacity.min(limit.unwrap_or(u64::MAX)) {
+        0 => ClusterChange::Leave(node),
+        capacity => ClusterChange::Resize { node, capacity },
+    }]))
+}
+
+/// Previews the arrival of a typical node that belongs to the member `name`, optionally replacing another node.
+pub async fn preview_join(
+    operator: &AdminClient,
+    name: &str,
+    replaced: Option<NodeId>,
+) -> Result<JoinForecast, AdminError> {
+    let (table, cluster) = cluster_model(operator).await?;
+    let zone = match name {
+        "" => replaced.and_then(|node| table.record(&node)).map_or("your friend", |record| record.cert.zone()),
+        name => table.admin_records().zone_of(name),
+    };
+    let capacity = cluster.usual_capacity();
+    let join = ClusterChange::Join { zone: zone.into(), capacity };
+    let consequences = cluster.preview(&Vec::from_iter([join].into_iter().chain(replaced.map(ClusterChange::Retire))));
+    let hint = match consequences.losses_before {
+        0 => Some("  Each byte needs a copy on that machine, so a smaller disk leaves you both less room.".into()),
+        before if before == consequences.losses => cluster.disks_for_more_parity().map(|disks| disks.to_string()),
+        _ => None,
+    };
+    Ok(JoinForecast { capacity, consequences, hint })
+}
+
+/// Returns the schemes that the cluster can choose, the current one first.
+pub(crate) async fn scheme_choices(operator: &AdminClient) -> Result<Vec<SchemeChoice>, AdminError> {
+    let (table, cluster) = cluster_model(operator).await?;
+    cluster.check_choice(&table, cluster.scheme()).map_err(|why| AdminError::NoSchemeChoice(why.to_string()))?;
+    let mut schemes = cluster.choices();
+    schemes.sort_by_key(|scheme| *scheme != cluster.scheme());
+    let choice = |scheme| SchemeChoice { scheme, consequences: cluster.preview(&[ClusterChange::Choose(scheme)]) };
+    Ok(schemes.into_iter().map(choice).collect())
+}

@@ -1,0 +1,509 @@
+//! Scores peers by this node's own observations: whether they prove their shards, and how often they are up.
+//!
+//! A few hours of absence cost nothing, but a failed proof costs a lot. An excluded peer gets no shards from this node,
+//! and no copy is dropped in favour of its own, though its shards are still read. It is audited more often, and
+//! recovers by passing. Other nodes' opinions do not count. FORMAT.md has the file's layout.
+//!
+//! Audits feed a beta reputation with forgetting (Jøsang and Ismail, 2002).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use potluck_proto::capacity::shares::INITIAL_CREDIT;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
+use tokio::time::Instant;
+
+/// Each audit multiplies the weight of earlier ones by this, so about the last twenty decide.
+const AUDIT_DECAY: f64 = 0.95;
+
+/// Fraction of audits that may fail before a peer is suspect, and before it is excluded.
+const SUSPECT_FROM: f64 = 0.1;
+const EXCLUDED_FROM: f64 = 0.4;
+
+/// Weight of an unanswered challenge. It is less than a failure, since a slow disk or link may be the cause.
+const UNANSWERED_WEIGHT: f64 = 0.25;
+
+/// At most one unanswered challenge counts in this time, so a disk that hangs for an hour does no harm.
+const UNANSWERED_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Minimum weighted failures for an exclusion: three in a row.
+const MIN_FAILURES: f64 = 2.5;
+
+/// Uptime is recorded in windows of this node's running time, for 30 days.
+const WINDOW: Duration = Duration::from_secs(6 * 3600);
+const WINDOWS: usize = 120;
+/// How far back the uptime history goes.
+pub(crate) const HISTORY_LEN: Duration = WINDOW.saturating_mul(WINDOWS as u32);
+
+/// Windows that must be known before absence counts: a week.
+const MIN_WINDOWS: usize = 28;
+
+/// A floor for the cluster's typical uptime: no scheme makes up for nodes that are up less than this.
+const MIN_USUAL_UPTIME: f64 = 1.0 / 3.0;
+
+/// A peer is suspect once it has lost all its shards this often in 30 days. One broken disk is normal.
+const SUSPECT_LOSSES: usize = 2;
+
+/// The most peers in the file.
+const PEERS_LIMIT: usize = 1 << 20;
+
+/// The file's name in the data folder, and the newest version of its format.
+const FILE: &str = "peers";
+const VERSION: u16 = 3;
+
+/// How far a peer is trusted with shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Trust {
+    /// Fully trusted.
+    Full,
+    /// It gets shards only as a last resort: it has failed audits, lost disks, or is seldom up.
+    Suspect,
+    /// It gets no shards.
+    Excluded,
+}
+
+/// Whether a peer was mostly up in one window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+enum WindowState {
+    Unknown = 0,
+    Away = 1,
+    Up = 2,
+    /// Not a window, but a marker: the peer lost its shards at this point.
+    Lost = 3,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+struct PeerScore {
+    /// The exponentially decayed sums of passed and failed audits.
+    passed: f64,
+    failed: f64,
+    /// The current window's number, its samples, and how many of them found the peer up.
+    window: u64,
+    samples: u32,
+    up_count: u32,
+    history: VecDeque<WindowState>,
+    /// Its current unbroken absence.
+    absence: Absence,
+    /// When it last left a challenge unanswered.
+    evaded: Option<Instant>,
+}
+
+/// How long a node has been away.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Absence {
+    /// The generation of its record throughout the absence. Each start raises it.
+    pub(crate) generation: u64,
+    /// The length, up to the observer's last check.
+    pub(crate) time: Duration,
+}
+
+impl PeerScore {
+    fn audited(&mut self, passed: f64, failed: f64) {
+        self.passed = self.passed * AUDIT_DECAY + passed;
+        self.failed = self.failed * AUDIT_DECAY + failed;
+    }
+
+    /// Adds a sample. If it starts a new window, the previous one goes into the history.
+    fn saw(&mut self, up: bool, window: u64) {
+        if window > self.window && self.samples > 0 {
+            self.history.push_back(if 2 * self.up_count >= self.samples { WindowState::Up } else { WindowState::Away });
+            let missed = (window - self.window - 1).min(WINDOWS as u64);
+            for _ in 0..missed {
+                self.history.push_back(WindowState::Unknown);
+            }
+            self.history.drain(..self.history.len().saturating_sub(WINDOWS));
+            self.samples = 0;
+            self.up_count = 0;
+        }
+        self.window = window;
+        self.samples += 1;
+        self.up_count += u32::from(up);
+    }
+
+    /// Returns the numbers of windows in which the peer was up and absent.
+    fn uptime_windows(&self) -> (usize, usize) {
+        let count = |what: WindowState| self.history.iter().filter(|window| **window == what).count();
+        (count(WindowState::Up), count(WindowState::Away))
+    }
+
+    fn presence(&self) -> f64 {
+        let (up_count, away) = self.uptime_windows();
+        (up_count + 1) as f64 / (up_count + away + 2) as f64
+    }
+
+    fn trust(&self) -> Trust {
+        let audits = self.passed + self.failed;
+        if self.failed >= MIN_FAILURES && self.failed > EXCLUDED_FROM * audits {
+            return Trust::Excluded;
+        }
+        let (up_count, away) = self.uptime_windows();
+        let seldom = up_count + away >= MIN_WINDOWS && 2 * up_count < away;
+        let loses = self.history.iter().filter(|window| **window == WindowState::Lost).count() >= SUSPECT_LOSSES;
+        if seldom || loses || self.failed > SUSPECT_FROM * audits { Trust::Suspect } else { Trust::Full }
+    }
+}
+
+/// The scores of all peers.
+#[derive(Debug, Default)]
+pub struct PeerScores {
+    peers: Mutex<BTreeMap<NodeId, PeerScore>>,
+    /// When the absences were last checked, in milliseconds since 1970.
+    checked_ms: Mutex<Option<u64>>,
+}
+
+impl PeerScores {
+    /// Records whether a peer proved a shard that it claimed.
+    pub fn record_audit(&self, node: NodeId, passed: bool) {
+        self.count(node, f64::from(u8::from(passed)), f64::from(u8::from(!passed)));
+    }
+
+    /// Records that a peer has lost its shards, as its new lineage shows.
+    pub(crate) fn record_loss(&self, node: NodeId) {
+        let mut peers = self.peers.lock();
+        let history = &mut peers.entry(node).or_default().history;
+        history.push_back(WindowState::Lost);
+        history.drain(..history.len().saturating_sub(WINDOWS));
+    }
+
+    /// Records that a peer which is up did not answer a challenge for a shard that it claimed.
+    pub(crate) fn record_unanswered(&self, node: NodeId, now: Instant) {
+        let last = self.peers.lock().entry(node).or_default().evaded;
+        if last.is_none_or(|last| now.saturating_duration_since(last) >= UNANSWERED_INTERVAL) {
+            self.count(node, 0.0, UNANSWERED_WEIGHT);
+            self.peers.lock().entry(node).or_default().evaded = Some(now);
+        }
+    }
+
+    fn count(&self, node: NodeId, passed: f64, failed: f64) {
+        let mut peers = self.peers.lock();
+        let peer = peers.entry(node).or_default();
+        let before = peer.trust();
+        peer.audited(passed, failed);
+        let now = peer.trust();
+        if now != before {
+            tracing::warn!(node = %node.short(), ?before, ?now, "a peer's trust level has changed");
+        }
+    }
+
+    /// Samples which members are up at this running time, and forgets all other nodes.
+    pub(crate) fn sample_uptime(&self, members: impl IntoIterator<Item = (NodeId, bool)>, running_ms: u64) {
+        let window = running_ms / WINDOW.as_millis() as u64;
+        let mut peers = self.peers.lock();
+        let mut before = std::mem::take(&mut *peers);
+        for (node, up) in members {
+            let mut peer = before.remove(&node).unwrap_or_default();
+            peer.saw(up, window);
+            peers.insert(node, peer);
+        }
+    }
+
+    /// Returns how far a peer is trusted.
+    #[must_use]
+    pub(crate) fn trust(&self, node: &NodeId) -> Trust {
+        self.peers.lock().get(node).map_or(Trust::Full, PeerScore::trust)
+    }
+
+    /// Returns the fraction of the time that a peer is up, or a half if little is known.
+    #[must_use]
+    pub(crate) fn uptime(&self, node: &NodeId) -> f64 {
+        self.peers.lock().get(node).map_or(0.5, PeerScore::presence)
+    }
+
+    /// Returns the mean uptime of the cluster's nodes, including this node's `own` if that is measured.
+    pub(crate) fn usual_uptime(&self, own: Option<f64>) -> f64 {
+        let uptime_windows = Vec::from_iter(
+            self.peers.lock().values().map(PeerScore::uptime_windows).filter(|(up_count, _)| *up_count > 0),
+        );
+        let sum: f64 = uptime_windows.iter().map(|(up_count, away)| *up_count as f64 / (up_count + away) as f64).sum();
+        ((sum + own.unwrap_or(1.0)) / (uptime_windows.len() + 1) as f64).max(MIN_USUAL_UPTIME)
+    }
+
+    /// Returns the fraction of its capacity that a peer is credited with: its uptime relative to the `usual` one, times
+    /// the fraction of its audits that it has passed. The scheme's parity covers the downtime that is typical for the
+    /// cluster.
+    ///
+    /// A newcomer gets a week of credit in advance. If it `owes_proof` and is never found to hold a shard, that credit
+    /// ends after a month.
+    pub(crate) fn credited_fraction(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
+        let peers = self.peers.lock();
+        let Some(peer) = peers.get(node) else { return INITIAL_CREDIT };
+        let (up_count, away) = peer.uptime_windows();
+        let audits = peer.passed + peer.failed;
+        let unseen = MIN_WINDOWS.saturating_sub(up_count + away) as f64;
+        let served = (up_count as f64 / usual).min((up_count + away) as f64);
+        let uptime = (served + INITIAL_CREDIT * unseen) / (up_count + away).max(MIN_WINDOWS) as f64;
+        if audits > 0.0 {
+            // One damaged shard at the first audit must not cost everything.
+            uptime * (peer.passed + MIN_FAILURES) / (audits + MIN_FAILURES)
+        } else if owes_proof && peer.history.len() >= WINDOWS {
+            0.0
+        } else {
+            uptime.min(INITIAL_CREDIT)
+        }
+    }
+
+    /// Returns whether a peer had one continuous absence of about this length within the recorded history.
+    pub(crate) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
+        let peers = self.peers.lock();
+        let mut run = Duration::ZERO;
+        peers.get(node).into_iter().flat_map(|peer| &peer.history).any(|window| {
+            run = if *window == WindowState::Away { run + WINDOW } else { Duration::ZERO };
+            run >= time.max(WINDOW)
+        })
+    }
+
+    /// Returns the peers that are not fully trusted.
+    #[must_use]
+    pub(crate) fn distrusted(&self) -> BTreeMap<NodeId, Trust> {
+        let peers = self.peers.lock();
+        let trusts = peers.iter().map(|(node, peer)| (*node, peer.trust()));
+        trusts.filter(|(_, trust)| *trust != Trust::Full).collect()
+    }
+
+    /// Returns the peers that are distrusted for failed audits. Further audits may clear them.
+    #[must_use]
+    pub(crate) fn failing(&self) -> BTreeSet<NodeId> {
+        let peers = self.peers.lock();
+        let failing = peers.iter().filter(|(_, peer)| peer.failed > SUSPECT_FROM * (peer.passed + peer.failed));
+        failing.map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the peers that get no shards and whose claims do not count.
+    #[must_use]
+    pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
+        self.distrusted().into_iter().filter(|(_, trust)| *trust == Trust::Excluded).map(|(node, _)| node).collect()
+    }
+
+    /// Returns the absences last given to `set_absences`.
+    #[must_use]
+    pub(crate) fn absences(&self) -> BTreeMap<NodeId, Absence> {
+        let peers = self.peers.lock();
+        let away = peers.iter().filter(|(_, peer)| !peer.absence.time.is_zero());
+        away.map(|(node, peer)| (*node, peer.absence)).collect()
+    }
+
+    /// Returns when a peer with this record generation went down, or `now` if this node has not noticed.
+    #[must_use]
+    pub(crate) fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
+        let absence = self.peers.lock().get(node).map(|peer| peer.absence);
+        let absence = absence.filter(|absence| Some(absence.generation) == generation);
+        absence.and_then(|absence| now.checked_sub(absence.time)).unwrap_or(now)
+    }
+
+    /// Stores the absences, so that they survive a restart.
+    pub(crate) fn set_absences(&self, away: &BTreeMap<NodeId, Absence>) {
+        for (node, peer) in self.peers.lock().iter_mut() {
+            peer.absence = away.get(node).copied().unwrap_or_default();
+        }
+    }
+
+    /// Returns when the absences were last checked, if that is known.
+    pub(crate) fn checked_ms(&self) -> Option<u64> {
+        *self.checked_ms.lock()
+    }
+
+    pub(crate) fn set_checked_ms(&self, checked_ms: Option<u64>) {
+        *self.checked_ms.lock() = checked_ms;
+    }
+
+    /// Reads the scores saved in `folder`. They start empty if the file is missing or damaged.
+    pub(crate) fn read(folder: &Path) -> io::Result<Self> {
+        let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
+        let read = decode(&bytes);
+        let warn =
+            |error: &DecodeError| tracing::warn!(%error, "the peers' scores are damaged: all peers are trusted again");
+        Ok(read.inspect_err(warn).unwrap_or_default())
+    }
+
+    /// Saves the scores. They are durable on return.
+    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
+        let mut encoder = Encoder::new();
+        {
+            let peers = self.peers.lock();
+            encoder.u16(VERSION).varint(peers.len() as u64);
+            for (node, peer) in &*peers {
+                let history: Vec<u8> = peer.history.iter().map(|window| *window as u8).collect();
+                encoder.raw(node.as_bytes()).u32(thousandths(peer.passed)).u32(thousandths(peer.failed));
+                encoder.u64(peer.window).u32(peer.samples).u32(peer.up_count).bytes(&history);
+                encoder.u64(peer.absence.generation).u64(peer.absence.time.as_secs());
+            }
+        }
+        encoder.u64(self.checked_ms().unwrap_or(0));
+        durable::replace(&folder.join(FILE), encoder.as_slice())
+    }
+}
+
+/// Encodes a sum of audits. It fits, because such sums stay below 1 / (1 - `AUDIT_DECAY`).
+fn thousandths(sum: f64) -> u32 {
+    (sum * 1000.0).round() as u32
+}
+
+fn decode(bytes: &[u8]) -> Result<PeerScores, DecodeError> {
+    let mut decoder = Decoder::new(bytes);
+    let version = decoder.version("peers", VERSION)?;
+    let mut peers = BTreeMap::new();
+    for _ in 0..decoder.count("peers", PEERS_LIMIT)? {
+        let node = decoder.id("node")?;
+        let passed = decoder.u32("passed")?;
+        let failed = decoder.u32("failed")?;
+        let window = decoder.u64("window")?;
+        let samples = decoder.u32("looks")?;
+        let up_count = decoder.u32("there")?;
+        let history = decoder.bytes("past windows", WINDOWS)?.iter().map(|window| match window {
+            1 => WindowState::Away,
+            2 => WindowState::Up,
+            3 => WindowState::Lost,
+            _ => WindowState::Unknown,
+        });
+        let history = history.collect();
+        let absence =
+            Absence { generation: decoder.u64("generation")?, time: Duration::from_secs(decoder.u64("absence")?) };
+        let passed = f64::from(passed) / 1000.0;
+        let failed = f64::from(failed) / 1000.0;
+        peers.insert(node, PeerScore { passed, failed, window, samples, up_count, history, absence, evaded: None });
+    }
+    let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
+    decoder.finish()?;
+    Ok(PeerScores { peers: Mutex::new(peers), checked_ms: Mutex::new(Some(checked_ms).filter(|ms| *ms > 0)) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+
+    #[test]
+    fn credit_depends_on_uptime_and_audits() {
+        let scores = PeerScores::default();
+        let [good, sleepy, failing, empty] = [1, 2, 3, 4].map(|id| NodeId([id; 32]));
+        assert_eq!(scores.credited_fraction(&good, true, 1.0), INITIAL_CREDIT);
+        for window in 0..=WINDOWS as u64 {
+            let up = [(good, true), (sleepy, window % 4 == 0), (failing, true), (empty, true)];
+            scores.sample_uptime(up, window * WINDOW.as_millis() as u64);
+            [good, sleepy, failing].into_iter().for_each(|node| scores.record_audit(node, node != failing));
+        }
+        assert_eq!(
+            [good, sleepy, failing, empty].map(|node| (scores.credited_fraction(&node, true, 1.0) * 100.0).round()),
+            [100.0, 25.0, 11.0, 0.0]
+        );
+        assert_eq!(scores.credited_fraction(&empty, false, 1.0), INITIAL_CREDIT);
+    }
+
+    #[test]
+    fn typical_downtime_costs_nothing() {
+        let scores = PeerScores::default();
+        let laptops = [1, 2, 3].map(|id| NodeId([id; 32]));
+        for window in 0..=WINDOWS as u64 {
+            scores.sample_uptime(laptops.map(|node| (node, window % 5 < 2)), window * WINDOW.as_millis() as u64);
+            scores.record_audit(laptops[0], true);
+        }
+        assert!(scores.credited_fraction(&laptops[0], true, scores.usual_uptime(Some(0.4))) > 0.99);
+    }
+
+    const PEER: NodeId = NodeId([7; 32]);
+
+    fn audits(scores: &PeerScores, passed: bool, count: usize) -> Trust {
+        (0..count).for_each(|_| scores.record_audit(PEER, passed));
+        scores.trust(&PEER)
+    }
+
+    /// Samples hourly for `count` days. `up_count` says whether the peer is up in an hour.
+    fn days(scores: &PeerScores, from: u64, count: u64, up_count: impl Fn(u64) -> bool) -> Trust {
+        for hour in 24 * from..24 * (from + count) {
+            scores.sample_uptime([(PEER, up_count(hour))], hour * 3_600_000);
+        }
+        scores.trust(&PEER)
+    }
+
+    #[test]
+    fn failed_audits_exclude_a_peer_and_passed_ones_clear_it() {
+        let scores = PeerScores::default();
+        assert_eq!(audits(&scores, true, 50), Trust::Full);
+        assert_eq!(audits(&scores, false, 1), Trust::Full, "a bad sector is nobody's fault");
+        assert_eq!(audits(&scores, false, 2), Trust::Suspect);
+        assert_eq!(audits(&scores, false, 10), Trust::Excluded);
+        assert_eq!(scores.distrusted(), BTreeMap::from([(PEER, Trust::Excluded)]));
+        assert_eq!(audits(&scores, true, 10), Trust::Suspect);
+        assert_eq!(audits(&scores, true, 50), Trust::Full);
+        // A peer that has never proved anything is excluded quickly.
+        let scores = PeerScores::default();
+        assert_eq!(audits(&scores, false, 2), Trust::Suspect);
+        assert_eq!(audits(&scores, false, 1), Trust::Excluded);
+    }
+
+    #[test]
+    fn a_peer_that_never_answers_challenges_is_excluded() {
+        let scores = PeerScores::default();
+        let begin = Instant::now();
+        let evade = |minutes: Range<u64>| {
+            minutes.for_each(|minute| scores.record_unanswered(PEER, begin + Duration::from_secs(60 * minute)));
+            scores.trust(&PEER)
+        };
+        assert_eq!(audits(&scores, true, 50), Trust::Full);
+        assert_eq!(evade(0..60), Trust::Full, "a disk that hangs");
+        assert_eq!(evade(60..600), Trust::Excluded);
+        assert_eq!(scores.excluded(), BTreeSet::from([PEER]));
+    }
+
+    #[test]
+    fn nights_and_holidays_cost_no_trust_but_low_uptime_does() {
+        let scores = PeerScores::default();
+        assert_eq!(days(&scores, 0, 30, |hour| hour % 24 < 12), Trust::Full, "off at night");
+        assert!((scores.uptime(&PEER) - 0.5).abs() < 0.01);
+        assert_eq!(days(&scores, 30, 30, |_| true), Trust::Full);
+        assert_eq!(days(&scores, 60, 14, |_| false), Trust::Full, "two weeks away of thirty days");
+        assert_eq!(days(&scores, 74, 10, |_| false), Trust::Suspect);
+        assert_eq!(days(&scores, 84, 30, |_| true), Trust::Full);
+        let new = PeerScores::default();
+        assert_eq!(days(&new, 0, 6, |_| false), Trust::Full, "not known for a week");
+        // Unobserved time does not count, and non-members are forgotten.
+        assert_eq!(days(&new, 400, 1, |_| false), Trust::Full);
+        new.sample_uptime([], 0);
+        assert!(new.peers.lock().is_empty());
+    }
+
+    #[test]
+    fn repeated_disk_losses_cost_trust() {
+        let scores = PeerScores::default();
+        audits(&scores, true, 50);
+        scores.record_loss(PEER);
+        assert_eq!(days(&scores, 0, 5, |_| true), Trust::Full, "a disk broke");
+        scores.record_loss(PEER);
+        assert_eq!(days(&scores, 5, 20, |_| true), Trust::Suspect);
+        assert_eq!(audits(&scores, true, 50), Trust::Suspect, "the next may be on that disk too");
+        assert_eq!(days(&scores, 25, 10, |_| true), Trust::Full);
+    }
+
+    #[test]
+    fn scores_survive_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(PeerScores::read(folder.path()).unwrap().peers.lock().is_empty());
+        let scores = PeerScores::default();
+        audits(&scores, false, 5);
+        days(&scores, 0, 9, |hour| hour % 24 < 3);
+        scores.record_loss(PEER);
+        let away = BTreeMap::from([(PEER, Absence { generation: 3, time: Duration::from_secs(7) })]);
+        scores.set_absences(&away);
+        scores.set_checked_ms(Some(9));
+        scores.write(folder.path()).unwrap();
+        let read = PeerScores::read(folder.path()).unwrap();
+        assert_eq!((read.absences(), read.checked_ms()), (away.clone(), Some(9)));
+        let bytes = std::fs::read(folder.path().join(FILE)).unwrap();
+        let of_version_2 = decode(&[&[2, 0], &bytes[2..bytes.len() - 8]].concat()).unwrap();
+        assert_eq!((of_version_2.absences(), of_version_2.checked_ms()), (away, None));
+        let mut read = read.peers.lock()[&PEER].clone();
+        let written = scores.peers.lock()[&PEER].clone();
+        assert!((read.failed - written.failed).abs() < 1e-3);
+        read.failed = written.failed;
+        assert_eq!(read, written);
+        std::fs::write(folder.path().join(FILE), b"\x01\x00\xff").unwrap();
+        assert!(PeerScores::read(folder.path()).unwrap().peers.lock().is_empty());
+    }
+}

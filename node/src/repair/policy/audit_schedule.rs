@@ -1,0 +1,132 @@
+//! Decides when each shard is audited, and by which of its stripe's other holders.
+//!
+//! A stripe's id gives it a fixed *position* in a repeating cycle. Each round of audits covers the positions that the
+//! clock has passed since the previous round, so the holders agree on the schedule without any messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+
+use crate::throttle::disk_hours;
+
+/// The time in which each shard is due once. With whole days, a node that is off every night would never have some
+/// shards challenged. This length gives each shard four turns, at different hours, in two weeks.
+pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
+
+/// Time between two rounds of audits.
+pub const INTERVAL: Duration = Duration::from_secs(30);
+
+/// The most due shards that a node challenges in a round. That is 4,600 a day, and covers all shards of a node with up
+/// to about 8,000. A peer that has dropped one shard in a thousand fails several audits a day.
+pub(crate) const AUDITS_PER_ROUND: usize = 8;
+/// The most audits that a node makes in one cycle.
+pub(crate) const AUDITS_PER_CYCLE: u64 =
+    AUDITS_PER_ROUND as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / disk_hours::CYCLE_HOURS as u64;
+
+/// Extra challenges per round for peers that have failed some, so that they are soon excluded or cleared.
+pub(crate) const SUSPECT_AUDITS_PER_ROUND: usize = 4;
+
+/// Returns the number of the current cycle.
+pub(crate) fn cycle(now_ms: u64) -> usize {
+    (u128::from(now_ms) / CYCLE.as_millis()) as usize
+}
+
+/// Returns a stripe's position in the cycle.
+pub(crate) fn position_of(stripe: &StripeId) -> u64 {
+    let [a, b, c, d, e, f, g, h, ..] = stripe.0;
+    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+}
+
+/// Returns the positions that fall due between two readings of `disk_hours::working_ms`, as two ranges because the
+/// cycle wraps. After a clock change or a suspend, at most two intervals' worth is due.
+pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
+    let longest = (2 * disk_hours::CYCLE_HOURS * INTERVAL).as_millis() as u64;
+    let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
+    let position = |ms: u64| {
+        let cycle = CYCLE.as_millis();
+        let within = u128::from(ms) % CYCLE.as_millis();
+        // Below 2^64, as `within` is below `cycle`.
+        ((within << 64) / cycle) as u64
+    };
+    let from = position(last_ms);
+    let to = position(now_ms);
+    if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
+}
+
+/// Returns the holder and shard that `me` challenges. Each holder has one challenger, which changes with every cycle.
+pub(crate) fn challenge_target(
+    live: &BTreeMap<NodeId, BTreeSet<usize>>,
+    me: NodeId,
+    cycle: usize,
+) -> Option<(NodeId, usize)> {
+    let own = live.keys().position(|node| *node == me)?;
+    let others = live.len().checked_sub(1).filter(|others| *others > 0)?;
+    let (node, held) = live.iter().nth((own + 1 + cycle % others) % live.len())?;
+    let index = held.iter().nth(cycle / others % held.len().max(1))?;
+    Some((*node, *index))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_position_is_due_once_per_cycle() {
+        let cycle = CYCLE.as_millis() as u64;
+        let mut now = 5 * cycle;
+        let mut next = 0;
+        while now < 6 * cycle {
+            let last = now;
+            now = (now + INTERVAL.as_millis() as u64 + now % 977).min(6 * cycle);
+            for places in due_positions(last, now) {
+                if !places.is_empty() {
+                    assert_eq!(places.start, next);
+                    next = places.end;
+                }
+            }
+        }
+        assert_eq!(next, u64::MAX, "to the end, and from the beginning on");
+        // A turn that comes while a machine is off at night comes by day next time.
+        let hours: BTreeSet<u64> = (0..4).map(|turn| turn * cycle / 3_600_000 % 24).collect();
+        assert_eq!(hours, BTreeSet::from([0, 13, 2, 15]));
+        // Setting the clock by years causes no storm.
+        let storm: u64 = due_positions(cycle, 500 * cycle).iter().map(|places| places.end - places.start).sum();
+        assert!(storm < u64::MAX / 1_000);
+        assert_eq!(
+            due_positions(9 * cycle, 3 * cycle + 5).iter().map(|places| places.end - places.start).sum::<u64>(),
+            0
+        );
+    }
+
+    #[test]
+    fn a_node_that_is_off_ten_hours_a_day_has_each_shard_challenged_within_two_weeks() {
+        const HOUR: u64 = 3600;
+        for (position, sleeps) in
+            (0..CYCLE.as_secs() / HOUR).flat_map(|position| (0..24).map(move |sleeps| (position, sleeps)))
+        {
+            let turns = (0..20).map(|cycle| cycle * CYCLE.as_secs() / HOUR + position);
+            let heard: Vec<u64> = turns.filter(|hour| (hour + 24 - sleeps) % 24 >= 10).collect();
+            assert!(
+                heard[0] <= 14 * 24 && heard.windows(2).all(|two| two[1] - two[0] <= 14 * 24),
+                "{position} {sleeps}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_holder_is_challenged_by_one_other_and_in_time_by_all() {
+        let live: BTreeMap<NodeId, BTreeSet<usize>> =
+            (0..8).map(|number| (NodeId([number; 32]), BTreeSet::from([usize::from(number)]))).collect();
+        let mut pairs = BTreeSet::new();
+        for cycle in 0..7 {
+            let challenged: BTreeSet<NodeId> =
+                live.keys().map(|me| challenge_target(&live, *me, cycle).unwrap()).map(|(node, _)| node).collect();
+            assert_eq!(challenged.len(), 8);
+            pairs.extend(live.keys().map(|me| (*me, challenge_target(&live, *me, cycle).unwrap())));
+        }
+        assert!(pairs.len() == 56 && pairs.iter().all(|(me, (node, _))| me != node));
+        assert_eq!(challenge_target(&live, NodeId([99; 32]), 0), None);
+    }
+}

@@ -1,0 +1,174 @@
+//! A *census* records which node claims which shards of a stripe.
+//!
+//! An assessment fills it in from the peers' answers, and the planner works from it. An answer is only a claim; audits
+//! verify it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use tokio::time::Instant;
+
+use super::plan::StripeFacts;
+use crate::store::{ShardInfo, ShardState, VaultTag};
+use crate::throttle::cost::shard_cost;
+
+/// A set of nodes for each stripe.
+pub(crate) type NodesByStripe = BTreeMap<StripeId, BTreeSet<NodeId>>;
+
+/// Shard indices, by the node that has them.
+type Indices = BTreeMap<NodeId, BTreeSet<usize>>;
+
+/// The result of asking peers about a batch of stripes.
+#[derive(Debug, Default)]
+pub(crate) struct CensusBatch {
+    /// The nodes that were asked first about each stripe.
+    pub(crate) asked: NodesByStripe,
+    /// The census of each of those stripes that this node holds.
+    pub(crate) stripes: BTreeMap<StripeId, Census>,
+    /// The store lineage of this node and of each node asked, or `None` if that node did not answer.
+    pub(crate) lineages: BTreeMap<NodeId, Option<Bytes>>,
+}
+
+impl CensusBatch {
+    pub(super) fn was_asked(&self, node: &NodeId, stripe: &StripeId) -> bool {
+        self.asked.get(stripe).is_some_and(|nodes| nodes.contains(node))
+    }
+
+    /// Returns the stripes that have fewer than `enough` distinct shards, counting only the claims that are `believed`.
+    pub(crate) fn short_of(
+        &self,
+        enough: impl Fn(&StripeId, Scheme) -> usize,
+        believed: impl Fn(&StripeId, NodeId, usize) -> bool,
+    ) -> Vec<StripeId> {
+        let short = self.stripes.iter().filter(|(stripe, census)| {
+            let claims = shards(&census.live).chain(shards(&census.trash));
+            let found = claims.filter(|(node, index)| believed(stripe, *node, *index)).map(|(_, index)| index);
+            found.collect::<BTreeSet<_>>().len() < enough(stripe, census.scheme)
+        });
+        short.map(|(stripe, _)| *stripe).collect()
+    }
+}
+
+/// What the inventory says about a stripe that is not marked complete: has a committed head ever referred to it?
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HeadReference {
+    /// Not yet: this node's inventory lists every acknowledged stripe, and not this one.
+    Pending,
+    /// Not as far as this node's inventory shows, but that may have missed a head.
+    NotSeen,
+    /// Unknown, because this node does not keep the vault's inventory.
+    Unknown,
+}
+
+/// Which node claims which shards of one stripe.
+#[derive(Debug, Clone)]
+pub(crate) struct Census {
+    pub(crate) scheme: Scheme,
+    /// Bytes of each shard.
+    pub(crate) len: u32,
+    pub(crate) vault: VaultTag,
+    /// Whether the vault is scheduled for deletion.
+    pub(crate) is_ending: bool,
+    /// Whether some holder has once confirmed k shards, or lists the stripe in its inventory.
+    pub(crate) complete: bool,
+    pub(crate) head_reference: HeadReference,
+    /// The time until which the writer may still be uploading the other shards.
+    pub(crate) arrives_until: Option<Instant>,
+    pub(crate) live: Indices,
+    pub(crate) trash: Indices,
+    /// Claims of evicted or distrusted nodes. They do not count, but repair may read from them.
+    pub(crate) evicted: Indices,
+    /// Shards that only temporarily absent nodes have, as far as this node remembers.
+    pub(crate) absent: Indices,
+    /// Nodes that consider themselves homes of the stripe.
+    pub(crate) homes: BTreeSet<NodeId>,
+}
+
+impl Census {
+    /// Starts a census with this node's own shards. Returns `None` if there are none.
+    pub(crate) fn new(me: NodeId, held: &[ShardInfo], is_ending: bool) -> Option<Self> {
+        let &ShardInfo { scheme, len, vault, .. } = held.first()?;
+        let mut census = Self {
+            scheme,
+            len,
+            vault,
+            is_ending,
+            complete: held.iter().any(|shard| shard.complete),
+            head_reference: HeadReference::Unknown,
+            arrives_until: None,
+            live: Indices::new(),
+            trash: Indices::new(),
+            evicted: Indices::new(),
+            absent: Indices::new(),
+            homes: BTreeSet::new(),
+        };
+        for shard in held {
+            let claims = if shard.state == ShardState::Live { &mut census.live } else { &mut census.trash };
+            claims.entry(me).or_default().insert(shard.index);
+        }
+        Some(census)
+    }
+
+    /// Adds a peer's answer. Ignores indices that the scheme does not have.
+    pub(crate) fn add(&mut self, node: NodeId, live: &[u32], trash: &[u32]) {
+        for (claims, indices) in [(&mut self.live, live), (&mut self.trash, trash)] {
+            for index in indices.iter().map(|index| *index as usize).filter(|index| *index < self.scheme.n()) {
+                claims.entry(node).or_default().insert(index);
+            }
+        }
+    }
+
+    /// Stops counting anything that `node` claims.
+    pub(crate) fn ignore_node(&mut self, node: NodeId) {
+        self.homes.remove(&node);
+        for index in [self.live.remove(&node), self.trash.remove(&node)].into_iter().flatten().flatten() {
+            self.evicted.entry(node).or_default().insert(index);
+        }
+    }
+
+    /// Stops counting one shard that `node` claims.
+    pub(crate) fn ignore_claim(&mut self, node: NodeId, index: usize) {
+        for held in [&mut self.live, &mut self.trash] {
+            let Some(indices) = held.get_mut(&node) else { continue };
+            if indices.remove(&index) {
+                self.evicted.entry(node).or_default().insert(index);
+            }
+            if indices.is_empty() {
+                held.remove(&node);
+            }
+        }
+    }
+
+    /// Returns whether a node claims a shard, live or in its trash.
+    pub(crate) fn claims(&self, node: &NodeId, index: usize) -> bool {
+        has(&self.live, node, index) || has(&self.trash, node, index)
+    }
+
+    /// Returns the planner's input, without fallback nodes.
+    pub(super) fn facts<'a>(&'a self, preference_list: &'a [NodeId], up: &'a BTreeSet<NodeId>) -> StripeFacts<'a> {
+        let &Self { scheme, complete, ref live, ref absent, ref trash, ref evicted, .. } = self;
+        StripeFacts { scheme, preference_list, fallbacks: &[], up, live, absent, trash, evicted, complete }
+    }
+}
+
+/// Returns whether `node` has the shard with this index.
+pub(crate) fn has(held: &Indices, node: &NodeId, index: usize) -> bool {
+    held.get(node).is_some_and(|indices| indices.contains(&index))
+}
+
+/// Iterates over all shards, each as its node and index.
+pub(crate) fn shards(held: &Indices) -> impl Iterator<Item = (NodeId, usize)> {
+    held.iter().flat_map(|(node, indices)| indices.iter().map(|index| (*node, *index)))
+}
+
+/// Iterates over the indices of the shards that are not in the trash.
+pub(crate) fn live_indices(held: &[ShardInfo]) -> impl Iterator<Item = usize> {
+    held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
+}
+
+/// Returns the budget cost of repairing a stripe: k shards are fetched, and one is placed for each of the `steps`.
+pub(crate) fn repair_cost(census: &Census, steps: usize) -> u64 {
+    (shard_cost(census.len as usize) * (census.scheme.k() + steps)) as u64
+}

@@ -1,0 +1,81 @@
+//! The inputs of repair's decisions besides the stripes themselves: the membership view, peer scores, settings and
+//! time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use tokio::time::Instant;
+
+use super::refusals::{Refusals, RefusingNodes};
+use crate::config::Config;
+use crate::membership::View;
+use crate::membership::scores::PeerScores;
+
+/// The cluster as one node sees it at one moment.
+pub(crate) struct RepairContext<'a> {
+    /// The members, and which of them are up.
+    pub(crate) view: Arc<View>,
+    /// How far each peer is trusted.
+    pub(crate) scores: &'a PeerScores,
+    /// The peers that refused shards lately.
+    pub(crate) refusals: &'a Refusals,
+    /// The operator's settings.
+    pub(crate) config: &'a Config,
+    /// Whether this node is leaving the cluster.
+    pub(crate) leaving: bool,
+    /// Time since this node started.
+    pub(crate) uptime: Duration,
+    /// The current time.
+    pub(crate) now: Instant,
+}
+
+impl RepairContext<'_> {
+    /// Returns the stripe's preference list: all nodes of the ring in its order.
+    pub(crate) fn preference_list(&self, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
+        self.view.ring.stripe_preference_list(stripe, scheme).iter().collect()
+    }
+
+    /// Returns whether `node` has free space and is not among those `refusing`.
+    pub(crate) fn accepts(&self, node: &NodeId, refusing: &RefusingNodes) -> bool {
+        self.view.table.takes_shards(node) && !refusing.has(node)
+    }
+
+    /// Returns the nodes that a put would choose now, and the full ones that it would skip.
+    pub(crate) fn likely_holders(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
+        self.first_preferred(stripe, scheme, scheme.n(), |_| true)
+    }
+
+    /// Returns the likely holders, as many nodes again that may once have been fallbacks for them, and the nodes that
+    /// are leaving.
+    pub(crate) fn nearby(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
+        let mut nodes = self.first_preferred(stripe, scheme, 2 * scheme.n(), |_| true);
+        nodes.extend(self.view.off_ring());
+        nodes
+    }
+
+    /// Returns the nodes that are up, in the stripe's order of preference, until `count` of them have free space and
+    /// are `trusted`.
+    pub(crate) fn first_preferred(
+        &self,
+        stripe: &StripeId,
+        scheme: Scheme,
+        mut count: usize,
+        trusted: impl Fn(&NodeId) -> bool,
+    ) -> BTreeSet<NodeId> {
+        let is_wanted = |node: &NodeId| {
+            let is_wanted = count > 0;
+            count -= usize::from(is_wanted && self.view.table.takes_shards(node) && trusted(node));
+            is_wanted
+        };
+        self.view
+            .ring
+            .stripe_preference_list(stripe, scheme)
+            .among(self.view.present())
+            .iter()
+            .take_while(is_wanted)
+            .collect()
+    }
+}

@@ -1,0 +1,487 @@
+//! Evaluates the peers' answers about a batch of stripes: what condition each is in, and when this node repairs it.
+//!
+//! Each stripe gets a plan. One that lacks shards gets a `Shortage`, which tracks its grace period until it is queued.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::placement::ring::PresentNodes;
+use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::shortfall::Reason;
+use tokio::time::Instant;
+
+use super::RepairLedger;
+use crate::membership::scores::Trust;
+use crate::repair::policy::agenda::AssessmentCause;
+use crate::repair::policy::census::{Census, CensusBatch, HeadReference, has, repair_cost, shards};
+use crate::repair::policy::context::RepairContext;
+use crate::repair::policy::grace::{GraceInputs, Urgency};
+use crate::repair::policy::locations::StripeSummary;
+use crate::repair::policy::moves::AssessedBatch;
+use crate::repair::policy::plan::{RepairObstacle, RepairPlan, StripeCondition, StripeFacts, holders, plan};
+use crate::repair::policy::reason::{Deficit, ShortageFacts, reason};
+use crate::repair::policy::{grace, refusals, sharing};
+
+/// What is remembered of a stripe that lacks shards.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Shortage {
+    /// When the stripe was first found to lack shards.
+    since: Instant,
+    /// When the grace period ended. The turns of later leaders count from there.
+    ready: Option<Instant>,
+    pub(super) summary: StripeSummary,
+    /// Whether this node had a shard outside its trash.
+    pub(super) was_live_here: bool,
+    /// When the stripe was last assessed.
+    pub(super) asked: Instant,
+    /// The first pass after this time assesses the stripe again.
+    pub(super) recheck: Instant,
+    /// Bytes that its repair will move, if this node is the first leader.
+    pub(super) bytes: u64,
+    /// Why it still lacks shards, if this node is the first leader.
+    pub(super) deficit: Option<Deficit>,
+    /// The number of consecutive repairs that failed.
+    failures: u32,
+    /// The end of the pause after the last failure.
+    pub(super) retry: Option<Instant>,
+}
+
+impl Shortage {
+    /// Returns whether the grace period is over, and no failure has paused the repair.
+    pub(super) fn is_due(&self) -> bool {
+        self.ready.is_some() && self.retry.is_none()
+    }
+
+    /// Returns whether the repair has been due for longer than the time between two passes.
+    pub(super) fn stays_due(&self, context: &RepairContext<'_>) -> bool {
+        self.is_due() && self.ready.is_some_and(|ready| context.now - ready > context.config.survey_interval)
+    }
+
+    /// Returns whether the stripe is at risk, or its repair is stuck for lack of nodes.
+    pub(super) fn needs_arrivals(&self) -> bool {
+        matches!(self.summary.condition, StripeCondition::AtRisk | StripeCondition::Unreadable)
+            || self.deficit.is_some_and(|lack| matches!(lack.reason, Reason::CutOff | Reason::TooFewNodes))
+    }
+}
+
+/// How a repair ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RepairOutcome {
+    /// Every step was done.
+    Whole,
+    /// Some steps failed. The stripe is tried again after a pause.
+    Partly,
+    /// The rebuilt shards do not match the header.
+    Malformed,
+}
+
+/// The facts that all stripes of one assessment share.
+struct Assessment<'a> {
+    context: &'a RepairContext<'a>,
+    cause: AssessmentCause,
+    answers: &'a CensusBatch,
+    answered: BTreeSet<NodeId>,
+    unanswered: BTreeSet<NodeId>,
+    /// The nodes that are up, are not excluded, and have not failed to answer.
+    up: BTreeSet<NodeId>,
+    present: PresentNodes,
+    /// The peers that are not fully trusted.
+    doubted: BTreeMap<NodeId, Trust>,
+    /// See `grace::is_any_unresponsive`.
+    is_any_silent: bool,
+    is_any_away: bool,
+    has_majority: bool,
+}
+
+impl<'a> Assessment<'a> {
+    fn new(context: &'a RepairContext<'a>, cause: AssessmentCause, answers: &'a CensusBatch) -> Self {
+        let view = &context.view;
+        let lineages = &answers.lineages;
+        let (answered, unanswered) = lineages.keys().partition(|node| lineages[node].is_some());
+        let heard = &view.up.keys().copied().collect::<BTreeSet<_>>() - &unanswered;
+        let up = &heard - &context.scores.excluded();
+        let members = || view.table.members().map(|record| record.node());
+        Self {
+            present: view.ring.present(|node| up.contains(node)),
+            doubted: context.scores.distrusted(),
+            is_any_silent: grace::is_any_unresponsive(members(), view.up.keys().copied(), &heard, context.uptime),
+            is_any_away: members().any(|node| !view.is_up(&node)),
+            has_majority: view.has_majority(),
+            context,
+            cause,
+            answers,
+            answered,
+            unanswered,
+            up,
+        }
+    }
+}
+
+/// A stripe that an assessment has found to lack shards, with its plan.
+struct ShortStripe<'a> {
+    stripe: StripeId,
+    census: &'a Census,
+    plan: RepairPlan,
+    judgement: StripeSummary,
+    /// This node's position among the leaders.
+    turn: Option<usize>,
+    /// Whether the stripe was never seen whole, so that its upload may still be running.
+    may_be_uploading: bool,
+    is_over_quota: bool,
+}
+
+impl ShortStripe<'_> {
+    fn cost(&self) -> u64 {
+        repair_cost(self.census, self.plan.steps.len())
+    }
+}
+
+impl RepairLedger {
+    /// Evaluates answers that `fill_in_remembered` has completed, and queues the stripes that this node is to repair.
+    pub(crate) fn assess(
+        &mut self,
+        context: &RepairContext<'_>,
+        cause: AssessmentCause,
+        mut answers: CensusBatch,
+    ) -> AssessedBatch {
+        let excluded = context.scores.excluded();
+        for (stripe, census) in &mut answers.stripes {
+            for node in &excluded {
+                census.ignore_node(*node);
+            }
+            let live: BTreeSet<usize> = shards(&census.live).map(|(_, index)| index).collect();
+            let asleep = self.locations.within_grace(stripe, self.absence_grace(context, stripe), context.now);
+            for (index, node) in asleep.filter(|(index, _)| !live.contains(index)) {
+                census.absent.entry(node).or_default().insert(index);
+            }
+        }
+
+        let assessment = Assessment::new(context, cause, &answers);
+        let mut plans = Vec::new();
+        for (stripe, census) in &answers.stripes {
+            if let Some(short) = self.plan_stripe(&assessment, *stripe, census)
+                && self.record_shortage(&assessment, &short)
+            {
+                plans.push((*stripe, short.plan));
+            }
+        }
+        AssessedBatch { view: context.view.clone(), up: assessment.up, stripes: answers.stripes, plans }
+    }
+
+    /// Plans a stripe and remembers its holders. Returns the stripe if it lacks shards.
+    fn plan_stripe<'a>(
+        &mut self,
+        assessment: &Assessment<'_>,
+        stripe: StripeId,
+        census: &'a Census,
+    ) -> Option<ShortStripe<'a>> {
+        let context = assessment.context;
+        let scheme = census.scheme;
+        let walk = context.preference_list(&stripe, scheme);
+        let refusing = context.refusals.of(census.vault, census.len, context.now);
+        let present = context.view.ring.stripe_preference_list(&stripe, scheme).among(&assessment.present);
+        let mut stand_ins: Vec<NodeId> = present.iter().filter(|node| context.accepts(node, &refusing)).collect();
+        stand_ins.sort_by_key(|node| assessment.doubted.contains_key(node));
+        let complete = census.complete || self.locations.was_whole(&stripe);
+        let facts = StripeFacts { fallbacks: &stand_ins, complete, ..census.facts(&walk, &assessment.up) };
+        let mut plan = plan(&facts);
+
+        // Other nodes have run longer since the vault ended, and have deleted their shards.
+        if plan.condition == StripeCondition::Unreadable && census.is_ending {
+            self.end_shortage(&stripe);
+            return None;
+        }
+
+        // The likely holders do not have all shards. Search more nodes before concluding that any is missing.
+        let homes = walk.iter().take(scheme.n());
+        let unheard = homes.filter(|home| !context.view.is_up(home) && !self.locations.has_reported(home)).count();
+        let is_first_assessment = !assessment.cause.searches() && self.locations.scheme(&stripe).is_none();
+        if is_first_assessment && complete && plan.reachable + unheard < scheme.n() {
+            self.agenda.add(stripe, context.now, AssessmentCause::Search);
+            return None;
+        }
+
+        self.learn(assessment, stripe, census.len, &facts);
+        let is_abandoned_upload = !complete && self.is_abandoned_upload(context, &stripe, census, plan.reachable);
+        if is_abandoned_upload {
+            // Repair may still complete it, but nothing is at risk.
+            plan.condition = StripeCondition::Unconfirmed;
+        }
+        let has_no_taker = matches!(plan.obstacle, Some(RepairObstacle::TooFewNodes | RepairObstacle::NoSpace));
+        if has_no_taker && context.view.lacks_only_optional_copy(scheme, scheme.n() - plan.missing) {
+            plan.condition = StripeCondition::Whole;
+        }
+
+        let turn = plan.leaders.iter().position(|node| *node == context.view.me);
+        let first = plan.leaders.first().copied().unwrap_or(context.view.me);
+        let judgement =
+            StripeSummary { condition: plan.condition, first, spare: plan.reachable.saturating_sub(scheme.k()) };
+        if self.pass.pending.remove(&stripe) && turn == Some(0) {
+            self.count(context, &stripe, judgement);
+        }
+        if plan.condition.needs_no_repair() {
+            self.locations.set_whole(&stripe);
+            self.end_shortage(&stripe);
+            return None;
+        }
+        Some(ShortStripe {
+            stripe,
+            census,
+            plan,
+            judgement,
+            turn,
+            may_be_uploading: !complete,
+            is_over_quota: refusing.over_quota,
+        })
+    }
+
+    /// Returns whether a stripe that is not complete is the remainder of a refused or interrupted put.
+    fn is_abandoned_upload(
+        &self,
+        context: &RepairContext<'_>,
+        stripe: &StripeId,
+        census: &Census,
+        reachable: usize,
+    ) -> bool {
+        let acknowledged = census.scheme.degraded_minimum();
+        match census.head_reference {
+            HeadReference::Pending => reachable < acknowledged,
+            HeadReference::NotSeen => reachable + self.possibly_placed(context, stripe, census.scheme) < acknowledged,
+            HeadReference::Unknown => false,
+        }
+    }
+
+    /// Returns how many shards a put may have placed besides the reachable ones: on unresponsive or absent nodes, or
+    /// lost since.
+    fn possibly_placed(&self, context: &RepairContext<'_>, stripe: &StripeId, scheme: Scheme) -> usize {
+        let view = &context.view;
+        let unresponsive =
+            self.locations.nodes_to_recheck(stripe).into_iter().flatten().filter(|node| view.is_up(node)).count();
+
+        // A put may have used the homes and the first few fallback nodes.
+        let walk = view.ring.stripe_preference_list(stripe, scheme);
+        let candidates = walk.iter().filter(|node| view.table.takes_shards(node) || !view.is_up(node));
+        let absent = candidates.take(scheme.n() + scheme.m() / 2).filter(|node| !view.is_up(node)).count();
+
+        unresponsive + absent.max(self.locations.away(stripe).count()) + self.locations.lost_count(stripe)
+    }
+
+    /// Stores a stripe's holders in `locations`.
+    fn learn(&mut self, assessment: &Assessment<'_>, stripe: StripeId, len: u32, facts: &StripeFacts<'_>) {
+        let context = assessment.context;
+        let locations = &mut self.locations;
+        let n = facts.scheme.n();
+        let position = |node: &NodeId| crate::repair::policy::plan::leader_rank(facts.preference_list, node);
+        locations.learn(stripe, (facts.scheme, len), &holders(facts), &assessment.answered, position);
+
+        // An unresponsive holder is asked again. Otherwise the next pass would count its shard from memory. While some
+        // shard's holder is unknown, it may be any unresponsive node.
+        let silent = assessment.unanswered.iter().filter(|node| assessment.answers.was_asked(node, &stripe));
+        let may_hold =
+            |node| position(node) < n || locations.holds(node, &stripe) || locations.has_unknown_holder(&stripe);
+        let to_recheck: Vec<NodeId> = silent.filter(|node| may_hold(node)).copied().collect();
+        locations.mark_for_recheck(stripe, to_recheck);
+        if assessment.cause == AssessmentCause::Loss {
+            locations.record_loss(&stripe);
+        }
+
+        // Assume that shards which nobody claims are on the homes that have been absent since this node started.
+        let mut unsure: BTreeSet<usize> = locations.unknown_indices(&stripe).collect();
+        for (position_in_list, home) in facts.preference_list.iter().take(n).enumerate() {
+            if !context.view.is_up(home)
+                && !locations.has_reported(home)
+                && let Some(index) = unsure.take(&position_in_list).or_else(|| unsure.pop_first())
+            {
+                let generation = context.view.table.record(home).map(|record| record.generation);
+                locations.assume_holder(
+                    &stripe,
+                    index,
+                    *home,
+                    context.scores.away_since(home, generation, context.now),
+                );
+            }
+        }
+    }
+
+    /// Forgets a stripe's shortage, and removes it from the queue.
+    pub(super) fn end_shortage(&mut self, stripe: &StripeId) {
+        self.shortages.remove(stripe);
+        self.queue.remove(stripe);
+    }
+
+    /// Records that a stripe lacks shards, and why. Returns whether its plan is to be carried out now.
+    fn record_shortage(&mut self, assessment: &Assessment<'_>, short: &ShortStripe<'_>) -> bool {
+        let &RepairContext { now, config, .. } = assessment.context;
+        let &ShortStripe { stripe, census, ref plan, judgement, .. } = short;
+        let before = self.shortages.get(&stripe).copied();
+        let is_first = short.turn == Some(0);
+        if before.is_none() && plan.condition == StripeCondition::Unreadable && is_first {
+            let reachable = plan.reachable;
+            let needed = census.scheme.k();
+            tracing::debug!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
+        }
+
+        let since = before.map_or(now, |before| before.since);
+        let planned = before.map(|before| before.recheck).filter(|time| !assessment.cause.searches() && *time > now);
+        let mut shortage = Shortage {
+            since,
+            ready: before.and_then(|before| before.ready).filter(|_| !plan.steps.is_empty()),
+            summary: judgement,
+            was_live_here: shards(&census.live).any(|(node, _)| node == assessment.context.view.me),
+            asked: now,
+            recheck: planned.unwrap_or(now + grace::recheck_interval(now - since, config.survey_interval)),
+            bytes: if is_first && !plan.steps.is_empty() { short.cost() } else { 0 },
+            deficit: None,
+            failures: before.map_or(0, |before| before.failures),
+            retry: before.and_then(|before| before.retry).filter(|until| now < *until),
+        };
+        // The pause grows with a shortage's age, but a holder that is up and has missed one request is asked again
+        // soon.
+        if assessment.unanswered.iter().any(|node| assessment.answers.was_asked(node, &stripe)) {
+            shortage.recheck = shortage.recheck.min(now + grace::UNRESPONSIVE_GRACE);
+        }
+        shortage.recheck =
+            shortage.recheck.min(self.absence_deadline(assessment.context, &stripe).unwrap_or(shortage.recheck));
+
+        let malformed = self.malformed.contains(&stripe);
+        let turn = short.turn.filter(|_| !plan.steps.is_empty() && !malformed);
+        let until = match (turn, shortage.retry) {
+            (Some(_), Some(retry)) => {
+                shortage.recheck = shortage.recheck.min(retry);
+                Some(retry)
+            }
+            (Some(turn), None) if assessment.cause != AssessmentCause::Repair => {
+                self.schedule(assessment, short, turn, &mut shortage)
+            }
+            _ => None,
+        };
+
+        // An abandoned upload, or the data of an ended vault, is not reported as missing.
+        if is_first && plan.condition != StripeCondition::Unconfirmed && !(short.is_over_quota && census.is_ending) {
+            let waits = until.is_some_and(|until| until > now + grace::UNRESPONSIVE_GRACE);
+            let reason = reason(ShortageFacts {
+                obstacle: plan.obstacle,
+                malformed,
+                waits,
+                over_quota: short.is_over_quota,
+                majority: assessment.has_majority,
+            });
+            let until =
+                until.or_else(|| self.absence_deadline(assessment.context, &stripe)).filter(|_| reason == Reason::Away);
+            shortage.deficit = Some(Deficit { reason, bytes: plan.missing as u64 * u64::from(census.len), until });
+        }
+        self.shortages.insert(stripe, shortage);
+        assessment.cause == AssessmentCause::Repair && turn.is_some() && shortage.retry.is_none()
+    }
+
+    /// Queues a stripe if its grace period is over and this node's `leader_rank` has come. Otherwise returns the due
+    /// time.
+    fn schedule(
+        &mut self,
+        assessment: &Assessment<'_>,
+        short: &ShortStripe<'_>,
+        turn: usize,
+        shortage: &mut Shortage,
+    ) -> Option<Instant> {
+        let context @ &RepairContext { now, config, .. } = assessment.context;
+        let &ShortStripe { stripe, census, ref plan, .. } = short;
+        let patience = self.absence_grace(context, &stripe);
+        let absent_holders = || self.locations.within_grace(&stripe, patience, now);
+        let asleep = shards(&census.absent).count();
+        let is_loss_known = assessment.cause == AssessmentCause::Loss;
+        // The plan was made before `learn` assumed further absent holders. The next assessment includes them.
+        if !is_loss_known && absent_holders().count() > asleep {
+            return self.absence_deadline(context, &stripe);
+        }
+
+        let away = assessment.is_any_away
+            && self.locations.has_unknown_holder(&stripe)
+            && !self.window.has_waited(config.repair_lazy_after, now);
+        let possibly_absent = if away { census.scheme.n() } else { asleep };
+        let findings = GraceInputs::new(census.scheme, plan.condition, plan.reachable, possibly_absent);
+        let findings = GraceInputs {
+            away,
+            is_any_unresponsive: assessment.is_any_silent,
+            uploading: short.may_be_uploading,
+            is_loss_known,
+            ..findings
+        };
+        let mut wait = grace::wait(findings, config.repair_lazy_after);
+        if let Some(until) = census.arrives_until
+            && !is_loss_known
+            && !self.locations.was_whole(&stripe)
+        {
+            wait = wait.max(until.saturating_duration_since(shortage.since));
+        }
+
+        shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
+        let due = match shortage.ready {
+            Some(ready) if sharing::is_large(census.len) => {
+                let due = ready + sharing::takeover_delay(turn);
+                if due > now {
+                    // Otherwise the links would be idle until the next pass.
+                    self.agenda.add(stripe, due, AssessmentCause::Search);
+                }
+                Some(due)
+            }
+            Some(ready) => ready.checked_add(grace::takeover_delay(turn, config.survey_interval)),
+            None => shortage.since.checked_add(wait),
+        }?;
+        if due <= now {
+            let absent_holders = absent_holders().filter(|(index, node)| has(&census.absent, node, *index));
+            let presences = absent_holders.map(|(_, node)| context.scores.uptime(&node));
+            self.queue.insert(stripe, Urgency::new(short.judgement.spare, turn, presences), short.cost());
+            return None;
+        }
+
+        shortage.recheck = shortage.recheck.min(due.max(now + config.survey_interval / 2));
+        let uploaded = shortage.since + grace::UPLOAD_GRACE;
+        if short.may_be_uploading && now < uploaded {
+            let awaited = context
+                .likely_holders(&stripe, census.scheme)
+                .into_iter()
+                .filter(|node| !census.live.contains_key(node));
+            self.locations.mark_for_recheck(stripe, awaited);
+            self.agenda.add(stripe, uploaded, AssessmentCause::Search);
+        }
+        Some(due)
+    }
+
+    /// Returns how long repair waits for a stripe's absent holders.
+    pub(super) fn absence_grace(&self, context: &RepairContext<'_>, stripe: &StripeId) -> Duration {
+        self.locations.absence_grace(stripe, context.config.repair_lazy_after, context.now)
+    }
+
+    /// Returns when repair stops waiting for the first of a stripe's absent holders.
+    fn absence_deadline(&self, context: &RepairContext<'_>, stripe: &StripeId) -> Option<Instant> {
+        self.locations.waits_until(stripe, context.config.repair_lazy_after, context.now)
+    }
+
+    /// Returns how long a stripe has lacked shards.
+    #[must_use]
+    pub(crate) fn short_for(&self, stripe: &StripeId, now: Instant) -> Option<Duration> {
+        self.shortages.get(stripe).map(|shortage| now - shortage.since)
+    }
+
+    /// Records how a repair ended, and whether it `placed` any shard. After a failure the next pass finds the reason.
+    pub(crate) fn record_outcome(
+        &mut self,
+        context: &RepairContext<'_>,
+        stripe: StripeId,
+        outcome: RepairOutcome,
+        placed: bool,
+    ) {
+        let Some(shortage) = self.shortages.get_mut(&stripe) else { return };
+        shortage.recheck = context.now;
+        match outcome {
+            RepairOutcome::Whole => self.end_shortage(&stripe),
+            RepairOutcome::Partly => {
+                shortage.failures = if placed { 1 } else { shortage.failures + 1 };
+                shortage.retry =
+                    Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failures));
+            }
+            RepairOutcome::Malformed => _ = self.malformed.insert(stripe),
+        }
+    }
+}

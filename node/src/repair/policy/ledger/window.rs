@@ -1,0 +1,439 @@
+//! Triages stripes by the inventory, and admits only a bounded *window* of them to the ledger.
+//!
+//! A healthy stripe is counted and forgotten. When a node dies, millions may need work. Each kind of work has a *lane*
+//! of limited size, half of which goes to the weakest stripes and half to a random sample. The stripes in a lane are
+//! assessed, and the others are only counted until there is space.
+
+use std::collections::{BTreeMap, BinaryHeap};
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::verdict::shortfall::Reason;
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+use super::RepairLedger;
+use crate::membership::View;
+use crate::repair::policy::agenda::AssessmentCause;
+use crate::repair::policy::census::Census;
+use crate::repair::policy::context::RepairContext;
+use crate::repair::policy::locations::InventoryHolders;
+use crate::repair::policy::plan::{StripeCondition, leader_rank, preference_position};
+use crate::repair::policy::reason::Deficit;
+use crate::repair::policy::{grace, moves};
+use crate::store::ShardInfo;
+use crate::throttle::cost::shard_cost;
+
+/// The most stripes in the ledger for each kind of work.
+pub(crate) const LANE_SIZE: usize = 8192;
+
+/// A window that leaves stripes out is refilled from scratch this often, so that unrepairable stripes do not block it.
+const REDRAW_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// A multiplier for hashing: an odd number with well-mixed bits.
+const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// A local stripe, as the inventory describes it.
+pub(crate) struct InventoriedStripe {
+    pub(crate) stripe: StripeId,
+    /// One of its local shards. It is `complete` if the stripe is listed.
+    pub(crate) held: ShardInfo,
+    /// Whether a shard is known to be lost.
+    pub(crate) has_lost: bool,
+    /// Each live shard's holder and index.
+    pub(crate) shards: SmallVec<[(NodeId, usize); 12]>,
+    /// The nodes that claim further shards, and have failed to prove them.
+    pub(crate) unproved: Vec<NodeId>,
+}
+
+/// What a stripe needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Work {
+    /// Shards are missing, and a node could take one.
+    Repair,
+    /// A local shard belongs elsewhere.
+    Move,
+    /// Only returning nodes, more space or the trash can help.
+    Wait,
+}
+
+/// A stripe that competes for a place in the window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    /// Its spare shards, and whether another node is to repair it. Both are zero in the random half of a lane.
+    rank: (usize, bool),
+    /// A pseudo-random number that breaks ties.
+    tiebreak: u64,
+    stripe: StripeId,
+    /// Whether admitting it later could help it. That is not so if it only waits for absent holders.
+    can_be_helped: bool,
+    /// What is added to the counts if it stays out. `None` unless this node is its first holder.
+    tally: Option<Tally>,
+}
+
+/// What a stripe outside the window contributes to the pass's counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Tally {
+    condition: StripeCondition,
+    spare: usize,
+    /// Bytes of the shards that it lacks.
+    missing: u64,
+    /// The cost of repairing it now.
+    cost: u64,
+    /// Why no node can take the missing shards.
+    stuck: Option<Reason>,
+    /// When repair stops waiting for the first of its absent holders.
+    until: Option<Instant>,
+}
+
+/// The candidates for one kind of work, during one pass.
+#[derive(Default)]
+struct Lane {
+    /// How many stripes of this kind stay in the ledger from earlier passes.
+    kept: usize,
+    /// The best candidates by their rank.
+    ranked: BinaryHeap<Candidate>,
+    /// A random sample of the others.
+    drawn: BinaryHeap<Candidate>,
+    /// Whether some candidates were left out.
+    has_overflowed: bool,
+    /// Whether admitting some of those could help them.
+    has_left_out_helpable: bool,
+    /// Whether this pass refills the lane from scratch.
+    is_redrawn: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Window {
+    /// One lane for each kind of `Work`.
+    lanes: [Lane; 3],
+    /// The nodes that are up, but have not reported their shards to the inventory. `true` means that it no longer waits
+    /// for them.
+    unreported: BTreeMap<NodeId, bool>,
+    /// The nodes that are up and have free space.
+    pub(super) takers: Vec<NodeId>,
+    /// Whether an assessment in this pass has found a shard to move, or this node is leaving.
+    pub(super) has_found_moves: bool,
+    /// Since when the passes have left out stripes that need repair.
+    backlog: Option<Instant>,
+    /// Makes each pass draw a different random sample.
+    salt: u64,
+    redrawn: Option<Instant>,
+    /// Why most stripes in the window stayed short in the last pass. The same is assumed for those outside it.
+    reason: Option<Reason>,
+    /// The number of short stripes outside the window that this node leads.
+    pub(super) short: usize,
+    /// The cost of their repair.
+    pub(super) cost: u64,
+}
+
+/// A stripe's condition according to the inventory.
+struct Triage {
+    walk: SmallVec<[NodeId; 16]>,
+    recalled: InventoryHolders,
+    /// Its first holder, if one is up.
+    first: Option<NodeId>,
+    tally: Tally,
+    work: Option<Work>,
+    /// Whether no shard has two holders, and no holder two shards.
+    is_regular: bool,
+}
+
+impl Window {
+    /// Begins a pass. After a change of membership, other stripes may be the weakest.
+    pub(super) fn begin(&mut self, context: &RepairContext<'_>, has_membership_changed: bool) {
+        let is_old = context.now - *self.redrawn.get_or_insert(context.now) >= REDRAW_INTERVAL;
+        if is_old {
+            self.redrawn = None;
+        }
+        self.backlog = self.has_pending_repairs().then(|| self.backlog.unwrap_or(context.now));
+        self.has_found_moves = context.leaving;
+        for lane in &mut self.lanes {
+            let is_redrawn = (lane.has_overflowed && has_membership_changed) || (lane.has_left_out_helpable && is_old);
+            *lane = Lane { is_redrawn, ..Lane::default() };
+        }
+
+        let own_id = context.view.me.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        self.salt = self.salt.wrapping_add(own_id | 1).wrapping_mul(HASH_MULTIPLIER);
+        self.short = 0;
+        self.cost = 0;
+    }
+
+    /// Returns whether the last pass has left out stripes that need a move.
+    pub(super) fn has_pending_moves(&self) -> bool {
+        self.lanes[Work::Move as usize].has_overflowed && self.has_found_moves
+    }
+
+    /// Returns whether the last pass has left out stripes that need a repair.
+    pub(super) fn has_pending_repairs(&self) -> bool {
+        self.lanes[Work::Repair as usize].has_overflowed
+    }
+
+    /// Returns whether there has been a repair backlog for this long. Refilling the window forgets each stripe's own
+    /// wait.
+    pub(super) fn has_waited(&self, time: Duration, now: Instant) -> bool {
+        self.backlog.is_some_and(|since| now - since >= time)
+    }
+
+    pub(super) fn set_reason(&mut self, reason: Option<Reason>) {
+        self.reason = reason;
+    }
+}
+
+impl Lane {
+    /// Adds a candidate. Returns the one that this pushes out of the lane, if any.
+    fn offer(&mut self, candidate: Candidate) -> Option<Candidate> {
+        let push = |heap: &mut BinaryHeap<Candidate>, candidate: Candidate| {
+            if heap.len() == LANE_SIZE / 2 && heap.peek().is_some_and(|worst| *worst < candidate) {
+                return Some(candidate);
+            }
+            heap.push(candidate);
+            if heap.len() > LANE_SIZE / 2 { heap.pop() } else { None }
+        };
+        let second = push(&mut self.ranked, candidate)?;
+        push(&mut self.drawn, Candidate { rank: (0, false), ..second })
+    }
+}
+
+impl RepairLedger {
+    /// Sets the nodes that are up, but have not reported to the inventory. `true` means that it no longer waits for
+    /// them.
+    pub(crate) fn set_unreported(&mut self, nodes: BTreeMap<NodeId, bool>) {
+        self.window.unreported = nodes;
+    }
+
+    /// Counts a stripe by the inventory. One that needs work becomes a candidate for the window.
+    pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
+        let stripe = inventoried.stripe;
+        let found = self.classify(context, inventoried, is_full);
+        let is_first = found.first.is_none_or(|first| first == context.view.me);
+        let is_remembered = self.locations.scheme(&stripe).is_some();
+        let is_short = self.is_short(&stripe);
+        let Some(work) = found.work else {
+            // An audit may have shown that a holder's claim is false.
+            if is_short {
+                return self.visit(context, stripe);
+            }
+            if is_remembered {
+                self.locations.forget(&stripe);
+            }
+            if is_first {
+                self.tally(found.tally);
+            }
+            return;
+        };
+        let lane = &mut self.window.lanes[work as usize];
+        // A stripe that is already in the ledger stays there, and the ledger's own rules pace its assessments.
+        if is_remembered && !lane.is_redrawn && (is_short || (work == Work::Move && found.tally.cost == 0)) {
+            lane.kept += 1;
+            return self.visit(context, stripe);
+        }
+
+        let tiebreak = (u64::from_le_bytes(stripe.0[8..].first_chunk().copied().unwrap_or_default())
+            ^ self.window.salt)
+            .wrapping_mul(HASH_MULTIPLIER);
+        let tally = is_first.then_some(found.tally);
+        let can_be_helped = work != Work::Wait || found.tally.condition >= StripeCondition::Unreadable;
+        if let Some(out) =
+            lane.offer(Candidate { rank: (found.tally.spare, !is_first), tiebreak, stripe, can_be_helped, tally })
+        {
+            lane.has_overflowed = true;
+            lane.has_left_out_helpable |= out.can_be_helped;
+            if let Some(tally) = out.tally {
+                self.tally(tally);
+            }
+        }
+        if is_remembered {
+            self.end_shortage(&stripe);
+            self.locations.forget(&stripe);
+        }
+    }
+
+    /// Returns the candidates that fit into the window. The caller must `admit` each of them.
+    pub(crate) fn draw(&mut self) -> Vec<StripeId> {
+        let mut drawn = Vec::new();
+        let mut out = Vec::new();
+        for lane in &mut self.window.lanes {
+            let mut all = std::mem::take(&mut lane.ranked).into_sorted_vec();
+            all.extend(std::mem::take(&mut lane.drawn).into_sorted_vec());
+            let free_places = LANE_SIZE.saturating_sub(lane.kept).min(all.len());
+            lane.has_overflowed |= free_places < all.len();
+            lane.has_left_out_helpable |= all[free_places..].iter().any(|candidate| candidate.can_be_helped);
+            out.extend(all.drain(free_places..).filter_map(|candidate| candidate.tally));
+            drawn.extend(all.iter().map(|candidate| candidate.stripe));
+        }
+        for tally in out {
+            self.tally(tally);
+        }
+        drawn
+    }
+
+    /// Remembers a stripe as the inventory describes it, and puts it on the agenda.
+    pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
+        let stripe = inventoried.stripe;
+        let is_plain = self.remember(context, inventoried, is_full);
+        self.agenda.add(stripe, context.now, if is_plain { AssessmentCause::Change } else { AssessmentCause::Verify });
+        self.pass.pending.insert(stripe);
+        self.pass.held += 1;
+    }
+
+    /// Remembers a stripe as the inventory describes it. Returns false if its holders must confirm that first.
+    pub(crate) fn remember(
+        &mut self,
+        context: &RepairContext<'_>,
+        inventoried: InventoriedStripe,
+        is_full: bool,
+    ) -> bool {
+        let InventoriedStripe { stripe, held: ShardInfo { scheme, len, .. }, has_lost, .. } = inventoried;
+        let holders: SmallVec<[NodeId; 16]> = inventoried.shards.iter().map(|(node, _)| *node).collect();
+        let Triage { walk, recalled, work, is_regular, .. } = self.classify(context, inventoried, is_full);
+        // An absent home may have received its shard since its last report, unless a fallback node has that shard.
+        let homes = &walk[..scheme.n().min(walk.len())];
+        let unasked =
+            homes.iter().filter(|home| !has_lost && !context.view.is_up(home) && !holders.contains(home)).count();
+        let possibly_absent = unasked.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
+        self.locations.remember(stripe, scheme, len, recalled, possibly_absent, &walk);
+        // The assessment must ask the nodes that have not reported, and wait if they are unresponsive.
+        self.locations.mark_for_recheck(
+            stripe,
+            self.window.unreported.keys().copied().filter(|other| walk.contains(other) || holders.contains(other)),
+        );
+        is_regular && work != Some(Work::Move)
+    }
+
+    /// Adds a stripe outside the ledger to the pass's counts.
+    fn tally(&mut self, Tally { condition, spare, missing, cost, stuck, until }: Tally) {
+        self.pass.counts.count(condition, spare);
+        let reason = match condition {
+            StripeCondition::Whole | StripeCondition::Unconfirmed => return,
+            StripeCondition::Unreadable if until.is_none() => Reason::TooFewShards,
+            _ if cost == 0 => Reason::Away,
+            _ => stuck.or(self.window.reason).unwrap_or(Reason::Repairing),
+        };
+        self.window.short += usize::from(!condition.needs_no_repair());
+        self.window.cost += if reason == Reason::Repairing { cost } else { 0 };
+        self.pass.counts.add_deficit(&Deficit {
+            reason,
+            bytes: missing,
+            until: until.filter(|_| reason == Reason::Away),
+        });
+    }
+
+    /// Computes a stripe's condition, and the work that it needs, from the inventory alone.
+    fn classify(&self, context: &RepairContext<'_>, mut inventoried: InventoriedStripe, is_full: bool) -> Triage {
+        let ShardInfo { scheme, len, complete, .. } = inventoried.held;
+        let lazy_after = context.config.repair_lazy_after;
+        let walk: SmallVec<[NodeId; 16]> =
+            context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
+        inventoried
+            .shards
+            .retain(|(node, _)| *node == context.view.me || self.window.unreported.get(node) != Some(&true));
+        let is_regular = inventoried.sort_along(&walk);
+
+        let recalled = self.locations.pick_holders(&inventoried.shards);
+        let there = recalled.reachable;
+        let asleep = |grace_period| recalled.within_grace(grace_period, context.now).count();
+        let patience = grace::absence_grace(scheme, lazy_after, |grace_period| there + asleep(grace_period));
+        let condition = StripeCondition::of(scheme, there, there, asleep(lazy_after), complete);
+        let lacking = if there < scheme.k() { 0 } else { scheme.n() - there - asleep(patience) };
+
+        let is_here = inventoried.shards.iter().any(|(node, _)| *node == context.view.me);
+        let is_free = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
+        let stuck = (lacking > 0 && !self.window.takers.iter().any(is_free))
+            .then(|| if self.up.iter().any(is_free) { Reason::Full } else { Reason::TooFewNodes });
+        let is_enough = stuck.is_some() && context.view.lacks_only_optional_copy(scheme, there);
+        let condition = if is_enough { StripeCondition::Whole } else { condition };
+
+        // A holder that has failed an audit is unaware of that, and still counts the stripe. So this node leaves the
+        // counting to that holder, but only while the stripe is whole without it.
+        let unproved = inventoried.unproved.iter().filter(|_| condition == StripeCondition::Whole);
+        let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
+        let first =
+            holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(&walk, node));
+
+        let work = if context.leaving && is_here {
+            Some(Work::Move)
+        } else if lacking > 0 && stuck.is_none() {
+            Some(Work::Repair)
+        } else if is_here && self.may_move(context, &inventoried, &walk, is_regular, is_full) {
+            Some(Work::Move)
+        } else if condition.needs_no_repair() {
+            None
+        } else {
+            Some(Work::Wait)
+        };
+        let tally = Tally {
+            condition,
+            spare: there.saturating_sub(scheme.k()),
+            missing: (scheme.n() - there) as u64 * u64::from(len),
+            cost: if lacking > 0 { (shard_cost(len as usize) * (scheme.k() + lacking)) as u64 } else { 0 },
+            stuck,
+            until: recalled.within_grace(patience, context.now).min().and_then(|since| since.checked_add(patience)),
+        };
+        Triage { walk, recalled, first, tally, work, is_regular }
+    }
+
+    /// Returns whether an assessment would send a local shard home, or drop it.
+    fn may_move(
+        &self,
+        context: &RepairContext<'_>,
+        inventoried: &InventoriedStripe,
+        walk: &[NodeId],
+        is_regular: bool,
+        is_full: bool,
+    ) -> bool {
+        let homes = &walk[..inventoried.held.scheme.n().min(walk.len())];
+        let is_empty = |home: &&NodeId| inventoried.shards.iter().all(|(node, _)| node != *home);
+        let takes = |home: &NodeId| self.window.takers.contains(home);
+        if is_regular && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(takes)) {
+            return false;
+        }
+        let Some(mut census) = Census::new(context.view.me, &[inventoried.held], false) else { return false };
+        census.live.clear();
+        census.trash.clear();
+        census.homes = homes.iter().copied().collect();
+        for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.is_gone(node)) {
+            let place = if self.up.contains(node) { &mut census.live } else { &mut census.absent };
+            place.entry(*node).or_default().insert(*index);
+        }
+        moves::would_move(context, &self.up, &inventoried.stripe, &census, is_full)
+    }
+}
+
+impl InventoriedStripe {
+    /// Returns the bytes of the local shards that a node earlier in the stripe's preference list holds too.
+    pub(crate) fn copied_bytes(&self, view: &View) -> u64 {
+        let is_copy = |index: usize| {
+            let is_shared = self.shards.iter().any(|(node, other)| *node != view.me && *other == index);
+            // Otherwise a node could claim every shard of its owner's stripes, and so exempt them from the quota.
+            let holds_only_one =
+                |node| node == view.me || self.shards.iter().filter(|other| other.0 == node).count() == 1;
+            let holds = |node: &NodeId| self.shards.contains(&(*node, index)) && holds_only_one(*node);
+            let first = || view.ring.stripe_preference_list(&self.stripe, self.held.scheme).iter().find(holds);
+            is_shared && first().is_some_and(|node| node != view.me)
+        };
+        let copies = self.shards.iter().filter(|(node, index)| *node == view.me && is_copy(*index));
+        copies.count() as u64 * u64::from(self.held.len)
+    }
+
+    /// Sorts the shards by their holders' positions in the preference list, but holders of several shards last. Returns
+    /// whether no shard has two holders, and no holder two shards.
+    fn sort_along(&mut self, walk: &[NodeId]) -> bool {
+        let mut indices = 0_u128;
+        let mut is_regular = true;
+        let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
+        for same in self.shards.chunk_by(|one, other| one.0 == other.0) {
+            let place = preference_position(walk, &same[0].0);
+            for shard in same {
+                is_regular &= same.len() == 1 && indices >> shard.1 & 1 == 0;
+                indices |= 1 << shard.1;
+                keyed.push(((same.len() > 1, place), *shard));
+            }
+        }
+        keyed.sort_unstable_by_key(|(key, _)| *key);
+        for (shard, (_, sorted)) in self.shards.iter_mut().zip(keyed) {
+            *shard = sorted;
+        }
+        is_regular
+    }
+}

@@ -1,0 +1,497 @@
+//! A cache of where each shard was last seen. With it a pass need not ask about every stripe, and repair can tell which
+//! shards are on temporarily absent nodes.
+//!
+//! Holders change in few ways. A node goes down, which every peer sees. A shard is found damaged, and its holder sends
+//! an alert. A disk is lost or replaced, and the node reports a new *lineage*, which is its store's id. A node
+//! restarts, perhaps having lost files without noticing. So a cached stripe is assessed again only after such an event,
+//! if a holder has long been absent, if too few are left to wait, or in the periodic refresh, which finds unreported
+//! changes. If it is known which nodes may have changed, only those are asked.
+
+mod from_inventory;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::shortfall::Reason;
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+pub(crate) use self::from_inventory::InventoryHolders;
+use super::grace;
+use super::plan::StripeCondition;
+use super::reason::Deficit;
+
+/// Whether a holder's shards can be counted on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HolderStatus {
+    /// It is up and still has its shards.
+    Up,
+    /// It has been absent since this time.
+    Away(Instant),
+    /// Its shards are lost, as after a change of disk.
+    Lost,
+    /// It is up but has not reported its shards yet.
+    Unreported,
+}
+
+/// A node with a particular disk. After a new lineage, the same node gets a new `Holder`.
+#[derive(Debug)]
+struct Holder {
+    node: NodeId,
+    /// Identifies the disk's contents, and changes after a loss. `None` for an assumed holder, and empty for one
+    /// that only the inventory has named.
+    lineage: Option<Bytes>,
+    /// The start of the uptime in which it reported that lineage.
+    up_since: Instant,
+    status: HolderStatus,
+}
+
+impl Holder {
+    /// Returns whether it is absent, and has been for less than `grace_period`.
+    fn is_within_grace(&self, grace_period: Duration, now: Instant) -> bool {
+        matches!(self.status, HolderStatus::Away(since) if now.saturating_duration_since(since) < grace_period)
+    }
+}
+
+/// A summary of a stripe's state, as far as it is known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StripeSummary {
+    /// Its health.
+    pub(crate) condition: StripeCondition,
+    /// Its first holder that is up, which is responsible for it.
+    pub(crate) first: NodeId,
+    /// How many more shards it may lose and stay readable.
+    pub(crate) spare: usize,
+}
+
+/// A special holder number: no node that was asked has the shard, and no absent node is known to.
+const UNKNOWN: u16 = u16::MAX;
+
+/// A special holder number: the last holder no longer has the shard.
+const GONE: u16 = u16::MAX - 1;
+
+/// A shard's index and the number of its last known holder. There are many of these, so it takes only four bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ShardSlot {
+    holder: u16,
+    index: u8,
+    /// Whether the holder has restarted since it last reported the shard.
+    is_stale: bool,
+}
+
+/// A cached stripe. Its shards are in the order of its preference list.
+#[derive(Debug)]
+struct LocatedStripe {
+    scheme: Scheme,
+    /// Bytes of each of its shards.
+    len: u32,
+    was_whole: bool,
+    /// The last holder that lost its shard, while some shard is [`GONE`]. Otherwise [`UNKNOWN`].
+    loser: u16,
+    /// Inline for most schemes, which saves a cache miss per stripe and pass.
+    slots: SmallVec<[ShardSlot; 16]>,
+}
+
+/// The holders of each stripe that was assessed. It takes about 160 bytes per stripe.
+#[derive(Debug, Default)]
+pub struct LocationCache {
+    /// A holder's number is its index here.
+    holders: Vec<Holder>,
+    /// Each node's current entry in `holders`.
+    numbers: BTreeMap<NodeId, u16>,
+    /// Absent nodes whose shards are only assumed: see `assume_holder`.
+    assumed: BTreeMap<NodeId, u16>,
+    /// Sorted in the order of a pass, for locality.
+    stripes: BTreeMap<StripeId, LocatedStripe>,
+    /// For each stripe, the nodes whose shards may differ from the cached ones.
+    rechecks: BTreeMap<StripeId, BTreeSet<NodeId>>,
+    /// The nodes that have recently lost their shards, or are permanently gone.
+    pub(super) losers: BTreeSet<NodeId>,
+}
+
+impl LocationCache {
+    /// Returns how many stripes are cached.
+    #[must_use]
+    pub(crate) fn len(&self) -> usize {
+        self.stripes.len()
+    }
+
+    /// Returns whether no stripe is cached.
+    #[must_use]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.stripes.is_empty()
+    }
+
+    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `lost_count`.
+    /// Returns the nodes that have come back. They count as absent until they report their lineage.
+    pub fn apply_view(
+        &mut self,
+        up: &BTreeMap<NodeId, Instant>,
+        gone: impl Fn(&NodeId) -> bool,
+        now: Instant,
+    ) -> Vec<NodeId> {
+        let mut back = Vec::new();
+        for number in self.numbers.values() {
+            let holder = &mut self.holders[usize::from(*number)];
+            if gone(&holder.node) {
+                if holder.status != HolderStatus::Lost {
+                    self.losers.insert(holder.node);
+                }
+                holder.status = HolderStatus::Lost;
+                continue;
+            }
+            match holder.status {
+                HolderStatus::Up if up.get(&holder.node) == Some(&holder.up_since) => continue,
+                HolderStatus::Up => holder.status = HolderStatus::Away(now),
+                HolderStatus::Away(_) | HolderStatus::Lost | HolderStatus::Unreported => {}
+            }
+            if up.contains_key(&holder.node) {
+                back.push(holder.node);
+            }
+        }
+
+        let holders = &mut self.holders;
+        self.assumed.retain(|node, number| {
+            let standing = &mut holders[usize::from(*number)].status;
+            if gone(node) {
+                *standing = HolderStatus::Lost;
+            } else if up.contains_key(node) {
+                *standing = HolderStatus::Unreported;
+            }
+            matches!(standing, HolderStatus::Away(_))
+        });
+        back
+    }
+
+    /// Records that a node has restarted. It counts as absent until it reports its lineage again, and so does each of
+    /// its shards until the node reports that shard again.
+    pub(crate) fn restarted(&mut self, node: &NodeId, now: Instant) {
+        let Some(number) = self.numbers.get(node).copied() else { return };
+        let holder = &mut self.holders[usize::from(number)];
+        if holder.status == HolderStatus::Up {
+            holder.status = HolderStatus::Away(now);
+        }
+        let places = self.stripes.values_mut().flat_map(|known| known.slots.iter_mut());
+        for place in places.filter(|place| place.holder == number) {
+            place.is_stale = true;
+        }
+    }
+
+    /// Returns the lineage that a node reported last.
+    #[must_use]
+    pub(crate) fn lineage(&self, node: &NodeId) -> Option<&Bytes> {
+        self.holders[usize::from(*self.numbers.get(node)?)].lineage.as_ref()
+    }
+
+    /// Records a node's lineage. Returns whether the node has lost its shards.
+    pub fn record_lineage(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
+        let known = self.numbers.get(&node).copied();
+        if let Some(number) = known
+            && !self.has_reported(&node)
+        {
+            self.restarted(&node, up_since);
+            self.holders[usize::from(number)].lineage = Some(lineage.clone());
+        }
+        if let Some(holder) = known.map(|number| &mut self.holders[usize::from(number)]) {
+            if holder.lineage.as_ref() == Some(lineage) {
+                holder.up_since = up_since;
+                holder.status = HolderStatus::Up;
+                return false;
+            }
+            holder.status = HolderStatus::Lost;
+            self.losers.insert(node);
+        }
+
+        let lineage = Some(lineage.clone());
+        let Some(number) = self.add(Holder { node, lineage, up_since, status: HolderStatus::Up }) else { return true };
+        self.numbers.insert(node, number);
+        known.is_some()
+    }
+
+    /// Numbers a new holder. After 65,534 the numbers run out, and everything is forgotten and asked again.
+    fn add(&mut self, holder: Holder) -> Option<u16> {
+        let number = u16::try_from(self.holders.len()).ok().filter(|number| *number < GONE);
+        match number {
+            Some(_) => self.holders.push(holder),
+            None => *self = Self::default(),
+        }
+        number
+    }
+
+    /// Caches the `holders` of a stripe with shards of `len` bytes. `position` gives a node's position in the
+    /// preference list. An index without a holder stays with its previous one, unless that node is lost or has
+    /// `answered`.
+    pub fn learn(
+        &mut self,
+        stripe: StripeId,
+        (scheme, len): (Scheme, u32),
+        holders: &[(NodeId, usize)],
+        answered: &BTreeSet<NodeId>,
+        position: impl Fn(&NodeId) -> usize,
+    ) {
+        let before = self.stripes.remove(&stripe);
+        let place = |index: usize| {
+            // A scheme has at most 128 shards.
+            let at = |holder| ShardSlot { holder, index: index as u8, is_stale: false };
+            let now = holders.iter().find(|(_, held)| *held == index).and_then(|(node, _)| self.numbers.get(node));
+            if let Some(now) = now {
+                return at(*now);
+            }
+            let mut slots = before.iter().flat_map(|before| before.slots.iter().copied());
+            let last = slots.find(|place| usize::from(place.index) == index).unwrap_or(at(UNKNOWN));
+            match self.holder_at(&last) {
+                Some(holder) if holder.status == HolderStatus::Lost => at(GONE),
+                Some(holder) if holder.lineage.is_none() => at(UNKNOWN),
+                Some(holder) if answered.contains(&holder.node) => at(GONE),
+                _ => last,
+            }
+        };
+        let mut slots: SmallVec<[ShardSlot; 16]> = (0..scheme.n()).map(place).collect();
+        slots.sort_by_key(|place| {
+            self.holders.get(usize::from(place.holder)).map_or(usize::MAX, |holder| position(&holder.node))
+        });
+
+        let loser = before.as_ref().and_then(|before| {
+            let gone = slots.iter().find(|place| place.holder == GONE)?;
+            let last = before.slots.iter().find(|place| place.index == gone.index)?.holder;
+            Some(if last == GONE { before.loser } else { last })
+        });
+        let was_whole = before.is_some_and(|before| before.was_whole);
+        let loser = loser.unwrap_or(UNKNOWN);
+        self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole, loser, slots });
+        self.rechecks.remove(&stripe);
+    }
+
+    /// Returns a stripe's indices whose last holder is unknown.
+    pub(crate) fn unknown_indices(&self, stripe: &StripeId) -> impl Iterator<Item = usize> {
+        let places = self.stripes.get(stripe).into_iter().flat_map(|known| known.slots.iter());
+        places.filter(|place| place.holder == UNKNOWN).map(|place| usize::from(place.index))
+    }
+
+    /// Returns whether a node has reported its lineage since this one started.
+    #[must_use]
+    pub(crate) fn has_reported(&self, node: &NodeId) -> bool {
+        self.lineage(node).is_some_and(|lineage| !lineage.is_empty())
+    }
+
+    /// Assumes that an unclaimed index is on its home, which has been absent `since` then and has never reported. That
+    /// holds until the node returns and answers. Without it, a restart of this node would forget the shards on absent
+    /// nodes.
+    pub(crate) fn assume_holder(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
+        let known = self.assumed.get(&node).copied();
+        let holder = || Holder { node, lineage: None, up_since: since, status: HolderStatus::Away(since) };
+        let Some(number) = known.or_else(|| self.add(holder())) else { return };
+        self.assumed.insert(node, number);
+        let places = self.stripes.get_mut(stripe).into_iter().flat_map(|known| known.slots.iter_mut());
+        for place in places.filter(|place| usize::from(place.index) == index) {
+            place.holder = number;
+        }
+    }
+
+    /// Records that a stripe has lost a shard. If no known holder lost it, the indices with unknown holders count as
+    /// lost, so that repair does not wait for absent nodes.
+    pub(crate) fn record_loss(&mut self, stripe: &StripeId) {
+        let Some(known) = self.stripes.get_mut(stripe) else { return };
+        if !known.slots.iter().any(|place| place.holder == GONE) {
+            for place in known.slots.iter_mut().filter(|place| place.holder == UNKNOWN) {
+                place.holder = GONE;
+            }
+        }
+    }
+
+    /// Marks nodes to be asked again, because their shards of the stripe may have changed.
+    pub(crate) fn mark_for_recheck(&mut self, stripe: StripeId, nodes: impl IntoIterator<Item = NodeId>) {
+        let mut nodes = nodes.into_iter().peekable();
+        if nodes.peek().is_some() && self.stripes.contains_key(&stripe) {
+            self.rechecks.entry(stripe).or_default().extend(nodes);
+        }
+    }
+
+    /// Returns whether any stripe has nodes that must be asked again.
+    pub(super) fn has_rechecks(&self) -> bool {
+        !self.rechecks.is_empty()
+    }
+
+    /// Returns the nodes to ask before a stripe's entry can be trusted again, or `None` if it has no entry. They
+    /// include holders that have lost data, since those may still have this shard.
+    #[must_use]
+    pub(crate) fn nodes_to_recheck(&self, stripe: &StripeId) -> Option<BTreeSet<NodeId>> {
+        let doubted = || self.rechecks.get(stripe).into_iter().flatten().copied();
+        self.stripes.contains_key(stripe).then(|| doubted().chain(self.unreported_holders(stripe)).collect())
+    }
+
+    /// Returns the holders of a stripe that have lost data, restarted or returned, and have not been asked about it
+    /// since.
+    pub(crate) fn unreported_holders(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
+        let unheard = self.slots_of(stripe).filter(|(place, holder)| match holder.status {
+            HolderStatus::Lost | HolderStatus::Unreported => true,
+            HolderStatus::Up => place.is_stale,
+            HolderStatus::Away(_) => false,
+        });
+        unheard.map(|(_, holder)| holder.node)
+    }
+
+    /// Notes that all shards of a stripe were accounted for, so its upload is over.
+    pub(crate) fn set_whole(&mut self, stripe: &StripeId) {
+        self.stripes.entry(*stripe).and_modify(|known| known.was_whole = true);
+    }
+
+    /// Returns whether `set_whole` was called for this stripe.
+    #[must_use]
+    pub(crate) fn was_whole(&self, stripe: &StripeId) -> bool {
+        self.stripes.get(stripe).is_some_and(|known| known.was_whole)
+    }
+
+    /// Returns the holders of a stripe that went down or restarted, and have not reported their shard since.
+    pub(crate) fn away(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
+        let away = self.slots_of(stripe).filter(|(place, holder)| match holder.status {
+            HolderStatus::Away(_) => true,
+            HolderStatus::Up => place.is_stale,
+            HolderStatus::Lost | HolderStatus::Unreported => false,
+        });
+        away.map(|(_, holder)| holder.node)
+    }
+
+    /// Returns the nodes that have lost their shard of a stripe, or have been absent for `grace_period` or longer.
+    pub(crate) fn given_up(
+        &self,
+        stripe: &StripeId,
+        grace_period: Duration,
+        now: Instant,
+    ) -> impl Iterator<Item = NodeId> {
+        let loser = self.stripes.get(stripe).and_then(|known| self.holders.get(usize::from(known.loser)));
+        let holders = self.holders_of(stripe).map(|(_, holder)| holder);
+        let absent = holders.filter(|holder| matches!(holder.status, HolderStatus::Away(_) | HolderStatus::Lost));
+        absent.filter(move |holder| !holder.is_within_grace(grace_period, now)).chain(loser).map(|holder| holder.node)
+    }
+
+    /// Returns how many shards of a stripe are known to be lost.
+    #[must_use]
+    pub(crate) fn lost_count(&self, stripe: &StripeId) -> usize {
+        self.stripes.get(stripe).map_or(0, |known| known.slots.iter().filter(|place| place.holder == GONE).count())
+    }
+
+    /// Forgets the stripes that `keep` rejects.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&StripeId) -> bool) {
+        self.stripes.retain(|stripe, _| keep(stripe));
+        self.rechecks.retain(|stripe, _| keep(stripe));
+    }
+
+    /// Returns a stripe's scheme, if the stripe is cached.
+    #[must_use]
+    pub(crate) fn scheme(&self, stripe: &StripeId) -> Option<Scheme> {
+        self.stripes.get(stripe).map(|known| known.scheme)
+    }
+
+    fn holders_of(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, &Holder)> {
+        self.slots_of(stripe).map(|(place, holder)| (usize::from(place.index), holder))
+    }
+
+    fn slots_of(&self, stripe: &StripeId) -> impl Iterator<Item = (&ShardSlot, &Holder)> {
+        let places = self.stripes.get(stripe).into_iter().flat_map(|known| known.slots.iter());
+        places.filter_map(|place| Some((place, self.holder_at(place)?)))
+    }
+
+    /// Returns `None` if the shard has no known holder.
+    fn holder_at(&self, place: &ShardSlot) -> Option<&Holder> {
+        self.holders.get(usize::from(place.holder))
+    }
+
+    /// Returns whether a node is cached as a holder of a stripe.
+    #[must_use]
+    pub(crate) fn holds(&self, node: &NodeId, stripe: &StripeId) -> bool {
+        self.holders_of(stripe).any(|(_, holder)| holder.node == *node)
+    }
+
+    /// Returns a stripe's indices on nodes that are up, with those nodes.
+    pub(crate) fn reachable(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, NodeId)> {
+        let there =
+            self.slots_of(stripe).filter(|(place, holder)| holder.status == HolderStatus::Up && !place.is_stale);
+        there.map(|(place, holder)| (usize::from(place.index), holder.node))
+    }
+
+    /// Returns a stripe's indices on nodes that have been absent for less than `grace_period`, with those nodes.
+    pub(crate) fn within_grace(
+        &self,
+        stripe: &StripeId,
+        grace_period: Duration,
+        now: Instant,
+    ) -> impl Iterator<Item = (usize, NodeId)> {
+        let asleep = self.holders_of(stripe).filter(move |(_, holder)| holder.is_within_grace(grace_period, now));
+        asleep.map(|(index, holder)| (index, holder.node))
+    }
+
+    /// Returns how long repair waits for a stripe's absent holders: see `grace::absence_grace`.
+    pub(super) fn absence_grace(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Duration {
+        // A holder that has just restarted counts, or each restart could begin a rebuild.
+        let up = self
+            .holders_of(stripe)
+            .filter(|(_, holder)| matches!(holder.status, HolderStatus::Up | HolderStatus::Unreported));
+        let kept = |grace_period| up.count() + self.within_grace(stripe, grace_period, now).count();
+        self.scheme(stripe).map_or(lazy_after, |scheme| grace::absence_grace(scheme, lazy_after, kept))
+    }
+
+    /// Returns when repair stops waiting for the first of a stripe's absent holders, if none of them returns.
+    pub(super) fn waits_until(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Option<Instant> {
+        let patience = self.absence_grace(stripe, lazy_after, now);
+        let until = self.awaited_deficit(stripe, patience, now)?.until?;
+        let overdue = self.holders_of(stripe).filter_map(|(_, holder)| match holder.status {
+            HolderStatus::Away(since) => since.checked_add(lazy_after / grace::AT_RISK_DIVISOR),
+            HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => None,
+        });
+        // Each holder that becomes overdue may shorten the wait.
+        let shortened =
+            |time: Instant| time.max(until - patience.saturating_sub(self.absence_grace(stripe, lazy_after, time)));
+        overdue.filter(|time| *time > now).map(shortened).chain([until]).min()
+    }
+
+    /// Returns how much of a stripe is on holders within their grace period, and when the first such period ends.
+    /// `None` if there are none.
+    #[must_use]
+    pub(crate) fn awaited_deficit(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<Deficit> {
+        let absent = || self.holders_of(stripe).filter(|(_, holder)| holder.is_within_grace(grace_period, now));
+        let since = absent().filter_map(|(_, holder)| match holder.status {
+            HolderStatus::Away(since) => Some(since),
+            HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => None,
+        });
+        let until = since.min()?.checked_add(grace_period);
+        let len = self.stripes.get(stripe).map_or(0, |known| known.len);
+        Some(Deficit { reason: Reason::Away, bytes: absent().count() as u64 * u64::from(len), until })
+    }
+
+    /// Returns whether the last holder of some index is unknown, so that an absent node may have it.
+    #[must_use]
+    pub(crate) fn has_unknown_holder(&self, stripe: &StripeId) -> bool {
+        !self.stripes.contains_key(stripe) || self.unknown_indices(stripe).next().is_some()
+    }
+
+    /// Summarises a stripe from the cache. Returns `None` if it has to be assessed.
+    #[must_use]
+    pub fn summarize(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<StripeSummary> {
+        let known = self.stripes.get(stripe).filter(|_| !self.rechecks.contains_key(stripe))?;
+        // Every pass calls this for every stripe, so it does only one lookup.
+        let mut first = None;
+        let mut there = 0;
+        let mut asleep = 0;
+        for (place, holder) in known.slots.iter().filter_map(|place| Some((place, self.holder_at(place)?))) {
+            if holder.status == HolderStatus::Up && !place.is_stale {
+                first.get_or_insert(holder.node);
+                there += 1;
+            } else if holder.is_within_grace(grace_period, now) {
+                asleep += 1;
+            }
+        }
+        let condition = StripeCondition::of(known.scheme, there, there, asleep, true);
+        condition.needs_no_repair().then_some(StripeSummary {
+            condition,
+            first: first?,
+            spare: there.saturating_sub(known.scheme.k()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

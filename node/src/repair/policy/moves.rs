@@ -1,0 +1,301 @@
+//! Decides where shards come from and go to: for a rebuild, for rebalancing, and when this node leaves or shrinks.
+//!
+//! An assessment yields an `AssessedBatch`. The repair tasks take each stripe's `Placement` from it, and ask that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::member::MemberTable;
+use potluck_proto::stripe::Scheme;
+
+use super::census::{Census, has, shards};
+use super::context::RepairContext;
+use super::excess::{ShedAction, shed_action};
+use super::plan;
+use super::plan::{RepairPlan, StripeFacts, Surplus};
+use crate::membership::View;
+use crate::membership::scores::Trust;
+use crate::store::VaultTag;
+
+/// How long a home must have been up before another copy of its shard is dropped, unless `lost_after` is shorter.
+pub const STEADY_AFTER: Duration = Duration::from_secs(86_400);
+
+/// The most nodes that one shard is offered to in a pass. After this many refusals, assume that all nodes refuse.
+pub(crate) const MAX_OFFERS: usize = 3;
+
+/// How a leaving node gets rid of a shard.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Handoff {
+    /// `keeper` has the shard too. If it considers itself the shard's home, it is certain to keep it.
+    Drop { keeper: NodeId, is_home: bool },
+    /// The shard goes to the first of these nodes that accepts it.
+    Send(Vec<NodeId>),
+    /// `keeper` has the shard too, but is not vetted. The first of the vetted `takers` that accepts it keeps a second
+    /// copy.
+    Cover { keeper: NodeId, takers: Vec<NodeId> },
+    /// The ring has no node for the shard. The stripe does without it, once these nodes have proved their own shards.
+    Forgo(Vec<(NodeId, usize)>),
+}
+
+/// Returns how many holders a stripe needs in order to do without a leaving node's shard, given the size of the
+/// remaining `ring`. The stripe keeps two spare shards, or one if the ring has no more nodes. Returns `None` if the
+/// ring has a node for each shard.
+pub(crate) fn holders_to_forgo(scheme: Scheme, ring: usize) -> Option<usize> {
+    (scheme.n() > ring).then(|| ring.clamp(scheme.k() + 1, scheme.k() + 2))
+}
+
+/// Returns whether no member remains who could recode the stripes of the vault with this `tag`.
+pub(crate) fn is_left_behind(table: &MemberTable, tag: VaultTag) -> bool {
+    let mut vaults = table.vaults().map(|cert| cert.vault());
+    vaults.any(|vault| VaultTag::from(&vault) == tag && table.losses().is_left_behind(&vault))
+}
+
+/// The result of assessing a batch of stripes.
+pub(crate) struct AssessedBatch {
+    /// The view by which the nodes were asked.
+    pub(crate) view: Arc<View>,
+    /// The nodes that are up, not excluded, and did not fail to answer.
+    pub(crate) up: BTreeSet<NodeId>,
+    /// Which node holds what.
+    pub(crate) stripes: BTreeMap<StripeId, Census>,
+    /// The repairs to carry out now. Only the last assessment before a repair has any.
+    pub(crate) plans: Vec<(StripeId, RepairPlan)>,
+}
+
+impl AssessedBatch {
+    /// Returns one stripe's placement. Scores, refusals and the time come from `context`; the view stays that of the
+    /// assessment.
+    pub(crate) fn placement<'a>(&'a self, context: &RepairContext<'a>, stripe: &'a StripeId) -> Placement<'a> {
+        Placement {
+            context: RepairContext { view: self.view.clone(), ..*context },
+            up: &self.up,
+            stripe,
+            census: &self.stripes[stripe],
+        }
+    }
+}
+
+/// Returns whether an assessment that found this `census` would move a local shard.
+pub(super) fn would_move(
+    context: &RepairContext<'_>,
+    up: &BTreeSet<NodeId>,
+    stripe: &StripeId,
+    census: &Census,
+    is_full: bool,
+) -> bool {
+    !Placement { context: RepairContext { view: context.view.clone(), ..*context }, up, stripe, census }
+        .rebalance(is_full)
+        .is_empty()
+}
+
+/// One stripe's holders as an assessment has found them, with everything needed to choose sources and targets.
+pub(crate) struct Placement<'a> {
+    context: RepairContext<'a>,
+    up: &'a BTreeSet<NodeId>,
+    stripe: &'a StripeId,
+    census: &'a Census,
+}
+
+impl Placement<'_> {
+    /// Returns a predicate: whether a node would accept a shard of the stripe and is trusted no less than `worst`.
+    fn takers(&self, worst: Trust) -> impl Fn(&NodeId) -> bool {
+        let refusing = self.context.refusals.of(self.census.vault, self.census.len, self.context.now);
+        move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= worst
+    }
+
+    fn local_indices(&self) -> impl Iterator<Item = usize> {
+        self.census.live.get(&self.context.view.me).into_iter().flatten().copied()
+    }
+
+    /// Returns the local shards that belong elsewhere and can go now. A node that `is_full` does not wait for a steady
+    /// home.
+    pub(super) fn rebalance(&self, is_full: bool) -> Vec<(usize, Surplus)> {
+        let Self { context, up, stripe, census } = self;
+        let steady_after = STEADY_AFTER.min(context.config.lost_after);
+        let is_steady = |home| context.view.up.get(home).is_some_and(|since| context.now - *since >= steady_after);
+        let walk = context.preference_list(stripe, census.scheme);
+        let surplus = plan::surplus(&census.facts(&walk, up), context.view.me);
+
+        // A thief who can invite would otherwise draw all shards to new machines, or to the stolen one.
+        let mut concerned = walk.iter().take(census.scheme.n()).chain(census.live.keys());
+        let is_vetting = concerned.any(|node| *node != context.view.me && !context.view.is_vetted(node));
+        // Repair would only bring another shard here, while the trash still occupies the space for it.
+        let is_needed = up.len() <= census.scheme.n() && self.local_indices().count() == 1;
+        // A founder's first backups will be recoded. On a friend's smaller disk they would use up the founder's share.
+        let awaits_recode = census.scheme.m() == 0
+            && context.view.table.admin_records().has_shares()
+            && context.view.layout().scheme().m() > 0;
+        let can_go = surplus.iter().filter(|(index, surplus)| match surplus {
+            Surplus::Send { .. } if is_needed || (awaits_recode && !is_full) => false,
+            // If the home has the shard in its trash, repair revives it there, which moves nothing.
+            Surplus::Send { home } => !has(&census.trash, home, *index) && self.takers(Trust::Full)(home),
+            Surplus::Release { .. } if is_vetting => false,
+            Surplus::Release { home } => {
+                census.homes.contains(home) && (is_full || (is_steady(home) && !self.keeps_copy_for(home)))
+            }
+        });
+        can_go.copied().collect()
+    }
+
+    /// Returns whether to keep a copy although its `home` has the shard. A home that was recently absent for long
+    /// enough to have its shards rebuilt may well be again. The copy needs a disk that is half empty, and must not
+    /// count against a quota.
+    fn keeps_copy_for(&self, home: &NodeId) -> bool {
+        let Self { context, census, .. } = self;
+        let table = &self.context.view.table;
+        context.scores.was_away_for(home, context.config.repair_lazy_after)
+            && table.record(&context.view.me).is_some_and(|record| record.used() < record.capacity / 2)
+            && !table.vaults().any(|cert| cert.quota() > 0 && VaultTag::from(&cert.vault()) == census.vault)
+    }
+
+    /// Returns where each local shard goes when this node leaves: home if possible, otherwise to a node with no shard
+    /// of the stripe. Vetted nodes are preferred.
+    pub(crate) fn departure(&self) -> Vec<(usize, Handoff)> {
+        let me = self.context.view.me;
+        let walk = self.context.preference_list(self.stripe, self.census.scheme);
+        let facts = self.census.facts(&walk, self.up);
+        let assignment = plan::assignment(&facts);
+        let mut others = plan::holders(&facts);
+        others.retain(|(node, _)| *node != me && walk.contains(node));
+
+        // A node that does not report itself full may still lack space for a shard of this size.
+        let has_space = |node: &NodeId| {
+            self.context.view.table.takes_shards(node) && !self.context.refusals.keeps_refusing(*node, self.census.len)
+        };
+        let may_hold = |node: &&NodeId| has_space(node) || facts.live.contains_key(node);
+        let ring: Vec<&NodeId> = walk.iter().filter(may_hold).collect();
+        // Saturated: every usable node that is up already has a distinct shard. An absent one gets its shard from
+        // repair.
+        let is_saturated = others.len() == ring.iter().filter(|node| self.up.contains(node)).count();
+        let enough = holders_to_forgo(facts.scheme, ring.len()).filter(|it| is_saturated && *it <= others.len());
+        let is_too_wide =
+            || ring.len() <= facts.scheme.k() && is_left_behind(&self.context.view.table, self.census.vault);
+
+        let handoff = |index| {
+            if let Some(enough) = enough {
+                return Handoff::Forgo(others[..enough].to_vec());
+            }
+            let home = assignment.home_of(index).filter(|home| *home != me && self.up.contains(home));
+            let is_unvetted = |node: &NodeId| !self.context.view.is_vetted(node);
+            let keepers = home.filter(|home| has(facts.live, home, index)).into_iter();
+            let free = plan::free_nodes(&facts, me).filter(|node| Some(*node) != home);
+            let mut takers = Vec::from_iter(home.into_iter().chain(free).filter(self.takers(Trust::Suspect)));
+            takers.sort_by_key(is_unvetted);
+            match keepers.chain(plan::keepers(&facts, me, index)).min_by_key(is_unvetted) {
+                Some(keeper) if !is_unvetted(&keeper) || takers.iter().all(is_unvetted) => {
+                    Handoff::Drop { keeper, is_home: home == Some(keeper) && self.census.homes.contains(&keeper) }
+                }
+                Some(keeper) => {
+                    takers.retain(|node| !is_unvetted(node));
+                    Handoff::Cover { keeper, takers }
+                }
+                None if takers.is_empty() && is_too_wide() => self.hand_to_other_holder(&walk, index),
+                None if takers.is_empty() => self.hand_to_duplicate_holder(&facts, index),
+                None => Handoff::Send(takers),
+            }
+        };
+        self.local_indices().map(|index| (index, handoff(index))).collect()
+    }
+
+    /// Hands a shard to a node whose own shard is only a duplicate of another node's. A node keeps such a duplicate
+    /// while the home is full or not vetted.
+    fn hand_to_duplicate_holder(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
+        let me = self.context.view.me;
+        let staying =
+            BTreeSet::from_iter(facts.preference_list.iter().copied().filter(|it| *it != me && self.up.contains(it)));
+        let holders = BTreeMap::from_iter(plan::holders(&StripeFacts { up: &staying, ..*facts }));
+        match holders.iter().find(|(_, held)| **held == index) {
+            Some((&keeper, _)) if plan::is_spare(facts, me, index) => Handoff::Drop { keeper, is_home: false },
+            _ => {
+                // Of two nodes with the same shard, either may be the one with free space.
+                let is_idle = |node: &NodeId| {
+                    let others = BTreeSet::from_iter(staying.iter().copied().filter(|other| other != node));
+                    plan::holders(&StripeFacts { up: &others, ..*facts }).len() == holders.len()
+                };
+                let idle = staying.iter().filter(|node| !has(facts.live, node, index) && is_idle(node));
+                let mut takers = Vec::from_iter(idle.copied().filter(self.takers(Trust::Suspect)));
+                takers.sort_by_key(|node| holders.contains_key(node));
+                Handoff::Send(takers)
+            }
+        }
+    }
+
+    /// Hands a shard to a node that has another of the stripe, so that the stripe stays readable on too few nodes.
+    fn hand_to_other_holder(&self, walk: &[NodeId], index: usize) -> Handoff {
+        let live = &self.census.live;
+        let mut others =
+            Vec::from_iter(walk.iter().copied().filter(|it| *it != self.context.view.me && self.up.contains(it)));
+        if let Some(keeper) = others.iter().find(|node| has(live, node, index)) {
+            return Handoff::Forgo(vec![(*keeper, index)]);
+        }
+        others.retain(self.takers(Trust::Suspect));
+        others.sort_by_key(|node| (!self.context.view.is_vetted(node), live.get(node).map(BTreeSet::len)));
+        Handoff::Send(others)
+    }
+
+    /// Returns the local shards that may go when this node stores more than its capacity.
+    pub(crate) fn shed_actions(&self) -> Vec<(ShedAction, StripeId, usize)> {
+        let Self { context, up, stripe, census } = self;
+        let view = &self.context.view;
+        // Leaving this node out of the preference list keeps the zones within their cap.
+        let present = view.ring.present(|node| *node != view.me && up.contains(node));
+        let others = view.ring.stripe_preference_list(stripe, census.scheme).among(&present);
+        let takers: Vec<NodeId> = others.iter().filter(self.takers(Trust::Full)).collect();
+        let walk = context.preference_list(stripe, census.scheme);
+        let facts = StripeFacts { fallbacks: &takers, ..census.facts(&walk, up) };
+        let zone = |node: &NodeId| view.table.record(node).map_or("", |record| record.cert.zone());
+        self.local_indices()
+            .filter_map(|index| Some((shed_action(&facts, view.me, index, zone)?, **stripe, index)))
+            .collect()
+    }
+
+    /// Returns the shards to rebuild from, cheapest first: local ones, then others by their `cost`, then distrusted
+    /// ones. Each stripe breaks ties differently, so that all links are used.
+    pub(crate) fn sources<C: Ord>(&self, cost: impl Fn(&NodeId) -> C) -> Vec<(NodeId, usize)> {
+        let mut sources: Vec<_> = shards(&self.census.live).filter(|(node, _)| self.context.view.is_up(node)).collect();
+        let tiebreak = |node: &NodeId| *blake3::keyed_hash(self.stripe.as_bytes(), node.as_bytes()).as_bytes();
+        sources.sort_by_cached_key(|(node, _)| (*node != self.context.view.me, cost(node), tiebreak(node)));
+        sources.extend(shards(&self.census.evicted));
+        sources
+    }
+
+    /// Drops the shards that no node is likely to take from `to_rebuild`, and puts the best targets first.
+    pub(crate) fn choose_targets(&self, to_rebuild: &mut Vec<(usize, Vec<NodeId>)>, is_slow: impl Fn(&NodeId) -> bool) {
+        let view = &self.context.view;
+        let k = self.census.scheme.k();
+        let needs_vetted =
+            view.has_vetted_nodes() && self.census.live.keys().filter(|it| view.is_vetted(it)).count() <= k;
+        for (_, targets) in to_rebuild.iter_mut() {
+            targets.retain(self.takers(Trust::Suspect));
+            // The plan's order decides between equals.
+            targets.sort_by_cached_key(|node| {
+                (self.context.scores.trust(node), needs_vetted && !view.is_vetted(node), is_slow(node))
+            });
+        }
+        to_rebuild.retain(|(_, targets)| !targets.is_empty());
+        let takers: BTreeSet<NodeId> = to_rebuild.iter().flat_map(|(_, targets)| targets).copied().collect();
+        to_rebuild.truncate(takers.len());
+    }
+
+    /// Returns whether a repair only covers for an absent home, while the stripe still has a spare shard. Such repairs
+    /// must not fill the other disks, or a long absence of one large node would stop everybody's backups.
+    pub(crate) fn is_precaution(&self) -> bool {
+        let view = &self.context.view;
+        let scheme = self.census.scheme;
+        let homes = view.ring.stripe_preference_list(self.stripe, scheme).take(scheme.n());
+        let walk = self.context.preference_list(self.stripe, scheme);
+        homes.iter().any(|home| !view.is_up(home))
+            && plan::holders(&self.census.facts(&walk, self.up)).len() > scheme.k()
+    }
+
+    /// Returns the nodes to notify when a shard has moved: the other holders and the homes.
+    pub(crate) fn nodes_to_notify(&self) -> BTreeSet<NodeId> {
+        let view = &self.context.view;
+        let scheme = self.census.scheme;
+        let homes = view.ring.stripe_preference_list(self.stripe, scheme).take(scheme.n());
+        let nodes = homes.into_iter().chain(self.census.live.keys().copied());
+        nodes.filter(|node| *node != view.me && view.is_up(node)).collect()
+    }
+}

@@ -1,0 +1,420 @@
+//! Plans a stripe's repair, as a pure function of its holders and the nodes that are up.
+//!
+//! Every holder plans on its own, and two planners with the same facts make the same plan. The central step is a
+//! maximum matching of shard indices to nodes: two shards on one node are lost together, so each node counts for one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::id::NodeId;
+use potluck_proto::placement::assignment::{ShardAssignment, assign};
+use potluck_proto::stripe::Scheme;
+use smallvec::SmallVec;
+
+/// The planner's input for one stripe.
+#[derive(Debug, Clone)]
+pub(crate) struct StripeFacts<'a> {
+    /// The stripe's erasure coding scheme.
+    pub(crate) scheme: Scheme,
+    /// All nodes of the ring, in the stripe's order of preference.
+    pub(crate) preference_list: &'a [NodeId],
+    /// The preference list as if absent nodes were off the ring, which keeps the zones within their cap.
+    pub(crate) fallbacks: &'a [NodeId],
+    /// The nodes that are up.
+    pub(crate) up: &'a BTreeSet<NodeId>,
+    /// The indices that each node holds, as claimed or remembered. Leaving and lost nodes may be included.
+    pub(crate) live: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// The indices that only temporarily absent nodes hold. They count as stored, but not as reachable.
+    pub(crate) absent: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// The indices in each node's trash.
+    pub(crate) trash: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// The indices on evicted or excluded nodes. They do not count, but repair may read them.
+    pub(crate) evicted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// Whether k of its shards were once confirmed to exist.
+    pub(crate) complete: bool,
+}
+
+/// A stripe's health.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StripeCondition {
+    /// All n indices are on separate nodes that are up.
+    Whole,
+    /// All n indices are stored, but some are on temporarily absent nodes, which repair waits for.
+    Waiting,
+    /// Some indices are missing, but enough are reachable.
+    Degraded,
+    /// So few are reachable that a repair goes before others: see [`URGENT_MARGIN`].
+    AtRisk,
+    /// Fewer than k of a once complete stripe are reachable. It is unreadable until holders return.
+    Unreadable,
+    /// Fewer than k are reachable, and no more were ever confirmed: an abandoned upload.
+    Unconfirmed,
+}
+
+impl StripeCondition {
+    /// Classifies a stripe by its distinct shards: those `reachable`, those of them that are `spread` one to a node,
+    /// and further ones on temporarily `absent` nodes. See [`StripeFacts::complete`].
+    #[must_use]
+    pub(crate) fn of(scheme: Scheme, reachable: usize, spread: usize, asleep: usize, complete: bool) -> Self {
+        if reachable < scheme.k() {
+            if complete { Self::Unreadable } else { Self::Unconfirmed }
+        } else if spread == scheme.n() {
+            Self::Whole
+        } else if spread <= scheme.k() + URGENT_MARGIN {
+            Self::AtRisk
+        } else if spread + asleep >= scheme.n() {
+            Self::Waiting
+        } else {
+            Self::Degraded
+        }
+    }
+
+    /// Returns whether the stripe needs no repair.
+    #[must_use]
+    pub(crate) fn needs_no_repair(self) -> bool {
+        self <= Self::Waiting
+    }
+}
+
+/// One step of a repair.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RepairStep {
+    /// The node takes the shard out of its trash.
+    Revive {
+        /// The node that has it.
+        node: NodeId,
+        /// The shard's index.
+        index: usize,
+    },
+    /// The shard is rebuilt from k others and put on the first of these nodes that takes it.
+    Rebuild {
+        /// The shard's index.
+        index: usize,
+        /// The candidates, best first.
+        targets: Vec<NodeId>,
+    },
+}
+
+/// Why nothing can or need be done for a stripe that lacks shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RepairObstacle {
+    /// The missing shards are on temporarily absent nodes.
+    AbsentHolders,
+    /// Fewer than k are left to rebuild from.
+    TooFewShards,
+    /// Every node that is up already holds a distinct shard of the stripe.
+    TooFewNodes,
+    /// The nodes that could hold a shard accept none.
+    NoSpace,
+}
+
+/// A stripe's condition, and the steps that repair it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RepairPlan {
+    /// The stripe's health.
+    pub(crate) condition: StripeCondition,
+    /// Distinct indices on nodes that are up.
+    pub(crate) reachable: usize,
+    /// Indices without a separate holder that is up.
+    pub(crate) missing: usize,
+    /// Why there are no steps although shards are missing.
+    pub(crate) obstacle: Option<RepairObstacle>,
+    /// The steps in order; empty if nothing can or need be done.
+    pub(crate) steps: Vec<RepairStep>,
+    /// The nodes that may act, in turn: the live holders in preference order, then those off the ring. Without live
+    /// holders, the nodes that have a shard in their trash.
+    pub(crate) leaders: Vec<NodeId>,
+}
+
+/// With this many reachable shards beyond k, or fewer, a stripe is at risk.
+pub(crate) const URGENT_MARGIN: usize = 1;
+
+/// Assigns indices to homes by their holdings. An absent home keeps its index. Otherwise that index would go to a new
+/// home, which could not receive any shard until all homes are up.
+#[must_use]
+pub(crate) fn assignment(facts: &StripeFacts<'_>) -> ShardAssignment {
+    let homes = &facts.preference_list[..facts.preference_list.len().min(facts.scheme.n())];
+    assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.absent.get(home)))
+}
+
+/// Returns a separate holder for as many indices as possible, preferring nodes early in the list. The leader is among
+/// them.
+#[must_use]
+pub(crate) fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
+    let live = live_up(facts);
+    let mut maximum = spread(facts.scheme.n(), &live);
+    let mut found = BTreeSet::new();
+    let mut holders = Vec::new();
+    for node in in_leader_order(facts.preference_list, live.keys().copied()) {
+        if let Some(index) = live[&node].iter().find(|index| !found.contains(*index)) {
+            found.insert(*index);
+            holders.push((node, *index));
+        }
+    }
+    if holders.len() >= maximum.len() {
+        return holders;
+    }
+
+    // The greedy choice is not maximal. Use the matching, with the leader swapped in if it is missing.
+    if let Some((leader, index)) = holders.first()
+        && maximum.values().all(|node| node != leader)
+    {
+        maximum.insert(*index, *leader);
+    }
+    maximum.into_iter().map(|(index, node)| (node, index)).collect()
+}
+
+/// Returns the holdings of the nodes that are up.
+fn live_up<'a>(facts: &StripeFacts<'a>) -> BTreeMap<NodeId, &'a BTreeSet<usize>> {
+    let live = facts.live.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
+    live.map(|(node, held)| (*node, held)).collect()
+}
+
+/// Plans one stripe's repair.
+#[must_use]
+pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
+    let n = facts.scheme.n();
+    let k = facts.scheme.k();
+    let live_up = live_up(facts);
+    let reachable: BTreeSet<usize> = live_up.values().flat_map(|held| held.iter().copied()).collect();
+    let up_on_ring: Vec<NodeId> =
+        facts.preference_list.iter().copied().filter(|node| facts.up.contains(node)).collect();
+    let mut leaders = in_leader_order(facts.preference_list, live_up.keys().copied());
+    if leaders.is_empty() {
+        let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
+        leaders = in_leader_order(facts.preference_list, in_trash.map(|(node, _)| *node));
+    }
+
+    // Two indices on one node are lost together, so each node counts for only one.
+    let spread = spread(n, &live_up);
+    let asleep = facts.absent.values().flatten().copied();
+    let asleep: BTreeSet<usize> = asleep.filter(|index| *index < n && !spread.contains_key(index)).collect();
+    let condition = StripeCondition::of(facts.scheme, reachable.len(), spread.len(), asleep.len(), facts.complete);
+
+    // Missing indices first, then those that only share a node with another.
+    let mut wanted_indices: Vec<usize> = (0..n).filter(|at| !spread.contains_key(at) && !asleep.contains(at)).collect();
+    wanted_indices.sort_by_key(|index| (reachable.contains(index), *index));
+    // An absent holder's shard is not rebuilt. But reviving a copy from the trash is free, and helps a stripe at risk.
+    if condition >= StripeCondition::AtRisk {
+        let is_in_trash =
+            |at: &&usize| facts.trash.iter().any(|(node, held)| facts.up.contains(node) && held.contains(at));
+        wanted_indices.extend(asleep.difference(&reachable).filter(is_in_trash));
+    }
+    let needs_nothing = wanted_indices.is_empty();
+    wanted_indices.truncate(n.min(up_on_ring.len()).saturating_sub(spread.len()));
+
+    let mut steps = Vec::new();
+    let mut to_rebuild = Vec::new();
+    let mut used: BTreeSet<NodeId> = spread.values().copied().collect();
+    for index in wanted_indices {
+        // Reviving from the trash is free.
+        let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
+        // A leaving node has trashed its shard on purpose. Revive that only if the stripe has no spare shard.
+        let in_trash = in_trash.filter(|(node, _)| spread.len() <= k || facts.preference_list.contains(node));
+        let nearest = in_trash
+            .map(|(node, _)| *node)
+            .min_by_key(|node| (used.contains(node), preference_position(facts.preference_list, node)));
+        match nearest {
+            Some(node) if !reachable.contains(&index) => {
+                used.insert(node);
+                steps.push(RepairStep::Revive { node, index });
+            }
+            _ if asleep.contains(&index) => {}
+            _ => to_rebuild.push(index),
+        }
+    }
+
+    let mut sources = reachable.clone();
+    sources.extend(steps.iter().map(|step| match step {
+        RepairStep::Revive { index, .. } | RepairStep::Rebuild { index, .. } => *index,
+    }));
+    sources.extend(facts.evicted.values().flatten());
+    if sources.len() >= k {
+        let holds = |node: &NodeId| live_up.contains_key(node);
+        let mut free: Vec<NodeId> =
+            facts.fallbacks.iter().copied().filter(|node| facts.up.contains(node) && !used.contains(node)).collect();
+        free.sort_by_cached_key(holds);
+        add_rebuild_steps(facts, &to_rebuild, &free, &mut steps);
+    }
+
+    let obstacle = if !steps.is_empty() || spread.len() == n {
+        None
+    } else if sources.len() < k {
+        Some(RepairObstacle::TooFewShards)
+    } else if needs_nothing {
+        Some(RepairObstacle::AbsentHolders)
+    } else if up_on_ring.len() <= spread.len() {
+        Some(RepairObstacle::TooFewNodes)
+    } else {
+        Some(RepairObstacle::NoSpace)
+    };
+    RepairPlan { condition, reachable: reachable.len(), missing: n - spread.len(), obstacle, steps, leaders }
+}
+
+/// Returns a maximum matching of indices to holders, by augmenting paths (Kuhn, 1955). The order is fixed, so all
+/// planners find the same one.
+fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize, NodeId> {
+    /// Nodes are numbered in their order.
+    struct Matching {
+        /// Usually one holder per index.
+        holders_of: Vec<SmallVec<[usize; 2]>>,
+        index_of: Vec<Option<usize>>,
+        /// The index whose search last visited each node.
+        seen_for: Vec<Option<usize>>,
+    }
+    impl Matching {
+        fn augment(&mut self, index: usize, wanted: usize) -> bool {
+            for at in 0..self.holders_of[index].len() {
+                let node = self.holders_of[index][at];
+                if self.seen_for[node].replace(wanted) != Some(wanted)
+                    && self.index_of[node].is_none_or(|other| self.augment(other, wanted))
+                {
+                    self.index_of[node] = Some(index);
+                    return true;
+                }
+            }
+            false
+        }
+    }
+    let mut matching = Matching {
+        holders_of: vec![SmallVec::new(); n],
+        index_of: vec![None; live.len()],
+        seen_for: vec![None; live.len()],
+    };
+    for (node, held) in live.values().enumerate() {
+        for index in held.range(..n) {
+            matching.holders_of[*index].push(node);
+        }
+    }
+    for index in 0..n {
+        matching.augment(index, index);
+    }
+    let found = live.keys().zip(matching.index_of);
+    found.filter_map(|(node, index)| Some((index?, *node))).collect()
+}
+
+/// Lists the targets for each index to rebuild: its assigned home, then the other free nodes in order.
+fn add_rebuild_steps(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: &mut Vec<RepairStep>) {
+    let assignment = assignment(facts);
+    let mut taken: BTreeSet<NodeId> = BTreeSet::new();
+    for &index in to_rebuild {
+        let home = assignment.home_of(index).filter(|home| free.contains(home) && !taken.contains(home));
+        let first = home.or_else(|| {
+            // A home that the assignment keeps for another missing index is left to that one.
+            let reserved = |node: &NodeId| {
+                to_rebuild.iter().any(|other| *other != index && assignment.home_of(*other) == Some(*node))
+            };
+            let candidates = || free.iter().copied().filter(|node| !taken.contains(node));
+            candidates().find(|node| !reserved(node)).or_else(|| candidates().next())
+        });
+        let Some(first) = first else { continue };
+        taken.insert(first);
+        let mut targets = vec![first];
+        targets.extend(free.iter().copied().filter(|node| *node != first));
+        steps.push(RepairStep::Rebuild { index, targets });
+    }
+}
+
+/// Returns a sort key for a stripe's holders: by the preference list, and then those off the ring by id. The first that
+/// is up is the *first holder*, which counts the stripe and leads its repair. Assessments, the inventory and the cache
+/// must all agree on it.
+pub(super) fn leader_rank(walk: &[NodeId], node: &NodeId) -> usize {
+    let by_id = || u32::from_be_bytes(node.0.as_chunks().0[0]) >> 1 | 1 << 31;
+    walk.iter().position(|other| other == node).unwrap_or_else(|| by_id() as usize)
+}
+
+fn in_leader_order(walk: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+    let mut holders = Vec::from_iter(holders);
+    holders.sort_by_cached_key(|node| leader_rank(walk, node));
+    holders
+}
+
+pub(super) fn preference_position(walk: &[NodeId], node: &NodeId) -> usize {
+    walk.iter().position(|other| other == node).unwrap_or(usize::MAX)
+}
+
+/// What one node should do with a surplus shard of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Surplus {
+    /// Send the shard to its home, which lacks it.
+    Send {
+        /// The home.
+        home: NodeId,
+    },
+    /// The home claims the shard. This copy goes to the trash once the home has been up long enough and proves its own.
+    Release {
+        /// The home.
+        home: NodeId,
+    },
+}
+
+impl Surplus {
+    pub(crate) fn home(self) -> NodeId {
+        let (Self::Send { home } | Self::Release { home }) = self;
+        home
+    }
+
+    pub(crate) fn is_send(self) -> bool {
+        matches!(self, Self::Send { .. })
+    }
+}
+
+/// Returns the misplaced shards on `me`, each with its move. A shard whose home is not up is left out.
+#[must_use]
+pub(crate) fn surplus(facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
+    surplus_by(&assignment(facts), facts, me)
+}
+
+/// Like `surplus`, with the facts' `assignment` computed once for many nodes.
+#[must_use]
+pub(crate) fn surplus_by(assignment: &ShardAssignment, facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
+    let Some(mine) = facts.live.get(&me) else { return Vec::new() };
+    let mut found = Vec::new();
+    for &index in mine {
+        if !assignment.is_surplus(&me, index) {
+            continue;
+        }
+        let Some(home) = assignment.home_of(index).filter(|home| *home != me && facts.up.contains(home)) else {
+            continue;
+        };
+        let held = facts.live.get(&home).is_some_and(|held| held.contains(&index));
+        if !held {
+            found.push((index, Surplus::Send { home }));
+        } else if is_spare(facts, me, index) {
+            found.push((index, Surplus::Release { home }));
+        }
+    }
+    found
+}
+
+/// Returns whether `me` can drop this copy without shrinking the matching. The home may also hold the only copy of
+/// another index and count for that one. The dropped shard would then be rebuilt at once.
+pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
+    let n = facts.scheme.n();
+    let mut live = live_up(facts);
+    let maximum = spread(n, &live).len();
+    let Some(mine) = live.get_mut(&me) else { return true };
+    let others = *mine - &BTreeSet::from([index]);
+    *mine = &others;
+    spread(n, &live).len() == maximum
+}
+
+/// Returns the nodes, in preference order, that hold this shard and no other of the stripe, so that `me` may rely on
+/// them. A node with several shards counts for only one.
+pub(crate) fn keepers(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> impl Iterator<Item = NodeId> {
+    let only = BTreeSet::from([index]);
+    others_up(facts, me).filter(move |node| facts.live.get(node) == Some(&only))
+}
+
+/// Returns the nodes, in preference order, with no shard of the stripe. They may take a shard that its home does not.
+pub(crate) fn free_nodes(facts: &StripeFacts<'_>, me: NodeId) -> impl Iterator<Item = NodeId> {
+    others_up(facts, me).filter(|node| !facts.live.contains_key(node))
+}
+
+fn others_up(facts: &StripeFacts<'_>, me: NodeId) -> impl Iterator<Item = NodeId> {
+    facts.preference_list.iter().copied().filter(move |node| *node != me && facts.up.contains(node))
+}
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,68 @@
+//! Simulates nodes that silently lose their shards and keep claiming them, until audits expose them.
+
+use std::time::Duration;
+
+use super::{Churn, Event, World};
+use crate::membership::scores::{PeerScores, Trust};
+use crate::repair::policy::audit_schedule::{AUDITS_PER_CYCLE, CYCLE, INTERVAL, SUSPECT_AUDITS_PER_ROUND};
+
+/// How many audits a node has passed before its loss. This is more than its peers remember.
+const PRIOR_AUDITS: usize = 60;
+
+impl World<'_> {
+    /// Schedules a node's silent loss, if the model has such losses.
+    pub(super) fn schedule_silent_loss(&mut self, number: usize) {
+        if let Some(average) = self.model.silent_loss_after {
+            let time = self.now + self.draw_time(average.as_secs_f64());
+            self.schedule(time, Event::SilentLoss(number));
+        }
+    }
+
+    /// The node loses its shards but keeps claiming them.
+    pub(super) fn lose_silently(&mut self, number: usize) {
+        if self.nodes[number].died_at.is_some() {
+            return;
+        }
+        self.nodes[number].silently_lost_at = Some(self.now);
+        let exposed = self.now + self.until_excluded(number).as_secs();
+        self.schedule(exposed, Event::LossDetected(number));
+        for stripe in self.nodes[number].held.clone() {
+            self.update_stripe(stripe);
+        }
+    }
+
+    /// Draws the time until a node's peers exclude it. One peer represents all, since each audits on its own at the
+    /// same rate.
+    fn until_excluded(&mut self, number: usize) -> Duration {
+        let scores = PeerScores::default();
+        let node = self.nodes[number].id;
+        for _ in 0..PRIOR_AUDITS {
+            scores.record_audit(node, true);
+        }
+        let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITS_PER_CYCLE);
+        let peers = self.members().saturating_sub(1).max(1);
+        let up = match self.model.churn {
+            Churn::Random { away, .. } => 1.0 - away,
+            Churn::Trace(_) => 1.0,
+        };
+        let mut time = 0;
+        loop {
+            let pause = match scores.trust(&node) {
+                Trust::Full => CYCLE.as_secs_f64() * peers as f64 / shards as f64,
+                Trust::Suspect => INTERVAL.as_secs_f64() / SUSPECT_AUDITS_PER_ROUND as f64,
+                Trust::Excluded => return Duration::from_secs(time),
+            };
+            time += self.draw_time(pause / up);
+            scores.record_audit(node, false);
+        }
+    }
+
+    /// An exposed node counts as dead, and repair does not wait for it.
+    pub(super) fn detect_loss(&mut self, number: usize) {
+        let Some(spoiled) = self.nodes[number].silently_lost_at.filter(|_| self.nodes[number].died_at.is_none()) else {
+            return;
+        };
+        self.report.detection_times.count(self.now - spoiled);
+        self.kill(number, true);
+    }
+}

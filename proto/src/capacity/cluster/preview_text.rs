@@ -1,0 +1,86 @@
+//! Formats the preview of a change as the text that a person sees before confirming it.
+
+use std::fmt;
+
+use super::preview::{ChangePreview, MemberCapacity, NeededDisks};
+use crate::human::{format_size, pluralize};
+
+/// The most members that are listed.
+const MAX_LISTED_MEMBERS: usize = 16;
+
+const OVERFULL: &str = "What is stored no longer fits on the disks with all its spare pieces.";
+
+const NO_REACHABLE_NODE: &str = "No machine can be reached from outside any more, so no backup and no recovery finds the club. \
+                         First open a port for another machine: 'potluck node doctor' there says how.";
+
+const NO_INVITER: &str = "Nobody can invite any more. To hand the club over, give the paper with its key to a member \
+                          who stays, and who runs 'potluck node restore-key'.";
+
+impl MemberCapacity {
+    /// Describes the new capacity against the old one, for example "300 GB instead of 450 GB".
+    #[must_use]
+    pub fn describe_change(&self) -> String {
+        let room = format_size(self.room);
+        match self.room_before.map(format_size) {
+            None => room,
+            Some(before) if before == room => format!("{room}, as now"),
+            Some(before) => format!("{room} instead of {before}"),
+        }
+    }
+}
+
+impl fmt::Display for ChangePreview {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.losses {
+            0 => write!(f, "  New data has no spare copy.")?,
+            losses => {
+                let machines = pluralize(losses as u64, "machine", "machines");
+                let before = self.losses_before;
+                let change = if losses == before { ", as now".into() } else { format!(" instead of {before}") };
+                write!(f, "  New data survives the loss of {machines}{change} (scheme {}).", self.scheme)?;
+            }
+        }
+        if let Some(fuller) = &self.fuller_scheme {
+            write!(f, "\n  If the members store somewhat more by then, the scheme is {fuller} instead.")?;
+        }
+        if let Some(later) = &self.later_scheme {
+            write!(f, "\n  If less is stored, or the machines are on more, the club moves on to {later} by itself.")?;
+        }
+        let mut members = Vec::from_iter(&self.members);
+        members.sort_by_key(|member| !member.is_crowded_out);
+        for member in members.iter().take(MAX_LISTED_MEMBERS) {
+            if member.gives_nothing {
+                write!(f, "\n  {:?} gives no space, so its room runs out and new backups MAY STOP.", member.name)?;
+                continue;
+            }
+            write!(f, "\n  {:?} has room for {}.", member.name, member.describe_change())?;
+            if member.room_at_first.abs_diff(member.room) > member.room / 10 {
+                write!(f, " At first it is {}, as shares change slowly.", format_size(member.room_at_first))?;
+            }
+            if member.is_crowded_out {
+                write!(f, " What is stored takes more, so new backups MAY STOP.")?;
+            }
+        }
+        if members.len() > MAX_LISTED_MEMBERS {
+            write!(f, "\n  {} more members are not listed.", members.len() - MAX_LISTED_MEMBERS)?;
+        }
+        if self.moved_bytes > 0 {
+            write!(f, "\n  About {} move between the machines.", format_size(self.moved_bytes))?;
+        }
+        let warnings =
+            [(self.overfills, OVERFULL), (self.loses_way_in, NO_REACHABLE_NODE), (self.loses_inviter, NO_INVITER)];
+        for (applies, text) in warnings {
+            if applies {
+                write!(f, "\n  {text}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for NeededDisks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let machines = pluralize(self.machines as u64, "more machine", "more machines");
+        write!(f, "With {machines} of {}, data would survive one more loss.", format_size(self.bytes))
+    }
+}

@@ -1,0 +1,230 @@
+//! Proposes erasure schemes from the nodes' capacities, zones and uptime, and estimates what each scheme gives.
+//!
+//! The planner looks at offered capacity, not at free space. Its proposal is in force only in a cluster that does not
+//! vote; otherwise the module `cluster` decides. client/manual/every-day/shares.md lists its results.
+
+mod durability;
+mod free_capacity;
+mod ranking;
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+pub use self::durability::{ASSUMED_REPAIR_RATE, DurabilityEstimate, NODE_REPLACEMENT_TIME};
+pub(crate) use self::free_capacity::shard_space;
+pub use self::free_capacity::{FreeCapacity, capacity_for_stripes, free_shard_space, shards_fit};
+use crate::coding::availability::ASSUMED_UPTIME;
+use crate::member::{MemberTable, SignedRecord};
+use crate::stripe::Scheme;
+
+/// The most data shards. Repair reads k shards to rebuild one, and 10 instead of 7 would save 10 % for 40 % more
+/// repair.
+const K_LIMIT: usize = 7;
+
+/// The most shards. Each costs a request and a sync.
+const N_LIMIT: usize = 30;
+
+/// A file that is unavailable for this fraction of the time is available enough. More parity then adds no score.
+const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;
+
+/// The exponent that trades capacity for availability: a tenth of the downtime is worth 37 % of the capacity.
+const AVAILABILITY_WEIGHT: f64 = 0.2;
+
+/// The weight of capacity that is usable only if a stripe may depend on a single zone.
+const SINGLE_ZONE_WEIGHT: f64 = 0.5;
+
+/// Three nodes keep three copies, unless two copies give more than this many times the capacity.
+const MAX_THIRD_COPY_COST: f64 = 3.0;
+
+/// A node is tiny if the second largest disk is this many times larger. Tiny nodes do not raise the required parity.
+const TINY_RATIO: u64 = 100;
+
+/// The properties of a node that matter for planning.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct NodeProfile {
+    /// The bytes that the node offers.
+    pub(crate) capacity: u64,
+    /// The node's failure domain. An empty name is a zone of its own.
+    pub(crate) zone: String,
+    /// The fraction of the time that the node is up, from 0 to 1.
+    pub(crate) uptime: f64,
+}
+
+impl NodeProfile {
+    pub(crate) fn of(table: &MemberTable, record: &SignedRecord) -> Self {
+        let percent = table.advertisement(&record.node()).and_then(|signed| signed.capabilities.uptime_percent);
+        let uptime = percent.map_or(ASSUMED_UPTIME, |percent| f64::from(percent) / 100.0);
+        Self { capacity: record.weight(), zone: record.cert.zone().into(), uptime }
+    }
+}
+
+/// Evaluates schemes for a fixed set of nodes.
+#[derive(Debug, Clone, PartialEq)]
+pub struct SchemePlanner {
+    /// The largest first.
+    nodes: Vec<NodeProfile>,
+}
+
+impl SchemePlanner {
+    /// Plans for these nodes.
+    #[must_use]
+    pub(crate) fn new(nodes: impl IntoIterator<Item = NodeProfile>) -> Self {
+        let sanitize = |it: NodeProfile| {
+            let uptime = if it.uptime.is_nan() { ASSUMED_UPTIME } else { it.uptime.clamp(0.0, 1.0) };
+            NodeProfile { capacity: it.capacity.max(1), uptime, ..it }
+        };
+        let mut nodes: Vec<NodeProfile> = nodes.into_iter().map(sanitize).collect();
+        nodes.sort_by_key(|machine| Reverse(machine.capacity));
+        Self { nodes }
+    }
+
+    /// Plans for the nodes of a table's ring. A node that has not measured its uptime has [`ASSUMED_UPTIME`].
+    #[must_use]
+    pub fn of(table: &MemberTable) -> Self {
+        Self::new(table.members().filter(|record| !record.leaving).map(|record| NodeProfile::of(table, record)))
+    }
+
+    /// Plans for identical nodes, each in a zone of its own.
+    #[must_use]
+    pub fn of_equals(count: usize, uptime: f64) -> Self {
+        Self::new(vec![
+            NodeProfile { capacity: 1 << 40, zone: String::new(), uptime };
+            count.min(durability::MAX_MODELLED_NODES)
+        ])
+    }
+
+    /// Returns the nodes' mean uptime.
+    #[must_use]
+    pub fn uptime(&self) -> f64 {
+        let sum: f64 = self.nodes.iter().map(|machine| machine.uptime).sum();
+        if self.nodes.is_empty() { ASSUMED_UPTIME } else { sum / self.nodes.len() as f64 }
+    }
+
+    /// Returns the scheme with the best score, for a cluster that does not vote. This takes some milliseconds.
+    #[must_use]
+    pub fn scheme(&self) -> Scheme {
+        // Cap the mean uptime at the assumed one. A good month says little about the years that data must last, and
+        // durability needs this much parity too.
+        let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);
+        let cautious = Self::new(
+            self.nodes.iter().map(|node| NodeProfile { uptime: node.uptime - excess_uptime, ..node.clone() }),
+        );
+
+        // Among equal scores the first scheme wins, which has the fewest shards.
+        let mut best: Option<(f64, Scheme)> = None;
+        for scheme in self.candidates() {
+            let score = cautious.score(scheme);
+            if best.is_none_or(|(best_score, _)| score > best_score * (1.0 + 1e-6)) {
+                best = Some((score, scheme));
+            }
+        }
+        best.map_or_else(|| replication_scheme(self.nodes.len().clamp(1, 2)), |(_, scheme)| scheme)
+    }
+
+    /// Returns the schemes that tolerate two failures, the narrowest first; none if the disks do not allow that. At
+    /// least half of a stripe is parity, because otherwise a put would need nearly all nodes.
+    fn candidates(&self) -> Vec<Scheme> {
+        if self.not_tiny() < 4
+            && self.capacity(replication_scheme(3)) as f64 * MAX_THIRD_COPY_COST
+                <= self.capacity(replication_scheme(2)) as f64
+        {
+            return Vec::new();
+        }
+        let widths = 3..=self.nodes.len().min(N_LIMIT);
+        let all = widths.flat_map(|n| (1..=K_LIMIT.min(n / 2)).filter_map(move |k| Scheme::new(k, n - k).ok()));
+        // Plain replication is a candidate only if it gives more capacity than every erasure code.
+        let coded = all.clone().filter(|scheme| scheme.k() > 1).map(|scheme| self.capacity(scheme)).max();
+        all.filter(|scheme| scheme.k() > 1 || Some(self.capacity(*scheme)) > coded).collect()
+    }
+
+    /// Counts the nodes that are not tiny.
+    fn not_tiny(&self) -> usize {
+        let second = self.nodes.get(1).map_or(0, |machine| machine.capacity);
+        self.nodes.iter().filter(|machine| machine.capacity >= second / TINY_RATIO).count()
+    }
+
+    /// Returns a scheme's capacity, discounted if it can be used only by depending on a single zone.
+    fn zone_weighted_capacity(&self, scheme: Scheme) -> f64 {
+        self.zone_tolerant_capacity(scheme).max(self.capacity(scheme) as f64 * SINGLE_ZONE_WEIGHT)
+    }
+
+    /// Scores a scheme by its capacity and its availability.
+    fn score(&self, scheme: Scheme) -> f64 {
+        let room = self.zone_weighted_capacity(scheme);
+        let readable = self.estimate(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
+        // The first factor separates 40 % from 80 %, and the second 99 % from 99.9 %.
+        room * readable.powi(2) * (1.0 - readable).powf(-AVAILABILITY_WEIGHT)
+    }
+
+    /// Returns the bytes of files that the empty disks would hold with a scheme.
+    #[must_use]
+    pub fn capacity(&self, scheme: Scheme) -> u64 {
+        capacity_for_stripes(self.nodes.iter().map(|machine| machine.capacity).collect(), scheme.k(), scheme.n())
+    }
+
+    /// Returns the capacity if no zone may hold more than m shards of a stripe, found by bisection.
+    fn zone_tolerant_capacity(&self, scheme: Scheme) -> f64 {
+        let mut zones: BTreeMap<(&str, usize), Vec<f64>> = BTreeMap::new();
+        for (number, NodeProfile { zone, capacity, .. }) in self.nodes.iter().enumerate() {
+            zones.entry((zone, if zone.is_empty() { number } else { 0 })).or_default().push(*capacity as f64);
+        }
+        let fits = |room: f64| {
+            let shards = |disks: &Vec<f64>| disks.iter().map(|disk| (disk * scheme.k() as f64 / room).min(1.0)).sum();
+            zones.values().map(|disks| f64::min(shards(disks), scheme.m() as f64)).sum::<f64>() >= scheme.n() as f64
+        };
+        let mut low = 0.0;
+        let mut high = self.capacity(scheme) as f64;
+        if zones.values().all(|disks| disks.len() <= scheme.m()) {
+            return high;
+        }
+        for _ in 0..24 {
+            let middle = f64::midpoint(low, high);
+            if fits(middle) {
+                low = middle;
+            } else {
+                high = middle;
+            }
+        }
+        low
+    }
+}
+
+/// Returns the scheme that stores `count` plain copies.
+#[expect(clippy::expect_used, reason = "callers ask for one to three copies")]
+pub(crate) fn replication_scheme(count: usize) -> Scheme {
+    Scheme::new(1, count - 1).expect("a count in range")
+}
+
+/// Returns the scheme for a put while only `up` nodes answer: the `planned` one if they suffice for it, or else the one
+/// with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has that many.
+#[must_use]
+pub fn narrow_scheme(planned: Scheme, up: usize) -> Scheme {
+    let parity = 2 * up.saturating_sub(planned.k()).max(1);
+    Scheme::new(planned.k(), parity.min(planned.m())).unwrap_or(planned)
+}
+
+/// Returns how many failures a scheme tolerates on a ring of `nodes`, which may have shrunk since the data was stored.
+#[must_use]
+pub fn failures_tolerated(scheme: Scheme, nodes: usize) -> usize {
+    scheme.n().min(nodes).saturating_sub(scheme.k())
+}
+
+/// Orders schemes, the weakest first: by the failures tolerated, then by the number of nodes that a read needs.
+#[must_use]
+pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
+    // A third copy also counts on two nodes, because repair adds it when the next node joins.
+    (failures_tolerated(scheme, nodes.max(3)), Reverse(scheme.k()), Reverse(scheme.n()))
+}
+
+/// Whether data should be recoded automatically from the `old` scheme to the `new` one: it would tolerate 50 % more
+/// failures. While three nodes remain, it must also keep two parity shards, as the other nodes may come back.
+#[must_use]
+pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
+    let keeps_spares = nodes < 3 || new.m() >= old.m().min(2);
+    let before = failures_tolerated(old, nodes);
+    let after = failures_tolerated(new, nodes);
+    keeps_spares && after > before && 2 * after >= 3 * before
+}

@@ -1,0 +1,144 @@
+//! The planner's promises, on chosen and on random disks.
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::coding::availability::file_availability;
+
+const MB: u64 = 1_000_000;
+
+fn of(text: &str) -> Scheme {
+    text.parse().unwrap()
+}
+
+fn machine(megabytes: u64) -> NodeProfile {
+    NodeProfile { capacity: megabytes * MB, zone: String::new(), uptime: ASSUMED_UPTIME }
+}
+
+fn disks(megabytes: &[u64]) -> SchemePlanner {
+    SchemePlanner::new(megabytes.iter().copied().map(machine))
+}
+
+/// Three to twelve disks that differ up to a hundredfold.
+fn unequal(seed: u64) -> Vec<u64> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    (0..rng.random_range(3..=12)).map(|_| (50_000.0 * 100_f64.powf(rng.random())) as u64).collect()
+}
+
+#[test]
+fn without_a_record_equal_machines_get_the_schemes_of_released_versions() {
+    let schemes =
+        (0..=12).chain([16, 20, 30, 300]).map(|count| SchemePlanner::of_equals(count, 0.8).scheme().to_string());
+    let expected = "1+0 1+0 1+1 1+2 2+2 2+3 2+4 3+4 3+5 4+5 4+6 5+6 5+7 7+8 7+10 7+11 7+11";
+    assert_eq!(schemes.collect::<Vec<_>>().join(" "), expected);
+}
+
+#[test]
+fn unequal_disks_get_the_room_of_any_scheme_that_is_as_good() {
+    for seed in 0..500 {
+        let sizes = unequal(seed);
+        let planner = disks(&sizes);
+        let chosen = planner.scheme();
+        assert!(chosen.m() >= if sizes.len() > 3 { 2 } else { 1 }, "{sizes:?}: {chosen}");
+        let all = (1..=sizes.len()).flat_map(|n| (1..=n).map(move |k| Scheme::new(k, n - k).unwrap()));
+        let as_good = all
+            .filter(|it| it.m() >= chosen.m() && planner.estimate(*it).readable >= planner.estimate(chosen).readable);
+        let best = as_good.map(|scheme| planner.capacity(scheme)).max().unwrap();
+        assert!(planner.capacity(chosen) >= best / 10 * 8, "{sizes:?}: {chosen}");
+    }
+}
+
+#[test]
+fn a_tiny_disk_costs_the_others_no_room() {
+    let room = |sizes: &[u64]| disks(sizes).capacity(disks(sizes).scheme());
+    for sizes in (0..500).map(unequal).chain((2..=12).map(|count| vec![5000; count])) {
+        assert!(room(&[&sizes[..], &[40]].concat()) >= room(&sizes), "{sizes:?}");
+    }
+    assert_eq!(disks(&[20, 100, 400]).scheme(), of("1+1"));
+    assert_eq!(disks(&[20, 100, 400, 400]).scheme(), of("1+2"));
+}
+
+#[test]
+fn machines_that_are_often_off_get_more_parity_and_steady_ones_no_less() {
+    let with = |uptimes: &[f64]| {
+        SchemePlanner::new(uptimes.iter().map(|&uptime| NodeProfile { uptime, ..machine(1000) })).scheme()
+    };
+    assert_eq!(with(&[1.0; 8]), of("3+5"));
+    assert_eq!(with(&[0.4; 8]), of("2+6"));
+    assert_eq!(with(&[0.95, 0.95, 0.3, 0.3, 0.3, 0.3, 0.3, 0.3]), of("2+6"));
+    for odd in [0.0, f64::NAN, f64::INFINITY] {
+        assert!(with(&[odd; 8]).m() >= 2);
+    }
+    assert!(SchemePlanner::new(vec![NodeProfile { capacity: u64::MAX, ..machine(0) }; 6]).scheme().m() >= 2);
+}
+
+#[test]
+fn data_survives_a_zone_where_that_costs_under_half_of_the_room() {
+    let zones = "aaaaaabc".chars().map(|zone| NodeProfile { zone: zone.into(), ..machine(1000) });
+    assert_eq!(SchemePlanner::new(zones).scheme(), of("2+5"));
+}
+
+#[test]
+fn the_odds_of_equal_machines_have_their_closed_values() {
+    for (scheme, nodes) in [("2+2", 4), ("2+2", 8), ("3+5", 8), ("4+4", 30), ("1+0", 1)] {
+        let found = SchemePlanner::of_equals(nodes, 0.8).estimate(of(scheme)).readable;
+        let scheme = of(scheme);
+        assert!((found - file_availability(scheme, nodes, 0.8, 64)).abs() < 1e-9, "{scheme} on {nodes}: {found}");
+    }
+    let alone = SchemePlanner::of_equals(1, 0.8);
+    assert!((alone.estimate(of("1+0")).yearly_loss - (1.0 - 0.98_f64.powi(12))).abs() < 1e-4);
+    assert_eq!(alone.estimate(of("1+2")), alone.estimate(of("1+0")));
+    assert_eq!(alone.estimate(of("2+2")).yearly_loss, 1.0);
+}
+
+#[test]
+fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
+    let club = SchemePlanner::of_equals(4, 0.8);
+    let scheme = of("2+2");
+    let found = |stored, rates: &[u64]| {
+        let odds = club.estimate_with_rebuild(scheme, club.work_ms(scheme, stored, rates.iter().copied()), 0);
+        (odds.rebuild_ms / 86_400_000, (1e-1 / odds.yearly_loss).round())
+    };
+    assert_eq!(found(1 << 30, &[]), (34, 68.0));
+    assert_eq!(found(4_000_000_000_000, &[0, 0]), (51, 29.0));
+    assert_eq!(found(4_000_000_000_000, &[0, 1, 20_000_000, u64::MAX]), (35, 63.0));
+    assert!(club.estimate_with_rebuild(scheme, club.work_ms(scheme, u64::MAX, [1].into_iter()), 0).yearly_loss > 0.9);
+}
+
+#[test]
+fn the_odds_count_on_a_spare_machine_only_while_the_data_fits_there() {
+    let waits =
+        |sizes: &[u64], stored| disks(sizes).estimate_with_rebuild(of("2+2"), 0, stored * MB).replacement_ms > 0;
+    assert!(!waits(&[60, 60, 60, 60, 10], 30) && waits(&[60, 60, 60, 60, 10], 96));
+    assert!(!waits(&[60; 5], 190) && waits(&[60; 5], 200), "a tenth stays free");
+}
+
+#[test]
+fn a_narrowed_scheme_needs_no_more_machines_than_are_up() {
+    let schemes = [8, 6, 5, 4, 3].map(|up| narrow_scheme(of("3+5"), up).to_string());
+    assert_eq!(schemes, ["3+5", "3+5", "3+4", "3+2", "3+2"]);
+    assert_eq!(narrow_scheme(of("1+1"), 1), of("1+1"));
+}
+
+#[test]
+fn a_growing_cluster_does_not_recode_at_every_join() {
+    let mut stored = of("1+0");
+    let mut recodes = Vec::new();
+    for nodes in 1..=12 {
+        let planned = SchemePlanner::of_equals(nodes, 0.8).goal();
+        if is_worth_recoding(stored, planned, nodes) {
+            stored = planned;
+            recodes.push(nodes);
+        }
+    }
+    assert_eq!(recodes, [2, 3, 6, 10]);
+    assert!(is_worth_recoding(of("2+2"), of("1+2"), 3), "the fourth machine has left");
+    assert!(!is_worth_recoding(of("3+5"), of("3+4"), 7));
+}
+
+#[test]
+fn no_unasked_recode_leaves_fewer_than_two_spare_shards_on_three_machines() {
+    assert!(!is_worth_recoding(of("2+2"), of("1+1"), 3) && !is_worth_recoding(of("3+3"), of("1+1"), 3));
+    assert!(is_worth_recoding(of("2+2"), of("1+1"), 2), "any loss would take all");
+}

@@ -1,0 +1,389 @@
+//! Loss reports, by which a member declares their own node lost or stolen, and the rules for replacing that node.
+//!
+//! The vault's key signs a report, so it takes the recovery phrase and no other member can forge it. A report is
+//! encoded as the revocation of a device that does not exist, and travels in the member table. Recovery uses these
+//! queries to bring in a *successor* without asking the founder. Layout: FORMAT.md, "Revocation".
+
+use super::{MemberStatus, MemberTable, SignedRecord};
+use crate::cert::{MemberCert, Revocation};
+use crate::id::{DeviceId, NodeId, VaultId};
+use crate::key::SecretKey;
+use crate::records::admin_record::{RecordedDecision, VaultOwner};
+use crate::text::node_name::NodeName;
+use crate::text::same_name;
+use crate::time_units::DAY_MS;
+
+/// The first bytes of the made-up device id. Finding a real key that begins with them takes 2^56 steps.
+const TAG: &[u8; 7] = b"machine";
+
+/// How many bytes of the node's id are at the end of the device id.
+const NODE_PREFIX: usize = 16;
+
+/// A recovery phrase admits at most one node in this time. A node that was reported lost can come back, so any member
+/// could otherwise bring in a majority.
+const MIN_SUCCESSION_INTERVAL_MS: u64 = 365 * DAY_MS;
+
+/// What has happened to a reported node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LossKind {
+    /// The node is gone for good. The report is void if the node runs again.
+    Lost = 0,
+    /// The node was stolen. The report stays in force if the node runs again.
+    Stolen = 1,
+}
+
+/// A vault's report that a node of its member is lost or stolen.
+#[derive(Debug, Clone, Copy)]
+pub struct LossReport<'a> {
+    vault: VaultId,
+    /// The node's newest record.
+    pub record: &'a SignedRecord,
+    kind: LossKind,
+    /// Whether the node has not run since the report.
+    is_absent: bool,
+    /// When the report was made, by its signer's clock, in milliseconds since 1970.
+    pub issued_ms: u64,
+}
+
+/// Which node ran on a given computer of a member.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NodeOfComputer {
+    /// It was this node.
+    Known(NodeId),
+    /// It may have been any of these current members.
+    Among(Vec<NodeId>),
+}
+
+impl LossReport<'_> {
+    /// Signs, with a `vault`'s key, the entry that reports the node with this `record`.
+    #[must_use]
+    pub fn sign(vault: &SecretKey, record: &SignedRecord, fate: LossKind, issued_ms: u64) -> Revocation {
+        let mut id = [0; 32];
+        let parts = [&TAG[..], &[fate as u8], &record.generation.to_le_bytes(), &record.node().0[..NODE_PREFIX]];
+        id.copy_from_slice(&parts.concat());
+        Revocation::issue(vault, DeviceId(id), issued_ms)
+    }
+}
+
+/// A read-only view of the members' reports of lost and stolen nodes.
+#[derive(Debug, Clone, Copy)]
+pub struct LossReports<'a> {
+    table: &'a MemberTable,
+}
+
+impl MemberTable {
+    /// Returns a view of the members' reports of lost and stolen nodes.
+    #[must_use]
+    pub fn losses(&self) -> LossReports<'_> {
+        LossReports { table: self }
+    }
+
+    /// Admits `node` by the cluster's `key`, as a node of the vault's member. If that member's
+    /// former node is gone, the new one replaces it. `None` if the member has never had a node.
+    pub fn readmit(&mut self, key: &SecretKey, vault: VaultId, node: NodeId, now_ms: u64) -> Option<MemberCert> {
+        let former = self.losses().former_node(&vault)?;
+        let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
+        let mut rulings = Vec::new();
+        if self.losses().is_gone(former.node()) {
+            rulings.push(RecordedDecision::NodeReplaced(former.node(), former.generation));
+        }
+        if self.admin_records().owner(&vault)?.node.is_none_or(|own| self.losses().is_gone(own)) {
+            rulings
+                .push(RecordedDecision::AssignVault(vault, VaultOwner { zone: cert.zone().into(), node: Some(node) }));
+        }
+        self.merge(&self.admin_records().sign_decisions(key.into(), rulings));
+        Some(cert)
+    }
+}
+
+impl<'a> LossReports<'a> {
+    /// Decodes a revocation as a loss report; `None` if it is an ordinary one, or names another member's node.
+    fn loss_report(self, revocation: &Revocation) -> Option<LossReport<'a>> {
+        let device = revocation.device();
+        let (kind, rest) = device.0.strip_prefix(TAG)?.split_first()?;
+        let kind = *[LossKind::Lost, LossKind::Stolen].get(usize::from(*kind))?;
+        let (generation, prefix) = rest.split_first_chunk()?;
+        let mut records = self.nodes_of_member(&revocation.vault());
+        let record = records.find(|record| record.node().0.starts_with(prefix))?;
+        let is_absent = record.generation == u64::from_le_bytes(*generation);
+        Some(LossReport { vault: revocation.vault(), record, kind, is_absent, issued_ms: revocation.issued_ms })
+    }
+
+    /// Returns the reports that are still in force.
+    fn loss_reports(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
+        let all = self.table.revocations.values().filter_map(move |revocation| self.loss_report(revocation));
+        all.filter(|report| report.is_absent || report.kind == LossKind::Stolen)
+    }
+
+    /// Returns all nodes that a vault's member has ever had.
+    fn nodes_of_member(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
+        let zone = self.table.admin_records().owner(vault).map(|owner| owner.zone.as_str());
+        self.table.records().filter(move |record| Some(record.cert.zone()) == zone)
+    }
+
+    /// Returns the reports about nodes that have not run since.
+    pub fn reported_lost(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
+        self.loss_reports().filter(|report| report.is_absent)
+    }
+
+    /// Whether a node's owner has reported it stolen.
+    #[must_use]
+    pub fn is_stolen(self, node: &NodeId) -> bool {
+        self.loss_reports().any(|report| report.kind == LossKind::Stolen && report.record.node() == *node)
+    }
+
+    /// Returns the reported node that a vault's member may replace without asking anybody. There is none if the cluster
+    /// has ended the vault or evicted the node, or if the member has added a node within the last year.
+    #[must_use]
+    pub fn replaceable_node(self, vault: &VaultId, now_ms: u64) -> Option<&'a SignedRecord> {
+        let mut admitted_ms = Vec::from_iter(self.nodes_of_member(vault).map(|record| record.cert.issued_ms));
+        admitted_ms.sort_unstable();
+        let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= MIN_SUCCESSION_INTERVAL_MS);
+        if !has_waited || self.table.vault_states().has_ended(vault) {
+            return None;
+        }
+
+        let is_removed_since = |lost: &SignedRecord| {
+            let mut later = self.nodes_of_member(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
+            later.any(|record| self.table.status(&record.node()) == Some(MemberStatus::Evicted))
+        };
+        let is_vacant = |record: &&SignedRecord| {
+            !record.left
+                && !is_removed_since(record)
+                && self.table.admin_records().replaced_nodes().all(|(node, _)| node != record.node())
+        };
+        self.reported_by(vault).filter(is_vacant).max_by_key(|record| record.cert.issued_ms)
+    }
+
+    /// Whether a node is no longer a member, or its owner has reported it.
+    fn is_gone(self, node: NodeId) -> bool {
+        self.table.status(&node) != Some(MemberStatus::Member)
+            || self.loss_reports().any(|report| report.record.node() == node)
+    }
+
+    /// Returns the newest node of a vault's member that has no successor, preferably one that is gone.
+    #[must_use]
+    pub fn former_node(self, vault: &VaultId) -> Option<&'a SignedRecord> {
+        let is_replaced =
+            |record: &SignedRecord| self.table.admin_records().replaced_nodes().any(|(node, _)| node == record.node());
+        let nodes = self.nodes_of_member(vault);
+        nodes.max_by_key(|record| (!is_replaced(record), self.is_gone(record.node()), record.cert.issued_ms))
+    }
+
+    /// Whether a vault's member probably has the printed cluster key: they have founded the cluster, or only their
+    /// nodes could invite.
+    #[must_use]
+    pub fn may_hold_cluster_key(self, vault: &VaultId) -> bool {
+        let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
+        let invites = |record: &SignedRecord| {
+            is_founders(record) || self.table.delegations().delegation(&record.node()).is_some()
+        };
+        let is_own = |record: &SignedRecord| self.nodes_of_member(vault).any(|own| own.node() == record.node());
+        let has_other_inviter = self.table.members().any(|record| invites(record) && !is_own(record));
+        self.nodes_of_member(vault).any(|record| is_founders(record) || (invites(record) && !has_other_inviter))
+    }
+
+    fn reported_by(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
+        let vault = *vault;
+        self.loss_reports().filter(move |report| report.vault == vault).map(|report| report.record)
+    }
+
+    /// Whether nobody can be asked to recode a vault's data, because the vault has ended or its member has departed. A
+    /// member who has reported the loss of their last node has not departed.
+    #[must_use]
+    pub fn is_left_behind(self, vault: &VaultId) -> bool {
+        let last = || self.nodes_of_member(vault).max_by_key(|record| record.cert.issued_ms);
+        self.table.vault_states().has_ended(vault)
+            || (self.table.admin_records().has_departed(vault)
+                && self.reported_by(vault).all(|record| Some(record) != last()))
+    }
+
+    /// Finds the node that ran on a computer of a vault's member. The computer is called `host`, and last backed up at
+    /// `last_ms`. `has_node` is true if its backups show that it ran a node.
+    ///
+    /// If more than one node could be meant, none is named. Otherwise the cluster might give up a healthy node.
+    #[must_use]
+    pub fn node_of_computer(self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
+        let mut records = Vec::from_iter(self.nodes_of_member(vault));
+        if records.len() > 1 {
+            records.retain(|record| record.cert.issued_ms <= last_ms && !record.left);
+        }
+        let mut nodes = Vec::from_iter(records.into_iter().map(SignedRecord::node));
+        nodes.retain(|node| self.table.admin_records().replaced_nodes().all(|(replaced, _)| replaced != *node));
+
+        let host = NodeName::of_host(host);
+        let is_namesake = |node: &NodeId| {
+            self.table.names().name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
+        };
+        let namesakes = Vec::from_iter(nodes.iter().copied().filter(is_namesake));
+        // The computer's node may have been invited under another name.
+        let is_elsewhere = self.table.members().map(SignedRecord::node).any(|node| is_namesake(&node));
+        let own = if has_node && !is_elsewhere {
+            self.table.admin_records().owner(vault).and_then(|owner| owner.node)
+        } else {
+            None
+        };
+        match (&namesakes[..], &nodes[..]) {
+            ([only], _) => NodeOfComputer::Known(*only),
+            (_, [only]) if own == Some(*only) => NodeOfComputer::Known(*only),
+            _ => {
+                nodes.retain(|node| self.table.status(node) == Some(MemberStatus::Member));
+                NodeOfComputer::Among(nodes)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cert::VaultCert;
+    use crate::member::{MemberRecord, RemovalReason, RemovalStatement};
+    use crate::records::vault_ending::VaultEnding;
+
+    const CLUSTER: u8 = 99;
+    const ANN: u8 = 50;
+    const BOB: u8 = 51;
+
+    fn key(seed: u8) -> SecretKey {
+        SecretKey::from_seed(&[seed; 32])
+    }
+
+    fn node(seed: u8) -> NodeId {
+        key(seed).public().into()
+    }
+
+    fn vault(seed: u8) -> VaultId {
+        key(seed).public().into()
+    }
+
+    /// Machine 1 is Ann's, and 2 is Bob's.
+    fn two_members() -> MemberTable {
+        let mut table = MemberTable::new(key(CLUSTER).public().into());
+        for (member, zone, machine) in [(ANN, "ann", 1), (BOB, "bob", 2)] {
+            run(&mut table, machine, zone, 0);
+            table.add_vault(VaultCert::issue(&key(CLUSTER), vault(member), 0, 0));
+            admin_record(
+                &mut table,
+                RecordedDecision::AssignVault(
+                    vault(member),
+                    VaultOwner { zone: zone.into(), node: Some(node(machine)) },
+                ),
+            );
+        }
+        table
+    }
+
+    fn admin_record(table: &mut MemberTable, ruling: RecordedDecision) {
+        table.merge(&table.admin_records().sign_decisions((&key(CLUSTER)).into(), [ruling]));
+    }
+
+    fn run(table: &mut MemberTable, machine: u8, zone: &str, admitted_ms: u64) {
+        let cert = MemberCert::issue(&key(CLUSTER), node(machine), zone, 0, admitted_ms);
+        let generation = table.record(&node(machine)).map_or(1, |old| old.generation + 1);
+        let (addresses, software, left, leaving, full, fill) = Default::default();
+        let record = MemberRecord {
+            cert,
+            generation,
+            start_count: 1,
+            addresses,
+            capacity: 1,
+            left,
+            leaving,
+            full,
+            fill,
+            software,
+        };
+        table.add_record(record.sign(&key(machine)));
+    }
+
+    fn report(table: &mut MemberTable, member: u8, machine: u8, fate: LossKind) {
+        assert!(table.add_revocation(LossReport::sign(&key(member), table.record(&node(machine)).unwrap(), fate, 0)));
+    }
+
+    fn lost(table: &MemberTable) -> Vec<NodeId> {
+        table.losses().reported_lost().map(|report| report.record.node()).collect()
+    }
+
+    fn vacant(table: &MemberTable, now_ms: u64) -> Option<NodeId> {
+        table.losses().replaceable_node(&vault(BOB), now_ms).map(SignedRecord::node)
+    }
+
+    #[test]
+    fn only_the_owner_reports_and_only_a_theft_outlasts_a_start() {
+        let mut table = two_members();
+        report(&mut table, ANN, 2, LossKind::Stolen);
+        assert_eq!((lost(&table), table.losses().is_stolen(&node(2)), vacant(&table, 0)), (vec![], false, None));
+        for (fate, is_stolen) in [(LossKind::Lost, false), (LossKind::Stolen, true)] {
+            report(&mut table, BOB, 2, fate);
+            assert_eq!((lost(&table), vacant(&table, 0)), (vec![node(2)], Some(node(2))));
+            run(&mut table, 2, "bob", 0);
+            let after = (lost(&table), table.losses().is_stolen(&node(2)), vacant(&table, 0).is_some());
+            assert_eq!(after, (vec![], is_stolen, is_stolen));
+        }
+    }
+
+    #[test]
+    fn the_recovery_phrase_admits_one_node_a_year_and_no_removed_member() {
+        let mut table = two_members();
+        report(&mut table, BOB, 2, LossKind::Lost);
+        let mut evicted = table.clone();
+        let mut ended = table.clone();
+        evicted.add_statement(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Evicted, 0));
+        ended.add_ending(VaultEnding::issue(&key(CLUSTER), vault(BOB), 1, true, 0));
+        assert_eq!([&evicted, &ended].map(|table| vacant(table, 0)), [None; 2]);
+
+        run(&mut table, 3, "bob", 10);
+        let mut evicted = table.clone();
+        evicted.add_statement(RemovalStatement::issue(&key(CLUSTER), node(3), RemovalReason::Evicted, 0));
+        assert_eq!(vacant(&evicted, 2 * MIN_SUCCESSION_INTERVAL_MS), None, "an older machine is no way back");
+        report(&mut table, BOB, 3, LossKind::Lost);
+        assert_eq!([9, 10].map(|ms| vacant(&table, MIN_SUCCESSION_INTERVAL_MS + ms)), [None, Some(node(3))]);
+    }
+
+    #[test]
+    fn a_member_who_reports_its_machine_has_not_left_its_data_behind() {
+        let mut table = two_members();
+        assert!(!table.losses().is_left_behind(&vault(BOB)));
+        table.add_statement(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Lost { generation: 1 }, 0));
+        assert!(table.losses().is_left_behind(&vault(BOB)));
+        report(&mut table, BOB, 2, LossKind::Lost);
+        assert!(!table.losses().is_left_behind(&vault(BOB)));
+    }
+
+    #[test]
+    fn a_computers_node_is_named_only_if_no_other_can_be_meant() {
+        let mut table = two_members();
+        let of = |table: &MemberTable, last_ms, has_node| {
+            table.losses().node_of_computer(&vault(BOB), "pc", last_ms, has_node)
+        };
+        assert_eq!(of(&table, 5, true), NodeOfComputer::Known(node(2)));
+        assert_eq!(of(&table, 5, false), NodeOfComputer::Among(vec![node(2)]));
+        run(&mut table, 3, "bob", 10);
+        assert!(matches!(of(&table, 20, true), NodeOfComputer::Among(both) if both.len() == 2));
+
+        // The same computer is recovered again, after the third machine has succeeded it.
+        admin_record(&mut table, RecordedDecision::NodeReplaced(node(2), 1));
+        admin_record(
+            &mut table,
+            RecordedDecision::AssignVault(vault(BOB), VaultOwner { zone: "bob".into(), node: Some(node(3)) }),
+        );
+        assert_eq!(of(&table, 5, true), NodeOfComputer::Among(vec![]));
+        assert_eq!(of(&table, 20, true), NodeOfComputer::Known(node(3)));
+    }
+
+    #[test]
+    fn the_clusters_key_admits_a_node_that_replaces_only_one_that_is_gone() {
+        let mut table = two_members();
+        let further = table.readmit(&key(CLUSTER), vault(ANN), node(3), 5).unwrap();
+        assert_eq!((further.zone(), table.admin_records().replaced_nodes().count()), ("ann", 0));
+        assert_eq!(table.admin_records().owner(&vault(ANN)).unwrap().node, Some(node(1)));
+
+        report(&mut table, ANN, 1, LossKind::Lost);
+        let successor = table.readmit(&key(CLUSTER), vault(ANN), node(4), 5).unwrap();
+        assert_eq!((successor.zone(), successor.node()), ("ann", node(4)));
+        assert_eq!(Vec::from_iter(table.admin_records().replaced_nodes()), [(node(1), 1)]);
+        assert_eq!(table.admin_records().owner(&vault(ANN)).unwrap().node, Some(node(4)));
+        assert!(table.readmit(&key(CLUSTER), vault(77), node(5), 5).is_none());
+    }
+}

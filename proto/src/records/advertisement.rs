@@ -1,0 +1,281 @@
+//! A node's advertisement: its signed statement of its name, its reachability and its capabilities.
+//!
+//! Advertisements travel in the member table beside the member records, whose layout cannot be extended. They do not
+//! affect the ring. Layout: FORMAT.md, "Advertisements".
+
+mod scheme_vote;
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+
+pub use self::scheme_vote::SchemeVote;
+pub(crate) use self::scheme_vote::{CapacityReserve, RingDecision, SchemeDecision};
+use crate::encoding::{DecodeError, Encoder};
+use crate::id::{ClusterId, NodeId};
+use crate::key::{SecretKey, SignatureContext};
+use crate::signed::{check, seal, signed_part};
+use crate::text::node_name::NodeName;
+pub use crate::wire::reach::Reachability;
+
+/// The newest format version.
+pub(crate) const ADVERTISEMENT_VERSION: u16 = 1;
+
+/// The most host names that a node may advertise.
+pub const NAMES_LIMIT: usize = 2;
+
+/// The longest host name, in bytes (RFC 1035).
+const NAME_LIMIT: usize = 255;
+
+/// How many rendezvous nodes a node behind a NAT stays connected to. A caller tries one more, because the two sides
+/// may disagree about which are up.
+pub const RENDEZVOUS_NODES: usize = 3;
+
+// The bits of the flags byte.
+const FLAG_RELAYS: u8 = 1;
+const FLAG_READS_DELEGATIONS: u8 = 1 << 1;
+const FLAG_HELPS: u8 = 1 << 2;
+const FLAG_TAKES_HELP: u8 = 1 << 3;
+const FLAG_DELAYS: u8 = 1 << 4;
+const FLAG_SERVES_GIFTS: u8 = 1 << 5;
+const FLAG_USES_DHT: u8 = 1 << 6;
+
+/// The part of an advertisement that says how to reach the node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Advertisement {
+    /// The reachability that the node has detected.
+    pub reachability: Reachability,
+    /// Whether the node relays packets for others.
+    pub relays: bool,
+    /// Whether the node accepts delegates' certificates and short tokens. Always set, because 0.6 reads it.
+    pub reads_delegations: bool,
+    /// The node's host names, each with a port.
+    pub names: Vec<(String, u16)>,
+    /// The node's display name.
+    pub name: Option<NodeName>,
+}
+
+/// The part of an advertisement that says which services the node offers, and how it votes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Capabilities {
+    /// The node's uptime over the last weeks, from 0 to 100. `None` until the node has measured it.
+    pub uptime_percent: Option<u8>,
+    /// Whether the node acts as a helper: it encodes stripes and distributes their shards for devices.
+    pub helps: bool,
+    /// Whether the node treats a shard from a helper like one from the device. Always set, because 0.6 reads it.
+    pub takes_help: bool,
+    /// Whether the node enforces a vault's deletion grace period. Always set, because 0.6 reads it.
+    pub delays: bool,
+    /// Whether the node serves the recipients of gifts. Always set, because 0.6 reads it.
+    pub serves_gifts: bool,
+    /// Whether the node's owner has switched the DHT on.
+    pub uses_dht: bool,
+    /// The node's vote on the cluster's scheme.
+    pub vote: Option<SchemeVote>,
+}
+
+/// An advertisement with its exact bytes and a verified signature.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignedAdvertisement {
+    /// How to reach the node.
+    pub content: Advertisement,
+    /// What the node offers.
+    pub capabilities: Capabilities,
+    /// Increases with each advertisement that the node signs. The highest number wins.
+    pub number: u64,
+    pub(crate) cluster: ClusterId,
+    pub(crate) node: NodeId,
+    pub(crate) bytes: Bytes,
+}
+
+impl Advertisement {
+    /// Signs the advertisement with the node's key, without any capabilities.
+    #[must_use]
+    pub fn sign(self, cluster: ClusterId, number: u64, key: &SecretKey) -> SignedAdvertisement {
+        self.sign_with(Capabilities::default(), cluster, number, key)
+    }
+
+    /// Signs the advertisement and the capabilities with the node's key.
+    #[must_use]
+    pub fn sign_with(
+        self,
+        capabilities: Capabilities,
+        cluster: ClusterId,
+        number: u64,
+        key: &SecretKey,
+    ) -> SignedAdvertisement {
+        let mut encoder = Encoder::new();
+        let node = NodeId::from(key.public());
+        encoder.u16(ADVERTISEMENT_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
+
+        let mut flags = 0;
+        for (is_set, flag) in [
+            (self.relays, FLAG_RELAYS),
+            (self.reads_delegations, FLAG_READS_DELEGATIONS),
+            (capabilities.helps, FLAG_HELPS),
+            (capabilities.takes_help, FLAG_TAKES_HELP),
+            (capabilities.delays, FLAG_DELAYS),
+            (capabilities.serves_gifts, FLAG_SERVES_GIFTS),
+            (capabilities.uses_dht, FLAG_USES_DHT),
+        ] {
+            if is_set {
+                flags |= flag;
+            }
+        }
+        encoder.u8(self.reachability as u8).u8(flags).varint(self.names.len() as u64);
+        for (name, port) in &self.names {
+            encoder.bytes(name.as_bytes()).u16(*port);
+        }
+
+        // The remaining fields are optional, but each requires all before it. An uptime above 100 means "unknown".
+        let uptime = capabilities.uptime_percent.or(capabilities.vote.map(|_| u8::MAX));
+        if self.name.is_some() || uptime.is_some() {
+            encoder.bytes(self.name.as_ref().map_or("", NodeName::as_str).as_bytes());
+        }
+        if let Some(percent) = uptime {
+            encoder.u8(percent);
+        }
+        if let Some(vote) = capabilities.vote {
+            vote.encode(&mut encoder);
+        }
+        SignedAdvertisement {
+            content: self,
+            capabilities,
+            number,
+            cluster,
+            node,
+            bytes: seal(encoder, SignatureContext::Advertisement, key),
+        }
+    }
+}
+
+impl SignedAdvertisement {
+    /// Decodes an advertisement and verifies the node's signature. Fields that a later version appends are kept unread.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        const MAX_LEN: usize = 1024;
+        if bytes.len() > MAX_LEN {
+            return Err(DecodeError::Invalid { field: "whereabouts", why: "longer than their limit" });
+        }
+        let mut decoder = signed_part(bytes, "whereabouts")?;
+        decoder.version("whereabouts", ADVERTISEMENT_VERSION)?;
+        let cluster = decoder.id("cluster")?;
+        let node: NodeId = decoder.id("node")?;
+        let number = decoder.u64("number")?;
+        let reachability = Reachability::try_from(i32::from(decoder.u8("way")?)).unwrap_or_default();
+        let flags = decoder.u8("flags")?;
+        let relays = flags & FLAG_RELAYS != 0;
+        let reads_delegations = flags & FLAG_READS_DELEGATIONS != 0;
+        let names = (0..decoder.count("names", NAMES_LIMIT)?)
+            .map(|_| Ok((decoder.text("name", NAME_LIMIT)?.into(), decoder.u16("port")?)))
+            .collect::<Result<_, DecodeError>>()?;
+        // An invalid name is ignored, and the rest is kept. Versions differ in which characters they accept, but their
+        // member tables must still agree.
+        let name = decoder.text("name", MAX_LEN).ok().and_then(|name| NodeName::new(name).ok());
+        let uptime_percent = decoder.u8("uptime").ok().filter(|percent| *percent <= 100);
+        check(bytes, SignatureContext::Advertisement, node.into(), "whereabouts")?;
+        Ok(Self {
+            content: Advertisement { reachability, relays, reads_delegations, names, name },
+            capabilities: Capabilities {
+                uptime_percent,
+                helps: flags & FLAG_HELPS != 0,
+                takes_help: flags & FLAG_TAKES_HELP != 0,
+                delays: flags & FLAG_DELAYS != 0,
+                serves_gifts: flags & FLAG_SERVES_GIFTS != 0,
+                uses_dht: flags & FLAG_USES_DHT != 0,
+                vote: SchemeVote::decode(&mut decoder),
+            },
+            number,
+            cluster,
+            node,
+            bytes: Bytes::copy_from_slice(bytes),
+        })
+    }
+
+    /// Orders the advertisements of one node: the greater rank wins.
+    pub(crate) fn rank(&self) -> (u64, &[u8]) {
+        (self.number, &self.bytes)
+    }
+}
+
+impl Reachability {
+    /// Whether the node is publicly reachable.
+    #[must_use]
+    pub fn is_public(self) -> bool {
+        matches!(self, Self::Direct | Self::Mapped)
+    }
+
+    /// Whether the node is known to need hole punching or a relay, or to be unreachable.
+    #[must_use]
+    pub fn is_behind_nat(self) -> bool {
+        matches!(self, Self::Punched | Self::Relayed | Self::Nobody)
+    }
+
+    /// Returns the name that tables and JSON show.
+    #[must_use]
+    pub fn name(self) -> String {
+        self.as_str_name().to_lowercase()
+    }
+}
+
+/// Whether an address is globally routable, rather than local to a network or machine.
+#[must_use]
+pub fn is_global(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => {
+            let [first, second, ..] = ip.octets();
+            // The last range is carrier-grade NAT (RFC 6598).
+            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || (first == 100 && second & 0xc0 == 64))
+        }
+        IpAddr::V6(ip) => !(ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()),
+    }
+}
+
+/// Whether an address is a globally routable IPv4 address.
+#[must_use]
+pub fn is_global_ipv4(ip: IpAddr) -> bool {
+    ip.is_ipv4() && is_global(ip)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_or_invalid_name_is_ignored() {
+        let key = SecretKey::from_seed(&[2; 32]);
+        let nameless = Advertisement { reachability: Reachability::Direct, ..Advertisement::default() }.sign(
+            ClusterId([1; 32]),
+            7,
+            &key,
+        );
+        for name in [&b""[..], b"\0", b"\x03a\nb", b"\x01\xff", b"\x09a", &[33; 34]] {
+            let mut encoder = Encoder::new();
+            encoder.raw(&nameless.bytes[..nameless.bytes.len() - 64]).raw(name);
+            let read = SignedAdvertisement::decode(&seal(encoder, SignatureContext::Advertisement, &key));
+            assert_eq!(read.unwrap().content, nameless.content);
+        }
+    }
+
+    /// The layout is that of FORMAT.md, "Advertisements".
+    #[test]
+    fn the_layout_is_as_documented_and_every_changed_byte_is_refused() {
+        let key = SecretKey::from_seed(&[2; 32]);
+        let said = Advertisement {
+            reachability: Reachability::Punched,
+            relays: true,
+            reads_delegations: true,
+            names: vec![("nas".into(), 0x1234)],
+            name: "pi".parse().ok(),
+        };
+        let signed = said.sign(ClusterId([1; 32]), 7, &key);
+        let tail = [3, 3, 1, 3, b'n', b'a', b's', 0x34, 0x12, 2, b'p', b'i'];
+        let expected = [&[1, 0][..], &[1; 32], &key.public().0, &7u64.to_le_bytes(), &tail].concat();
+        assert_eq!(signed.bytes[..signed.bytes.len() - 64], expected);
+        assert_eq!(SignedAdvertisement::decode(&signed.bytes).as_ref(), Ok(&signed));
+        for at in 0..signed.bytes.len() {
+            let mut changed = signed.bytes.to_vec();
+            changed[at] ^= 1;
+            assert!(SignedAdvertisement::decode(&changed).is_err(), "{at}");
+        }
+    }
+}

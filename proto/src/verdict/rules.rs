@@ -1,0 +1,467 @@
+//! The rules that turn findings into an answer, and the sentences that explain it.
+//!
+//! `wording` has the rules in order of priority, as in README.md. Most advice has two versions: one for the terminal,
+//! which names commands, and one for the web UI, which avoids technical terms.
+
+use std::collections::BTreeSet;
+
+use super::cluster::ClusterFacts;
+use super::entry_points::EntryPoints;
+use super::findings::{DataAmount, Findings};
+use super::shortfall::Reason;
+use super::verdict_text::{VerdictAdvice, VerdictRemedy, VerdictText};
+use super::{SafetyAnswer, StripeTotals, Verdict};
+use crate::human::{format_size, pluralize};
+use crate::id::{NodeId, VaultId};
+use crate::placement::quorum::HEAD_REPLICAS_LIMIT;
+use crate::text::node_name::is_one_word;
+
+/// The most nodes that one sentence names.
+const MAX_NAMED_NODES: usize = 6;
+
+const BRING_BACK: &str = "Bring machines back, or check the network.";
+const SWITCH_ON: &str = "Ask your friends to switch their machines on, and check your own connection.";
+
+const NO_ENTRY_POINT: &str =
+    "no machine that is up can be reached from outside its home, so backups and restores may fail";
+
+/// The audience of a verdict.
+#[derive(Clone, Copy)]
+pub(super) struct Reader {
+    /// Whether the findings are about the reader's own vault.
+    pub(crate) owns: bool,
+    pub(crate) place: ReadingPlace,
+}
+
+/// Where a verdict is shown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadingPlace {
+    Terminal,
+    /// The dashboard, which shows the terminal's sentences as a headline. Names of one word have no quotes there.
+    Dashboard,
+    /// A member's web UI. Its text names no commands, ids, zones or vaults.
+    MemberPage,
+}
+
+impl Reader {
+    fn is_on_page(self) -> bool {
+        self.place == ReadingPlace::MemberPage
+    }
+}
+
+/// Builds the sentences about one set of findings, for one reader.
+struct SentenceBuilder<'a> {
+    cluster: &'a ClusterFacts<'a>,
+    findings: &'a Findings,
+    stripes: &'a StripeTotals,
+    reader: Reader,
+}
+
+/// Returns the verdict for the cluster's operator.
+pub(super) fn verdict(cluster: &ClusterFacts<'_>, findings: &Findings) -> Verdict {
+    wording(cluster, findings, Reader { owns: false, place: ReadingPlace::Terminal }).into()
+}
+
+/// Applies the first rule that matches the findings.
+pub(super) fn wording(cluster: &ClusterFacts<'_>, findings: &Findings, reader: Reader) -> VerdictText {
+    let stripes = &cluster.stripes;
+    let builder = SentenceBuilder { cluster, findings, stripes, reader };
+    let unknown = |why: &str, advice| {
+        VerdictText::new(SafetyAnswer::Unknown, format!("{why}.{}", builder.last_count()), Some(advice), None)
+    };
+    let careful =
+        |why: &str, advice, spare| VerdictText::new(SafetyAnswer::Careful, format!("{why}."), Some(advice), spare);
+    if let Some(amount) = &findings.unreadable {
+        return builder.unreadable(amount);
+    }
+    match findings.spare {
+        _ if stripes.silent == stripes.members => unknown("no machine answers", builder.bring_back()),
+        _ if !findings.possible_sole_holders.is_empty() => unknown(
+            &format!(
+                "some data may lie only on machines that do not answer: {}",
+                builder.names(&findings.possible_sole_holders)
+            ),
+            builder.advise(
+                "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each \
+                 vault.",
+                "Ask their owners to switch them on. If a machine is gone for good, the founder retires it under Club.",
+            ),
+        ),
+        Some(..0) => unknown(
+            "so many machines have just gone or restarted that some data may be unreadable",
+            builder.bring_back(),
+        ),
+        // "Not known yet" exits with code 0, which would look better than the Careful that is already certain.
+        Some(0) if findings.is_counting => unknown(
+            "machines have just found each other, and some data may be unreadable",
+            builder.advise("Ask again in a moment.", "This page asks again in a moment."),
+        ),
+        Some(0) => builder.at_risk(0),
+        _ if findings.is_counting => {
+            let advice = builder.advise("Ask again in a moment.", "This page asks again in a moment.");
+            VerdictText::pending("the machines are still counting what they hold", advice)
+        }
+        Some(1) if cluster.is_at_risk(findings) => builder.at_risk(1),
+        spare if builder.has_no_entry_point() => {
+            careful(&builder.describe_no_entry_point(), builder.advise_opening_port(), spare)
+        }
+        spare if !cluster.majority => {
+            careful(&format!("{}, so backups may fail", builder.minority()), builder.bring_back(), spare)
+        }
+        _ if stripes.malformed > 0 => careful("some data cannot be repaired", builder.remedy(Reason::Malformed), None),
+        spare if !findings.without_quorum.is_empty() => {
+            careful(&format!("{}. What is stored can still be read", builder.no_backups()), builder.bring_back(), spare)
+        }
+        Some(spare) => builder.safe(spare),
+        None => VerdictText::new(SafetyAnswer::Yes, "Nothing is stored yet.".into(), None, None),
+    }
+}
+
+impl SentenceBuilder<'_> {
+    /// Picks the version of some advice that suits the reader.
+    fn advise(&self, at_terminal: &str, on_page: &str) -> VerdictAdvice {
+        VerdictAdvice { text: if self.reader.is_on_page() { on_page } else { at_terminal }.into(), remedy: None }
+    }
+
+    fn bring_back(&self) -> VerdictAdvice {
+        self.advise(BRING_BACK, SWITCH_ON)
+    }
+
+    /// Returns the No for data that cannot be read.
+    fn unreadable(&self, amount: &DataAmount) -> VerdictText {
+        let findings = self.findings;
+        let needed = self.findings.needed as usize;
+        let awaited = &findings.awaited;
+        let names = self.names(awaited);
+        let verb = if needed == 1 { "is" } else { "are" };
+        let bring = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
+        let (until, advice) = if awaited.len() < needed {
+            let advice = self.advise(
+                "'potluck check' names the files: back them up again.",
+                "Keep your files as they are: the next backups store again what you still have.",
+            );
+            (", as too many of its pieces are lost".into(), advice)
+        } else if awaited.len() == needed {
+            (format!(" until {names} {verb} back"), bring)
+        } else {
+            (format!(" until at least {} of these machines {verb} back: {names}", spell_number(needed)), bring)
+        };
+        let reason = format!("{} cannot be read{until}.{}{}", self.amount(amount), self.owners(amount), self.caveat());
+        VerdictText::new(SafetyAnswer::No, reason, Some(advice), Some(0))
+    }
+
+    /// Returns the Careful for data that tolerates only `spare` more failures.
+    fn at_risk(&self, spare: i64) -> VerdictText {
+        let amount = self.amount(&self.findings.weakest);
+        // A node that is away may still have the other shards.
+        let outcome = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
+        let risk = match spare {
+            0 if self.reader.is_on_page() && self.cluster.away.is_empty() => {
+                format!("if one machine fails, {amount} {outcome}")
+            }
+            0 => format!("if one more machine fails, {amount} {outcome}"),
+            _ if self.reader.is_on_page() => format!("if two more machines fail, {amount} {outcome}"),
+            _ => format!("one more machine may fail, after that {amount} {outcome}"),
+        };
+        let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
+        let also = if self.has_no_entry_point() {
+            format!(" Also, {NO_ENTRY_POINT}.")
+        } else if self.cluster.majority && !self.findings.without_quorum.is_empty() {
+            format!(" Also, {}.", self.no_backups())
+        } else {
+            String::new()
+        };
+        let reason = format!("{risk}.{}{away}{also}{}", self.owners(&self.findings.weakest), self.caveat());
+        VerdictText::new(SafetyAnswer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
+    }
+
+    /// Returns the advice on how to get more redundancy.
+    fn advise_more_redundancy(&self) -> VerdictAdvice {
+        const SPREADS: &str =
+            "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
+        match (self.cluster.stuck, self.repair()) {
+            _ if self.has_no_entry_point() => self.advise_opening_port(),
+            (Some(reason), _) => self.remedy(reason),
+            (None, Some(repair)) => {
+                VerdictAdvice { text: format!("Keep the machines on while {repair}."), remedy: None }
+            }
+            (None, None) if !self.cluster.away.is_empty() => self.bring_back(),
+            (None, None) if self.stripes.queued > 0 || !self.cluster.replaced.is_empty() => {
+                VerdictAdvice { text: "Keep the machines on, so that repair can begin.".into(), remedy: None }
+            }
+            (None, None) if self.stripes.members == 1 => self
+                .advise(
+                    "One machine cannot keep a spare copy: add machines with 'potluck invite'. Then 'potluck vault \
+                     recode --prune' spreads the older data.",
+                    "One machine cannot keep a spare copy. Invite a friend.",
+                )
+                .with_remedy(VerdictRemedy::Invite),
+            (None, None) if self.reader.owns => {
+                self.advise("Run 'potluck vault recode --prune'. If that changes nothing, add machines first.", SPREADS)
+            }
+            (None, None) => self.advise(
+                "Its owner should run 'potluck vault recode --prune'. If that changes nothing, add machines first.",
+                SPREADS,
+            ),
+        }
+    }
+
+    /// Returns the Yes for data that tolerates `spare` more failures.
+    fn safe(&self, spare: i64) -> VerdictText {
+        let repair = match (self.cluster.stuck, self.repair()) {
+            // Every node has a shard already: a node has left, and the stripe was as wide as the cluster.
+            (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
+            (Some(_), _) => Some("but repair cannot go on".into()),
+            (None, Some(repair)) if self.reader.is_on_page() => Some(repair),
+            (None, repair) => repair.map(|repair| format!("and {repair}")),
+        };
+        let margin = match self.away() {
+            Some(away) => format!("{away}; {} more may fail.", spell_number(spare as usize)),
+            None if self.reader.is_on_page() => {
+                format!("Your backups survive the loss of {}.", spell_count(spare as usize, "machine"))
+            }
+            None => format!("Any {} may fail.", spell_count(spare as usize, "machine")),
+        };
+        let advice = self.cluster.stuck.map(|reason| self.remedy(reason)).or_else(|| self.warn_of_single_entry_point());
+        let wording = VerdictText::new(SafetyAnswer::Yes, margin + &self.zones(), advice, Some(spare));
+        match repair {
+            Some(repair) => wording.qualified(&repair),
+            None => wording,
+        }
+    }
+
+    /// Returns the advice for a reason that blocks repair. If all nodes are up, it never says to bring one back.
+    fn remedy(&self, reason: Reason) -> VerdictAdvice {
+        let are_all_up = self.cluster.away.is_empty();
+        match reason {
+            Reason::TooFewShards if are_all_up => self.advise(
+                "'potluck check' tells whether files are affected.",
+                "The nightly checks find out whether files are affected.",
+            ),
+            Reason::TooFewNodes if are_all_up => self
+                .advise(
+                    "To replace the spare copies of a machine that has gone, add one.",
+                    "The club needs one more machine, to replace the spare copies of one that has gone.",
+                )
+                .with_remedy(VerdictRemedy::Invite),
+            Reason::CutOff if are_all_up => self.advise(
+                "Some machines miss each other: check the network.",
+                "Some machines cannot reach each other. Under Club, each member can test the own machine.",
+            ),
+            Reason::Full => self
+                .advise("Repair needs room: ask for more space.", "Repair needs room, so members must give more space.")
+                .with_remedy(VerdictRemedy::GiveSpace),
+            Reason::Quota => self.advise(
+                "A quota stops repair on older machines: update them, or raise it ('potluck node quota').",
+                "Some machines run an old Potluck, which stops the repair. Ask their owners to upgrade.",
+            ),
+            Reason::TooFewNodes => self
+                .advise(
+                    "Repair needs more machines: bring some back, or add some.",
+                    "Repair needs more machines. Have some switched on, or have a friend invited.",
+                )
+                .with_remedy(VerdictRemedy::Invite),
+            Reason::Malformed => self.advise(
+                "A faulty program stored some data: back up the files again that 'potluck check' names.",
+                "A faulty program has stored that data. Upgrade Potluck on your computers, and back up again.",
+            ),
+            Reason::Unknown => self.advise(
+                "Repair stops for a reason that this version does not know: update it.",
+                "Repair has stopped for a reason that this Potluck does not know. Upgrade it.",
+            ),
+            Reason::CutOff | Reason::TooFewShards | Reason::Away | Reason::Repairing => self.bring_back(),
+        }
+    }
+
+    /// Returns a sentence about the zones whose failure would make data unreadable, if there are any.
+    fn zones(&self) -> String {
+        let zones = self.findings.critical_zones.iter().map(|zone| match self.reader.place {
+            ReadingPlace::Dashboard if is_one_word(zone) => zone.to_string(),
+            _ => format!("'{}'", zone.escape_debug()),
+        });
+        let which = match self.findings.critical_zones.len() {
+            0 => return String::new(),
+            1 if self.reader.is_on_page() => "the home",
+            _ if self.reader.is_on_page() => "one of the homes",
+            1 => "the zone",
+            _ => "one of the zones",
+        };
+        format!(
+            " But if all machines of {which} {} fail together, some data cannot be read.",
+            join_names(zones.collect())
+        )
+    }
+
+    /// Says which nodes must return before every vault has a quorum of its head replicas again.
+    fn no_backups(&self) -> String {
+        let quorums = &self.findings.without_quorum;
+        let lacking = quorums.values().map(|quorum| quorum.needed - quorum.up).max().unwrap_or(0);
+        let away: BTreeSet<NodeId> = quorums.values().flat_map(|quorum| quorum.away.iter().copied()).collect();
+        // In a small cluster, all vaults have the same replicas.
+        let whose = if self.reader.owns || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
+            String::new()
+        } else {
+            format!(" of {}", spell_count(quorums.len(), if self.reader.is_on_page() { "member" } else { "vault" }))
+        };
+        let verb = if lacking == 1 { "is" } else { "are" };
+        let names = self.names(&away);
+        format!(
+            "no backup{whose} can be saved until at least {} of these machines {verb} back: {names}",
+            spell_number(lacking)
+        )
+    }
+
+    fn has_no_entry_point(&self) -> bool {
+        matches!(self.cluster.entry_points, EntryPoints::Missing(_))
+    }
+
+    fn describe_no_entry_point(&self) -> String {
+        let away = self.away().map(|away| format!(". {away}")).unwrap_or_default();
+        format!("{NO_ENTRY_POINT}{away}")
+    }
+
+    fn advise_opening_port(&self) -> VerdictAdvice {
+        let advice = match &self.cluster.entry_points {
+            EntryPoints::Missing(absent) if !absent.is_empty() => {
+                let names = self.names(absent);
+                self.advise(
+                    &format!("Bring {names} back, or open a port for another machine: 'potluck node doctor' says how."),
+                    &format!("Have {names} switched on, or let your friends reach another machine."),
+                )
+            }
+            _ => self.advise(
+                "Open a port for a machine: 'potluck node doctor' says how.",
+                "Let your friends reach one of the machines.",
+            ),
+        };
+        advice.with_remedy(VerdictRemedy::OpenPort)
+    }
+
+    /// Returns a warning if only one node is publicly reachable.
+    fn warn_of_single_entry_point(&self) -> Option<VerdictAdvice> {
+        let EntryPoints::One(node) = self.cluster.entry_points else { return None };
+        let name = self.names([&node]);
+        Some(self.advise(
+            &format!(
+                "Only {name} can be reached from outside: while it is away, a machine that starts cannot find the \
+                 others. Open a port for a second machine: 'potluck node doctor' says how."
+            ),
+            &format!(
+                "Only {name} can be reached from other homes. While it is off, a new computer cannot find the \
+                 club. It helps if any other member chooses “Set the address” under Club."
+            ),
+        ))
+    }
+
+    /// Describes the running repair, if there is one.
+    fn repair(&self) -> Option<String> {
+        let replaced = &self.cluster.replaced;
+        let what = match replaced.len() {
+            0 => "is missing".into(),
+            1 => format!("was on the disk of {}", self.names(replaced)),
+            _ => format!("was on the disks of {}", self.names(replaced)),
+        };
+        let left_ms = self.stripes.repairing_ms;
+        (left_ms > 0).then(|| format!("repair puts back what {what}: {} left", format_duration(left_ms)))
+    }
+
+    /// Names the absent nodes, if there are any.
+    fn away(&self) -> Option<String> {
+        match self.cluster.away.len() {
+            0 => None,
+            1 => Some(format!("The machine {} is away", self.names(&self.cluster.away))),
+            2..=MAX_NAMED_NODES => Some(format!("The machines {} are away", self.names(&self.cluster.away))),
+            away => Some(format!("{away} of {} machines are away", self.stripes.members)),
+        }
+    }
+
+    /// Returns a sentence about the limits of this view of the cluster, if there are any.
+    fn caveat(&self) -> String {
+        match (self.cluster.majority, self.findings.possible_sole_holders.is_empty()) {
+            (true, true) => String::new(),
+            (false, true) => format!(" From here, {}.", self.minority()),
+            (_, false) => format!(" From here, {}, and more data may be affected.", self.minority()),
+        }
+    }
+
+    fn minority(&self) -> String {
+        let StripeTotals { members, silent, .. } = self.stripes;
+        format!("only {} of {members} machines can be reached", members - silent)
+    }
+
+    fn amount(&self, amount: &DataAmount) -> String {
+        let bytes = match amount.bytes {
+            0 => "some data".into(),
+            bytes if self.findings.is_understated => format!("about {} or more", format_size(bytes)),
+            bytes => format_size(bytes),
+        };
+        match amount.vaults.len() {
+            _ if self.reader.is_on_page() => bytes,
+            0 => bytes,
+            vaults => format!("{bytes} of {}", spell_count(vaults, "vault")),
+        }
+    }
+
+    /// Returns a sentence about whose data this is, if there is more than one vault.
+    fn owners(&self, amount: &DataAmount) -> String {
+        let table = self.cluster.table;
+        let owner = |vault: &VaultId| match table.admin_records().owner_name(vault) {
+            Some(name) => name.escape_debug().to_string(),
+            None if self.reader.is_on_page() => "another member".into(),
+            None => format!("the vault {}", vault.short()),
+        };
+        let owners: BTreeSet<String> = amount.vaults.iter().map(owner).collect();
+        if self.reader.owns || owners.is_empty() || table.vaults().count() == 1 {
+            return String::new();
+        }
+        format!(" It belongs to {}.", join_names(owners.into_iter().collect()))
+    }
+
+    /// Returns a sentence about the age of the last complete count, unless that is recent or there was none.
+    fn last_count(&self) -> String {
+        let age = self.cluster.complete_age_ms.filter(|ms| *ms >= 60_000);
+        age.map(|ms| format!(" The last complete count was {} ago.", format_duration(ms))).unwrap_or_default()
+    }
+
+    fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+        let table = self.cluster.table;
+        let labels = match self.reader.place {
+            ReadingPlace::MemberPage => {
+                return join_names(nodes.into_iter().map(|node| table.names().plain_label(node)).collect());
+            }
+            ReadingPlace::Dashboard => &table.names().word_labels(),
+            ReadingPlace::Terminal => &self.cluster.labels,
+        };
+        join_names(nodes.into_iter().map(|node| labels.get(node).cloned().unwrap_or_else(|| node.short())).collect())
+    }
+}
+
+fn format_duration(ms: u64) -> String {
+    match ms.div_ceil(60_000) {
+        minutes @ ..120 => pluralize(minutes, "minute", "minutes"),
+        minutes @ 120..2880 => format!("{} hours", minutes.div_ceil(60)),
+        minutes => format!("{} days", minutes.div_ceil(1440)),
+    }
+}
+
+/// Joins names as in "A, B and C", and replaces those beyond the limit by their number.
+fn join_names(mut names: Vec<String>) -> String {
+    let count = names.len();
+    names.sort();
+    names.truncate(MAX_NAMED_NODES);
+    if count > MAX_NAMED_NODES {
+        names.push(format!("{} more", count - MAX_NAMED_NODES));
+    }
+    let last = names.pop().unwrap_or_default();
+    if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
+}
+
+/// Spells out a number below ten.
+fn spell_number(count: usize) -> String {
+    let words = ["no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine"];
+    words.get(count).map_or_else(|| count.to_string(), |word| (*word).into())
+}
+
+fn spell_count(count: usize, thing: &str) -> String {
+    format!("{} {thing}{}", spell_number(count), if count == 1 { "" } else { "s" })
+}
