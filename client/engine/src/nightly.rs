@@ -19,7 +19,7 @@ mod selection;
 mod settings;
 mod step;
 
-use potluck_proto::time_units::{HOUR_MS, MINUTE_MS};
+use potluck_proto::time_units::HOUR_MS;
 
 pub use self::cause::NotificationCause;
 pub use self::files::{AgentError, AgentFile};
@@ -29,7 +29,6 @@ pub use self::metrics::add_gaps;
 pub use self::plan::{SkipReason, StepFacts};
 pub use self::profile::{Profile, ProfileError, ProfileSection, speed_limit};
 pub use self::recoding::{lacks_redundancy, nightly_vault, vault_to_recode, waits_for_first_friend};
-pub(crate) use self::record::RunFailure;
 pub use self::record::{ProfileEvent, ProfileRecord};
 pub use self::report::RunReport;
 pub use self::schedule::{HoldReason, NextRun, RunConditions};

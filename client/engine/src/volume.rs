@@ -52,7 +52,6 @@ pub use self::staging::{PendingChanges, PendingPath, Staging, StagingError};
 use self::uploads::UploadStatus;
 use self::view::{BaseState, DirEntry, FileHistory, Interruption, ListRequest, TreeNodes, View, nanoseconds};
 use crate::cluster::StaleReason;
-use crate::local::home::is_full;
 use crate::os::simulated;
 use crate::session::{Session, SessionError, State, is_loss};
 

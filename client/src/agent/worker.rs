@@ -139,7 +139,7 @@ impl Worker {
         let messages = std::mem::take(&mut self.output.lock().messages);
         // Log a repeated failure only once.
         if self.is_backing_off && (messages.is_empty() || messages != self.messages) {
-            tracing::warn!(verb = self.verb, %status, ?messages, "a worker has failed");
+            tracing::warn!(verb = self.verb, %status, said = ?messages, "a worker has failed");
         }
         self.messages = messages;
         Some(WorkerExit { status, was_stopped })

@@ -235,7 +235,7 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
         table.labelled_row(label, human::name(problem.line().as_bytes()));
     }
     if problems.iter().all(|problem| problem.kind != ProblemKind::Joined) {
-        for text in status.new_machines() {
+        if let Some(text) = status.new_machines() {
             table.labelled_row("new machines", text);
         }
     }

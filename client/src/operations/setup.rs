@@ -23,7 +23,7 @@ use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Session, SessionError, setup};
+use potluck_engine::session::{SessionError, setup};
 use potluck_engine::tasks::theft::LockOutReport;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};

@@ -4,7 +4,7 @@ use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::{Code, request};
 
 /// A label whose values are all known beforehand.
-pub(crate) trait Label: Copy + 'static {
+pub trait Label: Copy + 'static {
     /// The label's name.
     const NAME: &'static str;
     /// Every value, in index order.

@@ -121,7 +121,7 @@ impl Trace {
 
     /// Returns whether the trace has no sessions.
     #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 

@@ -72,11 +72,6 @@ impl Dht {
         Ok(Self(mainline::Dht::builder().bootstrap(&nodes).port(0).build().map_err(failed)?.as_async()))
     }
 
-    /// Announces the cluster or vault `id` at `port` of this machine's external address.
-    pub(crate) async fn announce(&self, id: &[u8; 32], port: u16, now_ms: u64) -> Result<(), DhtError> {
-        announcer::announce_to_nearest(self, topic(id, now_ms / DAY_MS), port).await.map(drop)
-    }
-
     /// Returns the DHT nodes that are nearest to a topic, the nearest first. Some may not answer.
     async fn nearest(&self, topic: Id) -> Result<Vec<SocketAddrV4>, DhtError> {
         let dht = self.0.clone();

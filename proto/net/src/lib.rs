@@ -49,7 +49,6 @@ use potluck_proto::wire;
 pub use self::counters::EndpointStats;
 pub use self::endpoint::Endpoint;
 pub use self::error::{BindError, CallError};
-pub(crate) use self::limits::LARGEST_PACKET;
 pub use self::limits::{EndpointLimits, MIN_RATE_LIMIT, SMALLEST_PACKET, frame_timeout};
 pub use self::lookup::{LOOKUP_TIMEOUT, look_up};
 pub use crate::quic::tls::crypto_provider;

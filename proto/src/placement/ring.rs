@@ -168,7 +168,7 @@ impl Ring {
 
     /// Whether the ring has no node.
     #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 

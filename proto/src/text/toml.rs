@@ -45,13 +45,6 @@ pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<
     Ok(file.to_string())
 }
 
-/// Returns `text` without this key above its sections.
-pub(crate) fn remove(text: &str, key: &str) -> Result<String, SetError> {
-    let mut file = text.parse::<DocumentMut>().map_err(|error| SetError::Syntax(error.message().into()))?;
-    file.retain(|spelled, _| spelled.replace('-', "_") != key.replace('-', "_"));
-    Ok(file.to_string())
-}
-
 fn raw(text: Option<&RawString>) -> &str {
     text.and_then(RawString::as_str).unwrap_or_default()
 }

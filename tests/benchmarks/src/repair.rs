@@ -21,7 +21,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use jiff::Timestamp;
 use potluck_engine::local::home::Home;
 use potluck_engine::session::objects::ObjectStore;
-use potluck_engine::session::{Environment, Meta, Session};
+use potluck_engine::session::{Environment, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_node::config::Settings;
 use potluck_tests::process::{Processes, Used, quick};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use potluck_engine::local::home::Home;
 use potluck_engine::session::objects::ObjectStore;
-use potluck_engine::session::{Environment, Meta, Reader, Session};
+use potluck_engine::session::{Environment, Reader, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_tests::vaults::put_object;
 

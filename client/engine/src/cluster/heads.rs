@@ -114,9 +114,9 @@ impl StaleReason {
 #[derive(Debug, Clone)]
 pub struct HeadWritten {
     /// Replicas that have it on disk.
-    pub(crate) replicas: usize,
+    pub replicas: usize,
     /// Whether they include a quorum of settled replicas. If not, a quorum of every relevant list has the head.
-    pub(crate) settled: bool,
+    pub settled: bool,
     /// Heads of concurrent writers, to be merged.
     pub(crate) concurrent: Vec<SignedHead>,
 }

@@ -81,12 +81,6 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Returns a node's addresses, or `None` if the node is unknown.
-    #[must_use]
-    pub(crate) fn peer(&self, node: &NodeId) -> Option<Peer> {
-        self.table.routes().peer(node)
-    }
-
     /// Returns the nodes that replicate a vault's heads.
     #[must_use]
     pub(crate) fn head_list(&self, vault: &VaultId) -> ReplicaList {

@@ -108,12 +108,6 @@ impl RunReport {
         &self.done
     }
 
-    /// Whether every step has done its work.
-    #[must_use]
-    pub(crate) fn is_finished(&self) -> bool {
-        self.done.iter().all(|done| done.ending.is_finished)
-    }
-
     /// Returns the worst exit code of any step.
     #[must_use]
     pub fn exit(&self) -> ExitCode {

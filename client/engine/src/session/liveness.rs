@@ -52,7 +52,7 @@ impl Session {
 
 /// The stripes that some trees reference, and which of them are missing.
 pub(crate) struct NeededStripes {
-    pub(crate) footprint: Footprint,
+    pub(in crate::session) footprint: Footprint,
     /// The parts that cannot be read from the cluster now.
     pub(crate) broken: Vec<UnreadablePart>,
     /// The referenced stripes that no node has, among those that were checked.

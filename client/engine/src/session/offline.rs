@@ -246,7 +246,7 @@ impl Offline<'_> {
     }
 
     /// Builds the state of these heads without asking the head replicas. The state is marked as possibly stale.
-    pub(crate) async fn state_from_heads(
+    pub(in crate::session) async fn state_from_heads(
         self,
         heads: Vec<SignedHead>,
         source: MetadataSource,

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use serde::{Deserialize, Serialize};
 

@@ -158,7 +158,8 @@ pub(crate) struct MergeResult {
     pub(crate) conflicts: Vec<Conflict>,
 }
 
-/// Merges two descendants of `base`. Pass the empty tree if they have no common ancestor.
+/// Merges two sides whose history is unknown.
+#[cfg(test)]
 pub(crate) async fn merge<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -169,7 +170,9 @@ pub(crate) async fn merge<S: NodeStore>(
     merge_with_history(store, keys, base.into(), [ours, theirs], None).await
 }
 
-/// Like [`merge`]. Given the sides' `history`, a conflict copy is named after the file's writer instead of its side.
+/// Merges two descendants of `base`. Pass the empty tree if they have no common ancestor.
+///
+/// Given the sides' `history`, a conflict copy is named after the file's writer instead of its side.
 pub(crate) async fn merge_with_history<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,

@@ -25,7 +25,6 @@ pub(crate) use self::diff::Diff;
 pub use self::diff::Difference;
 pub(crate) use self::group_state::GroupState;
 pub(crate) use self::missing::{LostEntries, without_lost};
-pub(crate) use self::node::NODE_VERSION;
 use self::node::NodeItems;
 pub(crate) use self::relocate::{Relocated, relocate};
 pub use self::scan::{ListedChild, Scan, SkippedSubtree};
@@ -35,7 +34,6 @@ pub use self::seek::UnloadedNode;
 pub(crate) use self::seek::{EntryDetail, PinnedNodes};
 use super::entry::Entry;
 use super::keys::VaultKeys;
-pub(crate) use super::subtree::HEIGHT_LIMIT;
 pub use super::subtree::{Root, Subtree};
 use super::{NodeStore, VaultError, path};
 

@@ -110,7 +110,7 @@ pub(super) async fn open<P: Prompter>(
             Ok(Some(found)) => break found,
             Ok(None) => (!wizard.is_interactive).then_some(SystemError::NoAddress),
             Err(why @ (SessionError::WrongPhrase | SessionError::Join(JoinError::UnknownVault))) => {
-                let other = wizard.ask_again(Some(why.into()), ask_phrase, self::parse_sheet)?;
+                let other = wizard.ask_again(Some(why.into()), ask_phrase, parse_sheet)?;
                 paper = EnteredSheet { address: other.address.or(paper.address), ..other };
                 continue;
             }

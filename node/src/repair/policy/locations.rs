@@ -119,12 +119,6 @@ impl LocationCache {
         self.stripes.len()
     }
 
-    /// Returns whether no stripe is cached.
-    #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.stripes.is_empty()
-    }
-
     /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `lost_count`.
     /// Returns the nodes that have come back. They count as absent until they report their lineage.
     pub fn apply_view(

@@ -81,7 +81,6 @@ pub struct MemberCapacity {
 
 /// A number of additional nodes, and the bytes that each must offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[expect(missing_docs, reason = "the struct describes them")]
 pub struct NeededDisks {
     pub(crate) machines: usize,
     pub(crate) bytes: u64,

@@ -124,7 +124,7 @@ pub(super) fn nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     if !outlook.outdated.is_empty() {
         let names = outlook.outdated.join(", ");
         list.add(ProblemKind::Outdated, format!("these machines run a Potluck before 0.6: {names}"))
-            .advise("Ask their owners to upgrade. Until then, a machine that joins may lower everybody's room.");
+            .advise("Ask their owners to upgrade. Until then they cannot connect, and will be counted as lost.");
     }
 }
 

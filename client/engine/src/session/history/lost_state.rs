@@ -90,14 +90,14 @@ impl LostState {
     }
 
     /// Removes the lost heads from those to be merged.
-    pub(crate) fn remove_lost_heads(&self, read: &mut Heads) {
+    pub(in crate::session) fn remove_lost_heads(&self, read: &mut Heads) {
         read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
         read.drops_unreadable = self.blocks_merge;
     }
 
     /// Makes the next commit supersede the lost heads. This must follow all merges: a state that includes a head but
     /// lacks its files looks as if it had removed them.
-    pub(crate) fn supersede(&self, joined: &mut MergedState) {
+    pub(in crate::session) fn supersede(&self, joined: &mut MergedState) {
         for head in &self.heads {
             joined.vector.join(&head.vector);
             joined.skipped_heads.insert(head.id());

@@ -82,7 +82,7 @@ pub(crate) struct ChunkBatch {
 }
 
 /// Reads the beginning of a source.
-pub(crate) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<SourceStart<R>> {
+pub(super) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<SourceStart<R>> {
     // Reading into a growing vector would take many system calls.
     let mut buffer = HEAD_POOL.take(CHUNK_MIN + 1);
     let len = fill(&mut source, &mut buffer)?;

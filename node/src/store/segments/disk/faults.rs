@@ -26,17 +26,17 @@ const SECTOR: usize = 512;
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Faults {
     /// A write fails partway.
-    pub(crate) write: f64,
+    pub write: f64,
     /// A read fails.
-    pub(crate) read: f64,
+    pub read: f64,
     /// A file sync fails, and some of the unsynced writes are lost.
-    pub(crate) sync: f64,
+    pub sync: f64,
     /// A create, rename, unlink or folder sync fails.
-    pub(crate) names: f64,
+    pub names: f64,
     /// A write flips one bit.
-    pub(crate) flip: f64,
+    pub flip: f64,
     /// A write lands at another block of the same file.
-    pub(crate) misdirect: f64,
+    pub misdirect: f64,
 }
 
 /// A disk in memory. Clones are the same disk.
@@ -157,7 +157,7 @@ impl FaultyDisk {
 
     /// Refuses to open a segment while this many handles are open.
     #[cfg(test)]
-    pub(crate) fn limit_handles(&self, most: u32) {
+    pub fn limit_handles(&self, most: u32) {
         self.state.lock().handles = Some(most);
     }
 
@@ -173,13 +173,13 @@ impl FaultyDisk {
     }
 
     /// Sets the fault probabilities.
-    pub(crate) fn set_faults(&self, faults: Faults) {
+    pub fn set_faults(&self, faults: Faults) {
         self.state.lock().faults = faults;
     }
 
     /// The current fault probabilities.
     #[must_use]
-    pub(crate) fn faults(&self) -> Faults {
+    pub fn faults(&self) -> Faults {
         self.state.lock().faults
     }
 
@@ -197,25 +197,25 @@ impl FaultyDisk {
 
     /// Cuts the power just before or after sync number `at`, counted from the disk's creation. Every call then fails
     /// until [`FaultyDisk::crash`].
-    pub(crate) fn crash_at(&self, at: u64) {
+    pub fn crash_at(&self, at: u64) {
         self.state.lock().crash_at = Some(at);
     }
 
     /// Whether the power has failed.
     #[must_use]
-    pub(crate) fn is_dead(&self) -> bool {
+    pub fn is_dead(&self) -> bool {
         self.state.lock().dead
     }
 
     /// Whether bits flipped or writes went astray since the beginning.
     #[must_use]
-    pub(crate) fn is_corrupted(&self) -> bool {
+    pub fn is_corrupted(&self) -> bool {
         self.state.lock().corrupted
     }
 
     /// Draws sixteen bytes from the disk's random generator.
     #[must_use]
-    pub(crate) fn random(&self) -> [u8; 16] {
+    pub fn random(&self) -> [u8; 16] {
         self.state.lock().rng.random()
     }
 
@@ -266,7 +266,7 @@ impl FaultyDisk {
     }
 
     /// Makes every later read fail that includes this byte.
-    pub(crate) fn spoil(&self, name: &str, offset: u64) {
+    pub fn spoil(&self, name: &str, offset: u64) {
         let mut state = self.state.lock();
         let state = &mut *state;
         if let Some(contents) = state.names.get(name).and_then(|number| state.files.get_mut(number)) {
@@ -329,7 +329,7 @@ impl FaultyDisk {
     }
 
     /// Flips a random bit of a random file durably, unless that file is empty.
-    pub(crate) fn flip_a_bit(&self) {
+    pub fn flip_a_bit(&self) {
         let mut state = self.state.lock();
         let state = &mut *state;
         let named: Vec<u64> = state.names.values().copied().collect();
