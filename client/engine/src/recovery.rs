@@ -333,7 +333,7 @@ impl Recovery {
         }
 
         let ledger_id = *self.progress.ledger_id.get_or_insert(session.now_ms());
-        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(&vault), error)))?;
+        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(vault), error)))?;
         let ledger = RecoveryLedger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
         let attempt =
             RecoveryAttempt { recovery: self, session, home, vault, reporter, ledger, choices: UserChoices::of(vault) };
@@ -342,6 +342,6 @@ impl Recovery {
 
         let Some(before) = self.progress.aside_before else { return Ok(()) };
         self.late_conflicts = self.tally.put_aside.saturating_sub(before);
-        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(&vault), error)))
+        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(vault), error)))
     }
 }

@@ -294,9 +294,11 @@ impl VaultSupervisor {
         {
             return circumstances;
         }
-        let mut circumstances = RunConditions::default();
-        circumstances.is_metered = metered::is_metered().await;
-        circumstances.is_battery_low = power::is_battery_low();
+        let circumstances = RunConditions {
+            is_metered: metered::is_metered().await,
+            is_battery_low: power::is_battery_low(),
+            ..RunConditions::default()
+        };
         self.cached_circumstances.insert((Instant::now(), circumstances)).1
     }
 

@@ -234,10 +234,10 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
         };
         table.labelled_row(label, human::name(problem.line().as_bytes()));
     }
-    if problems.iter().all(|problem| problem.kind != ProblemKind::Joined) {
-        if let Some(text) = status.new_machines() {
-            table.labelled_row("new machines", text);
-        }
+    if problems.iter().all(|problem| problem.kind != ProblemKind::Joined)
+        && let Some(text) = status.new_machines()
+    {
+        table.labelled_row("new machines", text);
     }
     let stored = status.answer_on_stored();
     let cluster_verdict = status.verdict_on_stored();

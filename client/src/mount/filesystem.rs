@@ -272,13 +272,14 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn setattr(&self, request: &Request, ino: INodeNo, to: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
-        let mut set = SetStat::default();
-        set.mode = to.mode.map(|mode| mode.bits().into());
-        set.uid = to.uid;
-        set.gid = to.gid;
-        set.size = to.size;
-        set.atime = to.atime.map(requested);
-        set.mtime = to.mtime.map(requested);
+        let set = SetStat {
+            mode: to.mode.map(|mode| mode.bits().into()),
+            uid: to.uid,
+            gid: to.gid,
+            size: to.size,
+            atime: to.atime.map(requested),
+            mtime: to.mtime.map(requested),
+        };
         if set.size.is_some() {
             self.writers.truncating(ino.0, request.request_id());
         }

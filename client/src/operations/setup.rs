@@ -426,8 +426,7 @@ async fn test_notifications<P: Prompter>(wizard: &Wizard<'_, P>) -> Result<bool,
     if !wizard.is_interactive || !potluck_notify::desktop_needs_confirmation() {
         return Ok(true);
     }
-    let mut desktop = NotificationTargets::default();
-    desktop.desktop = true;
+    let desktop = NotificationTargets { desktop: true, ..NotificationTargets::default() };
     let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
     Ok(is_sent && wizard.confirm(YesNoQuestion::SawNotification)?)
 }

@@ -67,9 +67,11 @@ impl AgentReport {
         let Some(settings) = AgentSettings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
         let folder = AgentFolder::beside(vault);
         let journal = AgentJournal::read(vault);
-        let mut circumstances = RunConditions::default();
-        circumstances.is_recovering = Recovery::is_pending(vault);
-        circumstances.selection_changed_ms = SelectionLog::pending_change_ms(vault, &journal);
+        let circumstances = RunConditions {
+            is_recovering: Recovery::is_pending(vault),
+            selection_changed_ms: SelectionLog::pending_change_ms(vault, &journal),
+            ..RunConditions::default()
+        };
         Ok(Some(Self {
             next_ms: NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances).start_ms,
             // The agent's next run reports an unreadable recovery file.

@@ -21,7 +21,7 @@ impl GatewayLock {
     }
 
     /// Returns whether a gateway holds the lock.
-    pub(crate) fn is_held(self) -> bool {
+    pub(crate) fn is_held(&self) -> bool {
         matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
 }
@@ -44,7 +44,7 @@ impl GatewayStatus {
             Err(error) => (GatewaySettings::default(), Some(error.to_string())),
         };
         let urls = settings.listen.iter().map(|(protocol, address)| (protocol.name(), settings.url(*address)));
-        Some(Self { runs: GatewayLock::of(vault).is_ok_and(GatewayLock::is_held), urls: urls.collect(), error })
+        Some(Self { runs: GatewayLock::of(vault).is_ok_and(|lock| lock.is_held()), urls: urls.collect(), error })
     }
 
     pub(crate) fn is_down(&self) -> bool {

@@ -47,10 +47,12 @@ pub(crate) async fn of(
         && had_nightly(vault)
         && AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled)
     {
-        let mut job = ScheduledBackup::default();
-        job.profile = vault.nightly_profile();
-        job.profile_error = Some("nightly.toml is gone, and 'potluck join' writes a new one".into());
-        job.is_nightly = true;
+        let job = ScheduledBackup {
+            profile: vault.nightly_profile(),
+            profile_error: Some("nightly.toml is gone, and 'potluck join' writes a new one".into()),
+            is_nightly: true,
+            ..ScheduledBackup::default()
+        };
         found.push(job);
     }
 
@@ -60,8 +62,10 @@ pub(crate) async fn of(
             warnings.push(warning);
             None
         });
-        let mut job = ScheduledBackup::default();
-        job.profile_error = flaw(&profile).or_else(|| disk_full_error(vault.path()));
+        let mut job = ScheduledBackup {
+            profile_error: flaw(&profile).or_else(|| disk_full_error(vault.path())),
+            ..ScheduledBackup::default()
+        };
         if profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok() {
             let has_agent = AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled);
             job.is_nightly = true;

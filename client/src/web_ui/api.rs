@@ -322,8 +322,7 @@ async fn check_desktop_notifications(vault: &VaultFolder, new: &AgentSettings) -
     if !new.notify.desktop || settings(vault)?.notify.desktop {
         return Ok(());
     }
-    let mut desktop = NotificationTargets::default();
-    desktop.desktop = true;
+    let desktop = NotificationTargets { desktop: true, ..NotificationTargets::default() };
     match potluck_notify::test(&desktop).await.into_iter().find_map(Result::err) {
         Some(why) => {
             anyhow::bail!(Message::new("This computer shows no notices. Choose mail or ntfy.", why.to_string()))

@@ -118,10 +118,7 @@ pub(super) fn search(
     deleted: bool,
 ) -> Response {
     let (sender, mut lines) = mpsc::channel(MAX_HITS + 1);
-    let mut query = SearchQuery::default();
-    query.part = part;
-    query.below = below;
-    query.deleted = deleted;
+    let query = SearchQuery { part, below, deleted };
     let searching = async move {
         let mut sent = HashSet::new();
         let mut found = |hit: SearchHit<'_>| {

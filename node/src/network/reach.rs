@@ -184,14 +184,16 @@ fn publish_advertisement(network: &Network) {
     let facts = facts(network, &view);
     let relays = network.ctx.config.relay_budget > 0;
     let said = Advertisement { reachability: facts.way(), relays, reads_delegations: true, names, name };
-    let mut capabilities = Capabilities::default();
-    capabilities.uptime_percent = network.record.uptime_percent();
-    capabilities.helps = network.ctx.config.helper_budget > 0;
-    // Version 0.6 still reads these three flags.
-    capabilities.takes_help = true;
-    capabilities.delays = true;
-    capabilities.serves_gifts = true;
-    capabilities.uses_dht = network.ctx.config.dht == Some(true);
+    let capabilities = Capabilities {
+        uptime_percent: network.record.uptime_percent(),
+        helps: network.ctx.config.helper_budget > 0,
+        // Version 0.6 still reads these three flags.
+        takes_help: true,
+        delays: true,
+        serves_gifts: true,
+        uses_dht: network.ctx.config.dht == Some(true),
+        ..Capabilities::default()
+    };
     if network.membership.advertise(said, capabilities) && facts.way() != Reachability::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }

@@ -51,8 +51,7 @@ pub struct AgentSettings {
 
 impl Default for AgentSettings {
     fn default() -> Self {
-        let mut notify = NotificationTargets::default();
-        notify.desktop = true;
+        let notify = NotificationTargets { desktop: true, ..NotificationTargets::default() };
         Self {
             enabled: true,
             every: Duration::from_millis(DAY_MS),

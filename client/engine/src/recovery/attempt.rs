@@ -226,7 +226,7 @@ impl RecoveryAttempt<'_> {
             sum.tally.left_out = 0;
         }
         self.recovery.tally = sum.tally;
-        self.recovery.write(self.vault).map_err(|error| FileError::Write(recovery::recovery_file(&self.vault), error))
+        self.recovery.write(self.vault).map_err(|error| FileError::Write(recovery::recovery_file(self.vault), error))
     }
 
     /// Runs a round, and repeats it for a short while if a disk is absent, because its cable may only have slipped.

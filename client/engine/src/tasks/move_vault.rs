@@ -123,7 +123,7 @@ impl Copier<'_> {
                 }
                 (Some(it), None) => self.writer.set_in_draft(&mut it.draft, key.clone(), None).await?,
                 (None, Some((mut entry, file))) => {
-                    resumable::set_content(&mut self.writer, &mut entry, file).await?;
+                    resumable::set_content(self.writer, &mut entry, file).await?;
                     self.writer.put_entry(key.clone(), entry).await?;
                 }
                 (None, None) => {}
@@ -144,14 +144,14 @@ impl Copier<'_> {
         let mut own_stream = None;
         let mut chunks = FileChunks::default();
         if file.size > LARGE_FILE_BYTES {
-            chunks = resumable::saved_chunks(&mut self.writer, self.journal, name, self.progress).await?;
+            chunks = resumable::saved_chunks(self.writer, self.journal, name, self.progress).await?;
             own_stream = Some(self.source.open(file.clone()).stream(chunks.size()..u64::MAX));
         }
         let mut copying = StreamedFile::resume(chunks, file);
         let stream = own_stream.as_mut().unwrap_or(small);
         loop {
             if let Some(taken) =
-                copying::upload_streamed(&mut self.writer, (file, &mut copying), stream, self.progress).await?
+                copying::upload_streamed(self.writer, (file, &mut copying), stream, self.progress).await?
             {
                 return Ok(taken);
             }

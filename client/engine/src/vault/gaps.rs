@@ -304,6 +304,8 @@ impl FromIterator<Gap> for Gaps {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use proptest::prelude::*;
 
     use super::*;

@@ -329,7 +329,7 @@ impl CommitBuilder<'_> {
         };
         let spans = draft.spans(0..draft.size);
         let (size, content) =
-            splice::splice_with_salvage(&mut self.writer, &mut salvage, former, spans, old, self.progress).await?;
+            splice::splice_with_salvage(self.writer, &mut salvage, former, spans, old, self.progress).await?;
         if salvage.lost_bytes > 0 {
             self.commit.zeroed.push((key.clone(), salvage.lost_bytes));
         }
@@ -403,7 +403,7 @@ impl CommitBuilder<'_> {
                 && seen.insert(folder.clone())
                 && matches!(self.before.has_name(&folder).await, Ok(false))
             {
-                let former = history_lookup::deleted_folder_entry(&self.writer, &folder).await;
+                let former = history_lookup::deleted_folder_entry(self.writer, &folder).await;
                 self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE_MODE, ..Entry::dir() })).await?;
             }
         }
@@ -420,7 +420,7 @@ impl CommitBuilder<'_> {
 
     /// Returns the name of the device that stored an entry.
     async fn writer_of(&mut self, key: &Bytes, entry: &Entry) -> String {
-        history_lookup::last_writing_host(&self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
+        history_lookup::last_writing_host(self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
     }
 
     /// Returns an entry with the origin's content whose chunks are all in the live set, if there is one.

@@ -121,10 +121,7 @@ pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: Snapshots
 
 pub(crate) async fn tag(context: &CommandContext<'_>, tag: TagArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let mut options = RetagOptions::default();
-    options.ids = tag.ids;
-    options.add = tag.add;
-    options.remove = tag.remove;
+    let options = RetagOptions { ids: tag.ids, add: tag.add, remove: tag.remove };
     for RetaggedSnapshot { old, new, .. } in retag(&session, &options, context.screen).await? {
         if context.screen.json {
             context.screen.object(&json!(new))?;

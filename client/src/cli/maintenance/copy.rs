@@ -74,10 +74,7 @@ pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow
     if !session.copies().has_only_folders() && copies::is_beside_originals(session.folder(), &path) {
         screen.note(format!("{name} is on the disk of this computer's keys or files, and would be lost with it"));
     }
-    let mut options = CopyUpdateOptions::default();
-    options.verify_all = args.verify;
-    options.accept_loss = args.accept_loss;
-    options.free_space = args.free;
+    let options = CopyUpdateOptions { verify_all: args.verify, accept_loss: args.accept_loss, free_space: args.free };
     let updated = update(context, &session, &path, Ok(copy), options).await;
     session.close().await;
     let updated = updated?;

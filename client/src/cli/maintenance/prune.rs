@@ -125,10 +125,7 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
 
 pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let mut options = PruneOptions::default();
-    options.max_unused = args.max_unused;
-    options.accept_loss = args.accept_loss;
-    options.now = args.now;
+    let options = PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, now: args.now };
     if args.now && !args.dry_run && !session.access().lock_status().grace_period.is_zero() {
         context.unlock(&session)?;
     }

@@ -350,9 +350,7 @@ pub(super) async fn copy_notification_targets(host: HostContext<'_>, vault: &Vau
         let Some((name, AgentSettings { notify, .. })) = computers.find_map(|it| settings(&it)) else {
             return Ok(None);
         };
-        let mut own = AgentSettings::default();
-        own.enabled = false;
-        own.notify = notify;
+        let mut own = AgentSettings { enabled: false, notify, ..AgentSettings::default() };
         // Pings from this computer would hide that the other one has stopped.
         own.notify.ping.clear();
         agent::save_settings(vault, &own, (host.environment.clock)())?;

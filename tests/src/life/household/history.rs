@@ -25,9 +25,7 @@ struct ShownHistory {
 async fn read(session: &Session) -> anyhow::Result<ShownHistory> {
     let recovered = Recovery::read(session.folder())?.map(|it| it.plan.locations.recovered_paths());
     let sources = BrowseSources::read(session, recovered.as_ref()).await?;
-    let mut query = SearchQuery::default();
-    query.deleted = true;
-    query.part = "file-".into();
+    let query = SearchQuery { deleted: true, part: "file-".into(), ..SearchQuery::default() };
     let mut deleted = Vec::new();
     let note = |hit: SearchHit<'_>| {
         deleted.push(Path::new("/").join(&*String::from_utf8_lossy(&hit.source.current_key(&hit.key))));

@@ -100,8 +100,7 @@ async fn apply(volume: &Volume, change: &FileChange) -> Result<(), VolumeError> 
         FileChange::Write { bytes, .. } => {
             let ino = find_or_create(volume, parent, name, EntryKind::File).await?;
             volume.with_view(|view| view.open(ino, OpenMode::Write)).await?;
-            let mut truncation = SetStat::default();
-            truncation.size = Some(0);
+            let truncation = SetStat { size: Some(0), ..SetStat::default() };
             volume.with_view(|view| view.set_stat(ino, truncation, Caller::default())).await?;
             for (offset, part) in (0..).step_by(REQUEST_SIZE).zip(bytes.chunks(REQUEST_SIZE)) {
                 volume.with_view(|view| view.write(ino, offset, part)).await?;

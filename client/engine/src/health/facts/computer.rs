@@ -123,7 +123,7 @@ impl ComputerBackups {
         }
 
         // A recovery's gaps count even before a backup has recorded them.
-        let unrecovered = recovery::unrecovered(&folder);
+        let unrecovered = recovery::unrecovered(folder);
         gaps.retain(|gap| gap.kind != GapKind::Unrecovered || unrecovered.all().is_empty());
         gaps.extend_from_slice(unrecovered.all());
         Self {

@@ -58,7 +58,7 @@ impl CommitBuilder<'_> {
                 removed.push(record);
             }
         }
-        Ok(unpublished::change_unpublished(&mut self.writer, added, removed).await?)
+        Ok(unpublished::change_unpublished(self.writer, added, removed).await?)
     }
 
     /// Returns the new record, or `None` if the data cannot be uploaded and stays in the staging.

@@ -149,8 +149,7 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         ui.verify_phrase(&answer.text).and_then(|()| ui.context.unlock(&session))
     })?;
     let screen = ui.context.screen;
-    let mut options = PruneOptions::default();
-    options.now = true;
+    let options = PruneOptions { now: true, ..PruneOptions::default() };
     let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.accept().await?;
     let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
     session.close().await;

@@ -175,7 +175,7 @@ impl BackupPass<'_> {
             .all()
             .iter()
             .filter(|it| it.kind == GapKind::Disk || UNCONFIRMED_DISK_GAPS.contains(&it.kind));
-        disks::change_known_disks(&vault, |known| {
+        disks::change_known_disks(vault, |known| {
             for folder in source.roots.iter().chain(&source.filter.nested) {
                 let name = String::from_utf8_lossy(&names::stored(folder)).into_owned();
                 if known.0.contains_key(folder) && !gaps.clone().any(|gap| gap.touches(&name)) {

@@ -83,9 +83,7 @@ impl BackupPass<'_> {
                 found.metadata = metadata;
             }
             are_logs_stored &= match &old {
-                Some(old) => {
-                    exists && self.is_entry_current(old, &found) && !dedup::needs_lost_data(&writer, old).await
-                }
+                Some(old) => exists && self.is_entry_current(old, &found) && !dedup::needs_lost_data(writer, old).await,
                 None => !exists,
             };
             has_logs |= exists || old.is_some();
