@@ -8,7 +8,7 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | back up and restore | [`archive`] |
+//! | back up and restore | [`archive::back_up`] and [`archive::restore()`]; [`archive`] has the options |
 //! | forget, undelete, tag, prune, recode, find, dump, drill, or ask whether the data is safe | [`tasks`] |
 //! | read single files | [`Session::state`], then [`Session::reader`] |
 //! | change single files | [`Session::writer`], then [`Writer::commit`] |

@@ -135,7 +135,7 @@ export interface Problem {
 export interface FileRoom { used: number | null; sure: number; borrowed: number }
 
 export interface Status {
-  /** See `engine/src/health/page.rs`. */
+  /** See `engine/src/health/web_ui.rs`. */
   page: {
     headline: { answer: "yes" | "careful" | "no" | "unknown"; reason: string; advice: string; remedy: Remedy | null; problem: number | null };
     under_way: "first-backup" | "recovery" | null;
