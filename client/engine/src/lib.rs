@@ -14,8 +14,8 @@
 //! | change single files | [`Session::writer`], then [`Writer::commit`] |
 //!
 //! The engine needs Tokio's multi-threaded runtime. It never prints, prompts or handles signals. The crate `potluck`
-//! has whole programs in its `examples`. The modules that this page leaves out are public for Potluck's own front
-//! ends and tests, and for programs that were written against earlier versions.
+//! has whole programs in its `examples`. The other modules are public for Potluck's own front ends and tests,
+//! and may change in any release.
 
 pub mod archive;
 pub mod cluster;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use clap::Args;
 use potluck_engine::ExitCode;
 
-use super::context::Context;
-use super::failure::Usage;
-use super::options::Options;
+use super::context::CommandContext;
+use super::failure::UsageError;
+use super::options::CommonOptions;
 use super::terminal::screen::Screen;
 
 const ENDING: &str = "Ctrl-C in the window of 'potluck mount' disconnects the drive";
@@ -20,13 +20,13 @@ pub(super) struct Mount {
     #[arg(value_name = "DRIVE")]
     mountpoint: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) options: Options,
+    pub(super) options: CommonOptions,
 }
 
 pub(super) type Umount = Mount;
 
 impl Mount {
-    pub(super) fn flush(options: Options) -> Self {
+    pub(super) fn flush(options: CommonOptions) -> Self {
         Self { mountpoint: None, options }
     }
 
@@ -35,21 +35,26 @@ impl Mount {
     }
 }
 
-pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
-    Box::pin(super::serve::drive::mount(&Context::new(options.clone(), screen)?, args.mountpoint.as_deref())).await
+pub(super) async fn mount(args: Mount, options: &CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
+    Box::pin(super::serve::drive::mount(&CommandContext::new(options.clone(), screen)?, args.mountpoint.as_deref()))
+        .await
 }
 
-pub(super) async fn umount(_: &Context<'_>, _: Umount) -> anyhow::Result<ExitCode> {
-    Err(Usage(ENDING.into()).into())
+pub(super) async fn umount(_: &CommandContext<'_>, _: Umount) -> anyhow::Result<ExitCode> {
+    Err(UsageError(ENDING.into()).into())
 }
 
 pub(super) mod leaving {
     use potluck_engine::local::home::VaultFolder;
 
-    use super::Context;
+    use super::CommandContext;
     use crate::operations::leave::{MountOutcome, StagedChanges};
 
-    pub(crate) async fn settle(_: &Context<'_>, _: &VaultFolder, _: StagedChanges) -> anyhow::Result<MountOutcome> {
+    pub(crate) async fn settle(
+        _: &CommandContext<'_>,
+        _: &VaultFolder,
+        _: StagedChanges,
+    ) -> anyhow::Result<MountOutcome> {
         Ok(MountOutcome::NothingUploaded)
     }
 }
@@ -58,7 +63,7 @@ pub(super) mod staged {
     use potluck_engine::local::home::VaultFolder;
     use potluck_engine::session::Session;
 
-    use super::{Context, Screen};
+    use super::{CommandContext, Screen};
 
     pub(crate) async fn waits(_: &Screen, _: &VaultFolder) -> Vec<(String, bool)> {
         Vec::new()
@@ -70,7 +75,7 @@ pub(super) mod staged {
 
     pub(crate) async fn tell_of_inherited(_: &Screen, _: &VaultFolder) {}
 
-    pub(crate) async fn rescue_stranded(_: &Context<'_>, _: &Session) {}
+    pub(crate) async fn rescue_stranded(_: &CommandContext<'_>, _: &Session) {}
 
     pub(crate) struct Doomed;
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use potluck_sys::os::windows::is_among;
 use windows_sys::Win32::Foundation as codes;
 
-pub use self::doctor::{examine, release};
+pub use self::doctor::{release, test_reachability};
 pub use self::files as unbuffered;
 
 pub mod owner {

@@ -22,7 +22,7 @@ use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use super::windows_host;
 use super::windows_logon::{LOGS, service_data};
 use crate::os::windows::{calls, folder, quoted, system_program};
-use crate::system::error::{SystemError, at, step, write_error};
+use crate::system::error::{SystemError, step, write_error};
 use crate::system::polling::{NODE_TIMEOUT, poll_until};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
 
@@ -141,7 +141,7 @@ pub(crate) fn for_system(args: &[String]) -> Result<(), SystemError> {
 
 fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
     for folder in disks.iter().map(|disk| Path::new(disk).join(DATA_DIR_NAME)).chain([service_data()]) {
-        access::reserve_folder(&folder, &[access::ACCOUNT, user]).map_err(at(&folder))?;
+        access::reserve_folder(&folder, &[access::ACCOUNT, user]).map_err(write_error(&folder))?;
     }
     let (program, update) = (program(), update_for(&program(), &drop)?);
     if let Some(bytes) = &update {
@@ -149,7 +149,7 @@ fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
     }
     register(&program).map_err(step("cannot register the service"))?;
     access::grant_service_control(user).map_err(step("cannot let you start the service"))?;
-    // This fails at the first installation, when there is no rule.
+    // This fails write_error the first installation, when there is no rule.
     let _ = firewall("delete", "");
     // TCP is for the gateway. Without that rule Windows would ask, and a "Cancel" there blocks the node's UDP too.
     for protocol in ["UDP", "TCP"] {

@@ -10,7 +10,7 @@ use windows_service::service::{ServiceAccess, ServiceStartType, ServiceState};
 use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use winreg::types::FromRegValue;
 
-use crate::os::Check;
+use crate::os::DoctorCheck;
 
 /// The registry key of the firewall's rules. `netsh` prints them only in the user's language.
 const RULES: &str = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\FirewallPolicy\FirewallRules";
@@ -18,7 +18,7 @@ const RULES: &str = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\
 const VERSION: &str = r"SOFTWARE\Microsoft\Windows NT\CurrentVersion";
 const CODE_POLICY: &str = r"SYSTEM\CurrentControlSet\Control\CI\Policy";
 
-pub fn examine(data: &Path) -> Vec<Check> {
+pub fn examine(data: &Path) -> Vec<DoctorCheck> {
     let rules = rules().map_err(|why| format!("The firewall's rules cannot be read: {why}"));
     let firewall = rules.and_then(|rules| check_firewall_rules(rules.into_iter()));
     vec![("keys", keys(data)), ("firewall", firewall), ("service", service()), ("app-control", app_control())]

@@ -8,7 +8,7 @@ use std::os::windows::fs::FileExt;
 use std::path::Path;
 
 use bytes::Bytes;
-use potluck_sys::buffers::Pool;
+use potluck_sys::buffers::BufferPool;
 use potluck_sys::os::retry_while_locked;
 
 /// Bytes of buffers kept for reuse.
@@ -18,16 +18,16 @@ const POOL_LIMIT: usize = 24 << 20;
 pub struct Disk {
     /// Whether files are opened for writing, which Windows requires for a sync.
     syncs: bool,
-    pool: Pool,
+    pool: BufferPool,
 }
 
 impl Disk {
     pub fn new(_: &Path) -> io::Result<Self> {
-        Ok(Self { syncs: true, pool: Pool::for_disk(POOL_LIMIT) })
+        Ok(Self { syncs: true, pool: BufferPool::for_disk(POOL_LIMIT) })
     }
 
     pub(crate) fn to_read(_: Option<&Path>) -> Self {
-        Self { syncs: false, pool: Pool::for_disk(POOL_LIMIT) }
+        Self { syncs: false, pool: BufferPool::for_disk(POOL_LIMIT) }
     }
 
     /// Opens a file. If it cannot be opened for writing, it is opened read-only, so that its shards are still served.
@@ -53,7 +53,7 @@ impl Disk {
         false
     }
 
-    pub(crate) fn pool(&self) -> &Pool {
+    pub(crate) fn pool(&self) -> &BufferPool {
         &self.pool
     }
 

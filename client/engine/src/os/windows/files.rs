@@ -13,7 +13,7 @@ use potluck_sys::os::{canonical, restrict_to_owner, retry_while_locked};
 
 use super::metadata::{fstat, lstat, set_mode};
 use crate::os::{FileAt, FileIdentity, FileMetadata};
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 
 pub(crate) const MAKES_SPECIAL: bool = false;
 
@@ -180,7 +180,7 @@ pub(crate) fn is_system_file(folder: &Path, name: &OsStr) -> bool {
     folder.parent().is_none() && SYSTEM_FILES.iter().any(|own| name.eq_ignore_ascii_case(own))
 }
 
-pub(crate) fn make_special(_: &Path, _: Kind, _: u64) -> io::Result<()> {
+pub(crate) fn make_special(_: &Path, _: EntryKind, _: u64) -> io::Result<()> {
     Err(ErrorKind::Unsupported.into())
 }
 

@@ -13,7 +13,7 @@ use windows_sys::Win32::Storage::FileSystem::{
 
 use super::calls;
 use crate::os::{FileIdentity, FileMetadata};
-use crate::vault::entry::Kind;
+use crate::vault::entry::EntryKind;
 
 /// Windows counts time in ticks of this many nanoseconds since 1601.
 const TICK_NS: i64 = 100;
@@ -127,13 +127,13 @@ impl FileMetadata for Metadata {
 }
 
 /// A junction counts as a symbolic link.
-pub(crate) fn kind(metadata: &Metadata) -> Kind {
+pub(crate) fn kind(metadata: &Metadata) -> EntryKind {
     if metadata.is_symlink() {
-        Kind::Symlink
+        EntryKind::Symlink
     } else if metadata.is_dir() {
-        Kind::Dir
+        EntryKind::Dir
     } else {
-        Kind::File
+        EntryKind::File
     }
 }
 
