@@ -47,8 +47,8 @@ pub(crate) const SCRUB_TIME: Duration = Duration::from_secs(14 * 86_400);
 pub struct Config {
     /// The data folder.
     pub data: PathBuf,
-    /// The node's display name. Only the command line defaults it to the host name, so no simulation depends on the
-    /// host.
+    /// The node's display name. Only the command line defaults it to the host name, so that no simulation depends on
+    /// the host.
     pub name: Option<NodeName>,
     /// UDP address to listen on. `[::]` serves IPv6 and IPv4, or IPv4 alone where IPv6 is switched off.
     pub listen: SocketAddr,
@@ -60,8 +60,8 @@ pub struct Config {
     pub port_mapping: bool,
     /// Whether to discover members on the local network.
     pub beacon: bool,
-    /// Whether to use BitTorrent's DHT. `None` does lookups only, unless the node already published its address under
-    /// 0.5.
+    /// Whether to use BitTorrent's DHT. With `None` the node only looks addresses up, unless it already published its
+    /// own under version 0.5.
     pub dht: Option<bool>,
     /// TCP address of the HTTP page, if it is enabled.
     pub http: Option<SocketAddr>,
@@ -83,7 +83,7 @@ pub struct Config {
     pub lost_after: Duration,
     /// Running time that a shard stays in the trash before it is deleted.
     pub trash_time: Duration,
-    /// Time between two surveys of the stripes for which this node is the first in line.
+    /// Time between two passes in which repair checks the local stripes.
     pub survey_interval: Duration,
     /// Time in which the scrubber reads the whole log once. With 14 days or more, a large log may take longer.
     pub scrub_time: Duration,
@@ -245,7 +245,7 @@ impl ConfigSources {
 }
 
 impl Settings {
-    /// Returns the lowest layer. The name, advertised addresses, capacity and zone have no fixed default.
+    /// Returns the defaults, which are the lowest layer. The name, advertised addresses, capacity and zone have none.
     pub fn defaults() -> Self {
         const MINUTE: Duration = Duration::from_secs(60);
         const DAY: Duration = Duration::from_secs(86_400);
@@ -368,6 +368,7 @@ impl Config {
         self.capacity.unwrap_or_else(|| free.saturating_add(used) / 10 * 9)
     }
 
+    /// Checks the values against their limits and against each other.
     fn check(&self) -> Result<(), ConfigError> {
         if self.advertise.len() > ADVERTISE_LIMIT || self.names.len() > NAMES_LIMIT {
             return Err(invalid("advertise", format!("at most {ADVERTISE_LIMIT} addresses and {NAMES_LIMIT} names")));

@@ -2,7 +2,7 @@
 //!
 //! `node.key` identifies the node. `cluster.key` signs the certificates of nodes and vaults, and exists only on the
 //! founding node. Each file holds 32 secret bytes and is readable only by its owner. The founder can *lock* the cluster
-//! key, which deletes the file and leaves only its recovery phrase.
+//! key, which deletes the file and leaves only its recovery phrase. That has nothing to do with the folder's lock.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -149,7 +149,7 @@ pub(crate) fn lock_cluster_key(folder: &Path) -> Result<(), IdentityError> {
     let path = folder.join(CLUSTER_KEY);
     mark_key_locked(folder)?;
     fs::remove_file(&path).map_err(|source| IdentityError::Io { path, source })?;
-    // This syncs the folder.
+    // Writing the marker again syncs the folder, which makes the deletion durable.
     mark_key_locked(folder)
 }
 
@@ -158,7 +158,7 @@ pub(crate) fn mark_key_locked(folder: &Path) -> Result<(), IdentityError> {
     write(&folder.join(KEY_LOCKED), b"")
 }
 
-/// Reads the cluster's key without locking.
+/// Reads the cluster's key without taking the folder's lock.
 pub fn cluster_key(folder: &Path) -> Result<SecretKey, IdentityError> {
     read_credentials(folder)?;
     read_key(&folder.join(CLUSTER_KEY))?.ok_or_else(|| IdentityError::NoClusterKey(folder.into()))
@@ -178,7 +178,8 @@ pub fn erase(folder: &Path) -> Result<(), IdentityError> {
     Ok(())
 }
 
-/// Reads the node's key and certificate without locking, so that its operator can call the running node.
+/// Reads the node's key and certificate without taking the folder's lock, so that its operator can call the running
+/// node.
 pub fn read_credentials(folder: &Path) -> Result<(SecretKey, MemberCert), IdentityError> {
     let cert = read_certificate(folder)?.ok_or_else(|| IdentityError::Empty(folder.into()))?;
     let path = folder.join(NODE_KEY);
@@ -280,6 +281,7 @@ fn read_key(path: &Path) -> Result<Option<SecretKey>, IdentityError> {
     }
 }
 
+/// Takes the exclusive lock on the data folder, without waiting.
 fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
     let path = folder.join(LOCK);
     let failed = |source| IdentityError::Io { path: path.clone(), source };
@@ -295,7 +297,7 @@ fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
 /// The file that records when this node first saw each other node.
 pub(crate) const ARRIVALS_FILE: &str = "arrivals";
 
-/// Reads the `read_arrivals` file. A missing file counts as empty.
+/// Reads `ARRIVALS_FILE`. A missing file counts as empty.
 pub fn read_arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arrivals> {
     let read = durable::read(&folder.join(ARRIVALS_FILE))?.map(|bytes| potluck_proto::member::Arrivals::decode(&bytes));
     read.transpose().map(Option::unwrap_or_default).map_err(io::Error::other)

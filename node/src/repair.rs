@@ -1,8 +1,11 @@
 //! Repair: finds stripes that lack shards, rebuilds those shards, and moves misplaced ones to their homes.
 //!
-//! The modules here talk to peers and to the store. The decisions are made by the pure code in `policy`. Three tasks
-//! run: `survey` drives repair and rebalancing, `audit` challenges peers, and `damaged` rebuilds local shards row by
-//! row. README.md in this folder explains how they work together.
+//! The modules here talk to peers and to the store. The decisions are made by the pure code in `policy`. README.md in
+//! this folder explains how the three tasks work together:
+//!
+//! - `survey` checks all local stripes in periodic *passes*, and drives repair and rebalancing.
+//! - `audit` challenges peers to prove that they still hold their shards.
+//! - `damaged` rebuilds damaged local shards from the intact blocks of their stripes.
 
 pub mod audit;
 pub(crate) mod challenge;
@@ -77,6 +80,7 @@ pub struct Repair {
     pub(crate) progress: watch::Sender<Option<Arc<RepairProgress>>>,
     /// The measured throughput of repair.
     pub(crate) speed: Mutex<RepairSpeed>,
+    /// The result of the latest pass, if one has finished.
     pub(crate) last_survey: Mutex<Option<SurveyResult>>,
 }
 
@@ -98,7 +102,9 @@ impl Repair {
     /// Starts leaving the cluster. The node goes off the ring, so all its shards become surplus and move away.
     pub(crate) async fn leave(&self) -> io::Result<()> {
         self.record.start_leaving().await?;
-        // A leaving node may free what the others have freed while it was down. The next check could be hours away.
+        // Have the node check for new live sets now, because the next check could be hours away. It then need not hand
+        // over the shards that the others have garbage-collected while it was down. `u64::MAX` exceeds any number that
+        // it has seen.
         for cert in self.membership.view().table.vaults() {
             self.vaults.live_sets.hint(cert.vault(), u64::MAX);
         }
@@ -125,7 +131,8 @@ impl Repair {
         }
     }
 
-    /// Returns the local shards of a stripe. They also count as complete if the inventory lists the stripe.
+    /// Returns the local shards of a stripe. Their flag `complete` (k shards are known to have existed) is also set if
+    /// the inventory lists the stripe.
     pub(crate) fn local_shards(&self, stripe: &StripeId) -> Vec<ShardInfo> {
         let mut shards = self.store.shards_of(stripe);
         for shard in &mut shards {
@@ -134,7 +141,8 @@ impl Repair {
         shards
     }
 
-    /// Decides whether `node`, which would need `duration` for it, should rebuild a shard for this node.
+    /// Decides whether `node`, which would need `duration` for it, should rebuild a shard for this node. In the reply,
+    /// `is_awaited` means no: another node is rebuilding it already.
     pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), node: NodeId, duration: Duration) -> RebuildingReply {
         let (stripe, index) = shard;
         let is_held = live_indices(&self.store.shards_of(&stripe)).any(|held| held == index);

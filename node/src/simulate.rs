@@ -1,8 +1,9 @@
 //! Simulates years of a cluster in seconds, for a given scheme, churn and budget. `potluck cluster simulate` runs this.
 //!
-//! The nodes' own code (the repair policy and the ring) decides placement, plans and takeovers. Network and disks are
-//! left out: a repair takes as long as the budget needs for its bytes, and all nodes learn of a membership change at
-//! once. A sample of stripes represents all stored data.
+//! The nodes' own code (the repair policy and the ring) decides where shards go, and which holder repairs what. Network
+//! and disks are left out: a repair takes as long as its bytes need at the *budget*, the node's rate limit, and all
+//! nodes learn of a membership change at once. A sample of stripes represents all stored data. A node that is *away*
+//! returns with its shards, and one that *dies* does not.
 
 mod rare;
 mod report;

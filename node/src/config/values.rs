@@ -35,6 +35,7 @@ fn like_flag<'de, D: Deserializer<'de>, T, E: Display>(
     }
 }
 
+/// Returns a TOML value as it would be typed on the command line. An array becomes a comma-separated list.
 fn text(value: Value) -> String {
     match value {
         Value::String(text) => text,

@@ -1,4 +1,4 @@
-//! Zone names, which people spell in several ways: `Attic`, `attic`, `attic `.
+//! Normalises the names of zones (failure domains), which people spell in several ways: `Attic`, `attic`, `attic `.
 //!
 //! The ring must keep comparing zones byte for byte, because every version has to compute the same ring. So the
 //! spelling is normalised once, when a certificate is issued. Existing certificates never change.
@@ -17,6 +17,7 @@ pub(crate) fn normalize(typed: &str) -> Result<String, String> {
     Ok(name.into())
 }
 
+/// Returns the form in which names are compared: case-folded, and without surrounding blanks and quotes.
 fn key(zone: &str) -> String {
     folded(bare(zone))
 }

@@ -1,11 +1,11 @@
 //! The audit task, which challenges the other holders of local stripes to prove that they still have their shards.
 //!
-//! Each shard is due twice a week, at a time derived from its stripe's id, and the other holders take turns to
-//! challenge it. A large node challenges only a random sample of the due shards, so its cost does not grow with its
-//! data.
+//! The task runs one *round* of audits every `INTERVAL`. Each shard is due twice a week, at a time derived from its
+//! stripe's id, and the other holders take turns to challenge it. A large node challenges only a random sample of the
+//! due shards, so its cost does not grow with its data.
 //!
-//! A stripe is *complete* once k of its shards are known to exist. One holder proves that for a new stripe, and the
-//! others copy its flag.
+//! A stripe is *complete* once k of its shards are known to exist, and *new* until it is marked so here. One holder of
+//! a new stripe challenges the others and sets the flag. They copy the flag from it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,6 +63,8 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         let view = repair.membership.view();
         let members = view.table.members_ignoring_votes().filter(|node| *node != view.me);
         repair.scores.sample_uptime(members.map(|node| (node, view.is_up(&node))), repair.ctx.running_ms());
+        // Failing peers have failed too many audits, and get extra ones. Doubted peers also include those that have
+        // lost disks or are seldom up.
         let doubted = repair.scores.distrusted();
         let mut failing = repair.scores.failing();
         let others = view.others_up().count().max(1);
@@ -124,7 +126,8 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Challenges holders until k shards are proved, then marks the stripe complete.
+/// Challenges the `others`, each for its shard, until k distinct shards are proved, and then marks the stripe complete.
+/// `proved` starts with the indices of the local shards.
 async fn prove(
     repair: &Arc<Repair>,
     view: &View,
@@ -168,6 +171,7 @@ fn new_stripes(repair: &Repair, from: StripeId) -> BTreeSet<StripeId> {
 fn due(repair: &Repair, last_ms: u64, now_ms: u64, rng: &mut StdRng) -> BTreeSet<StripeId> {
     let mut due = Vec::new();
     for places in due_positions(last_ms, now_ms).into_iter().filter(|places| !places.is_empty()) {
+        // A position in the schedule is the first eight bytes of a stripe's id.
         let mut from = [0; 32];
         from[..8].copy_from_slice(&places.start.to_be_bytes());
         let stripes = repair.store.stripes(Some(StripeId(from)), MAX_DUE_STRIPES).into_iter();

@@ -26,10 +26,10 @@ use crate::store::{ShardKey, StoreError};
 /// The number of challenges that a node must pass before another copy of its shard is dropped.
 const CHALLENGES_BEFORE_DROP: usize = 4;
 
-/// The budget cost of a proof, in bytes: its size, plus a share of the disk read.
+/// The bytes that a proof is charged to the background rate limit: its size, plus a share of the disk read.
 const PROOF_COST: usize = 4096;
 
-/// Returns whether a node passes enough challenges for a shard that another copy may be dropped.
+/// Returns whether `node` passes `CHALLENGES_BEFORE_DROP` challenges for a shard, so that another copy may be dropped.
 pub(crate) async fn proves_reliably(
     repair: &Arc<Repair>,
     view: &View,
@@ -45,7 +45,7 @@ pub(crate) async fn proves_reliably(
     true
 }
 
-/// Challenges a peer for a random kibibyte of a shard, with the hashes that link it to the header.
+/// Challenges a peer for a random kibibyte of a shard, with the hashes that link it to the stripe's header.
 pub(crate) async fn challenge(
     repair: &Arc<Repair>,
     view: &View,
@@ -120,7 +120,7 @@ pub(crate) async fn ask_to_check(repair: &Repair, view: &View, stripe: StripeId,
     }
 }
 
-/// Records on a stripe's local shards that k of its shards have been proved.
+/// Records on a stripe's local shards that k of its shards have been proved, and proposes the stripe for the inventory.
 pub(crate) async fn mark_complete(repair: &Arc<Repair>, stripe: StripeId) {
     let marked = repair.blocking(move |repair| {
         for index in live_indices(&repair.store.shards_of(&stripe)) {

@@ -3,6 +3,9 @@
 //! While k shards of the stripe are intact, ordinary repair replaces a damaged one, and this task only deletes it
 //! afterwards. With fewer, each holder rebuilds its own shard row by row, from the intact blocks of all the others. A
 //! *row* is the blocks at one offset in all shards. So no leader is needed, and only damaged rows cross the network.
+//!
+//! A *pass* visits the local damaged shards. A shard's *sources* are all other shards of its stripe, and other copies
+//! of itself, that this node or a peer claims to have.
 
 mod rows;
 mod sources;
@@ -45,12 +48,14 @@ const MAX_REMEMBERED_FAILURES: usize = 16_384;
 
 /// A rebuild that found too few intact blocks, or whose result could not be stored.
 struct FailedRebuild {
+    /// The sources that were available then.
     sources: Vec<Source>,
     at: Instant,
     /// How long it is not repeated with these sources.
     pause: Duration,
 }
 
+/// The state of the task.
 struct DamagedShardRepair<'a> {
     repair: &'a Arc<Repair>,
     failed: BTreeMap<ShardKey, FailedRebuild>,
@@ -68,7 +73,8 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Returns whether some acknowledged stripe that its vault needs depends on a damaged shard of this node.
+/// Returns whether a damaged local shard is indispensable: its stripe was completely uploaded, is still needed by its
+/// vault, and has fewer than k intact shards.
 pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     let view = repair.membership.view();
     for keys in repair.store.damaged_keys(None, usize::MAX).chunks(ASSESSMENT_BATCH) {
@@ -86,12 +92,14 @@ pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     false
 }
 
+/// Returns whether the sources include k distinct intact shards, so that ordinary repair can work.
 fn has_k_intact(held: &ShardInfo, sources: &[Source]) -> bool {
     let intact = sources.iter().filter(|source| source.state == SourceState::Live);
     BTreeSet::from_iter(intact.map(|source| source.index)).len() >= held.scheme.k()
 }
 
 impl DamagedShardRepair<'_> {
+    /// Runs a pass when the damaged bytes or the nodes that are up have changed, and otherwise after a growing pause.
     async fn run(&mut self) {
         let mut pause = MIN_PAUSE;
         let mut next_pass = Instant::now();
@@ -124,6 +132,7 @@ impl DamagedShardRepair<'_> {
         self.failed.retain(|_, failed| failed.at.elapsed() < 2 * MAX_RETRY_PAUSE);
         let after = self.after;
         let keys = repair.blocking(move |repair| repair.store.damaged_keys(after, MAX_SHARDS_PER_PASS)).await?;
+        // If the limit was not reached, this is `None`, and the next pass starts from the beginning.
         self.after = keys.get(MAX_SHARDS_PER_PASS - 1).copied();
         let mut result = Ok(());
         for keys in keys.chunks(ASSESSMENT_BATCH) {
@@ -143,7 +152,8 @@ impl DamagedShardRepair<'_> {
         let liveness = repair.vaults.live_sets.liveness_of_damaged(&key.stripe, &held);
         self.record_need(key, &held, liveness != Liveness::Needed).await?;
         let is_condemned = liveness == Liveness::Garbage;
-        // An unreadable shard is kept, because its disk may come back. A node without a majority deletes nothing.
+        // A shard that the disk cannot read has no `damaged_entry`. It is kept, because the disk may come back. A node
+        // that reaches at most half the ring deletes nothing.
         let may_delete = view.has_majority() && repair.store.with_table(|table| table.damaged_entry(&key).is_some());
         if may_delete
             && ((is_condemned && self.has_expired(view, &held)) || self.is_replaced(view, key, &sources).await)
@@ -189,7 +199,7 @@ impl DamagedShardRepair<'_> {
             >= delay + self.repair.ctx.config.trash_time
     }
 
-    /// Returns whether another node has verified all of its own copy, and proves that it holds it.
+    /// Returns whether another node has an intact copy of this shard: it must re-read its copy and pass a challenge.
     async fn is_replaced(&self, view: &View, key: ShardKey, sources: &[Source]) -> bool {
         let repair = self.repair;
         for copy in sources.iter().filter(|source| source.index == key.index && source.state == SourceState::Live) {
@@ -214,7 +224,7 @@ impl DamagedShardRepair<'_> {
         let repair = self.repair;
         let Some(header) = sources::header(repair, view, key, sources).await else { return Ok(false) };
         let own = Source { state: SourceState::Damaged, node: view.me, index: key.index };
-        // Fewer than k siblings decode no row, so then only copies of this shard are worth fetching.
+        // Decoding a row takes k shards with other indices. With fewer, only copies of this shard are worth fetching.
         let siblings = sources.iter().map(|source| source.index).filter(|index| *index != key.index);
         let can_decode = BTreeSet::from_iter(siblings).len() >= header.scheme.k();
         let useful = Vec::from_iter(sources.iter().filter(|source| can_decode || source.index == key.index));
@@ -236,6 +246,7 @@ impl DamagedShardRepair<'_> {
         Ok(true)
     }
 
+    /// Stores a rebuilt shard in place of the damaged one, `held`.
     async fn store(
         &self,
         header: SignedHeader,
@@ -250,6 +261,8 @@ impl DamagedShardRepair<'_> {
                 key.index,
                 &shard,
                 &tree,
+                // The newest live set number that a writer has sent with the stripe. Only a later live set can trash
+                // the shard.
                 held.touched.max(repair.vaults.live_sets.newest_named(&key.stripe)),
             )?;
             repair.ctx.metrics.repaired_shards.inc();
@@ -260,6 +273,7 @@ impl DamagedShardRepair<'_> {
         stored.await?
     }
 
+    /// Alerts the local repair task and the other holders, since the stripe may now be repairable.
     async fn announce(&self, view: &View, stripe: StripeId, sources: &[Source]) {
         self.repair.alerts.add_loss(stripe);
         let others = sources.iter().map(|source| source.node).filter(|node| *node != view.me);

@@ -1,11 +1,14 @@
-//! Empties a node that is leaving the cluster. The survey calls this instead of rebalancing.
+//! Empties a node that is leaving the cluster. The repair task calls this instead of rebalancing, for each batch of
+//! stripes whose holders it has just asked (an *assessment*).
 //!
-//! Each shard goes to its home. If that is down, full or excluded, it goes to the next node without a shard of the
-//! stripe, so that one full disk cannot block the departure. A stripe that is wider than the remaining ring does
-//! without the shard. If it cannot, and its owner has left too, some node takes a second shard.
+//! Each shard goes to its home. If that is down, full or distrusted, it goes to the next node without a shard of the
+//! stripe, so that one full disk cannot block the departure. If a stripe has more shards than nodes remain, the shard
+//! is dropped, provided that the stripe keeps a spare one. If too few nodes remain even to read the stripe, and its
+//! owner cannot recode it because they have left too, some node takes a second shard.
 //!
-//! A node that reports itself as a shard's home keeps its copy. Any other holder might be leaving too, and hand its
-//! copy back. So the two exchange their member tables before this node relies on that copy.
+//! A *keeper* is a node that already has a copy of the shard, and a *taker* is one that is sent a copy. A keeper that
+//! reports itself as the shard's home will keep it. Any other might be leaving too, and hand its copy back. So the two
+//! exchange their member tables before this node relies on that copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,12 +24,13 @@ use crate::context::Subsystem;
 use crate::membership::own_record::Renewal;
 use crate::membership::{View, exchange};
 
-/// The peers with which tables were exchanged, so that each side knows whether the other is leaving.
+/// The peers with which member tables were exchanged, so that each side knows whether the other is leaving.
 #[derive(Debug, Default)]
 struct SyncedPeers(BTreeSet<NodeId>);
 
 impl SyncedPeers {
-    /// Returns whether `node` stays on the ring, according to a table that was exchanged with it.
+    /// Returns whether `node` stays on the ring. Exchanges member tables with it first, once; returns false if that
+    /// fails.
     async fn stays(&mut self, repair: &Repair, node: NodeId) -> bool {
         if !self.0.contains(&node) {
             let synced = exchange::with_node(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
@@ -82,7 +86,8 @@ pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -
                     takers.retain(|node| !taken.contains(node));
                     let Some(taker) = offer(repair, view, stripe, index, takers).await else { continue };
                     taken.insert(taker);
-                    // A taker that has vetted the keeper already would drop its copy before the next assessment.
+                    // Drop the local copy now. The taker may already regard the new keeper as trustworthy (vetted), and
+                    // would then drop its own copy before the next assessment.
                     let holders = vec![(taker, index), (keeper, index)];
                     if drop_if_covered(repair, view, &mut synced, (stripe, index), holders).await {
                         changed.insert(view.me);
@@ -95,10 +100,10 @@ pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -
     moved
 }
 
-/// Returns whether the stripe's vault has ended, and another node has already deleted it.
+/// Returns whether the stripe's vault has ended and awaits deletion here, and another node has already deleted it.
 ///
-/// That node may be the only target for a shard. A node that joined later, or was often off, would otherwise have to
-/// keep the vault for up to 90 days more before it could leave.
+/// Such a shard is dropped if no node takes it, because that other node may be the only target. A node that joined
+/// later, or was often off, would otherwise have to keep the vault for up to 90 days more before it could leave.
 fn is_unwanted(repair: &Repair, view: &View, stripe: &StripeId) -> bool {
     let held = repair.store.shards_of(stripe);
     repair.vaults.endings.is_ending(&held)
@@ -158,6 +163,7 @@ pub(super) async fn finish(repair: &Arc<Repair>) {
         return;
     }
     match repair.blocking(move |repair| repair.record.renew(Renewal::Left)).await.flatten() {
+        // The departure was cancelled meanwhile.
         Ok(()) if !repair.record.is_leaving() => {}
         Ok(()) => {
             tracing::info!("this node holds nothing any more and has left the cluster: it may be switched off")

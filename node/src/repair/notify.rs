@@ -1,6 +1,7 @@
 //! Sends `Alert` calls, which inform a stripe's other holders that shards were lost or have moved.
 //!
-//! Nothing depends on delivery: a peer that misses an alert finds the change when it next asks.
+//! A stripe's *ledger* entry is what this node's repair task remembers of its holders. Nothing depends on delivery: a
+//! peer that misses an alert finds the change when it next asks the holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +18,14 @@ use super::policy::moves::AssessedBatch;
 use super::poll::{CENSUS_TIMEOUT, MAX_CONCURRENT_CALLS};
 use crate::membership::View;
 
-/// Informs the ledger, and each stripe's holders and homes, of the nodes whose shards have changed.
+/// Reports `changes`, the nodes that have gained or dropped shards of each stripe, to the ledger and to the stripe's
+/// holders and homes.
 pub(super) async fn moved(repair: &Repair, ledger: &mut RepairLedger, batch: &AssessedBatch, changes: NodesByStripe) {
     let changes = Vec::from_iter(changes.into_iter().map(|(stripe, changed)| (batch, stripe, changed)));
     moved_in_batches(repair, ledger, changes).await;
 }
 
-/// Like `moved`, for stripes from different assessments.
+/// Like `moved`, but each stripe comes with its own batch.
 pub(super) async fn moved_in_batches(
     repair: &Repair,
     ledger: &mut RepairLedger,

@@ -1,7 +1,7 @@
 //! The decisions of repair, separated from the tasks that carry them out. The time is an argument and nothing here uses
 //! the network, so the simulator and the unit tests run the same rules as a node.
 //!
-//! The `ledger` ties the modules together:
+//! The `ledger` holds repair's state, and ties the modules together:
 //!
 //! 1. A *pass* visits every local stripe, and puts those that may need work on the `agenda`.
 //! 2. An *assessment* asks peers about a batch from the agenda. The answers for a stripe are its `census`.

@@ -1,6 +1,7 @@
 //! Asks peers, in batches, which shards of this node's stripes they hold.
 //!
 //! The combined answers for one stripe are its *census*. Repair, audits and the trash all base their decisions on one.
+//! Each reply also has the peer's *lineage*, an id of its store that changes whenever shards may have been lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,7 +54,8 @@ pub(crate) async fn ask(
     answers
 }
 
-/// Returns whether a head may still come to refer to a stripe that the inventory does not list.
+/// Returns how far the local inventory can be trusted that no head refers to a stripe of this vault which it does not
+/// list.
 fn claim(repair: &Repair, view: &View, vault: VaultTag) -> HeadReference {
     let mut vaults = view.table.vaults().map(|cert| cert.vault());
     let vault = vaults.find(|id| VaultTag::from(id) == vault);
@@ -64,7 +66,8 @@ fn claim(repair: &Repair, view: &View, vault: VaultTag) -> HeadReference {
     }
 }
 
-/// Asks all remaining nodes about the `short` stripes among the `answers`.
+/// Asks all nodes that were not asked yet about the `short` stripes, which lack shards so far, and adds their replies
+/// to the `answers`.
 pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut CensusBatch, short: &[StripeId]) {
     let asked = std::mem::take(&mut answers.asked);
     // A node that has just timed out would delay the assessment again.
@@ -75,7 +78,8 @@ pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut Ce
     answers.asked = asked;
 }
 
-/// Asks evicted nodes about the stripes that cannot be rebuilt without them. What they later send is verified by hash.
+/// Asks the nodes that were evicted from the cluster about the stripes that cannot be rebuilt without them. Their
+/// shards do not count, but can be read, since the rebuilt shards are verified by hash.
 pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut CensusBatch) {
     let short = view.evicted().next().map(|_| short_of(repair, answers, |_, scheme| scheme.k())).unwrap_or_default();
     let mut replies =
@@ -101,6 +105,7 @@ pub(super) fn short_of(
     })
 }
 
+/// Asks each of the nodes about its stripes, and adds the replies to the `answers`.
 async fn gather(
     repair: &Repair,
     view: &View,
@@ -135,6 +140,7 @@ pub(crate) fn ask_each<'a>(
     Box::pin(stream::iter(answers).buffer_unordered(MAX_CONCURRENT_CALLS))
 }
 
+/// Asks one peer. Returns `None` if the call fails or the reply is malformed.
 async fn ask_one(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Option<wire::HaveShardsReply> {
     let call = request::Kind::HaveShards(wire::HaveShards {
         stripes: stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect(),

@@ -2,6 +2,11 @@
 //!
 //! No peer is trusted. Each rebuilt shard is checked against the header, and after a mismatch so are its sources, the
 //! *siblings*. A shard counts as placed, and a copy is dropped, only after the new holder has passed a challenge.
+//!
+//! The repair task sends an order for each stripe, after an *assessment* in which it has asked peers about a batch of
+//! stripes. *Slots* are semaphore permits that limit concurrency; a stripe takes one or two, by its size and the links'
+//! speed. The *budget* is the rate limit for background work, and `urgent` marks a stripe that is at risk or
+//! unreadable.
 
 mod sources;
 mod turn;
@@ -40,15 +45,16 @@ use crate::metrics::label::AuditResult;
 use crate::store::{ShardKey, StoreError, VaultTag, VerifyBy};
 use crate::throttle::cost::shard_cost;
 
-/// The slots for stripes that are being fetched, and as many for those being placed: two of 16 MiB, or four small ones.
-/// With k = 2 a stripe comes over only one link, so two stripes would leave links idle.
+/// The slots for stripes that are being fetched, and as many for those being placed. They suffice for two stripes of 16
+/// MiB, or four small ones. With k = 2 a stripe comes over only one link, so two stripes would leave links idle.
 const TRANSFER_SLOTS: usize = 2 * MAX_SLOTS as usize;
 
 /// The maximum number of shards being placed on one node. With more, its first proof would queue behind them and time
 /// out.
 const MAX_PLACEMENTS_PER_TARGET: usize = 2;
 
-/// Slots for the stripes that are in memory, and so their greatest number. Some are placed while others are fetched.
+/// The slots for stripes in memory, which is also the most stripes that are repaired at once. Some are placed while
+/// others are fetched.
 pub(super) const STRIPES_AT_ONCE: usize = 2 * TRANSFER_SLOTS;
 
 /// Bytes of idle buffers kept for rebuilt shards.
@@ -61,11 +67,13 @@ pub(super) fn transfer_timeout(bytes: usize) -> Duration {
     CALL_TIMEOUT + frame_timeout(bytes) - frame_timeout(0)
 }
 
-/// Nodes that failed to answer in this step. They are tried last, so that one cannot hold up every stripe.
+/// Nodes that failed to answer during one batch of repairs. They are tried last, so that one cannot hold up every
+/// stripe.
 #[derive(Default)]
 struct SlowNodes(Mutex<BTreeSet<NodeId>>);
 
 impl SlowNodes {
+    /// Adds `node` if the error is a timeout or the node is unreachable.
     fn note(&self, node: NodeId, error: &CallError) {
         if matches!(error, CallError::Deadline | CallError::Unreachable { .. }) {
             self.add(node);
@@ -110,8 +118,8 @@ pub(super) struct RepairResult {
     pub(super) changed: BTreeSet<NodeId>,
 }
 
-/// Executes orders as they arrive, a few at once, within the background budget. It runs beside the survey, so that the
-/// links stay busy during an assessment.
+/// Executes orders as they arrive, a few at once, within the budget. It runs concurrently with the task that sends
+/// them, so that the links stay busy during an assessment.
 pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<RepairOrder>) {
     let memory = &Semaphore::new(STRIPES_AT_ONCE);
     let fetches = &Semaphore::new(TRANSFER_SLOTS);
@@ -175,6 +183,7 @@ impl StripeRepair<'_> {
             _ => return RepairOutcome::Partly,
         };
         let missing_at_start = to_rebuild.len();
+        // `done` counts the shards that other holders have placed while this node waited.
         let (done, slots) = self.await_turn(&header, &mut to_rebuild, changed).await;
         let still_missing = missing_at_start - done;
         if to_rebuild.len() < still_missing {
@@ -190,9 +199,9 @@ impl StripeRepair<'_> {
                 Err(outcome) => return outcome,
             };
             drop(turn);
-            // The rebuilt shards match the header, which proves their k sources.
+            // The rebuilt shards match the header, which proves that k shards exist. So mark the stripe complete.
             let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
-            // They do not prove that its put was acknowledged.
+            // An apparently abandoned upload is not marked, since k shards do not prove that it was acknowledged.
             tokio::join!(place, OptionFuture::from(is_confirmed.then(|| mark_complete(repair, stripe)))).0
         };
         let placed = tokio::select! {
@@ -203,7 +212,8 @@ impl StripeRepair<'_> {
                 }
                 placed
             }
-            // With several shards, the first may be this node's own work.
+            // Stop if a faster holder places the shard first. With several missing shards, this node's own placement of
+            // the first one would look the same.
             () = self.overtaken(&header, first), if still_missing == 1 && self.is_shared(&header) => {
                 changed.insert(first.1);
                 RepairOutcome::Whole
@@ -217,6 +227,7 @@ impl StripeRepair<'_> {
         self.links.lock().slots(header.data_len.into())
     }
 
+    /// Returns the semaphore that limits concurrent placements on `target`.
     fn permits_of(&self, target: NodeId) -> Arc<Semaphore> {
         self.targets.lock().entry(target).or_insert_with(|| Arc::new(Semaphore::new(MAX_PLACEMENTS_PER_TARGET))).clone()
     }
@@ -417,7 +428,8 @@ async fn place(
     let ShardToPlace { header, index, shard, tree, is_precaution } = to_place;
     let refused = |refused| repair.refusals.add(target, refused, &view.table, Instant::now());
     let no_space = RefusalReason::NoSpace { len: header.shard_len };
-    // The receiver must know which live sets the shard survives.
+    // The receiver needs the newest live set number that a writer has sent with the stripe. Only a later live set can
+    // trash the shard.
     let live_set = repair.vaults.live_sets.newest_named(&header.id());
     if target == view.me {
         let shared = repair.clone();
@@ -483,7 +495,8 @@ pub(crate) async fn take_from_trash(
     if node == view.me {
         let shared = repair.clone();
         let revived = repair.ctx.executor.run(move || {
-            // After a start, the set of garbage stripes is rebuilt only gradually, so the header is checked.
+            // A garbage-collected stripe must not be revived. Check by its header, because after a start the set of
+            // such stripes is rebuilt only gradually.
             let is_condemned = shared.vaults.live_sets.condemns_held(&shared.store.header(&stripe)?);
             if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
         });
@@ -491,6 +504,7 @@ pub(crate) async fn take_from_trash(
     }
     let Some(peer) = view.peer(&node) else { return false };
     let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
+    // With `hold`, the peer revives the stripe's shards, and keeps them despite live sets up to that number.
     let call = request::Kind::HaveShards(wire::HaveShards {
         stripes,
         hold: Some(repair.vaults.live_sets.newest_named(&stripe)),
@@ -522,6 +536,7 @@ pub(crate) enum SendResult {
 pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> SendResult {
     let shared = repair.clone();
     let read = repair.ctx.executor.run(move || {
+        // The range `0..0` reads the whole shard.
         let read = shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, VerifyBy::Store)?;
         let header = shared.store.header(&stripe)?;
         Ok::<_, StoreError>((Arc::new(header), read))
@@ -533,8 +548,8 @@ pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, in
     if !place(repair, view, &slow, to_place, to).await {
         return if slow.contains(&to) { SendResult::NoAnswer } else { SendResult::Refused };
     }
-    // The holder that is first in the preference list is charged. The next pass finds the same, but perhaps hours
-    // later.
+    // Of two copies, only the one that is first in the preference list counts against the vault's quota. Record now
+    // that the local one is free, since repair's next pass over the stripes may be hours away.
     if view.ring.stripe_preference_list(&stripe, header.scheme).iter().find(|node| [to, view.me].contains(node))
         == Some(to)
     {

@@ -1,4 +1,5 @@
-//! Removes shards that have failed an audit from a census, until their holder has delivered the whole shard.
+//! Removes shards that have failed an audit from a *census*, the peers' claims about which shards of a stripe they
+//! hold. Such a shard counts again only after its holder has delivered all of it.
 //!
 //! A further audit would not suffice: a node that lacks a small part of the shard would pass it by luck.
 
@@ -18,6 +19,7 @@ pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut Ce
     let mut silent = repair.scores.excluded();
     for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
         for (node, index) in repair.failed_audits.of(stripe) {
+            // If the node has answered and no longer claims the shard, forget the failure.
             if !census.claims(&node, index) {
                 if asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some) {
                     repair.failed_audits.remove(stripe, node, index);

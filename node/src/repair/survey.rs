@@ -1,11 +1,12 @@
 //! The survey: the task that drives repair. It gathers the facts that the ledger asks for, and executes its decisions.
 //!
 //! The *ledger* (`policy::ledger`) remembers the stripes that need work. A *pass* visits all local stripes, and puts
-//! the doubtful ones on the ledger's *agenda*. An *assessment* asks peers about a batch of those, and queues the
-//! repairs.
+//! those that may need work on the ledger's *agenda*. An *assessment* asks peers which shards of a batch of those
+//! stripes they hold, and queues the repairs. A *view* is a snapshot of the membership, and an *alert* reports a lost
+//! or moved shard.
 //!
-//! Repairs run in short steps, so alerts are handled soon however long the queue is. Everything is idempotent: a step
-//! that is cut short or runs twice does no harm.
+//! Repairs run in *steps* of a few seconds, so alerts are handled soon however long the queue is. Everything is
+//! idempotent: a step that is cut short or runs twice does no harm.
 
 mod interim;
 mod pass;
@@ -39,13 +40,14 @@ const VIEW_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// How long alerts of other nodes' repairs are batched before an assessment.
 const MOVE_BATCH_DELAY: Duration = Duration::from_secs(10);
 
+/// The names under which this task appears in the metrics of background loops.
 const LOOPS: [Loop; 3] = [Loop::Survey, Loop::Repair, Loop::Rebalance];
 
 /// The next thing that the survey does.
 enum SurveyWork {
     /// Visit all stripes.
     Pass,
-    /// Bring the published figures up to date.
+    /// Assess reported changes between two passes, and publish repair's progress.
     CatchUp,
     /// Assess the stripes that are due.
     Agenda,
@@ -55,6 +57,7 @@ enum SurveyWork {
     Shed,
 }
 
+/// The state of the survey task.
 struct Survey<'a> {
     repair: &'a Arc<Repair>,
     ledger: RepairLedger,
@@ -62,7 +65,7 @@ struct Survey<'a> {
     running: RunningRepairs,
     /// When the survey last turned from repair to other work.
     last_repair_step: Instant,
-    /// The figures are not published again between passes before this time.
+    /// Progress is not published again between passes before this time.
     next_update: Instant,
     last_pass: Option<CompletedPass>,
     /// Some shard has been placed or moved since the last pass began.
@@ -93,6 +96,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
 }
 
 impl<'a> Survey<'a> {
+    /// Waits for the most important work that is due and does it, forever.
     async fn run(&mut self) {
         let repair = self.repair;
         for which in LOOPS {
@@ -101,6 +105,7 @@ impl<'a> Survey<'a> {
         let mut views = repair.membership.watch();
         let mut view = repair.membership.view();
         let mut next_pass = Instant::now() + VIEW_BATCH_DELAY;
+        // A pass that a caller requests does not start before this time.
         let mut soonest_pass = next_pass;
         let mut catch_up_due = None;
         loop {
@@ -159,12 +164,13 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Returns when to catch up: after `within`, or at `due` if that is earlier.
+    /// Returns when to catch up: after `within` but not before `next_update`, or at `due` if that is earlier.
     fn sooner(&self, due: Option<Instant>, within: Duration) -> Option<Instant> {
         due.into_iter().chain([self.next_update.max(Instant::now() + within)]).min()
     }
 
-    /// Informs the ledger of the current view and of moved shards, and asks nodes that have returned for their lineage.
+    /// Informs the ledger of the current view and of moved shards. Asks the nodes that have returned for their
+    /// *lineage*, the id of their store, which shows whether they have lost shards.
     async fn update_ledger(&mut self) -> RepairContext<'a> {
         let repair = self.repair;
         let situation = self.repair.situation();
@@ -190,6 +196,7 @@ impl<'a> Survey<'a> {
     async fn work_agenda(&mut self) {
         self.take_alerts().await;
         while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
+            // If a node has gone down, postpone verifications and their moves, so that the next pass can begin.
             if cause == AssessmentCause::Verify && self.ledger.has_node_gone_down(&self.repair.membership.view()) {
                 let later = Instant::now() + self.repair.ctx.config.survey_interval;
                 for stripe in stripes {
@@ -223,7 +230,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Takes a census of a batch of stripes, and lets the ledger plan their repairs.
+    /// Asks peers which shards of a batch of stripes they hold, and lets the ledger plan the repairs.
     async fn assess(&mut self, stripes: &[StripeId], cause: AssessmentCause) -> AssessedBatch {
         let repair = self.repair;
         let ledger = &mut self.ledger;

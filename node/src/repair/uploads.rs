@@ -19,10 +19,11 @@ struct Upload {
     stripe: StripeId,
     /// By this time, even the slowest supported link has delivered all shards.
     until: Instant,
-    /// The view when the upload began.
+    /// The membership, and the nodes that were up, when the upload began.
     view: Arc<View>,
 }
 
+/// The recent uploads, newest first.
 #[derive(Default)]
 pub(crate) struct Uploads(Mutex<VecDeque<Upload>>);
 
@@ -38,8 +39,8 @@ impl Uploads {
         all.push_front(Upload { stripe, until: Instant::now() + frame_timeout(bytes), view });
     }
 
-    /// Returns until when a stripe's missing shards may still be on their way. Returns `None` if a node has gone down
-    /// or restarted since, because they may then be lost.
+    /// Returns until when a stripe's missing shards may still be on their way. Returns `None` if the current
+    /// membership, `now`, shows that a node has gone down or restarted since, because the shards may then be lost.
     pub(crate) fn until(&self, stripe: &StripeId, now: &View) -> Option<Instant> {
         let all = self.0.lock();
         let Upload { until, view: then, .. } = all.iter().find(|upload| upload.stripe == *stripe)?;

@@ -1,9 +1,10 @@
 //! Estimates the probability of losing a stripe when it is too small to show in a sample.
 //!
-//! A stripe is lost when it loses shards faster than repair replaces them. Each single step is far likelier than the
-//! whole chain. So the simulation restarts many times from each step reached, and the fractions that get one step
-//! further are multiplied (splitting: Kahn and Harris, 1951). In those *continuations* the holders die faster than in
-//! the model, and each outcome is weighted by its likelihood ratio (failure biasing: Lewis and Böhm, 1984).
+//! A stripe is lost when it loses shards faster than repair replaces them. Each *step*, the loss of one more shard, is
+//! far likelier than the whole chain. So the simulation restarts many times from each step reached, and the fractions
+//! that get one step further are multiplied (splitting: Kahn and Harris, 1951). In those *continuations* the holders
+//! die faster than in the model, and each outcome is weighted by its likelihood ratio (failure biasing: Lewis and Böhm,
+//! 1984).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -27,8 +28,8 @@ const MEMORY_LIMIT: usize = 64 << 20;
 const BYTES_PER_NODE: usize = 200;
 const MIN_SAMPLES: usize = 16;
 
-/// With repair, the first step ends after `FIRST_LOSSES` first losses, once the cluster has had `WARM_UP` seconds to
-/// settle.
+/// With repair, the first step ends once stripes have lost their first shard `FIRST_LOSSES` times, and the cluster has
+/// run for `WARM_UP` seconds.
 const FIRST_LOSSES: usize = 2000;
 const WARM_UP: u64 = 60 * 86_400;
 
@@ -56,7 +57,8 @@ impl RareLossEstimate {
     }
 }
 
-/// A world whose one stripe has lost a certain number of shards, with its weight among the other such samples.
+/// The state of a simulation with one stripe, which has lost a certain number of shards, and its weight among the other
+/// such samples.
 struct Sample<'a> {
     world: World<'a>,
     weight: f64,
@@ -101,10 +103,11 @@ impl ClusterModel {
     }
 }
 
-/// Returns how many times a stripe is lost in the model's time, on average.
+/// Returns how many times a stripe is lost in the model's time, on average. `lifetime` is a node's mean time to death.
 fn estimate(model: &ClusterModel, lifetime: Duration, continuations: usize) -> f64 {
     let mut rng = StdRng::seed_from_u64(model.seed);
     let max_samples = (MEMORY_LIMIT / (BYTES_PER_NODE * model.nodes)).clamp(MIN_SAMPLES, continuations);
+    // `struck` holds the samples that have lost `gone` shards, and `lost` is how often a stripe gets that far.
     let (mut struck, mut lost, repaired_in) = first_step(model, max_samples, &mut rng);
     let rate = 1.0 / lifetime.as_secs_f64();
     let negligible = RareLossEstimate::NEGLIGIBLE * model.time.as_secs_f64() / YEAR;
@@ -120,6 +123,7 @@ fn estimate(model: &ClusterModel, lifetime: Duration, continuations: usize) -> f
         let mut next_samples = Vec::new();
         let mut sum = 0.0;
         for _ in 0..continuations {
+            // Draw a sample in proportion to its weight.
             let mut draw = rng.random_range(0.0..1.0) * weights;
             let chosen = struck.iter().find(|struck| {
                 draw -= struck.weight;
@@ -172,8 +176,8 @@ fn first_step<'a>(model: &'a ClusterModel, max_samples: usize, rng: &mut StdRng)
 }
 
 impl<'a> Sample<'a> {
-    /// Runs until the stripe has lost more than `lost_shards` shards. Returns `None` if it is repaired first or the
-    /// time is up. Holders die at `speedup` times `rate`, which is per second.
+    /// Runs a continuation until the stripe has lost more than `gone` shards. Returns `None` if it is repaired first or
+    /// the time is up. Holders die at `speedup` times `rate`, which is per second.
     fn resample(&self, gone: usize, seed: u64, speedup: f64, rate: f64) -> Option<Sample<'a>> {
         let began = self.world.now();
         let holders = self.world.holders();

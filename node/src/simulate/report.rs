@@ -114,7 +114,8 @@ impl SimulationReport {
     }
 }
 
-/// A chi-squared quantile, approximated from the normal one (Wilson and Hilferty, 1931).
+/// Returns the chi-squared quantile for these degrees of `freedom` that corresponds to the standard `normal` quantile.
+/// This is an approximation (Wilson and Hilferty, 1931).
 fn chi_squared(freedom: f64, normal: f64) -> f64 {
     let fraction = 2.0 / (9.0 * freedom);
     freedom * (1.0 - fraction + normal * fraction.sqrt()).max(0.0).powi(3)

@@ -38,6 +38,7 @@ const OTHER_UNITS: [&str; 10] =
 pub struct Trace {
     /// For each node, the sorted and disjoint intervals in which it was up.
     sessions: Vec<Vec<(u64, u64)>>,
+    /// When the last session ends.
     end: u64,
 }
 
@@ -63,6 +64,7 @@ impl Trace {
     /// the first session, empty rows, empty sessions and comments are skipped. Names are case-insensitive.
     pub fn parse(text: &Text) -> Result<Self, TraceError> {
         let mut nodes = BTreeMap::<String, Vec<(u64, u64)>>::new();
+        // The first heading's error, which is reported if no session follows.
         let mut heading = None;
         let mut spellings = BTreeMap::new();
         for line in text.lines() {

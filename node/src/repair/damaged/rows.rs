@@ -13,7 +13,7 @@ use potluck_proto::stripe::SignedHeader;
 
 const ROW_LEN: u64 = BLOCK_LEN as u64;
 
-/// The maximum number of bytes in one request. Each answer repeats the shard's chaining values.
+/// The maximum number of bytes in one request. Requests are large because each answer repeats the shard's hash tree.
 const REQUEST_BYTES: u64 = 16 * ROW_LEN;
 
 /// Unverified blocks of one shard.
@@ -21,7 +21,7 @@ pub(super) struct Blocks {
     pub(super) index: usize,
     /// Where `data` begins in the shard: a multiple of the block length.
     pub(super) offset: u64,
-    /// The chaining values of the whole shard.
+    /// The hash tree of the whole shard: one BLAKE3 chaining value for each block.
     pub(super) tree: Bytes,
     pub(super) data: Bytes,
 }
@@ -36,6 +36,7 @@ pub(super) struct RowRebuild {
 }
 
 impl RowRebuild {
+    /// Starts rebuilding shard `index` of a stripe, with all rows missing.
     pub(super) fn new(header: SignedHeader, index: usize) -> Self {
         let missing = (0..block_count(header.shard_len.into())).map(|row| (row, BTreeMap::new())).collect();
         Self { shard: vec![0; header.shard_len as usize], header, index, missing }
@@ -69,6 +70,7 @@ impl RowRebuild {
         self
     }
 
+    /// Adds a verified block of shard `index`. The row is done if that is the wanted shard, or if it now has k blocks.
     fn add(&mut self, row: u64, index: usize, block: Bytes) {
         let Some(siblings) = self.missing.get_mut(&row) else { return };
         let place = &mut self.shard[(row * ROW_LEN) as usize..][..block.len()];

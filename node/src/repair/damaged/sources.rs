@@ -21,9 +21,11 @@ use crate::throttle::cost::shard_cost;
 /// How far a source can be relied on, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SourceState {
+    /// It is intact and not in the trash.
     Live,
-    /// It is in the trash, or its holder's claims do not count.
+    /// It is in the trash, or its holder was evicted from the cluster or excluded for failing audits.
     Uncounted,
+    /// Its holder knows that it is damaged. Some of its blocks may be intact.
     Damaged,
 }
 
@@ -60,6 +62,7 @@ pub(super) async fn find(repair: &Repair, view: &View, keys: &[ShardKey]) -> Vec
     found.into_iter().map(Vec::from_iter).collect()
 }
 
+/// Returns the sources for `key` in the local store. `node` is this node's id.
 fn local(repair: &Repair, node: NodeId, key: ShardKey) -> BTreeSet<Source> {
     let mut sources = BTreeSet::new();
     for held in repair.store.shards_of(&key.stripe) {

@@ -1,6 +1,7 @@
-//! The schedule of assessments: which stripes to ask peers about, when, and why.
+//! The schedule of *assessments*, in which repair asks peers which shards of a stripe they hold. The agenda says which
+//! stripes to ask about, when, and why.
 //!
-//! The ledger adds stripes, and the survey task takes them in batches.
+//! Repair's policy adds stripes, and its task takes them in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,9 @@ pub(crate) const ASSESSMENT_BATCH: usize = 1024;
 /// Why a stripe is assessed, most urgent first. The cause also decides which nodes are asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AssessmentCause {
-    /// The stripe has left the repair queue. Another holder may have repaired it meanwhile.
+    /// This node is about to repair the stripe, and checks that no other holder has done so meanwhile.
     Repair,
-    /// A shard is known to be gone, so no grace period applies.
+    /// A shard is known to be gone, so repair does not wait for absent nodes.
     Loss,
     /// A holder or a home has changed. Only the nodes concerned are asked.
     Change,

@@ -11,21 +11,22 @@ use potluck_proto::id::{NodeId, StripeId};
 
 use crate::throttle::disk_hours;
 
-/// The time in which each shard is due once. With whole days, a node that is off every night would never have some
-/// shards challenged. This length gives each shard four turns, at different hours, in two weeks.
+/// The time in which each shard is due once. It is no whole number of days, or some shards of a node that is off every
+/// night would never be challenged. Each shard is due four times in two weeks, at different hours.
 pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
 
 /// Time between two rounds of audits.
 pub const INTERVAL: Duration = Duration::from_secs(30);
 
-/// The most due shards that a node challenges in a round. That is 4,600 a day, and covers all shards of a node with up
-/// to about 8,000. A peer that has dropped one shard in a thousand fails several audits a day.
+/// The most due shards that a node challenges in a round. Rounds find due shards only in one of every
+/// `disk_hours::CYCLE_HOURS` hours, so that disks can sleep. That makes 4,600 a day, and covers all shards of a node
+/// with up to about 8,000. A peer that has dropped one shard in a thousand fails several audits a day.
 pub(crate) const AUDITS_PER_ROUND: usize = 8;
 /// The most audits that a node makes in one cycle.
 pub(crate) const AUDITS_PER_CYCLE: u64 =
     AUDITS_PER_ROUND as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / disk_hours::CYCLE_HOURS as u64;
 
-/// Extra challenges per round for peers that have failed some, so that they are soon excluded or cleared.
+/// Extra challenges per round for peers that have failed some, so that they are soon either shut out or trusted again.
 pub(crate) const SUSPECT_AUDITS_PER_ROUND: usize = 4;
 
 /// Returns the number of the current cycle.
@@ -33,14 +34,15 @@ pub(crate) fn cycle(now_ms: u64) -> usize {
     (u128::from(now_ms) / CYCLE.as_millis()) as usize
 }
 
-/// Returns a stripe's position in the cycle.
+/// Returns a stripe's position in the cycle: the first eight bytes of its id. The cycle spans the whole range of `u64`.
 pub(crate) fn position_of(stripe: &StripeId) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = stripe.0;
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// Returns the positions that fall due between two readings of `disk_hours::working_ms`, as two ranges because the
-/// cycle wraps. After a clock change or a suspend, at most two intervals' worth is due.
+/// Returns the positions that fall due between two readings of `disk_hours::working_ms`, a clock that advances only in
+/// the hours for disk work. There are two ranges because the cycle wraps. After a clock change or a suspend, at most
+/// two rounds' worth is due.
 pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
     let longest = (2 * disk_hours::CYCLE_HOURS * INTERVAL).as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
@@ -55,7 +57,8 @@ pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
     if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
 }
 
-/// Returns the holder and shard that `me` challenges. Each holder has one challenger, which changes with every cycle.
+/// Returns the holder and shard index that `me` challenges, given each holder's `live` shards. Each holder has one
+/// challenger, which changes with every cycle.
 pub(crate) fn challenge_target(
     live: &BTreeMap<NodeId, BTreeSet<usize>>,
     me: NodeId,

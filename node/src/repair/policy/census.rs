@@ -1,7 +1,7 @@
 //! A *census* records which node claims which shards of a stripe.
 //!
-//! An assessment fills it in from the peers' answers, and the planner works from it. An answer is only a claim; audits
-//! verify it.
+//! An *assessment* asks peers about a batch of stripes and fills in their censuses, from which repair is planned. An
+//! answer is only a claim; audits verify it. A shard is *live* if it is not in its holder's trash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,8 @@ pub(crate) struct CensusBatch {
     pub(crate) asked: NodesByStripe,
     /// The census of each of those stripes that this node holds.
     pub(crate) stripes: BTreeMap<StripeId, Census>,
-    /// The store lineage of this node and of each node asked, or `None` if that node did not answer.
+    /// The lineage of this node and of each node asked, or `None` if that node did not answer. A lineage is an id of a
+    /// node's store that changes whenever shards may have been lost.
     pub(crate) lineages: BTreeMap<NodeId, Option<Bytes>>,
 }
 
@@ -51,12 +52,13 @@ impl CensusBatch {
     }
 }
 
-/// What the inventory says about a stripe that is not marked complete: has a committed head ever referred to it?
+/// What the inventory says about a stripe that is not known to have had k shards: does a committed head refer to it? If
+/// not, it may be an abandoned upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeadReference {
-    /// Not yet: this node's inventory lists every acknowledged stripe, and not this one.
+    /// No. This node's inventory is up to date and does not list the stripe, though a later head may refer to it.
     Pending,
-    /// Not as far as this node's inventory shows, but that may have missed a head.
+    /// Probably not. This node's inventory does not list the stripe, but may have missed a head.
     NotSeen,
     /// Unknown, because this node does not keep the vault's inventory.
     Unknown,
@@ -73,12 +75,16 @@ pub(crate) struct Census {
     pub(crate) is_ending: bool,
     /// Whether some holder has once confirmed k shards, or lists the stripe in its inventory.
     pub(crate) complete: bool,
+    /// Only meaningful if the stripe is not `complete`.
     pub(crate) head_reference: HeadReference,
     /// The time until which the writer may still be uploading the other shards.
     pub(crate) arrives_until: Option<Instant>,
+    /// The live shards that count.
     pub(crate) live: Indices,
+    /// The shards in the trash, from which they can be revived.
     pub(crate) trash: Indices,
-    /// Claims of evicted or distrusted nodes. They do not count, but repair may read from them.
+    /// Claims of evicted or distrusted nodes, and claims that have failed an audit. They do not count, but repair may
+    /// read these shards.
     pub(crate) evicted: Indices,
     /// Shards that only temporarily absent nodes have, as far as this node remembers.
     pub(crate) absent: Indices,
@@ -168,7 +174,8 @@ pub(crate) fn live_indices(held: &[ShardInfo]) -> impl Iterator<Item = usize> {
     held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
 }
 
-/// Returns the budget cost of repairing a stripe: k shards are fetched, and one is placed for each of the `steps`.
+/// Returns the bytes that a stripe's repair is charged to the background rate limit: k shards are fetched, and `steps`
+/// are placed.
 pub(crate) fn repair_cost(census: &Census, steps: usize) -> u64 {
     (shard_cost(census.len as usize) * (census.scheme.k() + steps)) as u64
 }

@@ -43,21 +43,21 @@ impl RepairContext<'_> {
         self.view.table.takes_shards(node) && !refusing.has(node)
     }
 
-    /// Returns the nodes that a put would choose now, and the full ones that it would skip.
+    /// Returns the nodes that an upload of the stripe would choose now, and the full ones that it would skip.
     pub(crate) fn likely_holders(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
         self.first_preferred(stripe, scheme, scheme.n(), |_| true)
     }
 
-    /// Returns the likely holders, as many nodes again that may once have been fallbacks for them, and the nodes that
-    /// are leaving.
+    /// Returns the nodes worth searching for the stripe's shards: the likely holders, the next n nodes, which may once
+    /// have been their fallbacks, and the nodes that are leaving.
     pub(crate) fn nearby(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
         let mut nodes = self.first_preferred(stripe, scheme, 2 * scheme.n(), |_| true);
         nodes.extend(self.view.off_ring());
         nodes
     }
 
-    /// Returns the nodes that are up, in the stripe's order of preference, until `count` of them have free space and
-    /// are `trusted`.
+    /// Returns the nodes that are up, from the start of the stripe's preference list until `count` of them have free
+    /// space and are `trusted`. The full and untrusted nodes on the way are included.
     pub(crate) fn first_preferred(
         &self,
         stripe: &StripeId,

@@ -1,5 +1,5 @@
-//! The counts that a repair pass produces for the node's status and metrics: stripes by their condition, and stripes
-//! that lack shards by the reason.
+//! The counts that repair produces in a pass over all local stripes, for the node's status and metrics: stripes by
+//! their condition, and stripes that lack shards by the reason.
 
 pub use potluck_proto::verdict::SPARE_BUCKETS;
 use potluck_proto::verdict::shortfall::Reason;
@@ -8,7 +8,8 @@ use tokio::time::Instant;
 use super::plan::StripeCondition;
 use super::reason::Deficit;
 
-/// Counts of the stripes whose first holder is this node, so that each stripe is counted once in the cluster.
+/// Counts of the stripes for which this node is the first reachable holder in the preference list, so that each stripe
+/// is counted once in the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct StripeCounts {
     /// Stripes with all shards on nodes that are up.
@@ -25,7 +26,7 @@ pub(crate) struct StripeCounts {
     pub(crate) unconfirmed: u64,
     /// Stripes whose rebuilt shards do not match their header.
     pub(crate) malformed: u64,
-    /// Local stripes that were not assessed yet.
+    /// Local stripes whose other holders were not asked yet.
     pub(crate) unknown: u64,
     /// Readable stripes by how many more shards they may lose. The last bucket includes all higher numbers.
     pub(crate) by_spare: [u64; SPARE_BUCKETS],
@@ -35,7 +36,7 @@ pub(crate) struct StripeCounts {
     pub(crate) short: [DeficitTotal; Reason::ALL.len()],
 }
 
-/// The totals of the stripes that lack shards for one reason.
+/// The totals of the stripes that lack shards for the same reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DeficitTotal {
     /// The number of stripes.

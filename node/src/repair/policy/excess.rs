@@ -2,6 +2,9 @@
 //!
 //! The ring also moves shards by weight, but not if all weights are equal or there are barely more nodes than a stripe
 //! has shards. So the node itself passes its excess to other nodes, choosing the least harmful way for each shard.
+//!
+//! A *fallback* is any node after a stripe's homes in its preference list. The *zone cap* is the most shards of a
+//! stripe that should be in one zone.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +20,12 @@ pub(crate) enum ShedAction {
         /// The node with the other copy.
         keeper: NodeId,
     },
-    /// This node is only a fallback for the shard's home, so another fallback is just as good.
+    /// This node is only a fallback for the shard's home, so the shard is just as well placed on another fallback.
     Pass {
         /// The nodes that may take it, best first.
         targets: Vec<NodeId>,
     },
-    /// This node is the shard's home.
+    /// This node is the shard's home, and sends the shard to a fallback.
     Move {
         /// The nodes that may take it, best first.
         targets: Vec<NodeId>,
@@ -47,6 +50,7 @@ pub(crate) fn shed_action<'a>(
     for zone in others().map(&zone).filter(|zone| !zone.is_empty()) {
         *holders_by_zone.entry(zone).or_default() += 1;
     }
+    // The holders in a node's zone, if that node held the shard.
     let zone_size_with = |node: &NodeId| holders_by_zone.get(zone(node)).copied().unwrap_or(0) + 1;
     // The zone cap, or the size of the fullest zone if that is larger.
     let zone_limit =

@@ -1,7 +1,7 @@
 //! The shards that a node has claimed but failed to prove in an audit. They count as missing until it proves them.
 //!
-//! The same applies to a shard that a node fails to revive from its trash. Before a rebuild, repair asks that node for
-//! the whole shard, since it may have the shard again.
+//! A shard that a node fails to revive from its trash is recorded here too. Before repair rebuilds a recorded shard, it
+//! asks the node to send the whole shard, since the node may have it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

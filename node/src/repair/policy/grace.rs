@@ -1,7 +1,14 @@
-//! Grace periods: how long repair waits before it acts. These are pure functions of an assessment's findings.
+//! Grace periods: how long repair waits before it rebuilds a stripe's missing shards. These are pure functions.
 //!
 //! Absent nodes often come back, and rebuilding their shards would waste traffic. The scheme's parity covers temporary
 //! absence, and repair covers loss: only a known loss, or a long absence of many holders, cuts the wait short.
+//!
+//! - An *absent* (or *away*) node is known to be down. An *unresponsive* one is believed to be up, but did not answer.
+//! - A stripe's *margin* is its number of spare shards: the reachable ones beyond k.
+//! - Its *leaders* are its reachable holders in preference order, and a leader's *turn* is its position among them.
+//!   Turn 0 repairs, and the others take over if it does not.
+//! - An *assessment* asks peers which shards of a stripe they hold. `survey_interval` is the time between two checks of
+//!   all local stripes, and `lazy_after` is the setting `repair_lazy_after`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,9 +37,14 @@ pub(super) const AT_RISK_DIVISOR: u32 = 3;
 /// Returns how long a stripe's holders may be absent before their shards count as lost. `kept` gives the number of its
 /// shards on nodes that are up, or have been absent for less than the given time.
 ///
-/// The result is `lazy_after`, unless some holders are absent for a third of it. It is that third if they would leave
-/// no spare shard, and two thirds if they would leave one of three or more. The repair README compares this rule with
-/// others.
+/// The result depends on the spare shards that remain without the holders that have been absent for a third of
+/// `lazy_after`:
+///
+/// - With none, it is a third of `lazy_after`.
+/// - With one, if the scheme has three or more parity shards, it is two thirds.
+/// - Otherwise it is `lazy_after`.
+///
+/// The repair README compares this rule with others.
 pub(crate) fn absence_grace(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration) -> usize) -> Duration {
     let short = lazy_after / AT_RISK_DIVISOR;
     match kept(short).saturating_sub(scheme.k()) {
@@ -42,12 +54,13 @@ pub(crate) fn absence_grace(scheme: Scheme, lazy_after: Duration, kept: impl FnO
     }
 }
 
-/// Divided by k, this is the wait for unknown holders when a stripe can lose only one more shard. The more holders it
-/// has, the sooner another one fails. This gives half an hour for 2+2, and more than a restart for 24+16.
+/// Divided by k, this is how long repair waits for missing shards that may be on absent nodes, if the stripe has few
+/// spare shards. The more holders it has, the sooner another one fails. This gives half an hour for 2+2, and still
+/// longer than a restart takes for 24+16.
 const THIN_MARGIN_WAIT: Duration = Duration::from_secs(3600);
 
-/// Returns how long repair waits despite a thin margin, if `absent` shards may be on absent nodes but are not known to
-/// be. It is zero if there is no margin, or if those nodes cannot have all the missing shards.
+/// Returns that wait for a stripe with `reachable` shards, and perhaps `absent` more on absent nodes. It is zero if
+/// the stripe has no spare shard, or if those nodes cannot have all the missing shards.
 #[must_use]
 pub(crate) fn thin_margin_wait(scheme: Scheme, reachable: usize, absent: usize) -> Duration {
     let spare = reachable > scheme.k() && reachable + absent >= scheme.n();
@@ -108,14 +121,14 @@ impl GraceInputs {
 /// The longest time until a stripe that lacks shards is assessed again.
 pub(crate) const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Returns the pause before a stripe that lacks shards is assessed again. It can grow, since any change triggers an
-/// assessment.
+/// Returns the pause before a stripe that has lacked shards for the time `short_for` is assessed again. The pause can
+/// safely grow, since any change triggers an assessment.
 #[must_use]
 pub(crate) fn recheck_interval(short_for: Duration, survey_interval: Duration) -> Duration {
     (short_for / 2).clamp(survey_interval / 2, MAX_RECHECK_INTERVAL.max(survey_interval))
 }
 
-/// Returns how long a stripe must have lacked shards before its first leader acts. `lazy_after` is as configured.
+/// Returns how long a stripe must have lacked shards before its first leader acts.
 #[must_use]
 pub(crate) fn wait(findings: GraceInputs, lazy_after: Duration) -> Duration {
     if findings.is_loss_known {
@@ -135,9 +148,9 @@ pub(crate) fn takeover_delay(turn: usize, survey_interval: Duration) -> Duration
     TAKEOVER_MIN.max(survey_interval.saturating_mul(TAKEOVER_PASSES)).saturating_mul(turn)
 }
 
-/// Returns whether some member's liveness is unknown. That holds for a node that gossip reports up but that does not
-/// answer. For `UNRESPONSIVE_GRACE` after startup it also holds for absent members, which may just not have been found
-/// yet.
+/// Returns whether some member's liveness is unknown. That holds for a node that gossip reports `up` but that has not
+/// `answered`. While this node's `uptime` is below `UNRESPONSIVE_GRACE`, it also holds for absent members, which may
+/// just not have been found yet.
 pub(crate) fn is_any_unresponsive(
     members: impl IntoIterator<Item = NodeId>,
     up: impl IntoIterator<Item = NodeId>,

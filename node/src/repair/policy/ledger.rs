@@ -1,9 +1,15 @@
 //! Repair's state, and what it decides from that: which stripes to assess, which nodes to ask, and what to rebuild.
 //!
-//! The survey task feeds in a `RepairContext` and the peers' answers; an agenda, a queue and plans come out. The ledger
-//! sends nothing and reads no clock. This file picks the stripes in a *pass* over all that the node holds. `window`
-//! filters out those that the inventory shows to be healthy, and `assess` evaluates the answers. A *short* stripe is
-//! one that lacks shards.
+//! The survey task, which drives repair, feeds in a `RepairContext` and the peers' answers. The ledger sends nothing
+//! and reads no clock. This file picks the stripes to assess. `window` limits how many are tracked at once, and
+//! `assess` evaluates the answers.
+//!
+//! - A *pass* visits all local stripes, and counts them by their condition.
+//! - An *assessment* asks peers which shards of a stripe they hold. The *agenda* schedules assessments.
+//! - A *short* stripe lacks shards. Its first reachable holder in preference order *leads* its repair, and counts it.
+//! - A *view* is a snapshot of the members, the ring, and which nodes are up.
+//! - A *lineage* is an id of a node's store that changes whenever shards may have been lost.
+//! - An *excluded* node has failed so many audits that its claims do not count.
 
 mod assess;
 mod window;
@@ -50,6 +56,7 @@ pub(crate) struct RepairLedger {
     shortages: BTreeMap<StripeId, Shortage>,
     /// Stripes whose shards do not decode to what their header says. They are not tried again.
     malformed: BTreeSet<StripeId>,
+    /// Picks the healthy stripes that are due for a periodic assessment.
     refresh: Refresh,
     /// The view at the beginning of the latest pass.
     view: Arc<View>,
@@ -57,12 +64,13 @@ pub(crate) struct RepairLedger {
     followed: Arc<View>,
     /// The nodes that were up and not excluded at the beginning of the latest pass.
     up: BTreeSet<NodeId>,
-    /// The ring of the last pass that could move shards.
+    /// The ring of the last pass in which this node reached a majority, and so could move shards.
     ring: Option<Arc<Ring>>,
     /// The nodes that have come up since that pass.
     arrivals: BTreeSet<NodeId>,
     /// An upper bound on the stripes that still wait for their first assessment with that ring.
     unassessed: usize,
+    /// Chooses which of the stripes that need work are tracked here.
     window: Window,
     pass: Pass,
 }
@@ -108,9 +116,9 @@ impl RepairLedger {
         self.up.iter().any(|node| !view.is_up(node))
     }
 
-    /// Returns whether a change from the view `before` calls for an immediate pass. A departure or a restart does. An
-    /// arrival waits for the interval, unless this node is still finding the others, or a stripe is at risk or lacks
-    /// nodes.
+    /// Returns whether a change from the view `before` calls for an immediate pass. It does if a node has gone down,
+    /// left the ring or restarted. A node that comes up triggers one only if this node has just started, or if some
+    /// stripe is at risk or has too few nodes to be repaired.
     #[must_use]
     pub(crate) fn needs_immediate_pass(&self, context: &RepairContext<'_>, before: &View) -> bool {
         before.up.iter().any(|(node, since)| context.view.up.get(node) != Some(since))
@@ -120,13 +128,13 @@ impl RepairLedger {
             || self.shortages.values().any(Shortage::needs_arrivals)
     }
 
-    /// Returns whether all stripes were assessed with this ring, and none waits for repair.
+    /// Returns whether all stripes were assessed with this view's ring, and none waits for a repair or a move.
     #[must_use]
     pub(crate) fn is_settled(&self, view: &View) -> bool {
         self.has_seen_ring(view) && self.unassessed == 0 && self.queue.is_empty() && !self.window.has_pending_moves()
     }
 
-    /// Returns whether stripes wait to enter the window, and the work in it is done.
+    /// Returns whether the window has left out stripes that need work, and the repair queue is empty again.
     pub(crate) fn can_refill_window(&self) -> bool {
         (self.window.has_pending_moves() || self.window.has_pending_repairs()) && self.queue.is_empty()
     }
@@ -148,7 +156,8 @@ impl RepairLedger {
         self.shortages.len()
     }
 
-    /// Summarises the remaining work. `shards` is the number of live shards in the store.
+    /// Summarises the remaining work. `shards` is the number of live shards in the store, and `is_interim` marks
+    /// figures from the middle of a pass.
     pub(crate) fn progress(&self, context: &RepairContext<'_>, shards: u64, is_interim: bool) -> RepairProgress {
         let mut repairing_bytes = self.window.cost;
         let mut replaced = BTreeSet::new();
@@ -159,7 +168,7 @@ impl RepairLedger {
             }
             let given_up =
                 Vec::from_iter(self.locations.given_up(stripe, self.absence_grace(context, stripe), context.now));
-            // The inventory does not say who had a shard that is gone.
+            // The inventory does not say who had a lost shard, so name all nodes that have recently lost shards.
             if given_up.is_empty() && self.locations.lost_count(stripe) > 0 {
                 replaced.extend(&self.locations.losers);
             }
@@ -198,8 +207,8 @@ impl RepairLedger {
         self.shortages.contains_key(stripe)
     }
 
-    /// Returns whether assessing a stripe may change its count: it is new, or nodes that are not counted may have
-    /// shards of it.
+    /// Returns whether an assessment could find more shards of a stripe than are cached: it was never assessed, or a
+    /// node that is up must be asked about it again.
     #[must_use]
     pub(crate) fn is_unsettled(&self, view: &View, stripe: &StripeId) -> bool {
         let Some(doubted) = self.locations.nodes_to_recheck(stripe) else { return true };
@@ -232,8 +241,8 @@ impl RepairLedger {
         )
     }
 
-    /// Schedules a search if a short stripe has a live shard here again. A read revives a shard without notifying
-    /// repair.
+    /// Schedules a search if a short stripe had no live shard here, and `held` now has one. A read revives a shard from
+    /// the trash without notifying repair.
     pub(crate) fn note_live(&mut self, context: &RepairContext<'_>, stripe: StripeId, held: &[ShardInfo]) {
         if self.shortages.get(&stripe).is_some_and(|entry| !entry.was_live_here && live_indices(held).next().is_some())
         {
@@ -243,8 +252,9 @@ impl RepairLedger {
 
     /// Records a node's store lineage. A new one means that the node has lost shards.
     pub(crate) fn record_lineage(&mut self, context: &RepairContext<'_>, node: NodeId, lineage: &Bytes) {
-        // The first half identifies the disk. Only a change there counts against the node: a renewal of the second half
-        // is undone by the next restart, so one loss would count twice.
+        // The lineage's first half identifies the disk, and only a change there lowers the node's score. The second
+        // half changes with each loss while the node runs, and changes back at the next restart, so one loss would
+        // count twice.
         let disk = &lineage[..lineage.len().div_ceil(2)];
         let is_same_disk = self.locations.lineage(&node).is_some_and(|before| before.starts_with(disk));
         if context.view.up.get(&node).is_some_and(|since| self.locations.record_lineage(node, *since, lineage)) {
@@ -296,18 +306,21 @@ impl RepairLedger {
         may_help
     }
 
-    /// Counts a stripe from memory, or puts it on the agenda.
+    /// Visits one stripe in a pass: counts it from the cached locations, or puts it on the agenda if they are out of
+    /// date.
     pub(crate) fn visit(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
         self.pass.held += 1;
         let has_new_home = self.recheck_new_homes(&context.view, &stripe);
         let shortage = self.shortages.get(&stripe);
+        // The stripe's cached summary, if it can still be trusted.
         let known = match shortage {
             Some(_) if self.is_unsettled(&context.view, &stripe) => None,
             Some(shortage) => (shortage.recheck > context.now).then_some(shortage.summary),
             None => self.locations.summarize(&stripe, context.config.repair_lazy_after, context.now),
         };
 
-        // A fallback node must refresh its own stripes, as no other node will send its shard home.
+        // A fallback node must assess its stripes periodically like their leader, as no other node will send its shard
+        // home.
         let is_fallback = |scheme| !homes(&context.view.ring, &stripe, scheme).contains(&context.view.me);
         let is_relied_on = || {
             known.is_some_and(|known| known.first == context.view.me)
@@ -317,7 +330,8 @@ impl RepairLedger {
         let is_unreadable = |shortage: &Shortage| shortage.summary.condition >= StripeCondition::Unreadable;
         let cause = match shortage {
             Some(shortage) if is_due || (known.is_none() && is_unreadable(shortage)) => Some(AssessmentCause::Search),
-            // A possible loss must not wait behind the moves that follow a verification.
+            // Only a stripe that seems healthy is verified. Verifications are slow, because shards are moved after
+            // each.
             _ if is_due && (known.is_some() || context.leaving) => Some(AssessmentCause::Verify),
             _ => (known.is_none() || has_new_home).then_some(AssessmentCause::Change),
         };
@@ -355,6 +369,7 @@ impl RepairLedger {
         !new.is_empty()
     }
 
+    /// Adds a stripe that this node leads to the pass's counts.
     fn count(&mut self, context: &RepairContext<'_>, stripe: &StripeId, judgement: StripeSummary) {
         self.pass.counts.count(judgement.condition, judgement.spare);
         if judgement.condition == StripeCondition::Waiting
@@ -376,6 +391,7 @@ impl RepairLedger {
 
         self.shortages.retain(|stripe, _| held(stripe));
         self.malformed.retain(&held);
+        // Purge the cache only once it has grown well beyond the number of local stripes.
         if self.locations.len() > self.pass.held + self.pass.held / 8 + ASSESSMENT_BATCH {
             self.locations.retain(held);
         }
@@ -389,7 +405,8 @@ impl RepairLedger {
             counts.add_deficit(lack);
             own.add_deficit(lack);
         }
-        // Stripes outside the window get the commonest of these reasons. The inventory shows the others by itself.
+        // The inventory cannot reveal these three reasons. So assume that the stripes outside the window have the one
+        // that is commonest among the assessed stripes.
         let is_hidden = |reason| matches!(reason, Reason::Repairing | Reason::Quota | Reason::Malformed);
         let reasons =
             Reason::ALL.into_iter().zip(own.short).filter(|(entry, short)| is_hidden(*entry) && short.stripes > 0);
@@ -436,8 +453,8 @@ impl RepairLedger {
         nodes
     }
 
-    /// Returns the number of shards below which a search asks all nodes. That is k, but n if no holder is
-    /// remembered, because after the ring has grown the old holders can be anywhere.
+    /// Returns how many shards a search must find among the nearby nodes, or else it asks all nodes. That is k, but n
+    /// if the stripe is not cached, because after the ring has grown the old holders can be anywhere.
     #[must_use]
     pub(crate) fn enough_shards(&self, stripe: &StripeId, scheme: Scheme) -> usize {
         if self.locations.scheme(stripe).is_some() { scheme.k() } else { scheme.n() }
@@ -458,7 +475,8 @@ impl RepairLedger {
         }
     }
 
-    /// Returns the shards to move after an assessment. A node that `is_full` drops copies sooner.
+    /// Returns the local shards to move after an assessment, each as its stripe, index and move. If this node
+    /// `is_full`, it drops redundant copies sooner.
     pub(crate) fn moves(
         &mut self,
         context: &RepairContext<'_>,
@@ -471,8 +489,8 @@ impl RepairLedger {
             let moves = found.placement(context, stripe).rebalance(is_full);
             let sends = moves.iter().any(|(_, surplus)| surplus.is_send());
             match cause {
-                // Sends take long, so they come last. They also need every holder's answer: only one shard is
-                // remembered per node, and two homes could get the same shard in turn.
+                // Postpone the sends to a verification, which has the lowest priority and asks every holder. Sends take
+                // long, and the cache has only one shard per node, so two homes could get the same shard in turn.
                 AssessmentCause::Change | AssessmentCause::Search if sends => {
                     self.agenda.add(*stripe, context.now, AssessmentCause::Verify)
                 }

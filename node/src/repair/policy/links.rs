@@ -1,8 +1,8 @@
 //! Repair's measurements of the links that it fetches over. They decide which holders to ask, and how many stripes to
 //! repair at once.
 //!
-//! Holders are ranked by the same estimator that readers use. Each running repair takes one or two *slots* of a fixed
-//! pool.
+//! Holders are ranked by the same estimator that clients use for reads. Each running repair takes one or two *slots* of
+//! a fixed pool, so twice as many run at once if each takes one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,20 +19,22 @@ const TIME_SCALE: u32 = 8;
 const SLOT_BYTES: u64 = 8 << 20;
 pub(crate) const MAX_SLOTS: u32 = 2;
 
-/// A request is hedged if another source could deliver this many times before it finishes.
+/// A request is *hedged* (sent to a second source too) if its remainder would take this many times as long as a whole
+/// shard from that source.
 const HEDGE_FACTOR: f64 = 3.0;
 
-/// A repair that took longer was probably paused.
+/// The upper limit of a repair's estimated time. A repair that took longer was probably paused.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(600);
 
 /// The measured speeds of the nodes that repair fetches from.
 pub(crate) struct SourceLinks {
+    /// The origin of the estimators' clock.
     began: Instant,
     /// One for each member that was asked, so the member table's limit bounds it.
     estimates: BTreeMap<NodeId, LinkEstimate>,
     /// The slots that even a small stripe takes. On a slow link, many shards at once would all miss their deadline.
     min_slots: u32,
-    /// `min_slots` does not fall before this time.
+    /// `min_slots` is not lowered again before this time.
     backoff_until: Instant,
     /// The seconds that recent repairs have taken for each byte of a shard.
     seconds_per_byte: Option<f64>,
@@ -46,6 +48,7 @@ pub(crate) struct ShardFetch {
     asked: Instant,
 }
 
+/// Returns the estimate for a link that was never measured: a typical home uplink.
 fn unmeasured() -> LinkEstimate {
     let mut line = LinkEstimate::default();
     line.set_baseline(Duration::ZERO, ASSUMED_UPLINK_RATE * u64::from(TIME_SCALE));
@@ -109,7 +112,8 @@ impl SourceLinks {
         if bytes <= SLOT_BYTES { self.min_slots } else { MAX_SLOTS }
     }
 
-    /// Records how long a fetch or a placement took, compared with the time that was `allowed`.
+    /// Records how long a fetch or a placement took, compared with the time that was `allowed`. Near that deadline,
+    /// fewer stripes run at once; far from it, more.
     pub(crate) fn record_transfer(&mut self, took: Duration, allowed: Duration, now: Instant) {
         if took > allowed * 2 / 3 {
             self.min_slots = MAX_SLOTS;
@@ -121,6 +125,7 @@ impl SourceLinks {
         }
     }
 
+    /// Returns `now` on the estimators' slow clock.
     fn scaled(&self, now: Instant) -> Duration {
         (now - self.began) / TIME_SCALE
     }

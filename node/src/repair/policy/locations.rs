@@ -1,11 +1,16 @@
-//! A cache of where each shard was last seen. With it a pass need not ask about every stripe, and repair can tell which
-//! shards are on temporarily absent nodes.
+//! A cache of where each shard was last seen. With it, repair's periodic *pass* over all local stripes need not ask
+//! peers about each one, and can tell which shards are on temporarily absent nodes.
 //!
-//! Holders change in few ways. A node goes down, which every peer sees. A shard is found damaged, and its holder sends
-//! an alert. A disk is lost or replaced, and the node reports a new *lineage*, which is its store's id. A node
-//! restarts, perhaps having lost files without noticing. So a cached stripe is assessed again only after such an event,
-//! if a holder has long been absent, if too few are left to wait, or in the periodic refresh, which finds unreported
-//! changes. If it is known which nodes may have changed, only those are asked.
+//! Asking peers about a stripe is called *assessing* it. A cached stripe is assessed again only in these cases:
+//!
+//! - A holder has found its shard damaged, and has sent an alert.
+//! - A holder reports a new *lineage*, which is an id of its store that changes whenever shards may have been lost.
+//! - A holder has restarted, and may have lost files without noticing.
+//! - A holder has been absent (*away*) for longer than repair's *grace period*, or the stripe has too few reachable
+//!   shards to wait for it.
+//! - The periodic refresh, which finds unreported changes, has reached the stripe.
+//!
+//! If it is known which nodes may have changed, only those are asked.
 
 mod from_inventory;
 
@@ -44,7 +49,7 @@ struct Holder {
     /// Identifies the disk's contents, and changes after a loss. `None` for an assumed holder, and empty for one
     /// that only the inventory has named.
     lineage: Option<Bytes>,
-    /// The start of the uptime in which it reported that lineage.
+    /// Since when the node had been up when it reported that lineage. Another time means that it was down in between.
     up_since: Instant,
     status: HolderStatus,
 }
@@ -88,10 +93,11 @@ struct LocatedStripe {
     scheme: Scheme,
     /// Bytes of each of its shards.
     len: u32,
+    /// Whether all its shards were once accounted for, so that its upload is over.
     was_whole: bool,
-    /// The last holder that lost its shard, while some shard is [`GONE`]. Otherwise [`UNKNOWN`].
+    /// The number of the last holder that lost its shard, while some shard is [`GONE`]. Otherwise [`UNKNOWN`].
     loser: u16,
-    /// Inline for most schemes, which saves a cache miss per stripe and pass.
+    /// One slot for each shard. They are inline for most schemes, which saves a cache miss per stripe and pass.
     slots: SmallVec<[ShardSlot; 16]>,
 }
 
@@ -104,7 +110,7 @@ pub struct LocationCache {
     numbers: BTreeMap<NodeId, u16>,
     /// Absent nodes whose shards are only assumed: see `assume_holder`.
     assumed: BTreeMap<NodeId, u16>,
-    /// Sorted in the order of a pass, for locality.
+    /// Sorted by id, which is the order in which a pass visits them.
     stripes: BTreeMap<StripeId, LocatedStripe>,
     /// For each stripe, the nodes whose shards may differ from the cached ones.
     rechecks: BTreeMap<StripeId, BTreeSet<NodeId>>,
@@ -119,7 +125,7 @@ impl LocationCache {
         self.stripes.len()
     }
 
-    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `lost_count`.
+    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `gone`.
     /// Returns the nodes that have come back. They count as absent until they report their lineage.
     pub fn apply_view(
         &mut self,
@@ -182,6 +188,7 @@ impl LocationCache {
 
     /// Records a node's lineage. Returns whether the node has lost its shards.
     pub fn record_lineage(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
+        // The node was known only from the inventory, which may be out of date. Treat it as restarted.
         let known = self.numbers.get(&node).copied();
         if let Some(number) = known
             && !self.has_reported(&node)
@@ -215,9 +222,9 @@ impl LocationCache {
         number
     }
 
-    /// Caches the `holders` of a stripe with shards of `len` bytes. `position` gives a node's position in the
-    /// preference list. An index without a holder stays with its previous one, unless that node is lost or has
-    /// `answered`.
+    /// Caches the `holders` of a stripe with shards of `len` bytes, each as its node and shard index. `position` gives
+    /// a node's position in the preference list. A shard without a holder stays with its previous one, unless that node
+    /// is lost or has `answered` without claiming it.
     pub fn learn(
         &mut self,
         stripe: StripeId,
@@ -238,6 +245,7 @@ impl LocationCache {
             let last = slots.find(|place| usize::from(place.index) == index).unwrap_or(at(UNKNOWN));
             match self.holder_at(&last) {
                 Some(holder) if holder.status == HolderStatus::Lost => at(GONE),
+                // That holder was only assumed.
                 Some(holder) if holder.lineage.is_none() => at(UNKNOWN),
                 Some(holder) if answered.contains(&holder.node) => at(GONE),
                 _ => last,
@@ -271,9 +279,9 @@ impl LocationCache {
         self.lineage(node).is_some_and(|lineage| !lineage.is_empty())
     }
 
-    /// Assumes that an unclaimed index is on its home, which has been absent `since` then and has never reported. That
-    /// holds until the node returns and answers. Without it, a restart of this node would forget the shards on absent
-    /// nodes.
+    /// Assumes that an unclaimed shard is on its home `node`, which has been absent `since` then and has never
+    /// reported. The assumption holds until the node returns and answers. Without it, a restart of this node would
+    /// forget the shards on absent nodes.
     pub(crate) fn assume_holder(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
         let known = self.assumed.get(&node).copied();
         let holder = || Holder { node, lineage: None, up_since: since, status: HolderStatus::Away(since) };
@@ -436,7 +444,8 @@ impl LocationCache {
             HolderStatus::Away(since) => since.checked_add(lazy_after / grace::AT_RISK_DIVISOR),
             HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => None,
         });
-        // Each holder that becomes overdue may shorten the wait.
+        // A holder is overdue once it has been absent for a third of `lazy_after`. Each such moment may shorten the
+        // wait.
         let shortened =
             |time: Instant| time.max(until - patience.saturating_sub(self.absence_grace(stripe, lazy_after, time)));
         overdue.filter(|time| *time > now).map(shortened).chain([until]).min()

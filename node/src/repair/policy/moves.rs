@@ -1,6 +1,11 @@
 //! Decides where shards come from and go to: for a rebuild, for rebalancing, and when this node leaves or shrinks.
 //!
-//! An assessment yields an `AssessedBatch`. The repair tasks take each stripe's `Placement` from it, and ask that.
+//! An *assessment* asks peers which shards of a batch of stripes they hold, and yields an `AssessedBatch`. The repair
+//! tasks take each stripe's `Placement` from it, whose methods make the decisions.
+//!
+//! A *keeper* already has another copy of a local shard, and a *taker* would accept one. A node is *vetted* once it has
+//! been a member for long enough, or the cluster key has confirmed it. Only then is it trusted with the only copy of a
+//! shard. The variable `walk` is always the stripe's preference list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,9 +59,9 @@ pub(crate) fn is_left_behind(table: &MemberTable, tag: VaultTag) -> bool {
 
 /// The result of assessing a batch of stripes.
 pub(crate) struct AssessedBatch {
-    /// The view by which the nodes were asked.
+    /// The snapshot of the membership by which the nodes were asked.
     pub(crate) view: Arc<View>,
-    /// The nodes that are up, not excluded, and did not fail to answer.
+    /// The nodes that are up, are not excluded for failing audits, and did not fail to answer.
     pub(crate) up: BTreeSet<NodeId>,
     /// Which node holds what.
     pub(crate) stripes: BTreeMap<StripeId, Census>,
@@ -77,7 +82,7 @@ impl AssessedBatch {
     }
 }
 
-/// Returns whether an assessment that found this `census` would move a local shard.
+/// Returns whether an assessment that found this `census` of holders would move a local shard.
 pub(super) fn would_move(
     context: &RepairContext<'_>,
     up: &BTreeSet<NodeId>,
@@ -109,8 +114,8 @@ impl Placement<'_> {
         self.census.live.get(&self.context.view.me).into_iter().flatten().copied()
     }
 
-    /// Returns the local shards that belong elsewhere and can go now. A node that `is_full` does not wait for a steady
-    /// home.
+    /// Returns the local shards that belong elsewhere and can go now. A copy is normally kept until its home has been
+    /// up for `STEADY_AFTER`, but not if this node `is_full`.
     pub(super) fn rebalance(&self, is_full: bool) -> Vec<(usize, Surplus)> {
         let Self { context, up, stripe, census } = self;
         let steady_after = STEADY_AFTER.min(context.config.lost_after);
@@ -118,12 +123,15 @@ impl Placement<'_> {
         let walk = context.preference_list(stripe, census.scheme);
         let surplus = plan::surplus(&census.facts(&walk, up), context.view.me);
 
-        // A thief who can invite would otherwise draw all shards to new machines, or to the stolen one.
+        // Keep the local copy while any home or holder is unvetted. A thief who can invite would otherwise draw all
+        // shards to new nodes, or to the stolen one.
         let mut concerned = walk.iter().take(census.scheme.n()).chain(census.live.keys());
         let is_vetting = concerned.any(|node| *node != context.view.me && !context.view.is_vetted(node));
-        // Repair would only bring another shard here, while the trash still occupies the space for it.
+        // If the stripe needs every node that is up, this node keeps its only shard. Repair would just bring another
+        // one here, while the trash still occupies the space for it.
         let is_needed = up.len() <= census.scheme.n() && self.local_indices().count() == 1;
-        // A founder's first backups will be recoded. On a friend's smaller disk they would use up the founder's share.
+        // The founder's first backups have no parity, and will be recoded. Until then they stay here, because on
+        // another member's smaller disk they would use up the founder's share of the space.
         let awaits_recode = census.scheme.m() == 0
             && context.view.table.admin_records().has_shares()
             && context.view.layout().scheme().m() > 0;
@@ -140,8 +148,8 @@ impl Placement<'_> {
     }
 
     /// Returns whether to keep a copy although its `home` has the shard. A home that was recently absent for long
-    /// enough to have its shards rebuilt may well be again. The copy needs a disk that is half empty, and must not
-    /// count against a quota.
+    /// enough to have its shards rebuilt may well be again. The copy is kept only if the local disk is half empty, and
+    /// the vault has no quota.
     fn keeps_copy_for(&self, home: &NodeId) -> bool {
         let Self { context, census, .. } = self;
         let table = &self.context.view.table;
@@ -170,6 +178,7 @@ impl Placement<'_> {
         // repair.
         let is_saturated = others.len() == ring.iter().filter(|node| self.up.contains(node)).count();
         let enough = holders_to_forgo(facts.scheme, ring.len()).filter(|it| is_saturated && *it <= others.len());
+        // Too few nodes remain to read the stripe with one shard on each, and nobody will recode it.
         let is_too_wide =
             || ring.len() <= facts.scheme.k() && is_left_behind(&self.context.view.table, self.census.vault);
 
@@ -209,7 +218,8 @@ impl Placement<'_> {
         match holders.iter().find(|(_, held)| **held == index) {
             Some((&keeper, _)) if plan::is_spare(facts, me, index) => Handoff::Drop { keeper, is_home: false },
             _ => {
-                // Of two nodes with the same shard, either may be the one with free space.
+                // A node is idle if the stripe has as many distinct holders without it. Of two nodes with the same
+                // shard both are idle, since either may be the one with free space.
                 let is_idle = |node: &NodeId| {
                     let others = BTreeSet::from_iter(staying.iter().copied().filter(|other| other != node));
                     plan::holders(&StripeFacts { up: &others, ..*facts }).len() == holders.len()
@@ -261,10 +271,12 @@ impl Placement<'_> {
         sources
     }
 
-    /// Drops the shards that no node is likely to take from `to_rebuild`, and puts the best targets first.
+    /// Removes the shards that no node is likely to take from `to_rebuild`, a list of indices with their target nodes.
+    /// Sorts the remaining targets, best first.
     pub(crate) fn choose_targets(&self, to_rebuild: &mut Vec<(usize, Vec<NodeId>)>, is_slow: impl Fn(&NodeId) -> bool) {
         let view = &self.context.view;
         let k = self.census.scheme.k();
+        // Prefer vetted targets until more than k holders are vetted.
         let needs_vetted =
             view.has_vetted_nodes() && self.census.live.keys().filter(|it| view.is_vetted(it)).count() <= k;
         for (_, targets) in to_rebuild.iter_mut() {

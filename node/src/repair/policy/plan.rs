@@ -2,6 +2,9 @@
 //!
 //! Every holder plans on its own, and two planners with the same facts make the same plan. The central step is a
 //! maximum matching of shard indices to nodes: two shards on one node are lost together, so each node counts for one.
+//!
+//! An *index* is a shard's number within its stripe. A shard is *live* if it is not in the trash, from which it could
+//! be *revived*. The stripe's *leaders* are its reachable holders in preference order; the first one repairs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +20,8 @@ pub(crate) struct StripeFacts<'a> {
     pub(crate) scheme: Scheme,
     /// All nodes of the ring, in the stripe's order of preference.
     pub(crate) preference_list: &'a [NodeId],
-    /// The preference list as if absent nodes were off the ring, which keeps the zones within their cap.
+    /// The nodes that may receive a rebuilt shard, best first. They are in preference order as if absent nodes were off
+    /// the ring, which limits the shards in each zone.
     pub(crate) fallbacks: &'a [NodeId],
     /// The nodes that are up.
     pub(crate) up: &'a BTreeSet<NodeId>,
@@ -27,7 +31,7 @@ pub(crate) struct StripeFacts<'a> {
     pub(crate) absent: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// The indices in each node's trash.
     pub(crate) trash: &'a BTreeMap<NodeId, BTreeSet<usize>>,
-    /// The indices on evicted or excluded nodes. They do not count, but repair may read them.
+    /// The indices on nodes that were evicted, or have failed audits. They do not count, but repair may read them.
     pub(crate) evicted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// Whether k of its shards were once confirmed to exist.
     pub(crate) complete: bool,
@@ -52,7 +56,7 @@ pub(crate) enum StripeCondition {
 
 impl StripeCondition {
     /// Classifies a stripe by its distinct shards: those `reachable`, those of them that are `spread` one to a node,
-    /// and further ones on temporarily `absent` nodes. See [`StripeFacts::complete`].
+    /// and further ones that are `asleep` on temporarily absent nodes. See [`StripeFacts::complete`].
     #[must_use]
     pub(crate) fn of(scheme: Scheme, reachable: usize, spread: usize, asleep: usize, complete: bool) -> Self {
         if reachable < scheme.k() {
@@ -136,8 +140,8 @@ pub(crate) fn assignment(facts: &StripeFacts<'_>) -> ShardAssignment {
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.absent.get(home)))
 }
 
-/// Returns a separate holder for as many indices as possible, preferring nodes early in the list. The leader is among
-/// them.
+/// Returns a separate holder for as many indices as possible, preferring nodes early in the preference list. The first
+/// leader is among them.
 #[must_use]
 pub(crate) fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
@@ -200,6 +204,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
         wanted_indices.extend(asleep.difference(&reachable).filter(is_in_trash));
     }
     let needs_nothing = wanted_indices.is_empty();
+    // Each further shard needs a further node.
     wanted_indices.truncate(n.min(up_on_ring.len()).saturating_sub(spread.len()));
 
     let mut steps = Vec::new();
@@ -223,6 +228,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
         }
     }
 
+    // A rebuild needs k sources. Shards that are about to be revived, and those on evicted nodes, can serve too.
     let mut sources = reachable.clone();
     sources.extend(steps.iter().map(|step| match step {
         RepairStep::Revive { index, .. } | RepairStep::Rebuild { index, .. } => *index,
@@ -262,6 +268,8 @@ fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize
         seen_for: Vec<Option<usize>>,
     }
     impl Matching {
+        /// Finds a node for `index`, moving other indices to other holders if needed. `wanted` is the index that began
+        /// this search, which visits each node only once.
         fn augment(&mut self, index: usize, wanted: usize) -> bool {
             for at in 0..self.holders_of[index].len() {
                 let node = self.holders_of[index][at];
@@ -318,6 +326,7 @@ fn add_rebuild_steps(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[Node
 /// is up is the *first holder*, which counts the stripe and leads its repair. Assessments, the inventory and the cache
 /// must all agree on it.
 pub(super) fn leader_rank(walk: &[NodeId], node: &NodeId) -> usize {
+    // The id's first 31 bits, with the top bit set so that the rank exceeds every position in the list.
     let by_id = || u32::from_be_bytes(node.0.as_chunks().0[0]) >> 1 | 1 << 31;
     walk.iter().position(|other| other == node).unwrap_or_else(|| by_id() as usize)
 }
@@ -328,11 +337,12 @@ fn in_leader_order(walk: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Ve
     holders
 }
 
+/// Returns a node's position in the preference list `walk`, or `usize::MAX` if it is not in it.
 pub(super) fn preference_position(walk: &[NodeId], node: &NodeId) -> usize {
     walk.iter().position(|other| other == node).unwrap_or(usize::MAX)
 }
 
-/// What one node should do with a surplus shard of its own.
+/// What a node should do with a *surplus* shard: one that it holds although another node is the shard's home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Surplus {
     /// Send the shard to its home, which lacks it.

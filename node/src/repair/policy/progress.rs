@@ -1,4 +1,7 @@
-//! Repair's progress, which the survey task publishes for the node's status and its estimate of the remaining time.
+//! Repair's progress, which the repair task publishes for the node's status and its estimate of the remaining time.
+//!
+//! The figures come from a *pass* over all local stripes. A node *leads* a stripe's repair if it is the first reachable
+//! holder in the preference list.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +10,9 @@ use tokio::time::Instant;
 
 /// The repair work that is left.
 pub(crate) struct RepairProgress {
-    /// The cost of the repairs that this node leads, in bytes of the background budget.
+    /// The cost of the repairs that this node leads, in bytes as the background rate limit counts them.
     pub(crate) repair_bytes: u64,
-    /// The part of that cost whose grace period is over.
+    /// The part of that cost that is due now, because repair no longer waits for absent nodes.
     pub(crate) repairing_bytes: u64,
     /// The nodes whose shards are being rebuilt elsewhere.
     pub(crate) replaced: BTreeSet<NodeId>,

@@ -1,4 +1,4 @@
-//! The queue of stripes whose grace period is over, most urgent first.
+//! The queue of stripes that this node is to repair now, most urgent first.
 //!
 //! Each node breaks ties in its own order, so holders of the same stripes seldom work on the same one.
 
@@ -15,8 +15,9 @@ pub(crate) const MAX_BATCH: usize = 64;
 #[derive(Debug)]
 pub(crate) struct RepairQueue {
     me: NodeId,
-    /// Bytes to be moved, by rank.
+    /// The bytes that each repair will move, by its urgency and the stripe's `scrambled` id.
     order: BTreeMap<(Urgency, StripeId), u64>,
+    /// Each queued stripe's urgency, for finding it in `order`.
     urgencies: HashMap<StripeId, Urgency>,
 }
 
@@ -43,7 +44,7 @@ impl RepairQueue {
         scrambled
     }
 
-    /// Queues a stripe, or updates its rank.
+    /// Queues a stripe whose repair will move `bytes`, or updates its entry.
     pub(crate) fn insert(&mut self, stripe: StripeId, urgency: Urgency, bytes: u64) {
         self.remove(&stripe);
         self.urgencies.insert(stripe, urgency);

@@ -10,11 +10,11 @@ use super::plan::RepairObstacle;
 /// What repair knows about a stripe that lacks shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ShortageFacts {
-    /// Why its plan has no steps; `None` if it has some.
+    /// Why its repair plan has no steps (shards to revive or rebuild); `None` if it has some.
     pub(crate) obstacle: Option<RepairObstacle>,
     /// Whether its rebuilt shards did not match its header.
     pub(crate) malformed: bool,
-    /// Whether its grace period is still running.
+    /// Whether repair is still waiting for absent nodes to return.
     pub(crate) waits: bool,
     /// Whether nodes refuse its shards because its vault has used up its quota.
     pub(crate) over_quota: bool,

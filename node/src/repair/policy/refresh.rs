@@ -1,4 +1,8 @@
-//! The periodic refresh: picks stripes to assess although they seem healthy, to find changes that nobody has reported.
+//! The periodic *refresh*: picks healthy-looking stripes whose holders are asked anyway, to find unreported changes.
+//!
+//! Repair visits all local stripes in a *pass*, once in every survey interval. Each pass refreshes the stripes in a
+//! *window* of ids, which then slides on. One *lap* over all ids takes a fraction of the setting `lost_after`, the time
+//! after which an absent node can be declared lost.
 
 use std::time::Duration;
 
@@ -17,7 +21,7 @@ const MIN_PASSES_PER_PERIOD: u32 = 10;
 /// The holders that are not responsible for a stripe refresh it once in this many laps.
 const LAPS_FOR_OTHER_HOLDERS: u32 = 6;
 
-/// Returns the time in which each stripe is refreshed once.
+/// Returns the time of one lap, given the survey `interval`.
 pub(crate) fn period(lost_after: Duration, interval: Duration) -> Duration {
     (lost_after / REFRESHES_PER_LOST_AFTER).min(MAX_PERIOD).max(interval * MIN_PASSES_PER_PERIOD)
 }
@@ -36,7 +40,7 @@ pub(super) struct Refresh {
 }
 
 impl Refresh {
-    /// Advances the window for this pass.
+    /// Moves the window past its previous end, and makes it as wide as the elapsed time calls for.
     pub(super) fn next(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
         let lap_time = period(lost_after, interval);
         let elapsed = now.duration_since(*self.last.get_or_insert(now));
@@ -44,7 +48,8 @@ impl Refresh {
         self.start = end as u16;
         self.laps = self.laps.wrapping_add(end >> 16);
         if elapsed < interval / 2 {
-            // Churn causes many passes, and each would ask many nodes about a stripe or two.
+            // Refresh nothing in this early pass. Churn causes many passes, and each would ask many nodes about a
+            // stripe or two.
             self.width = 0;
             return;
         }
@@ -53,12 +58,13 @@ impl Refresh {
         self.last = Some(now);
     }
 
-    /// Returns whether a stripe is due. `trusted_up_nodes` says whether the other holders rely on this node for it.
+    /// Returns whether a stripe is due. `relied_on` says whether the other holders rely on this node to refresh it.
     pub(super) fn has(&self, stripe: &StripeId, relied_on: impl FnOnce() -> bool) -> bool {
         let prefix = u16::from_be_bytes([stripe.0[0], stripe.0[1]]);
         let is_in_window = u32::from(prefix.wrapping_sub(self.start)) < self.width;
         // The window wraps around into the next lap.
         let lap = self.laps.wrapping_add(u32::from(prefix < self.start));
+        // The id's third byte spreads the stripes evenly over the laps.
         is_in_window && (lap.wrapping_add(stripe.0[2].into()).is_multiple_of(LAPS_FOR_OTHER_HOLDERS) || relied_on())
     }
 }

@@ -48,7 +48,9 @@ pub(crate) enum RefusalReason {
 /// The node's record or the vault's quota at the time of the refusal, for detecting an improvement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StateAtRefusal {
+    /// `life` is the node's number of starts. The other fields are copied from its member record.
     Node { life: u64, capacity: u64, fill: u8, full: bool },
+    /// `bytes` is the quota, or 0 if there is none.
     Quota { vault: VaultId, bytes: u64 },
 }
 
@@ -77,18 +79,21 @@ impl StateAtRefusal {
     }
 }
 
+/// One node's latest refusal.
 #[derive(Debug, Clone, Copy)]
 struct Refusal {
     /// The length of the refused shard. The node may still accept shorter ones.
     len: u32,
+    /// The number of consecutive refusals.
     times: u32,
+    /// The end of the pause.
     until: Instant,
     state: StateAtRefusal,
-    /// Whether the node has already deleted the ended vault.
+    /// Whether the node refused because the vault has ended, and it has already deleted the vault's data.
     is_deleted: bool,
 }
 
-/// Recent refusals. Quota refusals carry the vault's tag.
+/// Recent refusals, by node. The key's first part is the vault for a quota refusal, and `None` for a lack of space.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<(Option<VaultTag>, NodeId), Refusal>>);
 
@@ -191,7 +196,7 @@ impl Refusals {
     /// any.
     pub(crate) fn forget_improved(&self, table: &MemberTable, now: Instant) -> bool {
         let mut refusals = self.0.lock();
-        // Keep the count beyond the pause, so that the next refusal backs off further.
+        // Keep an entry beyond its pause, so that the next refusal backs off further.
         refusals.retain(|_, refusal| refusal.until + MAX_REFUSAL_BACKOFF > now);
         let before = refusals.len();
         refusals.retain(|(_, node), refusal| !refusal.state.has_improved(node, table));

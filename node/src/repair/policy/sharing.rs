@@ -1,7 +1,8 @@
 //! Shares the repair of large shards among all holders, so that each does as much as its bandwidth allows.
 //!
-//! Every holder queues such a stripe, its own ones first. Before it fetches anything, it asks the shard's new holder,
-//! which lets only one rebuilder go ahead. A much faster holder may overtake that one.
+//! Every holder queues such a stripe for repair. The holders are ordered by the preference list, and each begins with
+//! the stripes for which it is first. Before a *rebuilder* fetches anything, it asks the shard's new holder for a
+//! *reservation*, which only one node gets. A much faster holder may *overtake* that node and get the reservation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use tokio::time::Instant;
 /// The shard length from which repair is shared. A smaller shard costs calls and seeks rather than bandwidth.
 const MIN_SHARED_LEN: u32 = 128 << 10;
 
-/// The first holder's head start. A single damaged shard is rebuilt by then, and holders may differ on where it
-/// belongs.
+/// How long the other holders leave a repair to the first one. That suffices to rebuild a single damaged shard, for
+/// which they might choose different new holders.
 const HEAD_START: Duration = Duration::from_secs(15);
 
 /// The most reservations that are kept. Beyond that, a shard may be rebuilt twice.
@@ -23,11 +24,12 @@ const MAX_RESERVATIONS: usize = 4096;
 /// The time after which a reservation expires.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
+/// Returns whether the repair of shards of this length is shared.
 pub(crate) fn is_large(shard_len: u32) -> bool {
     shard_len >= MIN_SHARED_LEN
 }
 
-/// Returns how long the leader with this `turn` leaves a due repair to the first one.
+/// Returns how long the holder at position `turn` in the preference order leaves a due repair to the first one.
 pub(crate) fn takeover_delay(turn: usize) -> Duration {
     if turn == 0 { Duration::ZERO } else { HEAD_START }
 }
@@ -37,6 +39,7 @@ pub(crate) fn overtake_threshold(takes: Duration) -> Duration {
     2 * takes + Duration::from_secs(2)
 }
 
+/// The node that has a reservation, since when, and how long it expects to take.
 struct Rebuilder {
     node: NodeId,
     since: Instant,
@@ -55,6 +58,8 @@ impl RebuildReservations {
         reservations.retain(|_, rebuilder| now - rebuilder.since < RESERVATION_TIMEOUT);
         if let Some(other) = reservations.get(&shard) {
             let spent = now - other.since;
+            // The other rebuilder's remaining time is the rest of its estimate, but at least the time that it has
+            // spent.
             if other.node == node || spent.max(other.takes.saturating_sub(spent)) <= overtake_threshold(takes) {
                 return other.node == node;
             }

@@ -1,5 +1,5 @@
 //! Estimates repair's throughput, for the remaining time in the node's status. The links are usually slower than the
-//! background budget, so the node measures a moving average.
+//! *budget*, the configured rate limit for background work, so the node measures a moving average.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const PRIOR_SECONDS: f64 = 10.0;
 /// The average's time constant: after this many seconds of repair, earlier measurements weigh about a third.
 const DECAY_SECONDS: f64 = 1800.0;
 
-/// Decayed sums of the bytes, as the budget counts them, and the durations of recent repair steps.
+/// Exponentially decaying sums of the bytes, as the budget counts them, and the durations of recent repairs.
 #[derive(Debug, Default)]
 pub(crate) struct RepairSpeed {
     bytes: f64,
@@ -21,7 +21,7 @@ pub(crate) struct RepairSpeed {
 }
 
 impl RepairSpeed {
-    /// Records a step that has moved `bytes`.
+    /// Records a batch of repairs that has moved `bytes`.
     pub(crate) fn add(&mut self, bytes: u64, took: Duration) {
         let decay = (-took.as_secs_f64() / DECAY_SECONDS).exp();
         self.bytes = self.bytes * decay + bytes as f64;

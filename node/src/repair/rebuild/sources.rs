@@ -28,11 +28,13 @@ const HEDGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Smaller shards are not hedged. They cost calls and seeks rather than bandwidth.
 const MIN_HEDGED_SHARD_LEN: u32 = 1 << 20;
 
-/// With fewer bytes from its source, a request may still be waiting for this node's own budget.
+/// A source is not judged slow before this many bytes have arrived, because the request may still be waiting for this
+/// node's own rate limit.
 const MIN_BYTES_TO_JUDGE: u64 = 16 << 10;
 
 /// A request in flight. Dropping it, even by cancellation, records its result in the estimate of the source's link.
 struct PendingFetch<'a> {
+    /// The repair that sent it.
     round: &'a StripeRepair<'a>,
     fetch: ShardFetch,
     /// The bytes that had been received from its node before.
@@ -56,8 +58,8 @@ impl Drop for PendingFetch<'_> {
 }
 
 impl StripeRepair<'_> {
-    /// Fetches k distinct shards, skipping the `wrong` ones and trying further holders if one fails or is slow.
-    /// Verifies nothing.
+    /// Fetches k distinct shards, or returns `None`. Skips the `wrong` sources (node and index), and tries further
+    /// holders if one fails or is slow. Verifies nothing. `urgent` is set for a stripe that is at risk.
     pub(super) async fn fetch(
         &self,
         header: &Arc<SignedHeader>,
@@ -69,6 +71,7 @@ impl StripeRepair<'_> {
         let shard_len = u64::from(header.shard_len);
         let now = Instant::now();
         let delivers_in = |node: &NodeId| self.links.lock().delivers_in(node, shard_len, now);
+        // Sources sort by: has timed out, is relayed, expected delivery time.
         // A relayed shard also takes the bandwidth of a second member.
         let cost = |node: &NodeId| {
             (self.slow.contains(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node))
@@ -102,6 +105,7 @@ impl StripeRepair<'_> {
                 calls.push(async move { (node, index, self.fetch_one(header, (node, index), urgent).await) });
             }
             let Ok(ended) = timeout(HEDGE_CHECK_INTERVAL, calls.next()).await else {
+                // Nothing has finished. Mark one slow request as hedged, so that the loop above starts another.
                 if let Some((further, _)) =
                     sources.as_slice().first().filter(|_| header.shard_len >= MIN_HEDGED_SHARD_LEN)
                 {
@@ -135,6 +139,7 @@ impl StripeRepair<'_> {
         None
     }
 
+    /// Reads one whole shard from the local store, or downloads it from `node`.
     async fn fetch_one(
         &self,
         header: &Arc<SignedHeader>,
@@ -151,6 +156,7 @@ impl StripeRepair<'_> {
             let read = repair
                 .ctx
                 .executor
+                // The range `0..0` reads the whole shard.
                 .run(move || shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, VerifyBy::Store))
                 .await;
             return read.ok()?.ok().map(|read| read.data);
@@ -159,7 +165,7 @@ impl StripeRepair<'_> {
     }
 }
 
-/// Fetches a shard from another node. Verifies only its length.
+/// Fetches a shard from another node, in smaller parts while clients are active. Verifies only its length.
 pub(super) async fn download(
     repair: &Arc<Repair>,
     view: &View,

@@ -21,7 +21,9 @@ use crate::repair::policy::sharing;
 /// How often a node asks whether another one is done with a shard.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Which node is to rebuild a shard.
 enum Turn {
+    /// This node may go ahead.
     Ours,
     /// Another holder is rebuilding the shard.
     Theirs,
@@ -31,17 +33,20 @@ enum Turn {
 
 /// The permits that a repair holds once its turn has come.
 pub(super) struct Slots<'a> {
+    /// For holding the stripe's shards in memory.
     pub(super) memory: Result<SemaphorePermit<'a>, AcquireError>,
+    /// For fetching them.
     pub(super) fetch: Result<SemaphorePermit<'a>, AcquireError>,
-    /// The shard that its target awaits from this node.
+    /// The index and target of the shard for which this node has got its turn.
     pub(super) first: (usize, NodeId),
 }
 
 impl StripeRepair<'_> {
     /// Waits until it is this node's turn to rebuild the first of the `lacking` shards.
     ///
-    /// Shards without a target, and those that other holders place, are removed from `lacking`. Returns the number of
-    /// the latter, and the permits unless no shard is left.
+    /// `lacking` lists each missing index with its possible targets. Shards without a target are removed from it. So
+    /// are those that other holders place, whose targets are added to `changed`. Returns the number of the latter, and
+    /// the permits unless no shard is left.
     pub(super) async fn await_turn(
         &self,
         header: &SignedHeader,
@@ -97,7 +102,8 @@ impl StripeRepair<'_> {
         }
     }
 
-    /// Asks whose turn it is. If that is unclear it is this node's, so a false answer can delay a repair but not
+    /// Asks the target whose turn it is. `waits_since` is when this node began to wait for another holder. If the
+    /// answer is unclear or the wait too long, the turn is this node's, so a false answer can delay a repair but not
     /// prevent it.
     async fn turn(
         &self,
@@ -118,6 +124,8 @@ impl StripeRepair<'_> {
         if reply.is_awaited && !is_overdue { Turn::Theirs } else { Turn::Ours }
     }
 
+    /// Asks the target to reserve the shard for this node, which expects to need `duration`. Returns `None` if the
+    /// shard is small, or the target is slow or does not answer.
     async fn ask(
         &self,
         header: &SignedHeader,

@@ -1,6 +1,7 @@
-//! Keeps the survey's figures current between two passes.
+//! Keeps repair's published progress (its *figures*) current between two passes over all local stripes.
 //!
-//! On a low budget, a single repair or move takes minutes. So the survey goes on assessing losses while it waits.
+//! With a low rate limit, a single repair or move takes minutes. While the repair task (`Survey`) waits for one, it
+//! goes on *assessing* the stripes that are reported to have lost a shard, by asking their holders.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::repair::policy::agenda::AssessmentCause;
 
 /// The shortest time between two updates of the figures.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that each short stripe adds to that.
+/// The time between two updates for each stripe that lacks shards, if the total is longer than that minimum.
 const UPDATE_INTERVAL_PER_STRIPE: Duration = Duration::from_micros(100);
 
 impl Survey<'_> {
@@ -55,6 +56,7 @@ impl Survey<'_> {
                 [(lost, AssessmentCause::Loss), (self.ledger.unsettled(&view), AssessmentCause::Change)]
             {
                 let batch = self.assess(&stripes, cause).await;
+                // With the cause `Repair`, this moves nothing. It only marks misplaced shards for the next pass.
                 self.ledger.moves(&self.repair.situation(), &batch, AssessmentCause::Repair, false);
             }
             self.publish(false);

@@ -1,7 +1,8 @@
-//! A *pass* of the survey: visits every local stripe, and publishes how many are in each condition.
+//! A *pass* of the repair task (`Survey`): visits every local stripe, and publishes how many are in each condition.
 //!
-//! It checks each stripe against the inventory, without the network, and leaves the doubtful ones to an assessment.
-//! That costs a few microseconds per stripe. So a large node makes fewer passes, and skips them while nothing changes.
+//! It checks each stripe against the inventory, without the network. That costs a few microseconds per stripe, so a
+//! large node makes fewer passes, and skips them while nothing changes. Stripes that may need work go to the *ledger*,
+//! repair's state, and are then *assessed* by asking their holders.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +49,7 @@ pub(super) struct CompletedPass {
     at: Instant,
 }
 
+/// Returns the current value for `CompletedPass::versions`.
 fn versions(repair: &Repair) -> (u64, u64) {
     (repair.inventory.version(), repair.store.with_table(|table| table.changes().next()))
 }
@@ -56,8 +58,8 @@ fn times_shard_count(repair: &Repair, time: Duration) -> Duration {
     time * u32::try_from(repair.store.usage().shards).unwrap_or(u32::MAX)
 }
 
-/// Returns a local stripe as the inventory knows it, or `None` if it is not counted here or its put may still be
-/// running.
+/// Returns a local stripe as the inventory describes it, corrected by the local shards `held` and by failed audits.
+/// Returns `None` if this node's inventory has no entry for it, or its upload may still be running.
 pub(super) fn inventoried(
     repair: &Repair,
     view: &View,
@@ -116,6 +118,8 @@ impl Survey<'_> {
         departure::finish(repair).await;
     }
 
+    /// Visits every local stripe, and assesses those that may need work. Also recomputes the bytes that do not count
+    /// against quotas: second copies, and pruned stripes without parity.
     async fn visit_all(&mut self) -> CompletedPass {
         sync::settle(
             &self.repair.inventory_sync,
@@ -133,7 +137,7 @@ impl Survey<'_> {
             self.shedding.retry_now();
         }
         let mut uncharged = UnchargedBytes::new(&at.view);
-        // Start where the last pass filled the ledger's window, and wrap around.
+        // Start where the last pass reached its limit of assessments, and wrap around.
         for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
             loop {
                 let mut page = repair.store.page(after, ASSESSMENT_BATCH);

@@ -1,6 +1,8 @@
 //! Rebalancing: sends misplaced shards to their homes, and trashes the local copy once the home has proved its own.
 //!
-//! The survey calls this after each assessment. Sending and trashing happen in separate assessments.
+//! The repair task (`Survey`) calls this after each *assessment*, in which it asks peers which shards of a batch of
+//! stripes they hold. A shard is sent after one assessment, and trashed after a later one. A *pass* visits all local
+//! stripes, and schedules the assessments.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +33,7 @@ impl Survey<'_> {
         notify::moved(repair, &mut self.ledger, batch, moved).await;
     }
 
-    /// Executes `moves`, and returns the nodes whose shards have changed.
+    /// Executes `moves`, each a stripe, a shard's index and its move. Returns the nodes whose shards have changed.
     async fn move_all(&mut self, batch: &AssessedBatch, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
         let repair = self.repair;
         let view = &batch.view;
@@ -41,14 +43,15 @@ impl Survey<'_> {
         let mut moved = NodesByStripe::new();
         let mut skipped = BTreeSet::new();
         for (stripe, index, action) in moves {
-            // The moves were chosen for a full disk, which drops copies sooner.
             let home = action.home();
+            // Moves that were chosen for a full disk drop copies sooner, so they no longer apply once it has space.
             let is_outdated = was_full && !repair.store.is_full();
             if self.yield_to_repair().await || is_outdated || skipped.contains(&home) {
                 // The recheck brings the stripe back in the next pass.
                 self.ledger.locations.mark_for_recheck(stripe, [home]);
             } else if action.is_send() {
-                // A home that once failed an audit may have the shard by now.
+                // The home's claim is ignored if it has failed an audit. If it now proves the shard, nothing needs to
+                // be sent.
                 let claims_it = has(&batch.stripes[&stripe].evicted, &home, index);
                 let has_it = claims_it && challenge::proves_reliably(repair, view, stripe, home, index).await;
                 let send = rebuild::send(repair, view, stripe, index, home);

@@ -1,8 +1,9 @@
 //! *Shedding*: hands shards to other nodes when this node holds more than its capacity, because that was lowered.
 //!
-//! Some shards move after each pass, as `policy::excess` decides. The new holder proves each one before the local copy
-//! goes to the trash. Meanwhile this node counts as full and never reports itself as a home, so peers neither send
-//! shards back nor rely on it.
+//! The repair task (`Survey`) moves some shards after each of its periodic *passes* over the local stripes, as
+//! `policy::excess` decides. Shedding goes through the stripes in batches, and one *lap* covers them all. The new
+//! holder proves each shard before the local copy goes to the trash. Meanwhile this node counts as full and never
+//! reports itself as a home, so peers neither send shards back nor rely on it.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::repair::policy::excess::ShedAction;
 use crate::repair::policy::refusals;
 use crate::repair::{departure, notify, rebuild};
 
-/// How long shedding runs before it yields to the next pass. Counts older than ten minutes say little.
+/// How long shedding runs before it yields to the next pass, whose stripe counts must not get older than ten minutes.
 const MAX_SHED_TIME: Duration = Duration::from_secs(240);
 
 /// Smallest batch, so that there is some choice of the least harmful move.
@@ -25,7 +26,7 @@ const MIN_BATCH: usize = 32;
 /// The progress of shedding.
 #[derive(Debug, Default)]
 pub(super) struct Shedding {
-    /// The last stripe that was assessed.
+    /// The last stripe of the previous batch.
     after: Option<StripeId>,
     /// Whether any shard has moved in this lap over all stripes.
     has_moved: bool,
@@ -33,7 +34,7 @@ pub(super) struct Shedding {
     failures: u32,
     /// The end of the pause after such a lap.
     retry: Option<Instant>,
-    /// It has run out of time, and may go on.
+    /// Whether shedding has run out of time, and should continue when the task is idle.
     pub(crate) is_cut_short: bool,
 }
 
@@ -48,7 +49,7 @@ impl Shedding {
         self.failures > 0
     }
 
-    /// Ends a lap.
+    /// Ends a lap. If it has moved nothing, starts a pause that begins at `interval` and doubles each time.
     fn end_lap(&mut self, now: Instant, interval: Duration) {
         self.failures = if self.has_moved { 0 } else { self.failures + 1 };
         self.retry = (self.failures > 0).then(|| now + refusals::backoff(interval, self.failures));
@@ -80,6 +81,7 @@ impl Survey<'_> {
         }
         while repair.record.excess_bytes() > 0 && Instant::now() < until {
             let usage = repair.store.usage();
+            // The excess as a number of shards of average size. A batch has twice as many stripes, to give a choice.
             let enough = repair.record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
             let stripes =
                 repair.store.stripes(self.shedding.after, (2 * enough as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));

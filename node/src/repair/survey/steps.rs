@@ -1,7 +1,9 @@
-//! Takes repairs from the queue in short *steps*, orders them from `rebuild`, and records their results.
+//! Takes stripes from the repair queue, sends orders for them to `rebuild`, and records the results.
 //!
-//! The next step is assessed while the last stripes of the current one are still being transferred, so the links never
-//! wait for an assessment or for one slow stripe.
+//! The repair task (`Survey`) does this in *steps* of a few seconds' work. Each step begins with an *assessment*, which
+//! asks the holders whether the stripes still need repair. That overlaps with the last transfers of the previous step,
+//! so the links never wait for an assessment or for one slow stripe. The *ledger* is repair's state, and the *budget*
+//! is the rate limit for background work.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +33,7 @@ pub(super) struct RunningRepairs {
     results: FuturesUnordered<oneshot::Receiver<RepairResult>>,
     /// The start of the current speed measurement.
     since: Instant,
-    /// The throttle's pause count at that start.
+    /// How often transfers had waited for a pause by the user, at that start.
     pauses: u64,
 }
 
@@ -65,7 +67,8 @@ impl Survey<'_> {
             self.order(&due).await;
         }
         if !due.is_empty() || self.has_repairs() {
-            // On a low budget one stripe takes minutes, and a more urgent one must not wait behind many.
+            // `left` repairs may go on running while the next step is assessed. It is less than twice this step's size,
+            // because on a low budget one stripe takes minutes, and a more urgent one must not wait behind many.
             let left =
                 if self.ledger.queue.is_empty() { 0 } else { STRIPES_AT_ONCE.min((2 * due.len()).saturating_sub(1)) };
             self.record_results(left).await;
@@ -80,8 +83,9 @@ impl Survey<'_> {
             self.running.measure_from_now(repair);
         }
         let batch = Arc::new(RepairBatch::new(self.assess(stripes, AssessmentCause::Repair).await));
+        // With the cause `Repair`, this moves nothing. It only marks misplaced shards to be checked again.
         self.ledger.moves(&repair.situation(), &batch.assessed, AssessmentCause::Repair, false);
-        // The queue's order differs between nodes, so they seldom want the same stripe at once.
+        // Restore the queue's order. It differs between nodes, so they seldom want the same stripe at once.
         let mut plans = batch.assessed.plans.clone();
         plans.sort_by_key(|(stripe, _)| stripes.iter().position(|queued| queued == stripe));
         for (stripe, plan) in plans {

@@ -1,6 +1,12 @@
 //! Evaluates the peers' answers about a batch of stripes: what condition each is in, and when this node repairs it.
 //!
-//! Each stripe gets a plan. One that lacks shards gets a `Shortage`, which tracks its grace period until it is queued.
+//! One such round of questions and answers is an *assessment*. Each stripe gets a repair plan. One that lacks shards is
+//! *short*, and gets a `Shortage`. That tracks its *grace period*, in which repair waits for absent nodes and uploads.
+//!
+//! A stripe's *leaders* are its reachable holders in preference order, and a leader's *turn* is its position among
+//! them. Turn 0 repairs, and the others take over after a delay. A stripe is *complete* if k of its shards are known to
+//! have existed, and *whole* if all n are reachable. An *absent* node is down, while an *unresponsive* one is believed
+//! to be up but did not answer. An *excluded* node has failed too many audits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,7 +41,7 @@ pub(super) struct Shortage {
     pub(super) was_live_here: bool,
     /// When the stripe was last assessed.
     pub(super) asked: Instant,
-    /// The first pass after this time assesses the stripe again.
+    /// The first pass over the local stripes after this time assesses the stripe again.
     pub(super) recheck: Instant,
     /// Bytes that its repair will move, if this node is the first leader.
     pub(super) bytes: u64,
@@ -85,12 +91,15 @@ struct Assessment<'a> {
     unanswered: BTreeSet<NodeId>,
     /// The nodes that are up, are not excluded, and have not failed to answer.
     up: BTreeSet<NodeId>,
+    /// The same nodes, in the form that filters a preference list.
     present: PresentNodes,
     /// The peers that are not fully trusted.
     doubted: BTreeMap<NodeId, Trust>,
-    /// See `grace::is_any_unresponsive`.
+    /// Whether some member is unresponsive: see `grace::is_any_unresponsive`.
     is_any_silent: bool,
+    /// Whether some member is absent.
     is_any_away: bool,
+    /// Whether this node reaches more than half of the ring.
     has_majority: bool,
 }
 
@@ -132,6 +141,7 @@ struct ShortStripe<'a> {
 }
 
 impl ShortStripe<'_> {
+    /// Returns the bytes that its repair is charged to the background rate limit.
     fn cost(&self) -> u64 {
         repair_cost(self.census, self.plan.steps.len())
     }
@@ -169,7 +179,8 @@ impl RepairLedger {
         AssessedBatch { view: context.view.clone(), up: assessment.up, stripes: answers.stripes, plans }
     }
 
-    /// Plans a stripe and remembers its holders. Returns the stripe if it lacks shards.
+    /// Plans a stripe and caches its holders. Returns the stripe if it lacks shards, unless more nodes must be searched
+    /// first.
     fn plan_stripe<'a>(
         &mut self,
         assessment: &Assessment<'_>,
@@ -187,13 +198,14 @@ impl RepairLedger {
         let facts = StripeFacts { fallbacks: &stand_ins, complete, ..census.facts(&walk, &assessment.up) };
         let mut plan = plan(&facts);
 
-        // Other nodes have run longer since the vault ended, and have deleted their shards.
+        // The vault is being deleted, and other nodes have already deleted their shards. So this is no loss.
         if plan.condition == StripeCondition::Unreadable && census.is_ending {
             self.end_shortage(&stripe);
             return None;
         }
 
-        // The likely holders do not have all shards. Search more nodes before concluding that any is missing.
+        // If the likely holders do not have all shards, search more nodes before concluding that any is missing. A home
+        // that has been absent since this node started may have one.
         let homes = walk.iter().take(scheme.n());
         let unheard = homes.filter(|home| !context.view.is_up(home) && !self.locations.has_reported(home)).count();
         let is_first_assessment = !assessment.cause.searches() && self.locations.scheme(&stripe).is_none();
@@ -236,7 +248,8 @@ impl RepairLedger {
         })
     }
 
-    /// Returns whether a stripe that is not complete is the remainder of a refused or interrupted put.
+    /// Returns whether a stripe that is not complete is the remainder of a refused or interrupted upload: no head
+    /// refers to it, and it has fewer shards than a successful upload stores.
     fn is_abandoned_upload(
         &self,
         context: &RepairContext<'_>,
@@ -252,8 +265,8 @@ impl RepairLedger {
         }
     }
 
-    /// Returns how many shards a put may have placed besides the reachable ones: on unresponsive or absent nodes, or
-    /// lost since.
+    /// Returns how many shards an upload may have placed besides the reachable ones: on unresponsive or absent nodes,
+    /// or lost since.
     fn possibly_placed(&self, context: &RepairContext<'_>, stripe: &StripeId, scheme: Scheme) -> usize {
         let view = &context.view;
         let unresponsive =
@@ -323,6 +336,7 @@ impl RepairLedger {
         }
 
         let since = before.map_or(now, |before| before.since);
+        // Keep the recheck time that was planned before, unless this assessment was a search.
         let planned = before.map(|before| before.recheck).filter(|time| !assessment.cause.searches() && *time > now);
         let mut shortage = Shortage {
             since,
@@ -345,6 +359,7 @@ impl RepairLedger {
             shortage.recheck.min(self.absence_deadline(assessment.context, &stripe).unwrap_or(shortage.recheck));
 
         let malformed = self.malformed.contains(&stripe);
+        // This node's turn, if there is anything to repair. `until` is when it will next try.
         let turn = short.turn.filter(|_| !plan.steps.is_empty() && !malformed);
         let until = match (turn, shortage.retry) {
             (Some(_), Some(retry)) => {
@@ -357,6 +372,7 @@ impl RepairLedger {
             _ => None,
         };
 
+        // Only the first leader reports what is missing.
         // An abandoned upload, or the data of an ended vault, is not reported as missing.
         if is_first && plan.condition != StripeCondition::Unconfirmed && !(short.is_over_quota && census.is_ending) {
             let waits = until.is_some_and(|until| until > now + grace::UNRESPONSIVE_GRACE);
@@ -375,8 +391,8 @@ impl RepairLedger {
         assessment.cause == AssessmentCause::Repair && turn.is_some() && shortage.retry.is_none()
     }
 
-    /// Queues a stripe if its grace period is over and this node's `leader_rank` has come. Otherwise returns the due
-    /// time.
+    /// Queues a stripe and returns `None` if its grace period is over and this node's `turn` has come. Otherwise
+    /// returns when that will be, and arranges another assessment.
     fn schedule(
         &mut self,
         assessment: &Assessment<'_>,
@@ -395,6 +411,7 @@ impl RepairLedger {
             return self.absence_deadline(context, &stripe);
         }
 
+        // Shards whose holder is unknown may be on an absent node, unless repair has waited long enough for them.
         let away = assessment.is_any_away
             && self.locations.has_unknown_holder(&stripe)
             && !self.window.has_waited(config.repair_lazy_after, now);
@@ -417,10 +434,11 @@ impl RepairLedger {
 
         shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
         let due = match shortage.ready {
+            // All holders share the repair of large shards, after a short head start for the first.
             Some(ready) if sharing::is_large(census.len) => {
                 let due = ready + sharing::takeover_delay(turn);
                 if due > now {
-                    // Otherwise the links would be idle until the next pass.
+                    // Assess the stripe at that time, or the links would be idle until the next pass.
                     self.agenda.add(stripe, due, AssessmentCause::Search);
                 }
                 Some(due)
@@ -437,6 +455,7 @@ impl RepairLedger {
 
         shortage.recheck = shortage.recheck.min(due.max(now + config.survey_interval / 2));
         let uploaded = shortage.since + grace::UPLOAD_GRACE;
+        // If the upload may still be running, ask the nodes that lack their shard again once it should be over.
         if short.may_be_uploading && now < uploaded {
             let awaited = context
                 .likely_holders(&stripe, census.scheme)

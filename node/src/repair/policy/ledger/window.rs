@@ -1,8 +1,12 @@
-//! Triages stripes by the inventory, and admits only a bounded *window* of them to the ledger.
+//! Classifies the local stripes by the inventory, and admits only a bounded *window* of them to repair's ledger.
 //!
-//! A healthy stripe is counted and forgotten. When a node dies, millions may need work. Each kind of work has a *lane*
-//! of limited size, half of which goes to the weakest stripes and half to a random sample. The stripes in a lane are
-//! assessed, and the others are only counted until there is space.
+//! The *ledger* tracks stripes individually, and *assesses* them by asking their holders. When a node dies, millions
+//! may need work, which is too many to track. So each *pass* over the local stripes counts and forgets the healthy
+//! ones, and lets the others compete for a place.
+//!
+//! Each kind of work has a *lane* of limited size. Half of it goes to the stripes with the fewest spare shards, and
+//! half to a random sample. Stripes that are left out are only counted, by their *first holder*: the reachable holder
+//! that is first in the preference list. A *short* stripe is one that lacks shards.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
@@ -36,7 +40,7 @@ const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// A local stripe, as the inventory describes it.
 pub(crate) struct InventoriedStripe {
     pub(crate) stripe: StripeId,
-    /// One of its local shards. It is `complete` if the stripe is listed.
+    /// One of its local shards. Its flag `complete` is also set if the inventory lists the stripe.
     pub(crate) held: ShardInfo,
     /// Whether a shard is known to be lost.
     pub(crate) has_lost: bool,
@@ -103,12 +107,13 @@ struct Lane {
     is_redrawn: bool,
 }
 
+/// The state of the window.
 #[derive(Default)]
 pub(super) struct Window {
     /// One lane for each kind of `Work`.
     lanes: [Lane; 3],
-    /// The nodes that are up, but have not reported their shards to the inventory. `true` means that it no longer waits
-    /// for them.
+    /// The nodes that are up, but have not reported their current shards to the inventory. The value is true if the
+    /// node has stopped answering, and its shards then do not count.
     unreported: BTreeMap<NodeId, bool>,
     /// The nodes that are up and have free space.
     pub(super) takers: Vec<NodeId>,
@@ -118,10 +123,11 @@ pub(super) struct Window {
     backlog: Option<Instant>,
     /// Makes each pass draw a different random sample.
     salt: u64,
+    /// When the current `REDRAW_INTERVAL` began.
     redrawn: Option<Instant>,
     /// Why most stripes in the window stayed short in the last pass. The same is assumed for those outside it.
     reason: Option<Reason>,
-    /// The number of short stripes outside the window that this node leads.
+    /// The number of short stripes outside the window whose first holder is this node.
     pub(super) short: usize,
     /// The cost of their repair.
     pub(super) cost: u64,
@@ -129,18 +135,23 @@ pub(super) struct Window {
 
 /// A stripe's condition according to the inventory.
 struct Triage {
+    /// The start of its preference list.
     walk: SmallVec<[NodeId; 16]>,
+    /// Its holders, at most one for each shard.
     recalled: InventoryHolders,
     /// Its first holder, if one is up.
     first: Option<NodeId>,
+    /// What it contributes to the counts.
     tally: Tally,
+    /// What it needs, or `None` if it is healthy and in place.
     work: Option<Work>,
     /// Whether no shard has two holders, and no holder two shards.
     is_regular: bool,
 }
 
 impl Window {
-    /// Begins a pass. After a change of membership, other stripes may be the weakest.
+    /// Begins a pass. A lane that has left stripes out is refilled from scratch after a change of membership, because
+    /// other stripes may now be the weakest.
     pub(super) fn begin(&mut self, context: &RepairContext<'_>, has_membership_changed: bool) {
         let is_old = context.now - *self.redrawn.get_or_insert(context.now) >= REDRAW_INTERVAL;
         if is_old {
@@ -169,8 +180,8 @@ impl Window {
         self.lanes[Work::Repair as usize].has_overflowed
     }
 
-    /// Returns whether there has been a repair backlog for this long. Refilling the window forgets each stripe's own
-    /// wait.
+    /// Returns whether repairs have been left out of the window for this long. That stands in for each stripe's own
+    /// waiting time, which is forgotten when the window is refilled.
     pub(super) fn has_waited(&self, time: Duration, now: Instant) -> bool {
         self.backlog.is_some_and(|since| now - since >= time)
     }
@@ -190,19 +201,21 @@ impl Lane {
             heap.push(candidate);
             if heap.len() > LANE_SIZE / 2 { heap.pop() } else { None }
         };
+        // A candidate that the ranked half rejects or evicts gets a second chance in the random half.
         let second = push(&mut self.ranked, candidate)?;
         push(&mut self.drawn, Candidate { rank: (0, false), ..second })
     }
 }
 
 impl RepairLedger {
-    /// Sets the nodes that are up, but have not reported to the inventory. `true` means that it no longer waits for
-    /// them.
+    /// Sets the nodes that are up, but have not reported to the inventory. The value is true if the node has stopped
+    /// answering.
     pub(crate) fn set_unreported(&mut self, nodes: BTreeMap<NodeId, bool>) {
         self.window.unreported = nodes;
     }
 
-    /// Counts a stripe by the inventory. One that needs work becomes a candidate for the window.
+    /// Counts a stripe by the inventory. One that needs work becomes a candidate for the window. `is_full` says whether
+    /// the local store is full.
     pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
         let stripe = inventoried.stripe;
         let found = self.classify(context, inventoried, is_full);
@@ -210,7 +223,8 @@ impl RepairLedger {
         let is_remembered = self.locations.scheme(&stripe).is_some();
         let is_short = self.is_short(&stripe);
         let Some(work) = found.work else {
-            // An audit may have shown that a holder's claim is false.
+            // The inventory shows a healthy stripe, but the ledger's finding prevails: an audit may have disproved a
+            // claim.
             if is_short {
                 return self.visit(context, stripe);
             }
@@ -277,7 +291,8 @@ impl RepairLedger {
         self.pass.held += 1;
     }
 
-    /// Remembers a stripe as the inventory describes it. Returns false if its holders must confirm that first.
+    /// Caches a stripe's holders as the inventory describes them. Returns false if all holders must confirm them,
+    /// because a shard is to be moved, a shard has two holders, or a holder has two shards.
     pub(crate) fn remember(
         &mut self,
         context: &RepairContext<'_>,
@@ -331,6 +346,9 @@ impl RepairLedger {
         let is_regular = inventoried.sort_along(&walk);
 
         let recalled = self.locations.pick_holders(&inventoried.shards);
+        // `there` counts the reachable shards, and `asleep` those on holders that have been absent for less than a
+        // given time. `patience` is how long repair waits for those holders, and `lacking` is the number of shards to
+        // rebuild now.
         let there = recalled.reachable;
         let asleep = |grace_period| recalled.within_grace(grace_period, context.now).count();
         let patience = grace::absence_grace(scheme, lazy_after, |grace_period| there + asleep(grace_period));
@@ -388,6 +406,7 @@ impl RepairLedger {
         if is_regular && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(takes)) {
             return false;
         }
+        // Simulate the census that an assessment would take.
         let Some(mut census) = Census::new(context.view.me, &[inventoried.held], false) else { return false };
         census.live.clear();
         census.trash.clear();
@@ -401,11 +420,13 @@ impl RepairLedger {
 }
 
 impl InventoriedStripe {
-    /// Returns the bytes of the local shards that a node earlier in the stripe's preference list holds too.
+    /// Returns the bytes of the local shards that a node earlier in the stripe's preference list holds too. These
+    /// copies do not count against the vault's quota.
     pub(crate) fn copied_bytes(&self, view: &View) -> u64 {
         let is_copy = |index: usize| {
             let is_shared = self.shards.iter().any(|(node, other)| *node != view.me && *other == index);
-            // Otherwise a node could claim every shard of its owner's stripes, and so exempt them from the quota.
+            // Ignore a node that claims several shards. It could claim every shard of its owner's stripes, and so
+            // exempt them from the quota.
             let holds_only_one =
                 |node| node == view.me || self.shards.iter().filter(|other| other.0 == node).count() == 1;
             let holds = |node: &NodeId| self.shards.contains(&(*node, index)) && holds_only_one(*node);
@@ -419,6 +440,7 @@ impl InventoriedStripe {
     /// Sorts the shards by their holders' positions in the preference list, but holders of several shards last. Returns
     /// whether no shard has two holders, and no holder two shards.
     fn sort_along(&mut self, walk: &[NodeId]) -> bool {
+        // Bit i is set once shard i has been seen.
         let mut indices = 0_u128;
         let mut is_regular = true;
         let mut keyed: SmallVec<[_; 12]> = SmallVec::new();

@@ -1,4 +1,7 @@
-//! Fills the cache of shard locations from the inventory, so that no node has to be asked for them.
+//! Fills repair's cache of shard locations from the inventory, so that no node has to be asked for them.
+//!
+//! The cache refers to each holder by a number. A `ShardSlot` pairs a shard's index with such a number, or with
+//! `UNKNOWN` (an absent node may have the shard) or `GONE` (it is lost).
 
 use std::time::Duration;
 
@@ -13,6 +16,7 @@ use crate::repair::policy::plan::leader_rank;
 
 /// A stripe's holders according to the inventory, with at most one holder for each shard.
 pub(crate) struct InventoryHolders {
+    /// The shards that have a holder.
     slots: SmallVec<[ShardSlot; 16]>,
     /// How many are up.
     pub(crate) reachable: usize,
@@ -28,10 +32,12 @@ impl InventoryHolders {
 }
 
 impl LocationCache {
-    /// Registers a node that the inventory may name. It counts as absent `since` then, until it reports its lineage.
+    /// Gives a number to a node that the inventory may name. It counts as absent `since` then, until it reports its
+    /// *lineage*, the id of its store.
     pub(crate) fn register(&mut self, node: NodeId, since: impl FnOnce() -> Instant) {
         if !self.numbers.contains_key(&node) {
             let since = since();
+            // An empty lineage marks a node that has not reported yet.
             let holder =
                 Holder { node, lineage: Some(Bytes::new()), up_since: since, status: HolderStatus::Away(since) };
             if let Some(number) = self.add(holder) {
@@ -45,10 +51,11 @@ impl LocationCache {
         self.numbers.get(node).is_some_and(|number| self.holders[usize::from(*number)].status == HolderStatus::Up)
     }
 
-    /// Picks one holder for each of a stripe's `shards`, preferring those that are up. The shards are in preference
-    /// order.
+    /// Picks one holder for each of a stripe's `shards`, preferring those that are up, and each holder at most once.
+    /// The shards are given as node and index, in preference order.
     pub(crate) fn pick_holders(&self, shards: &[(NodeId, usize)]) -> InventoryHolders {
         let mut recalled = InventoryHolders { slots: SmallVec::new(), reachable: 0, away: SmallVec::new() };
+        // Bit i is set once shard i has a holder.
         let mut taken = 0_u128;
         let mut absent = SmallVec::<[(ShardSlot, Instant); 4]>::new();
         let mut take = |places: &mut SmallVec<[ShardSlot; 16]>, place: ShardSlot| {
@@ -78,8 +85,8 @@ impl LocationCache {
         recalled
     }
 
-    /// Caches a stripe with these holders. `possibly_absent` of its missing shards may be on absent nodes that have not
-    /// reported them; the others are lost.
+    /// Caches a stripe with shards of `len` bytes, the holders `recalled` and the preference list `walk`.
+    /// `possibly_absent` of its missing shards may be on absent nodes that have not reported them; the others are lost.
     pub(crate) fn remember(
         &mut self,
         stripe: StripeId,
@@ -100,6 +107,7 @@ impl LocationCache {
         self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole: false, loser: UNKNOWN, slots });
     }
 
+    /// Removes a stripe from the cache.
     pub(crate) fn forget(&mut self, stripe: &StripeId) {
         self.stripes.remove(stripe);
         self.rechecks.remove(stripe);
