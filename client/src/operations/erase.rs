@@ -1,7 +1,8 @@
 //! Erases a path from the existing backups, and excludes it from this computer's nightly backup.
 //!
 //! `potluck forget --erase` and the web UI both use this. The engine rewrites the snapshots; this module adds the local
-//! side effects and the text for the user. A *staging* holds the changes of a mount that are not uploaded yet.
+//! side effects and the text for the user. A *staging* holds the changes of a mount that are not uploaded yet. The
+//! *profile* is the nightly backup's configuration file. A *gift* is a set of files shared with another member.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -133,6 +134,8 @@ impl<'a> EraseOperation<'a> {
     }
 
     /// Erases the path. Returns the engine's result, and messages that explain where the data may still exist.
+    ///
+    /// With `now`, this also ends the grace period of everything that was deleted, which needs the recovery phrase.
     pub(crate) async fn run(
         &self,
         home: &Home,
@@ -181,6 +184,7 @@ impl<'a> EraseOperation<'a> {
         Ok((erased, messages))
     }
 
+    /// Builds the messages of `run`. `is_left_out` is set if the path was excluded from the nightly backup.
     fn describe_outcome(&self, erased: &EraseResult, stagings: StagingsErased, is_left_out: bool) -> Vec<Message> {
         let whose = self.host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
         let name = human::name(&self.path);
@@ -259,12 +263,14 @@ impl<'a> EraseOperation<'a> {
         let local_path = path.strip_prefix(b"/").and_then(names::local).filter(|local| !local.is_symlink());
         let Some(local_path) = local_path.as_deref().and_then(Path::to_str) else { return Ok(None) };
         let had_folders = !profile.paths("paths")?.is_empty();
+        // Remove the backed-up folders at or below the path as it was typed, without resolving it.
         // The profile may name a folder through a symlink whose target is currently missing.
         if let Some(given) = self.path.strip_prefix(b"/").and_then(names::local) {
             let mut folders = profile.paths("paths")?;
             folders.retain(|folder| !folder.starts_with(&given));
             profile.set_paths("paths", &folders)?;
         }
+        // Drop the path itself (the empty suffix), and the journal files if it is a database.
         for ending in [""].iter().chain(self.preview.companions) {
             profile.drop_path(format!("{local_path}{ending}").as_ref())?;
         }

@@ -2,6 +2,9 @@
 //! and choosing the coding scheme.
 //!
 //! The web UI calls this. Each decision is sent to the local node, which validates it, just as for `potluck node`.
+//!
+//! The *cluster key* signs such decisions; users type it as 24 words. To *retire* a node is either to declare it
+//! *lost*, after which it may rejoin, or to *evict* it, which is permanent. To *end* a vault is to have it deleted.
 
 use potluck_engine::message::Message;
 use potluck_node::admin::{ClusterDecision, NodeInfo, ReachabilityReport, Reply, Request, SchemeChoice};
@@ -29,6 +32,7 @@ pub(crate) struct RemovalPlan {
     pub(crate) is_final: bool,
     /// False only in a cluster of two, where the surviving node may declare the other one lost without the cluster key.
     pub(crate) needs_key: bool,
+    /// One `Lost` or `Evict` decision for each of `nodes`.
     retirements: Vec<ClusterDecision>,
 }
 

@@ -1,4 +1,6 @@
 //! Creates, lists and cancels invites, for `potluck invite` and the web UI. One token admits both a node and a vault.
+//!
+//! A *zone* is a failure domain. A member's nodes share one zone, which is named after the member.
 
 use potluck_node::admin;
 use potluck_node::admin::{CreatedInvite, InviteTerms, JoinForecast, NodeInfo, OpenInvite, Reply, Request};
@@ -11,12 +13,14 @@ use crate::system::node::{LocalNode, unexpected_reply};
 /// Issues invites through the local node, which must be running.
 pub(crate) struct Inviter<'a> {
     node: &'a LocalNode<'a>,
+    /// The node's state, with its member table.
     about: NodeInfo,
 }
 
 /// A member node that is currently offline.
 pub(crate) struct OfflineNode {
     pub(crate) node: NodeId,
+    /// The node's name and short id, as users see it.
     pub(crate) label: String,
 }
 

@@ -3,6 +3,9 @@
 //! `LeaveOperation::survey` inspects the computer, `check` verifies that leaving is safe, and `CheckedLeave::run` makes
 //! the changes. A leave can be interrupted at any point and run again. The node's data is deleted only after the other
 //! nodes have confirmed that it is drained, and never while it holds the cluster key.
+//!
+//! To *drain* (or *empty*) a node is to move all its shards to other nodes. *Staged* changes were written through a
+//! mount, and are not uploaded yet. A *nightly device* is a key without a passphrase that scheduled backups use.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -27,6 +30,7 @@ use crate::system::revocation_queue::RevocationQueue;
 pub(crate) struct LeaveOperation<'a> {
     host: HostContext<'a>,
     pub(crate) node: LocalNode<'a>,
+    /// The node's state, or `None` if this user has no node.
     pub(crate) about: Option<NodeInfo>,
     /// The local vaults that belong to the node's cluster. Without a node, this is the selected vault, if any.
     pub(crate) vaults: Vec<VaultFolder>,
@@ -36,6 +40,7 @@ pub(crate) struct LeaveOperation<'a> {
 pub(crate) struct CheckedLeave<'a> {
     leave: &'a LeaveOperation<'a>,
     empties: bool,
+    /// How the cluster would change without the node, if that could be previewed.
     pub(crate) consequences: Option<ChangePreview>,
 }
 
@@ -114,6 +119,7 @@ impl<'a> LeaveOperation<'a> {
 
     /// Returns the reason why the node cannot be drained now, if there is one.
     fn obstacle(&self, about: &NodeInfo) -> Option<LeaveObstacle> {
+        // `members` holds the number of reachable members and of all members, each including this node.
         Some(match about.members {
             _ if about.is_leaving_or_left => return None,
             None => LeaveObstacle::Stopped,
@@ -149,8 +155,9 @@ impl CheckedLeave<'_> {
     /// `ask` is called for each required passphrase before anything changes. The node writes its progress to
     /// `progress`.
     ///
-    /// After a leave nothing uploads staged changes, and the user may delete their folder. `settle_mounts` must
-    /// therefore succeed for each vault before the first change, and again at the end, which may be days later.
+    /// `settle_mounts` stops a vault's mounts, and uploads or discards their staged changes. It must succeed for each
+    /// vault before the first change, and again at the end, which may be days later: after a leave nothing uploads
+    /// staged changes, and the user may delete their folder.
     pub(crate) async fn run<E: From<SystemError>>(
         self,
         ending: Option<Session>,
@@ -173,7 +180,7 @@ impl CheckedLeave<'_> {
             {
                 return Err(SystemError::CannotLeave(obstacle).into());
             }
-            // Deleting a vault revokes all its devices.
+            // A vault that is being deleted needs no passphrase here, because the deletion revokes all its devices.
             let nightly = NightlyBackup::of(vault)?;
             let needs_passphrase = !is_ended
                 && nightly.has_device_to_revoke()
@@ -201,7 +208,8 @@ impl CheckedLeave<'_> {
         if self.empties && about.as_ref().is_some_and(|about| about.members.is_some()) {
             node.drain(progress)?;
         }
-        // Revoking writes to the vault. Before the drain, those stripes might be too wide for the node to leave.
+        // Revoke the nightly devices only after the drain. Revoking writes new stripes, which might otherwise have more
+        // shards than the remaining nodes can hold.
         for (nightly, passphrase) in &nightlies {
             nightly.revocations.revoke(*host, passphrase, RevocationCause::Leave).await;
         }

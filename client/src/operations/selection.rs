@@ -1,6 +1,7 @@
 //! The part of the nightly backup's profile that the web UI may edit: folders, exclusions and bandwidth limits.
 //!
-//! A profile can also name commands to run. No other key is ever written from a request, so a request cannot set one.
+//! A *profile* is a backup's TOML configuration file. It can also name commands to run, but only the keys of
+//! `BackupSelection` are ever written from a request, so a request cannot set a command.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,6 +26,7 @@ pub(crate) struct BackupSelection {
     folders: Vec<String>,
     /// Excluded paths below `folders`.
     skipped: Vec<String>,
+    /// Exclusion patterns.
     patterns: Vec<String>,
     /// The excluded kinds of well-known paths, such as trash and caches. `None` leaves the setting unchanged.
     kinds: Option<Vec<String>>,
@@ -38,12 +40,15 @@ pub(crate) fn to_local_path(path: &Path) -> Option<PathBuf> {
     names::local(names::stored(path).strip_prefix(b"/")?)
 }
 
+/// Converts each path with `to_local_path`, and keeps it unchanged if that fails.
 fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
     paths.iter().map(|path| to_local_path(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
-/// Closes a gap in the nightly backup: adds `path` if it was excluded, and otherwise the targets of the symlinks at or
-/// below it. Returns the added paths.
+/// Makes the nightly backup include files that it lacks at `path`, and returns the added paths.
+///
+/// If `path` is excluded because it was erased, or because of its kind (such as a cache or a mount point), adds
+/// `path` itself. Otherwise adds the targets of the symlinks at or below it that lead out of the backed-up folders.
 pub(crate) fn add_link_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
@@ -111,15 +116,18 @@ impl BackupSelection {
                 Message::plain(format!("there is no folder {}", potluck_engine::human::name(folder.as_bytes())))
             );
         }
+        // Compile the patterns, only to reject invalid ones.
         Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;
 
         let mut profile = Profile::nightly(vault)?;
+        // A profile that selects nothing yet still needs a device key that works without a passphrase.
         if !profile.backup()?.has_files() {
             profile.use_device(&unattended(vault)?)?;
         }
         profile.set_paths("paths", &all_on_disk(&self.folders))?;
         ensure!(profile.backup()?.has_files(), Message::plain("tick at least one folder"));
         profile.set_paths("exclude-path", &all_on_disk(&self.skipped))?;
+        // Exclude Potluck's own caches and keys, if they are inside a newly added folder.
         profile.exclude(&[os::caches(), vec![vault.path().with_file_name("")]].concat(), &all_on_disk(&added))?;
         profile.set_list("exclude", self.patterns)?;
         if let Some(kinds) = self.kinds {
@@ -132,6 +140,7 @@ impl BackupSelection {
             }
             profile.set_option(key, speed)?;
         }
+        // Record the former selection first, so that the agent detects this change.
         SelectionLog::ensure_baseline(vault, now_ms())?;
         Ok(profile.save()?)
     }

@@ -4,6 +4,10 @@
 //! `set_up` defines the order of the questions, their defaults and their validation. A `Prompter` (the terminal or the
 //! web UI) only presents them, and `system::join` makes the changes. No node is created before the last question about
 //! space, and an interrupted run can be repeated.
+//!
+//! The *recovery sheet* is the paper with a vault's recovery phrase and some nodes' addresses. To *lock* a vault is to
+//! remove that phrase from this computer, which keeps only a revocable device key. To *survey* is to inspect the
+//! computer without changing it. Variables named `about` hold the local node's state.
 
 mod existing_vault;
 mod folders;
@@ -105,6 +109,7 @@ pub(crate) struct SetupOptions {
     pub(crate) secret_files: Vec<PathBuf>,
     /// The node's data directory.
     pub(crate) data: Option<PathBuf>,
+    /// Whether to run the node as a background process instead of a system service.
     pub(crate) no_service: bool,
     /// Whether to lock the vault, which removes the recovery phrase from this computer.
     pub(crate) lock: Option<bool>,
@@ -137,6 +142,7 @@ pub(crate) struct RecoveryOptions {
 
 /// The result of a completed setup.
 pub(crate) struct SetupOutcome<'a> {
+    /// The computer's state before the setup, the options that were applied, and the result.
     pub(crate) join: Join<'a>,
     pub(crate) join_options: JoinOptions,
     pub(crate) joined: JoinOutcome,
@@ -181,11 +187,12 @@ struct ClusterPreview {
     table: MemberTable,
     /// The name of the invited member, or an empty string if the invite names nobody.
     zone: String,
+    /// The vault quota that the invite grants, in bytes.
     quota: u64,
 }
 
 impl ClusterPreview {
-    /// Asks the inviter.
+    /// Fetches the preview from the node that has issued `token`, without using the token up.
     async fn preview(host: HostContext<'_>, token: &ShortToken) -> Result<Self, SessionError> {
         let shown = Box::pin(setup::preview(host.environment, token.clone()));
         let shown = waiting(host.observer, "the inviter to answer", shown).await?;
@@ -194,6 +201,7 @@ impl ClusterPreview {
         Ok(Self { table, zone: shown.zone, quota: shown.quota })
     }
 
+    /// Builds the preview from the local node, which has already joined.
     fn of_node(about: &NodeInfo) -> Option<Self> {
         let table = about.member_table()?;
         let zone = table.record(&about.node.parse().ok()?)?.cert.zone().into();
@@ -220,6 +228,7 @@ pub(crate) async fn set_up<'a, P: Prompter>(
     let wizard = &Wizard { prompter, is_interactive: options.is_interactive };
     let began_ms = (host.environment.clock)();
     let survey = |admission| Join::survey(host, admission, options.data.clone(), options.no_service);
+    // `Auto` becomes a question if the computer has neither a node nor a vault.
     let mode = match mode {
         SetupMode::Auto if matches!(survey(Admission::Known), Err(SystemError::NotInvited)) && !host.has_vault() => {
             choose_mode(wizard, options)?
@@ -230,11 +239,12 @@ pub(crate) async fn set_up<'a, P: Prompter>(
 
     let (admission, found) = enter_vault(host, wizard, options, mode).await?;
 
-    // A recovery adds its node only at the end.
+    // The cluster key implies a node, except in a recovery (`found`), which adds its node only at the end.
     let wants_node = options.space.map_or(options.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
     let join = match survey(admission.clone()) {
         Ok(join) if join.may_have_node() || !wants_node => join,
-        // A successor that was interrupted before it joined has left an empty data directory.
+        // A node is wanted, but there is no invite: try to join as the replacement of the member's lost node. The
+        // survey also succeeds if such an attempt was interrupted, and has left an empty data directory.
         surveyed @ (Ok(_) | Err(SystemError::NotInvited)) => {
             match (Succession { host, wizard, options }).survey_recovered().await? {
                 Some(successor) => successor,
@@ -246,6 +256,7 @@ pub(crate) async fn set_up<'a, P: Prompter>(
     prompter.prepare(&join.vault)?;
 
     let mut answers = EarlyAnswers { cluster: None, name: None, found, began_ms };
+    // If an invited member already has a vault, offer to recover it instead of creating a second one.
     let Admission::Invited(token) = &admission else { return finish(host, wizard, options, join, answers).await };
     if !join.vault.is_set_up() && (options.is_interactive || options.space == Some(ByteSize(0))) {
         answers.cluster = match join.about() {
@@ -301,6 +312,7 @@ async fn enter_vault<P: Prompter>(
         SetupMode::RecoverLost => (Admission::Known, Some(recover().await?)),
     })
 }
+/// Asks which kind of setup to run. A recovery phrase in the options implies `AddComputer`.
 fn choose_mode<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<SetupMode, P::Error> {
     if options.has_phrase {
         return Ok(SetupMode::AddComputer(None));
@@ -350,6 +362,8 @@ async fn finish<'a, P: Prompter>(
         Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
     }
 
+    // Shows the recovery sheet and, to a founder, the cluster key. Once the user has saved the cluster key, it is
+    // removed from the node. Returns whether the recovery phrase is now safe outside this computer.
     let hand_over = |secrets: crate::system::join::SetupSecrets| {
         let is_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
         if secrets.governs
@@ -363,7 +377,7 @@ async fn finish<'a, P: Prompter>(
     };
     let is_unfinished =
         Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
-    // Request the run before the agent starts. A later request would cause a second run, and a second backup.
+    // Ask the agent to run the recovery before it starts. A later request would cause a second run and backup.
     if is_unfinished {
         AgentFolder::of(host.home).request_backup(&join.vault).map_err(SystemError::from)?;
     }
@@ -379,6 +393,7 @@ async fn finish<'a, P: Prompter>(
     if answers.found.is_some() {
         joined.former_latest = None;
     }
+    // If the lost computer had a node, replace it, but leave space for the files that are still to be restored.
     if !join.may_have_node() && answers.found.as_ref().is_some_and(|found| found.has_reported_node) {
         let pending_bytes =
             Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
@@ -412,7 +427,7 @@ fn start_node<P: Prompter>(
     let about = reachability::offer_dht_to_joiner(wizard, join, about, options)?;
     let about = reachability::ask_external_address(host, wizard, join, about, options)?;
 
-    // An earlier run may have been interrupted between the node's admission and its delegation.
+    // Let the node invite others, since an earlier run may have been interrupted right after its admission.
     if let Some(words) = &options.cluster_key
         && !about.is_founding_node()
     {

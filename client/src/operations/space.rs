@@ -1,4 +1,7 @@
 //! Validates and changes the amount of disk space that the local node offers to the cluster.
+//!
+//! A `Join` describes this computer's current setup. Its `about` is the existing node's state, in which `members` is
+//! `None` unless the node is running.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,9 @@
 //! Starts and stops the agent process, and saves the settings that tell it which vaults to back up.
 //!
 //! The agent runs under the session's service manager if possible, and otherwise as a background process.
+//!
+//! A *home* is the folder that holds a user's vaults, and has one agent. The setting `thin` says whether the agent
+//! applies retention, which deletes old backups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,6 +26,7 @@ use super::polling::{AGENT_TIMEOUT, poll_until};
 pub(crate) struct LocalAgent {
     home: PathBuf,
     folder: AgentFolder,
+    /// The files that start the agent at login.
     pub(super) login: AgentAutostart,
 }
 
@@ -106,6 +110,8 @@ impl LocalAgent {
     /// Starts the agent unless it is running, and waits for it. Also returns the error, if starting it as a service
     /// failed.
     pub(crate) fn start(&self, program: &Path) -> Result<(RunningAgent, Option<SystemError>), SystemError> {
+        // Yields `Some(Some(_))` if an agent runs, `Some(None)` if none does, and `None` while one is re-executing
+        // itself.
         let settled = || self.folder.running().map(Some).or_else(|| self.folder.is_absent().then_some(None));
         if let Some(running) = poll_until(AGENT_TIMEOUT, settled).flatten() {
             return Ok((running, None));
@@ -115,7 +121,8 @@ impl LocalAgent {
             let log = self.folder.open(LOG)?;
             let mut agent = Command::new(program);
             log.set_len(0)?;
-            // A service would not inherit these variables either. Above all, the agent must not keep a passphrase.
+            // Remove Potluck's variables, which a service would not inherit either. Above all, the agent must not keep
+            // a passphrase.
             for (name, _) in std::env::vars_os() {
                 if name.to_string_lossy().starts_with("POTLUCK_") && name != BOOTSTRAP_VARIABLE {
                     agent.env_remove(name);
@@ -181,8 +188,8 @@ impl LocalAgent {
             return Ok(());
         }
         self.login.remove()?;
-        // The web UI still needs the agent, which exits by itself once the UI is closed. In a container, stopping the
-        // agent would stop the container, and this command with it.
+        // Leave the agent running for the web UI; it exits by itself once the UI is closed. Also leave it in a
+        // container, which would stop with the agent, and take this command with it.
         if std::env::var_os(super::WEB_UI_VARIABLE).is_some() || super::container::is_for_agent() {
             Ok(())
         } else {

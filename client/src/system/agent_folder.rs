@@ -1,7 +1,7 @@
 //! The private files through which commands and the running agent communicate: locks, requests and login codes.
 //!
-//! LOCAL-STATE.md, "The agent", has the layout. A *renewal* is the agent re-executing itself, during which it briefly
-//! does not hold its lock.
+//! LOCAL-STATE.md, "The agent", has the layout. The *home* is the folder that holds a user's vaults. A *renewal* is the
+//! agent re-executing itself, during which it briefly does not hold its lock.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -112,11 +112,13 @@ impl AgentFolder {
         Ok(None)
     }
 
-    /// Returns whether the lock file is gone, as when the home was deleted, or was locked at logout.
+    /// Returns whether the open lock file `claim` is no longer at its path, as when the home was deleted, or an
+    /// encrypted home folder was unmounted at logout.
     pub(crate) fn is_lock_file_gone(&self, claim: &File) -> bool {
         !crate::os::is_same_file(claim, &self.path(LOCK))
     }
 
+    /// Returns the running agent, or `None` if no process holds the lock.
     pub(crate) fn running(&self) -> Option<RunningAgent> {
         let is_held = matches!(File::open(self.path(LOCK)).ok()?.try_lock_shared(), Err(TryLockError::WouldBlock));
         if is_held { self.read(LOCK) } else { None }
@@ -199,8 +201,8 @@ impl AgentFolder {
         self.write(CODE, &(&code, vault.name(), now_ms())).map(|()| code)
     }
 
-    /// Returns whether an unused login code exists. Its URL contains the current port, so the agent must not renew
-    /// itself.
+    /// Returns whether an unused login code exists. The agent must not renew itself then, because the URL that the user
+    /// was given contains the current port.
     pub(crate) fn has_unused_code(&self) -> bool {
         self.read::<(String, String, u64)>(CODE)
             .is_some_and(|(.., made_ms)| now_ms().abs_diff(made_ms) < CODE_LIFETIME_MS)

@@ -1,6 +1,9 @@
 //! The agent's status for one vault: its current activity, its past runs and its next one.
 //!
 //! The report is read from the agent's files, and rendered for `potluck status`, the web UI and the metrics.
+//!
+//! A *run* is one execution of the scheduled backup, and the *journal* records the past runs. A *recovery* restores a
+//! lost computer's files. A *copy* is a replica of the vault in a local folder.
 
 use jiff::tz::TimeZone;
 use potluck_engine::health::NotificationState;
@@ -26,6 +29,7 @@ pub(crate) struct AgentActivity {
     pub(crate) begun_ms: u64,
     /// The last line of progress, as `--json` prints it.
     pub(crate) progress: Option<Value>,
+    /// Why a run that is due has not started.
     pub(crate) waits_for: Option<HoldReason>,
 }
 
@@ -54,10 +58,12 @@ pub(crate) struct AgentReport {
     pub(crate) notifications: NotificationState,
     /// `None` if the agent is not running.
     pub(crate) activity: Option<AgentActivity>,
+    /// When the next run is due, in milliseconds since 1970.
     next_ms: u64,
     paused_until_ms: Option<u64>,
     /// This computer's most recent recovery.
     pub(crate) recovery: Option<Recovery>,
+    /// The status of each copy, as JSON.
     copies: Value,
 }
 

@@ -1,7 +1,8 @@
 //! Controls a node that runs in its own container, beside the agent's container.
 //!
-//! The containers cannot signal each other, so they share two marker files next to the node's data directory.
-//! deploy/docker/keep-node is the other side.
+//! The containers cannot signal each other, so they share two marker files next to the node's data directory. The
+//! node's container creates `DATA.kept` to offer its service, and runs the node while `DATA.run` exists. Its script is
+//! deploy/docker/keep-node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,14 +26,17 @@ pub(crate) fn offered() -> Option<PathBuf> {
 
 /// Returns whether this process is in the agent's container. The node must then run in the other one.
 pub(crate) fn is_for_agent() -> bool {
+    // The agent's container is the one that runs Potluck's image and serves the web UI (`POTLUCK_PAGE`).
     let is_image = std::env::current_exe().is_ok_and(|program| program.with_file_name("keep-node").exists());
     is_image && std::env::var_os("POTLUCK_PAGE").is_some()
 }
 
+/// Asks the node's container to run the node, without waiting for it.
 pub(crate) fn start(data: &Path) -> io::Result<()> {
     durable::replace(&run_marker(data), b"")
 }
 
+/// Asks the node's container to stop the node, without waiting for it.
 pub(crate) fn stop(data: &Path) -> io::Result<()> {
     std::fs::remove_file(run_marker(data))
         .or_else(|error| if run_marker(data).exists() { Err(error) } else { Ok(()) })?;

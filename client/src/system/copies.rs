@@ -1,6 +1,8 @@
 //! The agent's side of *copies*, which are complete replicas of a vault in a local folder, usually on an external disk.
 //!
-//! This module registers a copy, finds the copies that are due for an update, and describes their status.
+//! This module registers a copy, finds the copies that are due for an update, and describes their status. The
+//! *originals* are the backed-up files and this computer's keys. Variables named `kept` hold a registered copy's
+//! status.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -125,7 +127,8 @@ pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     all.into_keys().collect()
 }
 
-/// Describes a copy's status. The cause of a failure is included only if `shows_cause` is set.
+/// Describes a copy's status. `backup_ms` is the time of the last backup. The cause of a failure is included only if
+/// `shows_cause` is set.
 fn text(kept: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, shows_cause: bool) -> String {
     let age = |ms: u64| match now_ms.saturating_sub(ms) {
         ..60_000 => "updated just now".into(),

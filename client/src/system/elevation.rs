@@ -35,6 +35,7 @@ pub(crate) struct ProcessOutput {
     pub(crate) err: String,
 }
 
+/// The running root helper, and the pipe with its replies.
 static HELPER: Mutex<Option<(Child, BufReader<ChildStdout>)>> = Mutex::new(None);
 
 /// Runs `command` to completion with `input` on its standard input. The caller configures its standard error.
@@ -116,7 +117,7 @@ pub(crate) fn run_root_helper(requests: impl Read + Send + 'static, mut replies:
         if !is_allowed(&args, &input, &MountedDisks::now().storage_mounts()) {
             return Err(io::Error::other("only the commands of the node's service run as root"));
         }
-        // The user could replace the program's file, but not the running executable.
+        // Run `/proc/self/exe`, because the user could replace the program's file, but not the running executable.
         let ended = run(Command::new("/proc/self/exe").args(args).stderr(Stdio::piped()), &input)?;
         writeln!(replies, "{}", serde_json::to_string(&ended)?)?;
         replies.flush()?;

@@ -1,4 +1,6 @@
 //! The error type for setting this computer up and taking it out of a cluster. Every failed step can be retried.
+//!
+//! The messages are written for users: "club" means the cluster, and "the words" the recovery phrase.
 
 use std::error::Error;
 use std::io;
@@ -109,7 +111,7 @@ pub(crate) enum SystemError {
     VaultRemains,
     #[error("the node has not left")]
     NotLeft,
-    /// A nightly device is not revoked while that could lose its latest snapshots.
+    /// A device was not revoked, because its last writes cannot be read now and revoking it could lose them.
     #[error("its last backup cannot be read now")]
     UnreadBackup,
 }

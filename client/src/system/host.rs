@@ -1,7 +1,9 @@
 //! The context that a front end passes to a setup or a leave, and the events that it receives in return.
 //!
 //! Code in `system` and `operations` never prints. It reports a `SetupEvent`, which the front end puts into words. A
-//! *label* is a node's name and short id, as users see it.
+//! *label* is a node's name and short id, as users see it. A *front end* is the command line or the web UI. A *profile*
+//! is a backup's configuration file, and a *nightly device* is a key without a passphrase that scheduled backups use.
+//! To *lock* a vault is to remove its recovery phrase from this computer.
 
 use std::path::Path;
 use std::sync::OnceLock;

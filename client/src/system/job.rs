@@ -1,7 +1,7 @@
 //! Renders a daily run of a backup profile as systemd units, a cron line or a launchd job, for `potluck schedule`.
 //!
-//! The agent's and the node's services share the helpers for quoting and for writing unit files. Nothing is started
-//! here.
+//! A *profile* is a backup's TOML configuration file. The agent's and the node's services share the helpers for
+//! quoting and for writing unit files. Nothing is started here.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -110,7 +110,7 @@ pub(super) fn installed_timer(profile: &Path) -> Option<String> {
 /// Returns the command `systemctl --user`.
 pub(super) fn systemctl() -> Command {
     let mut command = Command::new("systemctl");
-    // After `su` or over some SSH setups, nothing points to the user's manager.
+    // After `su` or over some SSH setups, the variable that locates the user's systemd instance is not set.
     if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
         command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", crate::os::user_id()));
     }

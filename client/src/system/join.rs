@@ -3,6 +3,11 @@
 //! `Join::survey` changes nothing, so the wizard can ask all its questions first. `start_node` and then `run` make the
 //! changes. Every step checks what already exists, so a join can be interrupted anywhere and repeated. To *lock* a
 //! computer is to remove the recovery phrase from it, which leaves only its revocable device key.
+//!
+//! The *recovery sheet* is the paper with that phrase. The *cluster key* lets the founder administer the cluster. A
+//! *profile* is a backup's configuration file, and a *nightly device* is a key without a passphrase that scheduled
+//! backups use. `about` is a node's state; its `members` are the numbers of reachable and of all members, or `None` if
+//! the node is not running.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -116,12 +121,14 @@ pub(crate) struct Join<'a> {
     host: HostContext<'a>,
     admission: Admission,
     pub(crate) node: LocalNode<'a>,
+    /// The node's state before the join, or `None` if there was no node.
     about: Option<NodeInfo>,
     /// The bytes that the node stores, if it answers.
     pub(crate) held_bytes: Option<u64>,
     /// The vault's folder, which may not be set up yet.
     pub(crate) vault: VaultFolder,
     nightly: NightlyBackup,
+    /// Whether a nightly backup would need a new nightly device.
     lacks_device: bool,
     no_service: bool,
     /// The new node is an additional one. The vault's original node remains a member, even if it is offline.
@@ -242,8 +249,8 @@ impl<'a> Join<'a> {
 
     /// Sets up the vault, the nightly backup and the agent, but makes no backup. Call `start_node` first.
     ///
-    /// Every run calls `hand_over` with the secrets, until that has succeeded once. It returns whether the recovery
-    /// phrase is now safe outside this computer.
+    /// `about` is the result of `start_node`. `hand_over` shows the secrets to the user, and returns whether the
+    /// recovery phrase is now safe outside this computer. Later joins call it again until it has succeeded once.
     pub(crate) async fn run<E: From<SystemError>>(
         &self,
         about: Option<NodeInfo>,
@@ -265,6 +272,7 @@ impl<'a> Join<'a> {
         {
             self.announce_replacement(session).await;
         }
+        // An invite admits one node and one vault. Invalidate it unless this run has used it for both.
         if !is_new || self.about.is_some() || about.is_none() {
             self.invalidate_token().await;
         }
@@ -301,6 +309,7 @@ impl<'a> Join<'a> {
             host.environment.speed,
         )?;
 
+        // Show the recovery sheet, lock the computer if the phrase is safe, and give the nightly backup a key.
         if let Some(session) = session {
             let shown = self.sheet_shown();
             let mut is_on_paper = options.locking == Locking::Yes && host.words.get().is_some();
@@ -316,6 +325,7 @@ impl<'a> Join<'a> {
                 self.lock(&session, options).await?;
             }
             record_sheet_shown(&self.vault)?;
+            // A scheme without parity shards means that the cluster has only one node.
             if session.scheme().m() == 0 && !options.awaits_friend {
                 host.listener.report(SetupEvent::NoRedundancy { spreads: passphrase.is_none() && backs_up });
             }
@@ -352,7 +362,8 @@ impl<'a> Join<'a> {
             return Ok(());
         }
         match nightly.add_device(*host, session).await {
-            // Reading needs fewer nodes than writing, so a recovery should not wait for the device.
+            // Adding a device is a write, which needs more nodes than reading. A recovery should not wait for them, so
+            // it uses the computer's own key.
             Err(why) if passphrase.is_none() && Recovery::unfinished(vault).is_some() => {
                 host.listener.report(SetupEvent::OwnKeyAtNight(why));
                 nightly.use_own_key(*host)
@@ -383,7 +394,7 @@ impl<'a> Join<'a> {
         }
     }
 
-    /// Enables, installs and starts the agent. Removes the legacy timer once the agent runs as a service.
+    /// Enables, installs and starts the agent. Once it runs as a service, removes the systemd timer of old releases.
     fn start_agent(&self, time: Option<(u8, u8)>) -> Result<AgentSettings, SystemError> {
         let Self { host, node, vault, .. } = self;
         let timer = LegacyTimer::of(vault);
@@ -407,6 +418,7 @@ impl<'a> Join<'a> {
         Ok(settings)
     }
 
+    /// Removes the recovery phrase from this computer, as far as `locking` asks for that.
     async fn lock(
         &self,
         session: &Session,
@@ -439,6 +451,7 @@ impl<'a> Join<'a> {
 
         let changes_only_space = settings.is_empty() && disks.is_empty();
         let settings = [&settings[..], &[(Setting::Capacity, space.to_string())]].concat();
+        // `doors` are the addresses of other nodes that this one should contact.
         let mut doors = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::places).cloned());
         self.node.prepare(disks)?;
         // Check the disks with a dry run first, because the invite works only once.
@@ -565,6 +578,8 @@ impl<'a> Join<'a> {
         const FAILED: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
+            // A computer without the recovery phrase may go on only if the vault was locked (its keys have been
+            // rotated), and this device may delete.
             let is_locked = session.access().lock_status().epoch > 0 && session.may_remove().is_ok();
             return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }
@@ -580,6 +595,7 @@ impl<'a> Join<'a> {
         Ok(made.map_err(step(FAILED))?.0)
     }
 
+    /// Returns the snapshot that the name `latest` refers to now.
     async fn latest(&self, session: &Session) -> Result<Option<ListedSnapshot>, SystemError> {
         let all = readable_snapshots(session, &session.state().await?, self.host.observer).await?;
         Ok(latest(&all, |snapshot| session.snapshot_list().owns(snapshot), session.now_ms()).cloned())
@@ -609,7 +625,8 @@ pub(crate) async fn switch_to_own_key(host: HostContext<'_>, vault: &VaultFolder
     Ok(())
 }
 
-/// Fails unless the node, the vault and the invite belong to the same cluster.
+/// Fails unless the node, the vault and the invite belong to the same cluster. `may_lack_node` allows a computer that
+/// has a vault but no node.
 fn check_cluster(
     admission: &Admission,
     (about, may_lack_node): (Option<&NodeInfo>, bool),

@@ -2,6 +2,8 @@
 //!
 //! Before 0.3 there was no agent: a systemd timer of the user started the nightly backup. `potluck join` carries that
 //! timer's time of day over to the agent, and removes the timer once the agent runs as a service.
+//!
+//! The *nightly profile* is that backup's configuration file.
 
 use std::fs;
 use std::path::PathBuf;

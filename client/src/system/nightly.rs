@@ -1,7 +1,9 @@
 //! Sets up and removes a vault's nightly backup, which consists of a profile for the agent and a *nightly device*.
 //!
-//! Nobody can type a passphrase at night, so the nightly device's key has none. In return, it can add and read but not
-//! delete. A locked computer without a passphrase needs no such device, and uses its own key.
+//! The *profile* is the backup's TOML configuration file. Nobody can type a passphrase at night, so the nightly device
+//! has a key without one, which can add and read but not delete. A *locked* computer, from which the recovery phrase
+//! was removed, uses its own key instead if that has no passphrase. A `ProfileRecord` holds the results of a profile's
+//! runs, in the folder of the device that makes them.
 
 use std::fs;
 use std::path::PathBuf;
@@ -24,12 +26,14 @@ pub(crate) struct NightlyBackup {
     profile: PathBuf,
     /// The folder that holds the nightly device's keys.
     home: PathBuf,
+    /// The nightly device's vault folder, inside `home`.
     device: VaultFolder,
     vault: VaultFolder,
     /// Former nightly devices that are not revoked yet.
     pub(crate) revocations: RevocationQueue,
 }
 
+/// Makes `profile` back up `folders`, and exclude Potluck's caches and the paths in `secrets`.
 fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), ProfileError> {
     profile.set_paths("paths", folders)?;
     // A folder that the member has selected is backed up, even if it is inside a cache.
@@ -76,7 +80,7 @@ impl NightlyBackup {
         Ok(profile.save()?)
     }
 
-    /// Makes the profile use the device in this folder.
+    /// Makes the profile, if there is one, use the key in the folder `device`.
     fn point_at(&self, device: &VaultFolder) -> Result<(), SystemError> {
         let Some(mut profile) = self.read()? else { return Ok(()) };
         profile.use_device(device)?;
@@ -198,6 +202,7 @@ impl NightlyBackup {
         self.remove_device(host)
     }
 
+    /// Queues the nightly device for revocation, and deletes its keys.
     fn remove_device(&self, host: HostContext<'_>) -> Result<(), SystemError> {
         // Delete the keys even if the folder is too damaged to identify its device.
         match self.has_device().then(|| self.device.device()) {

@@ -2,6 +2,9 @@
 //!
 //! The service has its own user, so that the process that faces the network cannot read the vault's keys. Every call is
 //! therefore a typed request to a child process (`potluck service call`), which runs through sudo if necessary.
+//!
+//! The *home* is the folder that holds the user's vaults. Its entry `OWN` is the node's data directory, or a link to
+//! it. A *join* is a run of the setup.
 
 use std::fs;
 use std::fs::File;
@@ -227,7 +230,7 @@ impl<'a> LocalNode<'a> {
         Ok(words)
     }
 
-    /// Deletes the cluster key from the disk, and restarts the node to clear it from memory.
+    /// Deletes the cluster key from the disk, and restarts the node to clear it from memory. `words` must be that key.
     pub(crate) fn lock_key(&self, words: &str) -> Result<(), SystemError> {
         let key = phrase::read(words).map_err(step("the cluster's key cannot be read"))?;
         self.call(&Request::LockKey { key: *key })?;
@@ -292,7 +295,8 @@ impl<'a> LocalNode<'a> {
         }
     }
 
-    /// Starts the node, and waits until it answers. `restart` restarts a running one. It then contacts `addresses`.
+    /// Starts the node, and waits until it answers. The node then contacts the addresses in `doors`. `restart` restarts
+    /// a running node; without it, only a service is started.
     pub(crate) fn start(&self, restart: bool, doors: &[Address]) -> Result<NodeInfo, SystemError> {
         if self.is_service() {
             let user = format!("--user={}", user_id());
@@ -359,6 +363,7 @@ impl<'a> LocalNode<'a> {
         })
     }
 
+    /// Stops a node that runs in a container or as a background process, and waits until it has stopped.
     fn stop_unless_service(&self) -> Result<(), SystemError> {
         let runs = || self.is_folder_locked();
         if self.is_in_container() {
@@ -413,10 +418,11 @@ impl<'a> LocalNode<'a> {
         Ok(())
     }
 
-    /// Runs `command` to completion. For the web UI, the root helper takes the place of sudo.
+    /// Runs `command` to completion. The web UI has no terminal for sudo, so it uses the root helper of `elevation`.
     fn run_command(&self, command: &mut Command, input: &str) -> Result<ProcessOutput, SystemError> {
         let needs_root = command.get_program() == "sudo";
         if needs_root && elevation::uses_desktop_prompt() {
+            // Skip sudo's `--` and the program's path.
             let words = command.get_args().skip(2).map(|word| word.to_string_lossy().into_owned());
             return elevation::run_as_root(&Vec::from_iter(words), input);
         }

@@ -1,7 +1,8 @@
 //! Revokes the nightly devices that this computer no longer uses, because copies of their keys may exist.
 //!
-//! Revoking needs the cluster, and perhaps a passphrase. Ending the nightly backup must work without either, so the
-//! devices are queued in a file until they are revoked.
+//! A *nightly device* is a key without a passphrase that scheduled backups use. Revoking needs the cluster, and perhaps
+//! a passphrase. Ending the nightly backup must work without either, so the devices are queued in a file until they
+//! are revoked.
 
 use std::path::PathBuf;
 
@@ -44,7 +45,7 @@ impl RevocationQueue {
         if self.has_pending() { std::fs::remove_file(&self.list).map_err(at(&self.list)) } else { Ok(()) }
     }
 
-    /// Revokes all queued devices. A failure only causes a warning.
+    /// Revokes all queued devices. A failure only causes a warning, which names the command `after` for a retry.
     pub(crate) async fn revoke(&self, host: HostContext<'_>, passphrase: &Passphrase, after: RevocationCause) {
         if !self.has_pending() {
             return;
@@ -61,6 +62,8 @@ impl RevocationQueue {
         let revoked = async {
             host.unlock(&session)?;
             for id in ids.as_chunks().0 {
+                // `retire` revokes a device but keeps trusting its snapshots. It returns false if its last writes are
+                // unreadable.
                 if !session.devices().retire(DeviceId(*id)).await? {
                     return Err(SystemError::UnreadBackup);
                 }

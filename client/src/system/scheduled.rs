@@ -1,4 +1,7 @@
 //! Collects facts about this computer's scheduled backups and their systemd timers. `potluck status` evaluates them.
+//!
+//! A *job* is a scheduled run of a *profile*, which is a backup's configuration file. A `ProfileRecord` holds the
+//! results of its runs. The *nightly device* is a separate key without a passphrase that the agent's backup may use.
 
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -27,6 +30,7 @@ pub(crate) async fn of(
     warnings: &mut Vec<String>,
 ) -> Vec<ScheduledBackup> {
     let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
+    // Each job is a profile's path, the device that runs it, and its record.
     let mut jobs = Vec::new();
     for folder in [vault].into_iter().chain(&nightly) {
         for record in ProfileRecord::all(folder) {
@@ -36,6 +40,7 @@ pub(crate) async fn of(
             }
         }
     }
+    // A nightly backup that has never run has no record yet.
     if let (Some(nightly), Ok(profile)) = (nightly, std::path::absolute(vault.nightly_profile()))
         && !jobs.iter().any(|(known, ..)| known.canonicalize().ok() == profile.canonicalize().ok())
     {
@@ -43,6 +48,7 @@ pub(crate) async fn of(
     }
 
     let mut found = Vec::new();
+    // Report a nightly backup that is still enabled, but whose profile was deleted.
     if !vault.nightly_profile().exists()
         && had_nightly(vault)
         && AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled)

@@ -1,4 +1,6 @@
 //! The parts of installing the node's service that all platforms share. The platform-specific parts are in `os`.
+//!
+//! The service runs its own *copy* of this executable, which a join installs and updates.
 
 use std::fs;
 use std::io::Write;
@@ -20,7 +22,8 @@ pub(crate) enum ServiceNotice {
     KeepsNewer,
     /// This executable replaces the installed one.
     Replaces,
-    /// The user's services run only while the user is logged in.
+    /// The user's services run only while the user is logged in, because systemd's "lingering" or its equivalent could
+    /// not be enabled.
     #[allow(dead_code, reason = "on Windows that is always so")]
     NoLinger(SystemError),
 }

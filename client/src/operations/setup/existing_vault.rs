@@ -1,7 +1,8 @@
 //! Connects this computer to an existing vault, with its recovery phrase or with a code from another computer.
 //!
 //! The phrase does not say where the cluster is. Its address comes from the user, from the recovery sheet, or from a
-//! search of the DHT if the user agrees to one.
+//! search of BitTorrent's public DHT if the user agrees to one. The *recovery sheet* (`paper`) is the printed page with
+//! the phrase and some nodes' addresses. A *passphrase* is something else: it encrypts the key file on this computer.
 
 use std::time::Duration;
 
@@ -42,16 +43,19 @@ struct EnteredSheet {
     secret: VaultSecret,
     /// The complete sheet, if it lists at least one node.
     sheet: Option<RecoverySheet>,
+    /// The address that the user has typed.
     address: Option<NodeAddress>,
     /// The addresses on a sheet that the web UI has printed. They are used if no other address is known.
     printed: Option<NodeAddress>,
 }
 
+/// Parses a typed address. Returns `None` for empty input.
 fn address(typed: &str) -> Result<Option<NodeAddress>, SystemError> {
     let typed = Some(typed.trim()).filter(|typed| !typed.is_empty());
     typed.map(str::parse).transpose().or_else(reject)
 }
 
+/// Parses the answer as a whole sheet, or else as the 24 words alone.
 fn parse_sheet(answer: RecoveryPhraseAnswer) -> Result<EnteredSheet, SystemError> {
     let (secret, sheet) = match (answer.text.parse::<RecoverySheet>(), VaultSecret::from_words(&answer.text)) {
         (Ok(sheet), _) => (sheet.secret.clone(), Some(sheet).filter(|sheet| !sheet.nodes.is_empty())),
@@ -95,6 +99,7 @@ pub(super) async fn open<P: Prompter>(
     let mut paper = wizard.ask(ask_phrase, parse_sheet)?;
     let mut searches_dht = if host.environment.has_dht() { options.searches_dht } else { Some(false) };
     let may_ask_for_dht = searches_dht.is_none();
+    // Try to open the vault. After a failure, ask for other words or another address, and try again.
     let (session, state) = loop {
         let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
         let environment = Environment { node, ..host.environment.clone() };
@@ -125,6 +130,7 @@ pub(super) async fn open<P: Prompter>(
             Err(why @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster)) => Some(why.into()),
             Err(why) => return Err(SystemError::from(why).into()),
         };
+        // An empty answer means "try again", which is only useful if there is an address or the DHT to try.
         let may_repeat =
             environment.node.is_some() || paper.sheet.is_some() || may_ask_for_dht || searches_dht == Some(true);
         let validate = |typed: Zeroizing<String>| match address(&typed)? {

@@ -1,4 +1,6 @@
 //! The setup step that chooses the folders to back up and the member's name, with the parsing of typed paths.
+//!
+//! The *profile* is the nightly backup's TOML configuration file, which the user may also edit by hand.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -67,7 +69,8 @@ pub(super) fn choose<P: Prompter>(
     wizard.ask(|prompter, rejection| prompter.ask_folders(question, rejection), validate)
 }
 
-/// Fails if the profile takes its files from a list or a command. An empty selection would end that backup unnoticed.
+/// Fails if the profile takes its files from a list file or a command, not from `paths`. Call this if no folder is
+/// chosen, because saving that choice would silently end the backup.
 pub(super) fn refuse_to_end_custom_backup(vault: &VaultFolder) -> Result<(), SystemError> {
     let profile = Profile::nightly(vault)?;
     if profile.paths("paths")?.is_empty() && profile.backup()?.has_files() {
@@ -93,6 +96,7 @@ pub(super) fn is_covered_by_manual_profile(
         profile.exclude(unwanted, folders)?;
         return Ok(true);
     }
+    // `backup` fails if the profile has several backups.
     Ok(profile.backup().map(|_| false)?)
 }
 

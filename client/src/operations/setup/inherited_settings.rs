@@ -1,7 +1,9 @@
 //! Copies a lost or replaced computer's settings to this one, from the record in its last backup.
 //!
-//! A thief can make a stolen computer record anything. Only the *harmless* keys of the profile, which select files and
-//! limit bandwidth, are therefore applied without asking. The other keys can run commands or delete backups.
+//! The *profile* is the nightly backup's TOML configuration file. A thief can make a stolen computer record anything.
+//! Only the profile's *harmless* keys, which select files and limit bandwidth, are therefore applied without asking.
+//! The other keys can run commands or delete backups; the code calls them *commands*. A *copy* is a replica of the
+//! vault in a local folder, usually on an external disk.
 
 use std::path::{Path, PathBuf};
 
@@ -48,8 +50,11 @@ const FORMER_PROFILE: &str = "nightly.former.toml";
 /// A lost computer's settings, with paths translated for this computer.
 #[derive(Default)]
 pub(super) struct InheritedSettings {
+    /// The folders to back up.
     folders: Vec<PathBuf>,
+    /// The schedule, the retention policy and the notification targets.
     settings: Option<AgentSettings>,
+    /// The user's decisions, such as accepted gaps and erased paths.
     choices: Option<UserChoices>,
     /// The copies that continue here, and those that the member has to set up again.
     copies: Vec<RecordedCopy>,
@@ -76,6 +81,7 @@ fn split(profile: Table, places: &RecoveryLocations, awaited: &[PathBuf]) -> (Ta
         others.remove("paths");
         for key in ["exclude", "exclude-path"] {
             let Some(value) = filters.get_mut(key) else { continue };
+            // Translates one exclusion. A pattern (`exclude`) keeps the snapshot form of paths, and its trailing slash.
             let moved = |value: &Value| {
                 let is_in = |text: &str, it: &Path| {
                     Path::new(text).starts_with(it) || Path::new(text).starts_with(as_stored(it))
@@ -120,6 +126,7 @@ fn has_only_defaults(profile: &Table, usual: &Table, own: &[PathBuf]) -> bool {
     profile.iter().all(|(key, value)| key == "backup" && value.as_table().is_some_and(|it| it.iter().all(is_default)))
 }
 
+/// Reverses `split`: adds the keys of `rest` to `plain`, and merges the tables that both have.
 fn merged(mut plain: Table, rest: Table) -> Table {
     for (key, value) in rest {
         match (plain.get_mut(&key), value) {
@@ -141,6 +148,7 @@ fn describe_targets(AgentSettings { notify, .. }: &AgentSettings) -> String {
         all.push("this desktop".to_owned());
     }
     if !notify.mail.is_empty() {
+        // The record in a backup has `***` in place of the SMTP password.
         let lacks =
             if notify.smtp.contains(":***@") { " (once you have typed its password again on your page)" } else { "" };
         all.push(format!("{} by {}{lacks}", notify.mail, host(&notify.smtp)));
@@ -196,8 +204,8 @@ impl InheritedSettings {
             }
         }
 
-        // The agent writes only to an existing copy of this vault, but merely probing a path can contact a thief's
-        // server.
+        // Do not inherit the copies of an untrusted computer: merely probing a path that a thief has chosen can contact
+        // the thief's server.
         let continues = |copy: &RecordedCopy| !places.is_untrusted && Path::new(&copy.path).is_absolute();
         let (copies, ended_copies) = lost.copies().into_iter().partition(continues);
         let profile = profile.map(|(text, _)| text);
@@ -285,6 +293,9 @@ impl InheritedSettings {
     }
 
     /// Saves the settings, unless this computer has already made backups with its own. Returns the folders to back up.
+    ///
+    /// `takes_commands` is the user's consent to the settings that `commands` returns. Without it, they are only saved
+    /// in `FORMER_PROFILE`.
     pub(super) fn apply(
         mut self,
         host: HostContext<'_>,
@@ -323,7 +334,7 @@ impl InheritedSettings {
             host.listener.report(SetupEvent::CommandsLeftOut(&file));
             self.needs_consent.clear();
         }
-        // Potluck's own folder can be excluded only from a folder that exists.
+        // Create the folders that will contain Potluck's caches, because only an existing folder can have an exclusion.
         for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
             durable::make_plain_folder(folder).map_err(write_error(folder))?;
         }

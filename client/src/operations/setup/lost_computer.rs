@@ -1,7 +1,10 @@
 //! The setup modes that open an existing vault with its recovery phrase, above all the recovery of a lost computer.
 //!
 //! A recovery identifies the lost computer, revokes its devices, and saves a plan. The agent then restores the files.
-//! A *twin* is another computer with the same device key, such as one whose disk was cloned.
+//! A *twin* is another computer with the same device key, such as one whose disk was cloned. A *copy* is a replica of
+//! the vault in a local folder. To *lock* this computer is to remove the recovery phrase from it; to *lock out* a thief
+//! is to revoke the stolen devices and rotate the vault's keys. The computer name "none" means that nothing is
+//! recovered.
 
 use std::path::PathBuf;
 
@@ -41,6 +44,7 @@ pub(super) struct FoundVault {
     pub(super) passphrase: Passphrase,
     /// The local paths of the folders that the lost computer backed up.
     pub(super) folders: Option<Vec<PathBuf>>,
+    /// What was done to lock a thief out.
     pub(super) locked_out: Option<LockOutReport>,
     /// Whether the lost computer's node was reported to the cluster.
     pub(super) has_reported_node: bool,
@@ -92,6 +96,7 @@ pub(super) async fn renew_key<P: Prompter>(
             protection(&passphrase),
         )
         .await?;
+        // Delete the separate key that scheduled backups have used, as the twin has it too.
         let nightly = vault.nightly_home();
         if nightly.path().exists() {
             std::fs::remove_dir_all(nightly.path()).map_err(write_error(nightly.path()))?;
@@ -109,7 +114,8 @@ pub(super) async fn renew_key<P: Prompter>(
     })
 }
 
-/// Opens the vault, revokes the lost computer, and saves its settings and the recovery plan for the agent.
+/// Opens the vault, revokes the lost computer, and saves its settings and the recovery plan for the agent. `address` is
+/// a known node to contact if the user names none.
 pub(super) async fn recover<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
@@ -170,6 +176,7 @@ async fn plan_recovery<P: Prompter>(
         }
         None => None,
     };
+    // Stop the agent if it is carrying out a plan that is about to change.
     if !matches!(planned, Some(ApprovedRecovery::Unchanged)) && is_recovery_running(host, vault) {
         // Stopping the agent would stop its container, and this command with it.
         if container::is_for_agent() {
@@ -212,6 +219,7 @@ async fn plan_recovery<P: Prompter>(
             "this computer is not noted as the stolen one's successor: {why}"
         ))));
     }
+    // Without a theft, the lost computer's node is reported and its devices are revoked only now, after the approval.
     if !loss.is_stolen {
         let gone = lost.as_ref().filter(|_| !loss.still_works);
         retire_lost_node(host, session, gone).await;
@@ -220,7 +228,8 @@ async fn plan_recovery<P: Prompter>(
         if Recovery::unfinished(vault).is_some_and(|recovery| recovery.awaits_last_backup()) {
             lost = None;
         }
-        // Do not revoke yet: the nodes would never accept a revoked device's backups from the copy.
+        // If a copy has backups that the cluster lacks, do not revoke yet: nodes would reject them from a revoked
+        // device.
         if lacks_backups && let Some(spared) = lost.take() {
             host.listener.report(SetupEvent::Revoked { name: spared.host(), names: Err(SystemError::UnreadBackup) });
         }
@@ -289,6 +298,7 @@ async fn upload_from_copies(host: HostContext<'_>, session: &Session, state: &mu
     Ok(lacks_backups)
 }
 
+/// Returns whether the agent is working on an unfinished recovery, and so holds the vault's work lock.
 fn is_recovery_running(host: HostContext<'_>, vault: &VaultFolder) -> bool {
     Recovery::unfinished(vault).is_some() && AgentFolder::of(host.home).try_lock_work(vault).is_err()
 }
@@ -302,6 +312,7 @@ async fn list_computers(
     let all = Box::pin(async {
         let kept = readable_snapshots(session, state, host.observer).await?;
         let device = |kept: &ListedSnapshot| kept.by.or(kept.snapshot.device);
+        // Add the deleted snapshots of those devices that have no snapshot left.
         // An unreadable history must not block the recovery of the snapshots that still exist.
         let mut all = session.history().past().await.forgotten(state).await.unwrap_or_default();
         all.retain(|gone| kept.iter().all(|kept| device(kept) != device(gone)));
@@ -415,7 +426,8 @@ fn identify_lost_computer<P: Prompter>(
     {
         (Some(index), given.clone())
     } else {
-        // Once this computer has backups of its own, the other computers may still be in use.
+        // Assume that the only other computer is the lost one, unless this computer already has backups of its own: the
+        // other one may then still be in use.
         let is_new = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
         match computers {
             [only] if is_new && (only.is_owners || only.is_revoked) => (Some(0), given.clone()),

@@ -1,5 +1,6 @@
 //! The contents of the two documents that the web UI has the user print: the recovery sheet and the cluster key.
 //!
+//! The recovery sheet has the vault's recovery phrase, and the cluster key administers the cluster; each is 24 words.
 //! The browser and `cli/setup/pdf.rs` both render these blocks, so that the screen and the PDF agree.
 
 use potluck_engine::archive::SecretFinder;

@@ -2,6 +2,9 @@
 //!
 //! Answers are unvalidated user input. `Wizard` repeats a question until a validator accepts the answer, and passes the
 //! *rejection* of the previous answer to the prompter. The serde names are an interface to the web UI's scripts.
+//!
+//! The *recovery sheet* is the paper with a vault's 24-word recovery phrase. The *cluster key*, also 24 words, lets the
+//! founder administer the cluster. To *lock* a vault is to remove its phrase from this computer.
 
 use std::path::PathBuf;
 
@@ -73,7 +76,8 @@ pub(crate) trait Prompter {
     /// Obtains the vault's passphrase. The user is asked to choose a new one only if `may_ask` is set.
     fn passphrase(&self, need: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> Result<Passphrase, Self::Error>;
 
-    /// Delivers the recovery sheet to the user. Returns whether the phrase is now safe outside this computer.
+    /// Delivers the recovery sheet to the user. Returns whether the phrase is now safe outside this computer. `is_new`
+    /// is false if an earlier run created the vault, so that the user may already have the sheet.
     fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> Result<bool, Self::Error>;
 
     /// Delivers the cluster key to the user. Returns its words if they are now safe outside this computer.
@@ -90,7 +94,8 @@ pub(crate) enum YesNoQuestion<'a> {
     /// May the public DHT be searched for the cluster?
     #[serde(rename = "search-dht")]
     SearchDht { terms: &'a str },
-    /// Has the separate disk that holds `folder` survived the loss of the computer?
+    /// Has the separate disk that holds `folder` survived the loss of the computer? `is_likely` is set for an external
+    /// disk.
     #[serde(rename = "disk")]
     DiskSurvived { folder: &'a str, bytes: u64, is_likely: bool },
     /// Should the target of this symlink be backed up too?
@@ -133,10 +138,15 @@ pub(crate) enum TextQuestion<'a> {
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ModeChoice {
+    /// Join a cluster with an invite.
     Invited,
+    /// Add another computer to an existing vault.
     Another,
+    /// Recover the files of a lost computer.
     Lost,
+    /// Replace a computer that still works.
     Replaces,
+    /// Found a new cluster.
     Found,
 }
 
@@ -198,8 +208,10 @@ pub(crate) struct FoldersAnswer {
     pub(crate) excluded: Vec<PathBuf>,
 }
 
+/// What a founder does if the only node would share a disk with the backed-up files.
 pub(crate) enum SharedDiskAnswer {
     BackUpNow,
+    /// Start the backups only when a second node has joined.
     WaitForFriend,
     /// Store the node's shards in this folder on another disk.
     UseDisk(String),
@@ -224,7 +236,8 @@ pub(crate) struct BackupSummary {
     pub(crate) id: String,
     pub(crate) time_ms: u64,
     pub(crate) bytes: u64,
-    /// The number of files that were lost in a mass deletion after this backup, if the plan lacks them.
+    /// The number of files that a mass deletion removed after this backup, if the planned recovery would not restore
+    /// them.
     pub(crate) lost_after: Option<u64>,
 }
 

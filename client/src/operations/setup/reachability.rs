@@ -1,7 +1,8 @@
 //! The setup steps that make a cluster reachable from outside the founder's LAN.
 //!
 //! A node behind a home router needs an *external address* before remote friends can join. The wizard offers port
-//! mapping, publishing on the DHT, and an address that the user types.
+//! mapping (the node asks the router to forward a port), publishing on BitTorrent's public DHT, and an address that the
+//! user types. `doors` are the bootstrap addresses that an invite would contain.
 
 use std::net::SocketAddr;
 
@@ -62,6 +63,7 @@ pub(crate) const DHT_TERMS: &str = "Many homes get a new address now and then. T
     files. Anybody who has once found the club, or was invited, can follow the address. Machines with a Potluck before \
     0.6 are not asked: they publish their addresses if the founder does.";
 
+/// Returns whether the DHT is usable: it is allowed, there is an IPv4 address, and the node is not on loopback only.
 fn could_publish(options: &SetupOptions) -> bool {
     let is_local = |(flag, at): &(Setting, String)| {
         *flag == Setting::Listen && at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback())
@@ -69,6 +71,7 @@ fn could_publish(options: &SetupOptions) -> bool {
     Dht::is_allowed() && own_address(IpFamily::V4).is_some() && !options.settings.iter().any(is_local)
 }
 
+/// Asks whether to publish on the DHT. Returns false without asking if that is impossible or set by an option.
 fn agrees_to_dht<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<bool, P::Error> {
     let is_open = wizard.is_interactive && could_publish(options) && !has_setting(options, &[Setting::Dht]);
     Ok(is_open && wizard.confirm(YesNoQuestion::PublishOnDht { terms: DHT_TERMS })?)

@@ -1,6 +1,10 @@
 //! The setup step that plans a recovery and shows the plan to the user.
 //!
 //! The user can pick another backup or another target folder, and then sees a new plan. Nothing is saved here.
+//!
+//! A *recovery* restores a lost computer's files on this one; its *plan* says which backup goes to which folders.
+//! Files that cannot go to their own paths are put *aside*, into a separate folder. *Commands* are the lost computer's
+//! settings that could run programs or delete backups. A *twin* is another computer with the same device key.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,14 +44,16 @@ const LATER_CHANGES_FOLLOW: &str = "What has changed there follows by itself, if
 pub(super) enum ApprovedRecovery {
     /// An unfinished recovery continues as planned, with this computer's current settings.
     Unchanged,
+    /// A plan to save, with the lost computer's settings.
     Plan {
         recovery: Box<Recovery>,
         inherited: Box<InheritedSettings>,
+        /// Whether the user consents to the lost computer's commands.
         takes_commands: bool,
     },
 }
 
-/// The user's validated answer to a plan.
+/// The user's validated answer to a plan. `OtherHome` names another target folder.
 enum PlanDecision {
     OtherHome(PathBuf),
     OtherBackup(String),
@@ -70,7 +76,8 @@ pub(crate) async fn as_of(
     Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
 }
 
-/// Asks whether the disk of each absent folder has survived. `answers` caches the replies across plans.
+/// For each backed-up folder whose separate disk is absent, asks whether that disk has survived. `answers` caches the
+/// replies across plans.
 fn ask_for_disks<P: Prompter>(
     wizard: &Wizard<'_, P>,
     plan: &mut recovery::RecoveryPlan,
@@ -92,6 +99,7 @@ pub(super) struct RecoveryPlanner<'a> {
     pub(super) session: &'a Session,
     pub(super) state: &'a State,
     pub(super) lost: &'a LostComputer,
+    /// What the user has said about the loss, such as whether and when the computer was stolen.
     pub(super) loss: &'a RecoveryOptions,
     /// Whether a thief may have made the computer's last backups.
     pub(super) is_untrusted: bool,
@@ -103,7 +111,8 @@ impl RecoveryPlanner<'_> {
         let Self { session, state, lost, loss, .. } = *self;
         let vault = session.folder();
         let unfinished = Recovery::unfinished(vault);
-        // An explicitly chosen backup also replaces the files that a finished recovery has restored.
+        // Build on this computer's last recovery if it is unfinished, or if the user has chosen a backup. That backup
+        // then replaces the files that the last recovery has restored.
         let last = Recovery::read(vault).ok().flatten().filter(|it| it.plan.is_for(lost));
         let to_continue = |backup: &Option<String>| last.clone().filter(|_| unfinished.is_some() || backup.is_some());
         let mut backup = loss.backup.clone();
@@ -123,7 +132,7 @@ impl RecoveryPlanner<'_> {
 
             // The earlier plan is reused unless the user has chosen a backup or reported a theft since.
             let covers_theft = |it: &Recovery| !loss.is_stolen || (it.plan.is_stolen && loss.since_ms.is_none());
-            // The answers about disks are saved only together with the settings.
+            // Surviving disks are saved with the nightly profile. If that was never written, plan and ask again.
             let has_disks = |it: &Recovery| vault.nightly_profile().exists() || !it.plan.has_surviving_disks();
             let reuses_earlier =
                 backup.is_none() && earlier.as_ref().is_some_and(|it| covers_theft(it) && has_disks(it));
@@ -159,6 +168,7 @@ impl RecoveryPlanner<'_> {
         }
     }
 
+    /// Plans the recovery of `computer` into the folder `home`. `earlier` is a previous recovery into that folder.
     async fn new_plan(
         &self,
         earlier: Option<&Recovery>,

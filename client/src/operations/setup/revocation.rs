@@ -1,6 +1,8 @@
 //! Revokes the devices of a lost or stolen computer during a recovery, and locks the vault on the new computer.
 //!
-//! *Locking* removes the recovery phrase from a computer, which then has only its own revocable device key.
+//! To *lock* a computer is to remove the recovery phrase from it, which leaves only its own revocable device key. To
+//! *lock out* a thief is to revoke the stolen devices and rotate the vault's keys. A `PendingRevocation` is a file that
+//! records an unfinished revocation, so that the agent can complete it.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::{LostComputer, PendingRevocation};
@@ -47,6 +49,7 @@ pub(super) async fn revoke_lost_computer(
     let names = waiting(host.observer, "the machines to shut the lost computer out", Box::pin(task.revoke(session)));
     let names = names.await.map_err(SystemError::from).and_then(|names| names.ok_or(SystemError::UnreadBackup));
     let is_revoked = names.is_ok();
+    // The agent can retry only while the recovery phrase is on this computer, and no passphrase protects it.
     let agent_has_words = || passphrase.is_none() && session.access().lock_status().has_secret;
     match names {
         Err(why) if agent_has_words() => {
@@ -84,7 +87,8 @@ pub(super) async fn lock(
     let locked = Box::pin(session.access().lock(protection(passphrase)));
     match waiting(host.observer, "the machines to list this computer", locked).await {
         Ok(()) => {}
-        // Even without a quorum, the nodes that are online can accept the revocations.
+        // Only warn if there was no theft, or if just the quorum is missing and the vault was locked before: the nodes
+        // that are online can still accept the revocations.
         Err(why)
             if !is_stolen
                 || (matches!(why, SessionError::NoQuorum(_)) && session.access().lock_status().was_locked) =>
@@ -96,7 +100,8 @@ pub(super) async fn lock(
     Ok(())
 }
 
-/// Revokes the stolen computer's devices. If it has no backup, revokes the owner's devices that have none.
+/// Revokes the `stolen` computer's devices. If it is `None` because it has no backup, revokes each of the owner's
+/// devices that belongs to none of `computers`. `since_ms` is when the stolen computer was last safe.
 pub(super) async fn lock_out(
     host: HostContext<'_>,
     session: &Session,

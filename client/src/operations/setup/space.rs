@@ -1,7 +1,7 @@
 //! The setup step that chooses how much disk space the member offers.
 //!
-//! It suggests several offers. For each one, a `OfferEstimate` estimates how much the member could store, and how many
-//! node failures the cluster would tolerate.
+//! It suggests several offers. For each one, an `OfferEstimate` holds the offered bytes (`given`), the bytes that the
+//! member could then store (`files`), and the number of node failures that the cluster would tolerate (`losses`).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The throughput of a backup on uplinks of 10 and 40 Mbit/s, in bytes per second. A tenth is protocol overhead.
 const TYPICAL_UPLINKS: [u64; 2] = [1_125_000, 4_500_000];
 
-/// Returns `count` quarters of `free_space`, rounded down to gigabytes, or to megabytes on a small disk.
+/// Returns `count` quarters of `free` bytes, rounded down to gigabytes, or to megabytes on a small disk.
 fn quarters(count: u64, free: u64) -> u64 {
     let unit = if free >= 4 * GB { GB } else { GB / 1000 };
     (free / 4 * count / unit).max(1) * unit
@@ -56,15 +56,15 @@ fn round_sizes(max_offer: u64) -> impl Iterator<Item = u64> {
 }
 
 /// Returns the smallest offer, from `usual` upwards, with which the cluster tolerates two failures. Returns `usual` if
-/// no offer within three quarters of `free_space` achieves that.
+/// no offer within three quarters of `free` achieves that. `of` estimates the result of an offer.
 fn default_offer(of: impl Fn(u64) -> OfferEstimate, usual: u64, free: u64) -> u64 {
     let max_offer = quarters(3, free);
     let larger = round_sizes(max_offer).chain([max_offer]).filter(|given| *given > usual);
     [usual].into_iter().chain(larger).find(|given| of(*given).losses >= 2).unwrap_or(usual)
 }
 
-/// Returns the offers to suggest, up to `max_offer` bytes. They include the default, and the smallest that fits
-/// `measure_folders`.
+/// Returns the offers to suggest, up to `max_offer` bytes. They include the default, and the smallest that lets the
+/// member store `need` bytes. `of` estimates the result of an offer.
 fn suggested_offers(
     of: impl Fn(u64) -> OfferEstimate,
     (default, max_offer): (u64, u64),
@@ -110,6 +110,7 @@ pub(super) fn choose<P: Prompter>(
             default = default_offer(of, default, free);
             suggested_offers(of, (default, max_offer), need)
         }
+        // A founder must offer space, so the first suggestion, which is zero, is dropped.
         None if join.founds() => suggested_offers(OfferEstimate::of_founder, (default, max_offer), need).split_off(1),
         None => Vec::new(),
     };
@@ -153,14 +154,14 @@ pub(super) fn accept_given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) 
     Ok(space)
 }
 
-/// Returns a successor's offer: the `former` node's capacity, so that the cluster's scheme and shares stay the same,
-/// but at most three quarters of `free_space`. Returns `None` if that is less than a tenth of `former`.
+/// Returns the offer of a node that replaces a lost one: the `former` capacity, so that the cluster's scheme and shares
+/// stay the same, but at most three quarters of `free`. Returns `None` if that is less than a tenth of `former`.
 pub(super) fn successor_offer(former: u64, free: u64) -> Option<ByteSize> {
     Some(former.min(quarters(3, free))).filter(|bytes| *bytes >= former / 10).map(ByteSize)
 }
 
-/// Asks a founder what to do if the only node would share a disk with the `kept` folders. May add a disk to `disks`.
-/// Returns whether backups should wait until a second node has joined.
+/// Asks a founder what to do if the only node would share a disk with the backed-up folders (`kept`). May add a disk to
+/// `disks`. Returns whether backups should wait until a second node has joined.
 pub(super) fn resolve_shared_disk<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,

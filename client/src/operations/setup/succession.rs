@@ -1,6 +1,8 @@
 //! Replaces a lost computer's node: reports the old node to the cluster, and creates a successor on this computer.
 //!
-//! The successor is admitted by an invite that another node issues automatically, or else by the cluster key.
+//! The successor is admitted by an invite that another node issues automatically, or else by the *cluster key*, the
+//! founder's 24 words that administer the cluster. The `survey` methods obtain such an admission and return a `Join`,
+//! which has not changed the computer yet.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::LostComputer;
@@ -92,6 +94,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         Ok(Some(join))
     }
 
+    /// Prepares a join that is admitted by the cluster key's `words`. Fails unless the member has had a node.
     fn survey_by_key(&self, session: &Session, words: &str) -> Result<Join<'a>, SystemError> {
         let key = parse_cluster_key(words, session.cluster_id())?;
         let table = session.cluster().members().view().table;
@@ -134,6 +137,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         })
     }
 
+    /// Opens the vault, and calls `survey_in`.
     async fn survey(&self, passphrase: &Passphrase) -> Result<Result<Join<'a>, SystemError>, P::Error> {
         let session = match self.host.open(&self.host.chosen_vault()?, passphrase).await {
             Ok(session) => session,

@@ -1,4 +1,6 @@
 //! Starts the agent in a Linux session, through a systemd user service and desktop entries.
+//!
+//! A *home* is the folder that holds a user's vaults. Each home has its own agent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,6 +52,7 @@ pub(crate) struct AgentAutostart {
 }
 
 impl AgentAutostart {
+    /// Names the files `potluck-agent`, with a hash of `home` appended if another home has taken that name.
     pub(crate) fn of(home: &Path) -> Self {
         let other = format!("potluck-agent-{}", &blake3::hash(marker(home).as_bytes()).to_hex()[..6]);
         let entry = |name| fs::read_to_string(menu_entry(name).ok()?).ok();

@@ -55,6 +55,7 @@ pub(crate) enum Inhibitor {
 }
 
 impl Inhibitor {
+    /// Asks the desktop to stay awake. If none answers, `renew` tries the fallback.
     pub(crate) fn take() -> Self {
         DesktopRequest::make().map_or(Self::Pending, Self::Desktop)
     }
@@ -130,6 +131,7 @@ impl DesktopRequest {
         Some(Self { bus, service, owner })
     }
 
+    /// Returns whether the request is still in force: the process that has accepted it still owns the service.
     fn holds(&mut self) -> bool {
         self.bus.owner_of(self.service).is_ok_and(|owner| owner == self.owner)
     }

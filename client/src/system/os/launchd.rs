@@ -1,4 +1,5 @@
-//! Starts the agent in a macOS session, as a launchd job. `freedesktop.rs` documents the shared functions.
+//! Starts the agent in a macOS session, as a launchd job. `AgentAutostart` and the `service_` functions mirror those in
+//! `freedesktop.rs`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -80,6 +81,7 @@ impl LoginJob {
     }
 }
 
+/// The job that starts the agent at login. `home` is the folder that holds the agent's vaults.
 pub(crate) struct AgentAutostart {
     home: PathBuf,
     job: LoginJob,

@@ -1,4 +1,4 @@
-//! Runs the node on macOS, as a launchd daemon under the user's account. `systemd.rs` documents the shared functions.
+//! Runs the node on macOS, as a launchd daemon under the user's account. The public functions mirror `systemd.rs`.
 //!
 //! A login job would be blocked from the LAN by macOS's local network privacy. Only installing and removing the daemon
 //! need an administrator, and launchd restarts it whenever it exits.
@@ -43,6 +43,7 @@ pub(crate) fn is_available() -> bool {
     true
 }
 
+/// Returns the daemon's copy of this program, if it is installed.
 pub(crate) fn copy() -> Option<PathBuf> {
     Some(program()).filter(|program| program.exists())
 }
@@ -51,7 +52,7 @@ pub(crate) fn pause_file() -> PathBuf {
     service_data().join(potluck_node::throttle::PAUSE)
 }
 
-/// Each user of a Mac may have a node.
+/// Returns the daemon's launchd label. It includes the user's id, because each user of a Mac may have a node.
 fn label() -> String {
     format!("potluck-node-{}", crate::os::user_id())
 }
@@ -82,12 +83,14 @@ pub(crate) fn is_active() -> bool {
     pid().is_some() || at_login().is_active()
 }
 
+/// Ends the daemon's process and waits for that. launchd then starts a new one, so this is a restart.
 fn stop() -> Result<(), SystemError> {
     let Some(old) = pid() else { return Ok(()) };
     Termination::ask(old).map_err(step("cannot stop the node"))?;
     poll_until(NODE_TIMEOUT, || (pid() != Some(old)).then_some(())).ok_or(SystemError::DoesNotStop(old))
 }
 
+/// Runs `script` as root, with the plist's `text`. The web UI asks for the password in a dialog, a terminal by sudo.
 fn as_administrator(script: &str, text: &str) -> Result<(), SystemError> {
     let (program, first) = if std::env::var_os(WEB_UI_VARIABLE).is_some() {
         ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR])
@@ -104,6 +107,7 @@ fn output(command: &mut Command) -> Result<String, SystemError> {
     if done.status.success() { Ok(out) } else { Err(SystemError::Process(err)) }
 }
 
+/// Returns the daemon's command line.
 fn words() -> [PathBuf; 5] {
     [program(), "node".into(), "run".into(), "--data".into(), service_data()]
 }
@@ -115,10 +119,12 @@ fn daemon_plist() -> Result<String, SystemError> {
     Ok(launchd_job(&label(), words.into_iter(), &keys, &user_home().to_string_lossy()))
 }
 
+/// Runs `potluck service system`, which only Windows uses.
 pub(crate) fn for_system(_: &[String]) -> Result<(), SystemError> {
     Err(SystemError::Process("launchd runs 'potluck node run' itself".into()))
 }
 
+/// Creates the data directory, and installs or updates the copy of this program. An update restarts the node.
 pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let data = service_data();
     let copy = program();
@@ -130,6 +136,7 @@ pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(
     Ok(())
 }
 
+/// Installs the daemon if necessary and waits until it runs. Falls back to a login job if it cannot be installed.
 pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let text = daemon_plist()?;
     if state().is_none() || !fs::read_to_string(file()).is_ok_and(|installed| installed == text) {
@@ -150,6 +157,7 @@ pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Re
     poll_until(START_TIMEOUT, pid).map(drop).ok_or(SystemError::ServiceDoesNotStart)
 }
 
+/// Stops and uninstalls the node. With `erase`, also deletes its data.
 pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
     at_login().remove()?;
     if Path::new(&file()).exists() {

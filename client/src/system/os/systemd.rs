@@ -76,7 +76,7 @@ fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), SystemError> {
     made.and_then(|()| replace_with_mode(path, contents, mode)).map_err(write_error(path))
 }
 
-/// Removes the files that [`prepare`] has written, but not the program.
+/// Removes the unit and the sysctl file, if `prepare` has written them. The program stays.
 fn remove_ours() -> Result<(), SystemError> {
     let mut ours = [OUR_UNIT, OUR_SYSCTL].into_iter().filter(|path| is_ours(path));
     ours.try_for_each(|path| fs::remove_file(path).map_err(step(format!("cannot remove {path}"))))
@@ -191,6 +191,7 @@ pub(crate) fn pause_file() -> PathBuf {
     PAUSE_FILE.into()
 }
 
+/// Creates `PAUSE_FILE`, gives it to `user`, and links to it from the node's data directory.
 fn share_pause_file(user: u32) -> std::io::Result<()> {
     use std::os::unix::fs::{MetadataExt, chown, lchown, symlink};
     if !Path::new(PAUSE_FILE).exists() {
@@ -215,6 +216,7 @@ pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
         fs::remove_file(PAUSE_FILE)?;
     }
     if let Ok(users) = fs::read_to_string(OUR_LINGERERS) {
+        // The first line is `MARKER`.
         for user in users.lines().skip(1) {
             // If this fails, lingering could not be enabled either, or the user no longer exists.
             let _ = call("loginctl", &["disable-linger", user]);

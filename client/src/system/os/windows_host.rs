@@ -29,6 +29,7 @@ const LOG_LIMIT: u64 = 8 << 20;
 static DATA: OnceLock<PathBuf> = OnceLock::new();
 static STOP: Notify = Notify::const_new();
 
+/// Hands this process to the service manager, which calls `enter`. Returns when the service has stopped.
 pub(super) fn run(data: PathBuf) -> windows_service::Result<()> {
     DATA.get_or_init(|| data);
     windows_service::service_dispatcher::start(SERVICE, enter)
@@ -52,6 +53,7 @@ fn handle_control(control: ServiceControl) -> ServiceControlHandlerResult {
     ServiceControlHandlerResult::NoError
 }
 
+/// Runs the node until it exits or Windows stops the service, and reports each state to the service manager.
 async fn serve() -> io::Result<()> {
     let manager = register(SERVICE, handle_control).map_err(io::Error::other)?;
     let report = |current_state, controls_accepted| {
@@ -79,6 +81,7 @@ async fn serve() -> io::Result<()> {
     });
     report(ServiceState::Running, ServiceControlAccept::STOP | ServiceControlAccept::SHUTDOWN)?;
     tokio::select! {
+        // The log task ends when the node closes its standard error, that is, when it exits.
         _ = &mut logged => match node.leader.wait().await? {
             status if status.success() || status.code() == Some(RUNS_ELSEWHERE.into()) => {}
             status => return Err(io::Error::other(format!("the node has ended with {status}"))),

@@ -24,6 +24,7 @@ pub(crate) fn service_log() -> String {
     service_data().join(LOGS[0]).display().to_string()
 }
 
+/// The registry value that starts the agent at logon. `home` is the folder that holds the agent's vaults.
 pub(crate) struct AgentAutostart {
     home: PathBuf,
     name: String,
@@ -35,6 +36,7 @@ impl AgentAutostart {
         Self { home: home.into(), name: format!("potluck-agent-{}", &hash[..6]) }
     }
 
+    /// Returns `None`, because the agent is never a service on Windows.
     pub(crate) fn start(&self) -> Option<Result<(), SystemError>> {
         None
     }

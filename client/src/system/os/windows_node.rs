@@ -36,6 +36,7 @@ pub(crate) fn is_available() -> bool {
     true
 }
 
+/// Returns the service's copy of this program, if it is installed.
 pub(crate) fn copy() -> Option<PathBuf> {
     Some(program()).filter(|program| program.exists())
 }
@@ -58,10 +59,12 @@ pub(crate) fn is_active() -> bool {
         .is_ok_and(|it| it.current_state != ServiceState::Stopped)
 }
 
+/// Runs `netsh` with `verb` on the service's firewall rules. `rest` is appended to the command line.
 fn firewall(verb: &str, rest: &str) -> Result<(), SystemError> {
     run(system_program("netsh.exe").raw_arg(format!("advfirewall firewall {verb} rule name={SERVICE}{rest}")), "")
 }
 
+/// Installs or updates the service as an administrator, unless everything is already in place.
 pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let config = open(ServiceAccess::QUERY_CONFIG | ServiceAccess::START).and_then(|it| it.query_config());
     if update_for(&program(), &report)?.is_none()
@@ -76,6 +79,7 @@ pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Resu
         .map_err(step("the node's service is not installed ('--no-service' does without)"))
 }
 
+/// Starts the service. `restart` stops a running one first.
 pub(crate) fn start(_: u32, restart: bool, _: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     if restart {
         stop()?;
@@ -95,6 +99,7 @@ fn stop() -> Result<(), SystemError> {
     }
 }
 
+/// Uninstalls the service. With `erase`, also deletes the node's data.
 pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
     if open(ServiceAccess::QUERY_STATUS).is_ok() {
         elevated("uninstall", &[]).map_err(step("the node's service is not removed"))?;
@@ -125,6 +130,7 @@ fn elevated(verb: &str, args: &[PathBuf]) -> Result<(), SystemError> {
     }
 }
 
+/// Runs `potluck service system`: the service's own process (`run`), or a step that `elevated` has started.
 pub(crate) fn for_system(args: &[String]) -> Result<(), SystemError> {
     let (report, done) = match &Vec::from_iter(args.iter().map(String::as_str))[..] {
         ["run", data] => return windows_host::run(data.into()).map_err(step("only Windows itself starts the service")),
@@ -139,6 +145,7 @@ pub(crate) fn for_system(args: &[String]) -> Result<(), SystemError> {
     done
 }
 
+/// Creates the node's folders, copies the program, registers the service and opens the firewall. Runs elevated.
 fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
     for folder in disks.iter().map(|disk| Path::new(disk).join(DATA_DIR_NAME)).chain([service_data()]) {
         access::reserve_folder(&folder, &[access::ACCOUNT, user]).map_err(write_error(&folder))?;
