@@ -71,6 +71,7 @@ fn first_plain(error: &(dyn Error + 'static)) -> Option<String> {
     })
 }
 
+/// Uses the error's own text as its plain sentence.
 fn own_text(error: &dyn Error) -> Option<String> {
     Some(sentence(&error.to_string()))
 }
@@ -80,6 +81,7 @@ fn because(what: &str, cause: &(dyn Error + 'static)) -> Option<String> {
     Some(format!("{what} {}", first_plain(cause).unwrap_or_default()).trim().into())
 }
 
+/// Returns a generic plain sentence for a class of errors. Each `of_` function below does that for one error type.
 fn of_exit(code: ExitCode) -> Option<String> {
     let plain = match code {
         ExitCode::Unavailable => "The machines that answer now are not enough. Try again when more are switched on.",

@@ -111,6 +111,7 @@ impl WebUiServer {
         Ok(page)
     }
 
+    /// Serves all routes on `listener`. `enter` handles logins, and `reach` says who may connect.
     fn route(self: &Arc<Self>, listener: BoundedListener, enter: MethodRouter<Arc<Self>>, reach: guard::ListenerScope) {
         let mut routes =
             Router::new().route("/enter", enter).route("/call", post(call)).route("/file/{ticket}", get(file));
@@ -170,8 +171,8 @@ impl WebUiServer {
         self.was_used.load(Ordering::Relaxed)
     }
 
-    /// Returns the first result of `find` among the sessions. A match resets the idle timer, and keeps the connection
-    /// open.
+    /// Returns the first result of `find` among the sessions. A match resets the idle timer, and extends the
+    /// connection's deadline.
     fn find_session<T>(&self, connection: &ConnectionInfo, find: impl Fn(&Arc<UiSession>) -> Option<T>) -> Option<T> {
         let found = self.sessions.lock().iter().find_map(find)?;
         *self.last_used.lock() = Instant::now();

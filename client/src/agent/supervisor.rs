@@ -1,7 +1,9 @@
 //! The agent's main loop, and the supervision of each vault's workers.
 //!
-//! A vault has four workers: the backup, the health check (which sends notifications), the update of copies, and the
-//! gateway. Settings are read again at every tick, so no change needs a restart. To *renew* is to re-execute the agent.
+//! A *worker* runs one kind of work in a child process. A vault has four: the backup, the health check (which sends
+//! notifications), the update of *copies* (replicas of the vault on local disks), and the gateway. A *tick* is one pass
+//! of the loop. It reads the settings again, so no change needs a restart. To *renew* is to re-execute the agent. A
+//! *hold* is a reason not to back up now, such as a pause or a metered connection. The *journal* records past runs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -40,7 +42,7 @@ const CIRCUMSTANCES_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a worker gets to exit before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for a backup, which stops within seconds and then runs the profile's `after` command. The short limit
+/// How long a backup gets to exit. It stops within seconds, but then runs the user's `after` command. The short limit
 /// applies when somebody is waiting for it, or the connection is metered.
 const SHORT_BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,6 +90,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
             supervisor.tick(&folder, program, is_ending).await;
         }
 
+        // When nothing is running, renew after an upgrade, or to free the memory that the web UI (`page`) has used.
         let has_workers = supervisors.values().any(|it| it.backup.runs() || it.health_check.runs() || it.copy.runs());
         let is_busy = page.is_open() || has_workers;
         let may_renew = !is_busy && version().is_some() && !folder.has_unused_code();
@@ -140,8 +143,8 @@ struct VaultSupervisor {
     copy: Worker,
     gateway: Worker,
     hung_shares: HungShareDetector,
-    /// Set while a backup runs on the user's request. Holds the end of the pause at that time; only a new pause stops
-    /// it.
+    /// Set while a backup runs on the user's request, which overrides any hold. The value is when the pause that was in
+    /// force then ends. Only a different, newer pause stops that backup.
     requested_during_pause: Option<u64>,
     /// The search for the copies' disks. It runs on another thread, one at a time, because a share may hang.
     disk_search: Option<JoinHandle<bool>>,
@@ -224,6 +227,8 @@ impl VaultSupervisor {
             self.requested_during_pause = folder.take_request(&self.vault).then_some(circumstances.paused_until_ms);
             self.backup.is_backing_off &= self.requested_during_pause.is_none();
         }
+        // A new pause stops any backup, and other holds stop only a scheduled one. Otherwise start one that is due or
+        // requested.
         match (hold, self.requested_during_pause) {
             (Some(HoldReason::Paused), asked) if asked != Some(circumstances.paused_until_ms) => {
                 self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT)
@@ -237,8 +242,8 @@ impl VaultSupervisor {
             _ => {}
         }
 
-        // A backup gets the whole bandwidth, and writes its new data to the copies anyway. A stopped copy resumes
-        // later.
+        // Stop updating copies during a hold, a recovery or a backup. A backup needs the whole bandwidth, and writes
+        // its new data to the copies anyway. The update resumes later.
         if hold.is_some() || self.backup.runs() || is_recovering {
             self.copy.stop(Duration::ZERO);
         } else if is_copy_due {
@@ -251,6 +256,7 @@ impl VaultSupervisor {
             AgentActivity { working, begun_ms: self.backup.begun_ms, progress, waits_for: hold.filter(|_| is_due) };
         self.publish(folder, &settings, activity);
 
+        // Run the health check when it is due, and regularly while some data has no parity, to detect new nodes.
         let mut is_look_due = told.is_check_due(&journal, now_ms);
         if now_ms.abs_diff(self.member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
             self.member_check_ms = now_ms;
@@ -261,6 +267,7 @@ impl VaultSupervisor {
         }
     }
 
+    /// Keeps the gateway running, and restarts it when its settings change. With `must_end`, only stops it.
     async fn tick_gateway(&mut self, program: &Path, must_end: bool) {
         let wanted =
             potluck_gateway::GatewaySettings::read(&self.vault).unwrap_or_else(|_| self.gateway_settings.clone());
@@ -302,9 +309,11 @@ impl VaultSupervisor {
         self.cached_circumstances.insert((Instant::now(), circumstances)).1
     }
 
-    /// Completes the journal entry of a backup that has exited. Returns whether the journal can schedule the next run.
+    /// Completes the journal entry of a backup that has exited. Returns whether the journal can schedule the next run;
+    /// if not, the worker must back off, or it would restart at once.
     fn record_exit(&self, WorkerExit { status, was_stopped }: WorkerExit) -> bool {
         let mut journal = AgentJournal::read(&self.vault);
+        // The process has exited before it began a journal entry.
         if journal.runs.last().is_none_or(|run| run.begun_ms < self.backup.begun_ms) {
             return was_stopped;
         }

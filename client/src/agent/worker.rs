@@ -34,6 +34,7 @@ struct ChildOutput {
     messages: Vec<String>,
 }
 
+/// A running child, with its process group and the task that reads its standard error.
 struct Process {
     group: Group,
     listener: JoinHandle<()>,
@@ -51,6 +52,7 @@ pub(super) struct Worker {
     /// The minimum time between two starts while `is_backing_off` is set.
     backoff: Duration,
     pub(super) is_backing_off: bool,
+    /// When the last process was started, in milliseconds since 1970.
     pub(super) begun_ms: u64,
     process: Option<Process>,
     output: Arc<Mutex<ChildOutput>>,
@@ -60,6 +62,7 @@ pub(super) struct Worker {
 
 pub(super) struct WorkerExit {
     pub(super) status: ExitStatus,
+    /// Whether the agent had asked the process to stop.
     pub(super) was_stopped: bool,
 }
 
@@ -82,6 +85,7 @@ impl Worker {
             return;
         }
         self.begun_ms = now_ms();
+        // Assume a failure until `reap` sees otherwise, so that a process that cannot start is not retried at once.
         self.is_backing_off = true;
         self.output =
             Arc::new(Mutex::new(ChildOutput { last_progress_at: Some(running_time()), ..ChildOutput::default() }));
@@ -129,6 +133,7 @@ impl Worker {
         // One of the user's commands may have left a process behind that keeps the pipe open.
         let _ = tokio::time::timeout(Duration::from_secs(1), &mut process.listener).await;
         process.listener.abort();
+        // After a success, let the processes that the user's commands have started live on.
         if status.success() {
             process.group.release();
         } else {

@@ -1,7 +1,8 @@
 //! The commands `potluck agent`, `pause` and `resume`.
 //!
 //! The hidden subcommands are the child processes that the agent starts. A running agent of the previous release may
-//! start them, so their names and their JSON must not change.
+//! start them, so their names and their JSON must not change. `look` is the health check, `guide` the web UI's setup
+//! wizard, and `errand` any other dialogue of the web UI.
 
 mod devices;
 mod health_check;
@@ -125,6 +126,7 @@ impl Agent {
         }
     }
 
+    /// Returns whether this is a backup or an update of copies, which may run for hours.
     pub(super) fn is_long_job(&self) -> bool {
         matches!(self.command, Some(AgentCommand::Work | AgentCommand::Copy))
     }
@@ -146,6 +148,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: Agent) -> anyhow::Re
         }
         Some(AgentCommand::Start(_)) => {
             if context.home.vaults()?.is_empty() {
+                // Fail with the usual error for a missing vault.
                 context.folder()?;
             }
             screen.remark(format!("The agent runs, as process {}.", start_with_node(context)?.pid))?;
@@ -182,6 +185,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: Agent) -> anyhow::Re
     Ok(ExitCode::Success)
 }
 
+/// Returns the selected vault with the agent's status for it. Fails if the agent is not enabled for that vault.
 fn report(context: &CommandContext<'_>) -> anyhow::Result<(VaultFolder, AgentReport)> {
     let vault = context.folder()?;
     let report = AgentReport::of(&vault, (context.environment.clock)())?;

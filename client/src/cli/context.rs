@@ -177,7 +177,8 @@ impl<'a> CommandContext<'a> {
         waiting(self.screen, "the vault's newest state from enough nodes", session.writer()).await
     }
 
-    /// Reads the newest state and warns if it may be stale. With `certain`, that is an error.
+    /// Reads the vault's newest state (its merged heads), and warns if that may be stale. With `certain`, possible
+    /// staleness is an error.
     pub(super) async fn state(&self, session: &Session, certain: bool) -> anyhow::Result<State> {
         let state = waiting(self.screen, "the vault's newest state", session.state()).await?;
         let doubts = staleness_warnings(&state);
@@ -200,7 +201,7 @@ impl<'a> CommandContext<'a> {
         Ok(state)
     }
 
-    /// Reads the state as of `via_node`, in Unix milliseconds, or else the newest state.
+    /// Reads the state as of `at`, in Unix milliseconds, or else the newest state.
     pub(super) async fn state_at(&self, session: &Session, at: Option<u64>, certain: bool) -> anyhow::Result<State> {
         let Some(at) = at else { return self.state(session, certain).await };
         let state =

@@ -1,4 +1,6 @@
 //! Connects the commands to `system`: builds the `HostContext`, prints setup events, and checks on the local node.
+//!
+//! `system` never prints. A `HostContext` gives it this computer's vaults and the callbacks to which it reports events.
 
 mod events;
 

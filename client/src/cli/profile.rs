@@ -148,7 +148,8 @@ pub(super) async fn run_profile(args: RunArgs, options: &CommonOptions, screen: 
     run_outside_agent(&profile_path(args.file, options)?, args.retry.0, &args.disk_gone, options, screen).await
 }
 
-/// Runs a profile outside the agent. For a nightly profile, the result is also entered in the agent's journal.
+/// Runs a profile outside the agent. For a nightly profile, the result is also entered in the agent's journal. `retry`
+/// and `disk_gone` are the flags of `RunArgs`.
 pub(super) async fn run_outside_agent(
     path: &Path,
     retry: Duration,
@@ -159,7 +160,8 @@ pub(super) async fn run_outside_agent(
     let context = &CommandContext::new(options.clone(), screen)?;
     let mut report = ProfileRun { context, path, is_agent_run: false, retry, disk_gone }.run().await;
     if let Some((_, vault)) = nightly_vault(path) {
-        // Only the agent runs the maintenance step. A good run with a usable key shows that it would succeed.
+        // Only the agent runs the maintenance step. After a good run with a usable key, clear any earlier failure of
+        // it.
         if report.outcome().is_good() && !lacks_key(&vault) {
             report.record_step_health(StepKind::Housekeeping, ExitCode::Success);
         }
@@ -243,7 +245,7 @@ pub(super) fn schedule(args: ScheduleArgs, options: &CommonOptions, screen: &Scr
     Ok(ExitCode::Success)
 }
 
-/// Returns a job name that is unique for each profile and vault.
+/// Returns a job name that is unique for each profile and vault. `lasting` has the options that the job will pass.
 fn job_name(profile: &Path, lasting: &[(&str, String)]) -> String {
     let vault: Vec<_> = lasting.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
     if profile.file_name() == Some(DEFAULT_PROFILE.as_ref()) && vault.is_empty() {

@@ -1,7 +1,8 @@
 //! The commands `potluck join` and `potluck found`: their flags, the first backup and the final summary.
 //!
-//! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal` and `prompter`),
-//! the related commands `invite`, `leave` and `recover`, and the web UI's actions.
+//! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal_prompter` and
+//! `web_prompter`), the related commands `invite`, `leave` and `recover`, and the web UI's actions. The *sheet* is the
+//! paper with the vault's recovery phrase ("the words"). To *lock* a vault is to remove that phrase from this computer.
 
 mod actions;
 mod invite;
@@ -201,6 +202,8 @@ pub(super) async fn found(context: &CommandContext<'_>, setup: SetupArgs) -> any
     Box::pin(set_up(context, &setup, SetupMode::FoundCluster, &setup.setup_options(&context.options))).await
 }
 
+/// Runs the wizard at the terminal in the mode `way`, then the first backup, and opens the web UI unless `--yes` is
+/// set.
 async fn set_up(
     context: &CommandContext<'_>,
     args: &SetupArgs,

@@ -2,7 +2,7 @@
 //!
 //! The engine's `HealthStatus` is filled in two steps: first from this computer's own files, mounts and timers, then
 //! from the cluster. If the second step fails, what is known is still printed, followed by the error. The agent's
-//! health check uses the same steps.
+//! health check uses the same steps. A member's *share* is the space that they may use, in return for what they offer.
 
 mod backups;
 mod brief;
@@ -115,6 +115,7 @@ async fn query_cluster(
 }
 
 /// Collects the status for the agent, without prompting. If a part cannot be determined, the verdict says so.
+/// `patience` limits the search for signs of a theft.
 pub(super) async fn unattended(
     context: &CommandContext<'_>,
     patience: Option<Duration>,
@@ -131,6 +132,7 @@ pub(super) async fn unattended(
     Ok(status)
 }
 
+/// Adds a problem to `status` if this computer's own node is not running.
 fn check_local_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
     if status.may_miss_a_node() {
         super::local_system::note_absent_node(context, status);
@@ -239,6 +241,8 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
     {
         table.labelled_row("new machines", text);
     }
+    // The overall answer includes local problems. Also show the nodes' verdict on this vault's stored data, and their
+    // verdict on the whole cluster, where these differ.
     let stored = status.answer_on_stored();
     let cluster_verdict = status.verdict_on_stored();
     if answer != stored {
@@ -277,6 +281,7 @@ fn add_cluster(status: &HealthStatus, table: &mut Table, reports: &NodeReports) 
     add_dht(status, table);
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
     let borrows = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
+    // The free space is limited by the member's share or quota, or else by the nodes' disks.
     let (room, limit) = match status.free_quota().filter(|room| *room <= reports.room()) {
         Some(room) if borrows => (room, ", by your share and what you can borrow now".into()),
         Some(room) => (room, if has_share { ", by your share" } else { ", by this vault's quota" }.into()),

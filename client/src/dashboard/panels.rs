@@ -54,6 +54,7 @@ impl PanelSource {
         let mut grafana: Value = serde_json::from_str(GRAFANA)?;
         let absences = ask(&grafana["annotations"]["list"][0]["expr"], Some(period))?;
         let all = grafana["panels"].as_array_mut().context("the dashboard has no panels")?;
+        // The first element is the first row's heading, and that row's panels run up to the next heading.
         let mut panels = Vec::from_iter(all.drain(1..).take_while(|panel| panel["type"] != "row"));
         for target in panels.iter_mut().filter_map(|panel| panel["targets"].as_array_mut()).flatten() {
             target["result"] = ask(&target["expr"].take(), (target["instant"] != true).then_some(period))?;
@@ -62,6 +63,7 @@ impl PanelSource {
         Ok(DashboardData { panels, absences, start, end, step, is_demo: self.is_demo })
     }
 
+    /// Runs `query` for this cluster, over `period` or else as an instant query.
     fn ask(&self, query: &str, period: Option<Period>) -> anyhow::Result<Value> {
         self.prometheus.query(&query.replace(r#"cluster="$cluster""#, &self.cluster.to_string()), period)
     }

@@ -33,7 +33,7 @@ const CALL: u8 = 1;
 const RETURN: u8 = 2;
 const ERROR: u8 = 3;
 
-// The fields of a header, each with its code and its type.
+// The fields of a header. Each begins with its code and its type signature (length 1, the type's letter, and a zero).
 const PATH: [u8; 4] = *b"\x01\x01o\0";
 const INTERFACE: [u8; 4] = *b"\x02\x01s\0";
 const MEMBER: [u8; 4] = *b"\x03\x01s\0";
@@ -73,6 +73,7 @@ impl BusConnection {
     fn log_in(mut socket: UnixStream) -> io::Result<Self> {
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         socket.set_write_timeout(Some(REPLY_TIMEOUT))?;
+        // The EXTERNAL mechanism takes the decimal user id, with each digit in hexadecimal.
         let user = String::from_iter(user_id().to_string().bytes().map(|digit| format!("{digit:02x}")));
         socket.write_all(format!("\0AUTH EXTERNAL {user}\r\nBEGIN\r\n").as_bytes())?;
         let mut auth_reply = [0; AUTH_REPLY_LEN];
@@ -108,6 +109,7 @@ impl BusConnection {
     fn answer(&mut self) -> io::Result<Option<Vec<u8>>> {
         let asked = Instant::now();
         while asked.elapsed() < REPLY_TIMEOUT {
+            // The fixed header: byte order, kind, flags and version; the body's length; the serial; the fields' length.
             let mut start = [[0; 4]; 4];
             self.socket.read_exact(start.as_flattened_mut())?;
             let [[order, kind, ..], body_len, _, fields_len] = start;

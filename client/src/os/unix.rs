@@ -74,6 +74,7 @@ pub(crate) fn leave_terminal() {
 pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default()).concat();
     let SocketAddr::V4(caller) = caller else { return false };
+    // Those tables print an endpoint as hexadecimal `ADDRESS:PORT`, and the state ESTABLISHED as `01`.
     let end = |ip: [u8; 4], port: u16| format!("{:08X}:{port:04X}", u32::from_ne_bytes(ip));
     let from = end(caller.ip().octets(), caller.port());
     let to = end([127, 0, 0, 1], port);
@@ -149,6 +150,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
+    /// Starts `program` in a new process group, which the watchdog leads. `configure` adds arguments and pipes.
     pub(crate) fn start(program: &Path, configure: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
         let mut watchdog =
             tokio::process::Command::from(shell("trap '' TERM HUP; read x; kill 0; sleep 10; kill -9 0"));

@@ -18,7 +18,8 @@ pub(crate) use self::calls::{columns, shows_colour, try_lock_readable};
 pub(crate) const HAS_TIMERS: bool = false;
 pub(crate) const HOME_VARIABLE: &str = "USERPROFILE";
 
-/// The last three are the user's registry, which is always locked.
+/// What a backup of the home folder leaves out by default. The last three are the user's registry, which is always
+/// locked.
 pub(crate) const CACHES: [&str; 6] =
     [".cache", r"AppData\Local", r"AppData\LocalLow", "NTUSER.DAT", "ntuser.dat.LOG1", "ntuser.dat.LOG2"];
 
@@ -45,7 +46,7 @@ fn has_swallowed_its_quote(argument: &str) -> bool {
     argument.split_once('"').is_some_and(|(path, rest)| path.contains('\\') && !rest.contains('"'))
 }
 
-/// A background process has a console too, but nobody could answer there.
+/// Returns whether standard error is a terminal. Having a console is not enough, as a background process has one too.
 pub(crate) fn has_terminal() -> bool {
     io::stderr().is_terminal()
 }
@@ -54,7 +55,8 @@ pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {
     Ok(stream.as_handle().try_clone_to_owned()?.into())
 }
 
-/// Only administrators can see the arguments of another user's browser.
+/// Always true: no check of the caller is needed, because only administrators can see the login code in the arguments
+/// of another user's browser.
 pub(crate) fn is_own_user(_: SocketAddr, _: u16) -> bool {
     true
 }
@@ -98,6 +100,7 @@ pub(crate) fn shell(line: &str) -> Command {
 
 /// Quotes `words` as a command line. They must contain no quotes, which no path does.
 pub(crate) fn quoted(words: &[&Path]) -> String {
+    // Double any trailing backslashes, which would otherwise escape the closing quote.
     let one = |word: String| format!("\"{word}{}\"", &word[word.trim_end_matches('\\').len()..]);
     Vec::from_iter(words.iter().map(|word| one(word.display().to_string()))).join(" ")
 }
@@ -110,15 +113,17 @@ pub(crate) fn detach(command: &mut Command) -> &mut Command {
     command.current_dir(folder("SystemRoot", "Windows")).creation_flags(CREATE_NO_WINDOW)
 }
 
+/// Windows has no `exec`, so this starts `command` and exits. Returns only on failure.
 pub(crate) fn exec_replacing(command: &mut Command) -> io::Error {
     command.spawn().map_or_else(|error| error, |_| std::process::exit(0))
 }
 
-/// No check is needed, because other programs ignore Potluck's stop request.
+/// Always true: it does not matter if the process id was reused, because other programs ignore Potluck's stop request.
 pub(crate) fn has_command_line(_: u32, _: &str) -> bool {
     true
 }
 
+/// A low-priority process with all its descendants. They are killed when this is dropped.
 pub(crate) struct Group {
     pub(crate) leader: tokio::process::Child,
     /// Closing this job object kills all the processes.
@@ -138,7 +143,7 @@ impl Group {
         let _ = self.leader.id().map(Termination::ask);
     }
 
-    /// No process can leave a job.
+    /// Does nothing. On Unix this lets background processes live on, but no process can leave a job object.
     pub(crate) fn release(&mut self) {}
 
     pub(crate) fn kill(&mut self) {

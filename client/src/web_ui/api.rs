@@ -1,4 +1,7 @@
 //! The web UI's API: every call that its scripts can make, and the handlers. `web/types.d.ts` has the response types.
+//!
+//! A *source* is a snapshot or the vault's live files, and a *key* (as `HexPath`) is a path within one. A *copy* is a
+//! replica of the vault in a local folder. An *action* is a sequence of forms that a child process runs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,7 +40,8 @@ use crate::system::{copies, now_ms};
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum ApiCall {
-    /// Polls the setup wizard or a running action, and optionally answers its current question.
+    /// Polls the setup wizard or a running action. `answer` has a question's number and its answer; `anew` restarts the
+    /// dialogue.
     #[serde(rename = "guide")]
     PollDialogue {
         answer: Option<(u64, Value)>,
@@ -46,7 +50,8 @@ pub(super) enum ApiCall {
     /// Lists the nodes with their public addresses.
     #[serde(rename = "doors")]
     NodeAddresses,
-    /// Tests whether the local node is reachable, optionally after letting the node `deputy` invite.
+    /// Tests whether the local node is reachable. If `deputy` names a node, first gives it the right to invite, which
+    /// may need the words of the cluster `key`.
     Reach {
         deputy: Option<String>,
         key: String,
@@ -60,13 +65,16 @@ pub(super) enum ApiCall {
     Dismiss {
         token: String,
     },
+    /// Lists the disks that can hold a copy.
     Disks,
+    /// Lists the largest entries of `folder`, or else the size of each computer's backup.
     Storage {
         folder: Option<SnapshotItem>,
     },
     /// Reports how much of the quota goes to live files, old versions and deleted data.
     #[serde(rename = "room-use")]
     QuotaUsage,
+    /// Returns the agent's current activity and its past runs.
     Activity,
     /// Returns the output of `potluck status`.
     #[serde(rename = "verdict")]
@@ -75,6 +83,7 @@ pub(super) enum ApiCall {
     Pause {
         minutes: u16,
     },
+    /// Stops reporting the gaps of this kind at or below `path`.
     AcceptGap {
         kind: GapKind,
         path: String,
@@ -83,21 +92,24 @@ pub(super) enum ApiCall {
     KeepTargets {
         path: PathBuf,
     },
+    /// Saves whether this computer needs no backups, and whether other members are notified if its backups stop.
     Choose {
         restores_only: Option<bool>,
         tells_club: Option<bool>,
     },
-    /// Registers a copy in `folder`, or forgets it.
+    /// Registers a copy in `folder` if `keep` is set, and otherwise forgets it.
     Copy {
         folder: PathBuf,
         keep: bool,
     },
     Sources,
+    /// Lists one page of the folder `key`, starting after the entry `after`.
     List {
         source: String,
         key: Option<HexPath>,
         after: Option<HexPath>,
     },
+    /// Searches the folder `below` for file names that contain `part`. With `deleted`, finds only deleted files.
     Search {
         part: String,
         below: HexPath,
@@ -111,6 +123,7 @@ pub(super) enum ApiCall {
     },
     /// Returns the URL from which the browser can fetch some files.
     Ticket(FileTicket),
+    /// Returns whether restoring `items` would meet different local files.
     HasConflict {
         items: Vec<SnapshotItem>,
     },
@@ -126,9 +139,11 @@ pub(super) enum ApiCall {
     RestoreProgress {
         cancel: bool,
     },
+    /// Lists the subfolders of a local folder.
     Folders {
         path: Option<PathBuf>,
     },
+    /// Measures a local folder.
     Size {
         path: PathBuf,
     },
@@ -139,6 +154,7 @@ pub(super) enum ApiCall {
     },
     TestNotices,
     Devices,
+    /// Adds a device. Here and in `Revoke`, `words` is the recovery phrase.
     AddDevice {
         name: String,
         words: String,
@@ -261,6 +277,7 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
     Ok(Json(value).into_response())
 }
 
+/// Registers or forgets the copy in `folder`, and returns the status of all copies.
 fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Result<Value> {
     ensure!(expanded(folder.into()).is_absolute(), Message::plain("type the whole path of the folder"));
     let folder = copies::real_path(folder)?;
@@ -331,6 +348,7 @@ async fn check_desktop_notifications(vault: &VaultFolder, new: &AgentSettings) -
     }
 }
 
+/// Validates and saves the agent's settings and the backup selection.
 fn save(
     UiSession { vault, .. }: &UiSession,
     mut new: AgentSettings,
@@ -340,6 +358,7 @@ fn save(
     // A request must not be able to name a file that the agent writes to.
     new.metrics = old.metrics;
     new.enabled = old.enabled;
+    // The browser only has the masked password. If it comes back unchanged, keep the real one.
     if new.notify.smtp == mask_password(&old.notify.smtp) {
         new.notify.smtp = old.notify.smtp;
     }
@@ -355,6 +374,7 @@ fn save(
     Ok(save_settings(vault, &new, now_ms())?)
 }
 
+/// Lists the vault's devices, and says whether this computer may change them.
 async fn devices(session: &Session) -> anyhow::Result<Value> {
     let all = session.devices().list(&Box::pin(session.state()).await?).await?;
     let nightly = session.folder().nightly_home().vault(potluck_engine::local::home::DEFAULT_VAULT)?.device().ok();
@@ -371,7 +391,8 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
     )
 }
 
-/// Passes the recovery phrase to a child process, so that the agent never derives a key from it.
+/// Adds or revokes the device `name` in a child process, so that the agent never derives a key from the recovery phrase
+/// (`words`).
 async fn change_device(
     ui_session: &UiSession,
     command: &str,

@@ -1,6 +1,7 @@
 //! The web UI's read-only views of a vault: its snapshots, a folder's entries, a search, and a file's versions.
 //!
-//! A *source* is a snapshot or the vault's live files. A *key* is a path within a source.
+//! A *source* is a snapshot or the vault's live files. A *key* is a path within a source. A *history* is the series of
+//! one computer's backups. A *forgotten* snapshot is deleted, but still readable during the grace period.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -60,7 +61,8 @@ pub(super) fn sources(opened: &OpenVault) -> Value {
     opened.sources().iter().map(|source| source_json(&opened.session, source)).collect()
 }
 
-/// Lists one page of the folder `wanted`, starting behind `after`. If the source lacks it, lists its top folder.
+/// Lists one page of the folder `wanted`, starting after the entry `after`. If the source lacks that folder, lists its
+/// top folder. The result's `trail` has the folders from the top down to the listed one.
 pub(super) async fn list(
     source: &BrowseSource,
     wanted: Option<HexPath>,
@@ -93,7 +95,8 @@ pub(super) async fn list(
     Ok(json!({ "trail": trail, "entries": entries, "more": more }))
 }
 
-/// Searches the snapshots, and then the forgotten ones. Returns the error if some of the former are unreadable.
+/// Searches the current snapshots, and then the forgotten ones. Returns `Ok(Some(error))` if a part of the current ones
+/// is unreadable.
 async fn search_all(
     opened: &OpenVault,
     query: &SearchQuery,
@@ -109,7 +112,8 @@ async fn search_all(
     Ok(why)
 }
 
-/// Streams one line of JSON for each hit. A final line says whether the results are incomplete, and why.
+/// Searches the folder `below` for file names that contain `part`; with `deleted`, only for deleted files. Streams one
+/// line of JSON for each hit. A final line says whether the results are incomplete, and why.
 pub(super) fn search(
     opened: Arc<OpenVault>,
     vault: VaultFolder,
@@ -127,6 +131,7 @@ pub(super) fn search(
             if opened.sources().iter().all(|listed| listed.id != hit.source.id) {
                 value["forgotten"] = source_json(&opened.session, hit.source);
             }
+            // Send each file of a history only once.
             let is_new = sent.insert((hit.source.history(), hit.source.current_key(&hit.key)));
             if (is_new && sender.try_send(value).is_err()) || sent.len() >= MAX_HITS {
                 ControlFlow::Break(())
@@ -141,6 +146,8 @@ pub(super) fn search(
             }
             // The nightly backup reports an invalid profile.
             let nightly = Profile::nightly(&vault).and_then(|profile| profile.folders()).unwrap_or_default();
+            // First find the files deleted since the last backup, then those that only older backups have, unless they
+            // are on the disk again.
             has_more = deleted::since_last_backup(&opened, &nightly, &query, &mut found).await?;
             let is_back = deleted::is_back(&opened, &nightly);
             let mut unless_back =

@@ -1,5 +1,5 @@
 //! Finds files that are in this computer's last backup but no longer on its disks, for the web UI's search. Calls
-//! block.
+//! block. A *source* is a snapshot, and `nightly` is the list of folders that the scheduled backup covers.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -54,7 +54,8 @@ pub(super) async fn since_last_backup(
 pub(super) fn is_back<'a>(opened: &'a OpenVault, nightly: &'a [PathBuf]) -> impl Fn(&SearchHit<'_>) -> bool + 'a {
     let out_of_reach = disks::unavailable_paths(opened.session.folder(), nightly);
     move |hit| {
-        // An erased file may still be on the disk. It stays in the list, so that the erase can be undone.
+        // Never hide a hit from a forgotten (unlisted) snapshot: an erased file may still be on the disk, and the user
+        // needs the hit to undo the erase.
         let is_listed = opened.sources().iter().any(|listed| listed.id == hit.source.id);
         let is_backed_up = |local: &PathBuf| {
             nightly.iter().any(|folder| local.starts_with(folder))
@@ -76,8 +77,8 @@ fn folders_of(source: &BrowseSource) -> Vec<PathBuf> {
     paths.filter_map(|stored| names::local(&source.current_key(&path::file(stored).unwrap_or_default()))).collect()
 }
 
-/// Returns this computer's last backup, and the last backup of each other set of `nightly` folders. Folders that are no
-/// longer backed up may have been deleted on purpose.
+/// Returns this computer's last backup, and the last backup of each other set of `nightly` folders. Other backups are
+/// skipped, because folders that are no longer backed up may have been deleted on purpose.
 fn newest_backups(session: &Session, sources: &[BrowseSource], nightly: &[PathBuf]) -> Vec<BrowseSource> {
     let mut seen_paths = BTreeSet::new();
     let mut newest = Vec::new();

@@ -1,4 +1,5 @@
 //! Runs the setup wizard or a UI action in a child process, and relays its questions and answers for the browser.
+//! An *action* is a sequence of forms, such as for inviting a friend; `errand` is the request that starts it.
 //!
 //! The child waits at each question, and the browser polls for it, so a tab can be closed at any step. If the child
 //! exits, the setup can be repeated and resumes from what exists. `cli/setup/web_prompter.rs` is the child's side.
@@ -55,7 +56,8 @@ pub(super) struct ChildDialogue {
 
 impl Drop for ChildDialogue {
     fn drop(&mut self) {
-        // An action finishes its work after the session has expired, and exits at its next question.
+        // Kill only a setup wizard. An action may finish its work after the session has expired, and exits at its next
+        // question.
         if !self.state.lock().is_action {
             self.listener.abort();
         }
@@ -121,6 +123,7 @@ impl DialogueState {
 }
 
 impl ChildDialogue {
+    /// Starts the child: an action if `is_action` is set, and otherwise the setup wizard.
     fn start(target @ (_, vault): ChildTarget<'_>, is_action: bool) -> anyhow::Result<Self> {
         if !is_action {
             AgentFolder::beside(vault).open(&marker(vault))?;
@@ -136,7 +139,8 @@ impl ChildDialogue {
         let marker = AgentFolder::beside(vault).path(&marker(vault));
         let listen = async move {
             let ask = |event| {
-                // A command that an action runs may also print its result here.
+                // A line that is no question clears the pending one. A command that an action runs may print its result
+                // here.
                 let asked = if let ChildEvent::Question(asked) = event { Some(asked) } else { None };
                 let mut state = shared.lock();
                 state.question_number += 1;

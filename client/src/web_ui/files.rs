@@ -1,6 +1,7 @@
 //! Serves backed-up files to the browser: one file, a byte range of it, or several files as a zip archive.
 //!
-//! No file is ever served with a media type that a browser would execute.
+//! A *ticket* is the list of files that one URL grants access to, and a *key* is a file's path in a snapshot. No file
+//! is ever served with a media type that a browser would execute.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -47,6 +48,7 @@ pub(super) fn media_type(key: &[u8]) -> Option<&'static str> {
         .map(|it| it.0)
 }
 
+/// Builds the `Content-Disposition` header, with the file name percent-encoded.
 fn disposition(download: bool, name: &[u8]) -> String {
     let escaped: String = String::from_utf8_lossy(name).bytes().map(|byte| format!("%{byte:02X}")).collect();
     format!("{}; filename*=UTF-8''{escaped}", if download { "attachment" } else { "inline" })

@@ -48,6 +48,7 @@ pub(super) fn size(path: PathBuf, own: &Path) -> FolderSize {
     let mut bytes = 0_u64;
     let listing = to_local_path(&path).map(fs::read_dir);
     let missing = matches!(&listing, Some(Err(error)) if error.kind() == ErrorKind::NotFound);
+    // A stack of the folders that are being read, for a depth-first walk.
     let mut open = Vec::from_iter(listing.and_then(Result::ok));
     while begun.elapsed() < MEASURE_TIMEOUT
         && let Some(folder) = open.last_mut()

@@ -9,6 +9,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use potluck_web::{AccessRefusal, ConnectionInfo, HttpAccess};
 
+/// The Content-Security-Policy of the static files. `SANDBOX` is that of all other responses.
 const OWN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; media-src \
                           'self'; frame-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
                           frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -34,7 +35,8 @@ pub(super) async fn middleware(
     next: Next,
 ) -> Response {
     let caller = connection.caller();
-    // Without a token, this only checks the Host and Origin headers. The routes then check their own secrets.
+    // The default access has no token, so this only checks the Host and Origin headers. It reports `NoToken` for a
+    // remote caller, which is fine on the LAN, because the routes check their own secrets.
     let mut response = match (reach, HttpAccess::default().admit(&caller, request.headers())) {
         (ListenerScope::Lan, _) if !caller.encrypted => {
             AccessRefusal::Unencrypted.response("begin this page's address with https://".into())

@@ -1,4 +1,6 @@
 //! Restores files for the web UI, in a background task whose progress the browser polls. It outlives a closed tab.
+//!
+//! An *item* is a file or a folder in one snapshot (its *source*), and its *key* is its path there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +23,8 @@ const MAX_LISTED: usize = 20;
 /// How long the check for conflicts may take.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts restoring `items`, to their original paths or `into` a folder. Fails if another restore is running.
+/// Starts restoring `items`, to their original paths or `into` a folder. Fails if another restore is running. If a
+/// different file is at an original path, `replace` replaces it; otherwise the restored file gets a dated name.
 pub(super) fn start(
     ui_session: Arc<UiSession>,
     items: Vec<SnapshotItem>,
@@ -63,6 +66,7 @@ pub(super) async fn has_conflict(ui_session: &UiSession, items: &[SnapshotItem])
                 |placement| SelectionRestore { session: &opened.session, home: &ui_session.home, source, placement };
             let beside = task(&RestorePlacement::KeepBoth);
             let in_place = task(&RestorePlacement::Replace);
+            // The two targets differ exactly if the file would have to get another name.
             if beside.target(&key, &entry).await != in_place.target(&key, &entry).await {
                 return Ok(true);
             }
@@ -96,6 +100,7 @@ fn record_failure(ui_session: &UiSession, count: u64, why: Message) {
     });
 }
 
+/// Restores in two passes: the first adds up the sizes and collects the targets, and the second writes the files.
 async fn restore_all(
     ui_session: &UiSession,
     items: &[SnapshotItem],
@@ -114,6 +119,7 @@ async fn restore_all(
             }
         }
     }
+    // This moves local files that are in no backup into a dated folder, before they are replaced.
     let displacer = Displacer::new(&opened.session, &ui_session.home, &targets);
     for item in items {
         if let Err(why) = restore_one(ui_session, &opened, item, placement, &displacer).await {
@@ -140,6 +146,7 @@ async fn restore_one(
     if let Some(parent) = target.parent() {
         durable::make_plain_folder(parent)?;
     }
+    // Problems are recorded with a count of 0 here, because `stats` counts those files afterwards.
     let reporter = |event: Event<'_>| match event {
         Event::Advanced(bytes) => update_progress(ui_session, |it| it.bytes += bytes),
         Event::LeftOut { path, reason, .. } => {

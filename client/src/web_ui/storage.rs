@@ -18,8 +18,10 @@ pub(super) struct StorageLevel {
     rest: u64,
 }
 
+/// One computer, folder or file in the view.
 #[derive(Serialize)]
 struct StoragePart {
+    /// The id of the snapshot (or of the live files) that holds the entry.
     source: String,
     /// The entry's current path on its computer, and its path in the source, in hexadecimal.
     key: String,

@@ -36,10 +36,12 @@ pub(super) async fn of(ui_session: &UiSession, item: &SnapshotItem) -> anyhow::R
     }
     let file = source.reader.open(entry);
     let mut head = file.read_at(0, CHUNK_FIRST).await?;
-    // A camera may fill the EXIF segment completely, which then ends just behind the first chunk.
+    // These bytes begin a JPEG whose EXIF segment is nearly 64 KiB long. It may end just after the first chunk, so read
+    // two.
     if head.starts_with(&[0xff, 0xd8, 0xff, 0xe1, 0xff]) {
         head = file.read_at(0, 2 * CHUNK_FIRST).await?;
     }
+    // For a JPEG (FF D8), try its embedded preview first, which saves fetching the whole file.
     let mut thumbnail_bytes =
         if head.starts_with(&[0xff, 0xd8]) { decode(ui_session, &head, true).await? } else { Vec::new() };
     if thumbnail_bytes.is_empty() && file.size() <= BYTES_LIMIT {
@@ -50,6 +52,7 @@ pub(super) async fn of(ui_session: &UiSession, item: &SnapshotItem) -> anyhow::R
     Ok(thumbnail_bytes)
 }
 
+/// Runs `shrink` in a child process. Returns no bytes if the picture cannot be decoded.
 async fn decode(ui_session: &UiSession, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
     let mut command = tokio::process::Command::new(agent::executable_path(&ui_session.program));
     command.args(["--home=/", "agent", "thumbnail"]).args(embedded.then_some("--embedded")).kill_on_drop(true);

@@ -1,7 +1,7 @@
 //! A login session of the web UI: the state that the server keeps for one vault while a browser is using it.
 //!
 //! A *ticket* is a random URL that grants access to specific files, for requests that cannot carry the session's
-//! secret.
+//! secret. A *source* is a snapshot or the vault's live files, and a *key* is a path within one.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -37,8 +37,10 @@ pub(super) struct UiSession {
     pub(super) vault: VaultFolder,
     /// The path of this program, for child processes.
     pub(super) program: PathBuf,
+    /// Limits the images that are decoded at once.
     pub(super) decoders: Semaphore,
     pub(super) restore: Mutex<Option<RestoreProgress>>,
+    /// The child process that runs the setup wizard or another dialogue, if any.
     pub(super) dialogue: tokio::sync::Mutex<Option<ChildDialogue>>,
     opened: tokio::sync::Mutex<Option<Arc<OpenVault>>>,
     tickets: Mutex<VecDeque<(String, FileTicket)>>,
@@ -48,7 +50,8 @@ pub(super) struct UiSession {
 pub(super) struct OpenVault {
     pub(super) session: Session,
     sources: BrowseSources,
-    /// Loaded lazily, because only a search needs them, and finding them reads the vault's history.
+    /// The deleted snapshots that are still readable. They are loaded lazily, because only a search needs them, and
+    /// finding them reads the vault's history.
     forgotten: OnceCell<Vec<BrowseSource>>,
 }
 
@@ -68,6 +71,7 @@ pub(super) struct SnapshotItem {
 #[derive(Clone, Deserialize)]
 pub(super) struct FileTicket {
     pub(super) items: Vec<SnapshotItem>,
+    /// Whether the browser should save the file instead of displaying it.
     pub(super) download: bool,
 }
 
@@ -81,6 +85,7 @@ pub(super) struct RestoreProgress {
     pub(super) files: u64,
     /// The number of files that were already identical.
     pub(super) same: u64,
+    /// The number of files that were not restored.
     pub(super) left_out: u64,
     /// The first few target paths, and the first few problems.
     pub(super) places: Vec<String>,

@@ -1,6 +1,6 @@
 //! The agent's periodic health check (`potluck agent look`): finds problems, and sends the pending notifications.
 //!
-//! A *survey* also queries the cluster. Otherwise, only local state is examined.
+//! A *survey* is a check that also queries the cluster, and is due less often. Other checks examine only local state.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
@@ -33,6 +33,7 @@ async fn may_spread(context: &CommandContext<'_>, vault: &VaultFolder) -> bool {
     std::path::absolute(vault.nightly_profile()).is_ok_and(|profile| matches!(vault_to_recode(&profile), Ok(Some(_))))
 }
 
+/// Collects the status, queues notifications about its problems in the outbox, and tries to send them.
 pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
     let now_ms = (context.environment.clock)();
@@ -50,11 +51,13 @@ pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Re
     } else {
         status::local_status(context, &vault).await
     };
+    // The write only probes whether the disk has space.
     status.local.is_disk_full = notifications.write(&vault).is_err();
     let findings = HealthFindings::of(&status);
     if is_survey_due {
         notifications.record_survey(&findings, now_ms);
     }
+    // Record since when that is possible. The agent then schedules a run that adds the redundancy.
     notifications.spreadable_ms =
         may_spread(context, &vault).await.then(|| notifications.spreadable_ms.unwrap_or(now_ms));
 

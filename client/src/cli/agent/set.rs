@@ -1,4 +1,6 @@
 //! The commands `potluck agent set` and `potluck notify`, which change and show the agent's settings.
+//!
+//! *Thinning* is applying the retention policy, which deletes old backups.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,8 +28,11 @@ use crate::system::migrate::refuse_timer;
 /// Which computer applies the retention policy to this computer's backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Thinning {
+    /// This computer does.
     On,
+    /// No computer does, so all backups are kept.
     Off,
+    /// Another of the member's computers may, after it has notified the member.
     Elsewhere,
 }
 
@@ -95,6 +100,7 @@ pub(crate) struct Notify {
     pub(crate) options: CommonOptions,
 }
 
+/// Saves the settings, unless the agent could not use them, and warns if it is not running.
 fn save(context: &CommandContext<'_>, vault: &VaultFolder, new: &AgentSettings) -> anyhow::Result<()> {
     refuse_timer(vault)?;
     crate::cli::open::refuse_passphrase(vault)?;

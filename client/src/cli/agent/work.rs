@@ -1,6 +1,7 @@
 //! One scheduled run of the agent (`potluck agent work`): the nightly backup, the monitoring ping, and maintenance.
 //!
-//! Each step is recorded in the agent's journal, from which the next run is scheduled.
+//! Each step is recorded in the agent's journal, from which the next run is scheduled. *Maintenance* (in the code also
+//! `housekeeping` and `chores`) applies retention, prunes and checks.
 
 use std::time::Duration;
 
@@ -43,8 +44,10 @@ pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {
 
     let mut report =
         ProfileRun { context, path, is_agent_run: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
+    // The agent has no usable key if every key of this vault needs a passphrase.
     let lacks_key = lacks_key(&vault);
-    // A member who has ended the backups has also removed the agent's key.
+    // Skip maintenance if this computer was replaced, or if the member has ended the backups, which leaves no folders
+    // and no key.
     let has_work = ComputerLineage::of(&vault).retired.is_none() && !(report.is_idle && lacks_key);
     let facts = StepFacts { has_work, lacks_key, awaits_files: Recovery::is_pending(&vault) };
     let housekeeping = report.plan(StepKind::Housekeeping, facts);
@@ -58,10 +61,12 @@ pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {
     }
     journal.write(&vault)?;
     ping(context, &vault, &settings, report.outcome()).await;
+    // An error from `plan` means that maintenance is not due.
     if housekeeping.is_err() {
         return Ok(());
     }
 
+    // Some deletions are allowed only after the member was warned, so record which warnings were delivered.
     let notifications = NotificationState::read(&vault);
     if let Some(event_ms) = notifications.notified_event(NotificationCause::Adopted) {
         journal.chores.record_retention_notification(event_ms, begun_ms);
@@ -94,7 +99,7 @@ async fn ping(
     let has_result =
         matches!(outcome, RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace | RunOutcome::Failed);
     if has_result && !notify.ping.is_empty() {
-        // Do not save these findings: the health check that follows this run does that.
+        // The ping says whether serious problems exist. Do not save these findings: the next health check does that.
         let mut notifications = NotificationState::read(vault);
         let status = Box::pin(status::local_status(context, vault)).await;
         notifications.update_problems(HealthFindings::of(&status), status.now_ms);

@@ -1,4 +1,5 @@
-//! `--from`: reads a vault from local folders, which are copies of the vault or data directories of stopped nodes.
+//! `--from`: reads a vault from local folders. Each is a *copy* (a replica of the vault that `potluck copy` has
+//! written) or the data directory of a stopped node.
 //!
 //! If the vault is set up on this computer, the folders serve the data that they have, and the cluster serves the rest.
 //! Only the folders are read if `--words` is given, the vault is not set up here, or the cluster does not answer.

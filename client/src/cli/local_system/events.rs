@@ -1,6 +1,8 @@
 //! The wording of each `SetupEvent`, for the terminal and the web UI. Nothing is printed here.
 //!
-//! A warning has two texts: a plain one for the web UI, and a technical one that may name commands.
+//! A `SetupEvent` reports progress or a problem while a computer is set up or leaves. A warning has two texts: a plain
+//! one for the web UI, and a technical one that may name commands. In the texts, "club" means the cluster, "machine" a
+//! node, and "shut out" revoked.
 
 use std::path::Path;
 
@@ -262,10 +264,13 @@ fn commands_left_out(file: &Path) -> EventText {
     )
 }
 
+/// Words the result of revoking the `devices` of the lost computer `name`.
 fn shut_out(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText {
     let name = human::name(name.as_bytes());
     let advice = "If others may get at that disk, see \"After a theft\" in the manual";
     match devices {
+        // A computer has a revocable key of its own only if it was locked. If it had just a nightly device, its disk
+        // still holds the recovery phrase.
         Ok(devices) if devices.iter().any(|device| !device.starts_with("nightly:")) => {
             EventText::Remark(format!("{name} is shut out."))
         }

@@ -1,8 +1,10 @@
-//! The part of the nightly profile that serves the recovery of a lost computer.
+//! The part of the nightly profile (the configuration of the agent's backup) that serves the recovery of a lost
+//! computer.
 //!
 //! If `potluck recover` has begun a recovery here, each run continues it before backing up, so that an incomplete set
 //! of files does not become the latest backup. Each nightly snapshot also carries this computer's settings, from which
-//! a later recovery sets up its replacement.
+//! a later recovery sets up its replacement. A recovery is *provisional* while a newer backup of the lost computer may
+//! still appear, and *pending* while backups must wait for it.
 
 use std::path::Path;
 use std::time::Instant;
@@ -28,8 +30,8 @@ use crate::os::may_write;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::{OWN_NODE, SystemError};
 
-/// Encodes this computer's settings for a snapshot, if `profile` is a nightly one. Only a backup that `ends_whole_run`
-/// can retire this computer.
+/// Encodes this computer's settings for a snapshot, if `profile` is a nightly one. `ends_whole_run` marks the last
+/// backup of a run without failures or gaps. Only such a backup can be the final one of a computer that is replaced.
 pub(super) fn setup_record(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = local_setup_record(&vault);
@@ -152,7 +154,8 @@ impl RecoveryRun<'_> {
     async fn revoke_lost_computer(&self) -> anyhow::Result<()> {
         let Some(task) = PendingRevocation::of(self.session, self.vault)? else { return Ok(()) };
         task.revoke(self.session).await?.ok_or(SystemError::UnreadBackup)?;
-        // A key that is used at night has no passphrase, so the locked key file gets none.
+        // If requested, lock the vault, which removes the recovery phrase from this computer. The new key file gets no
+        // passphrase, because it is used at night.
         if task.locks && self.session.access().lock_status().has_secret {
             self.session.access().lock(Protection::Bare).await?;
         }

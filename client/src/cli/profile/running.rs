@@ -1,8 +1,10 @@
 //! Runs the steps of a profile, for `potluck run`, the agent and `join`.
 //!
-//! The order is: recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode, and the `after`
-//! command. The engine's `RunReport` decides from the earlier results whether each step is due, and collects the
-//! results.
+//! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's. The order is:
+//! recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode (adding parity to old data),
+//! and the `after` command. The engine's `RunReport` collects the results. Its `plan` decides from them whether a step
+//! is due, and otherwise returns the reason to skip it. An *erased* path was removed from all backups by the user, and
+//! is excluded from new ones.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -57,6 +59,7 @@ impl ProfileRun<'_> {
         report
     }
 
+    /// Loads the profile, runs all steps after the recovery, and records their results.
     async fn run_profile(&self, report: &mut RunReport) -> anyhow::Result<()> {
         let CommandContext { screen, options, environment, .. } = self.context;
         let nightly = nightly_vault(self.path);
@@ -84,6 +87,8 @@ impl ProfileRun<'_> {
         );
         let lacks_second_node = nightly.as_ref().is_some_and(|(_, vault)| waits_for_first_friend(vault));
         let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
+        // An idle run skips all steps: the computer was replaced, has no folders, or waits for the cluster's second
+        // node.
         report.is_idle = is_retired || (self.is_agent_run && (lacks_second_node || has_no_files));
         let is_idle = report.is_idle;
         // From here on no signal may end the process before `after` has run.
@@ -142,7 +147,8 @@ impl ProfileRun<'_> {
             self.context.screen.warn(format!("{} is skipped: {why}", kind.name()));
         }
     }
-    /// Only warns if the log of backed-up folders cannot be written, because a full disk must not stop the backup.
+    /// Warns if the log of backed-up folders could not be written. That is no error, because a full disk must not stop
+    /// the backup.
     fn warn_if_not_logged(&self, noted: std::io::Result<()>) {
         if let Err(error) = noted {
             self.context.screen.warn(format!("cannot note which folders are backed up: {error}"));
@@ -280,8 +286,8 @@ impl ProfileRun<'_> {
 
     /// Runs the `after` command.
     fn run_after_command(&self, command: &str, report: &mut RunReport) {
-        // A command such as `[ $POTLUCK_EXIT_CODE != 0 ] && mail` fails on every good night. So only the shell's own
-        // codes count: 126 and 127 say that it cannot run a program.
+        // Ignore the command's own exit code, because one such as `[ $POTLUCK_EXIT_CODE != 0 ] && mail` fails on every
+        // good night. Only 126 and 127 count, with which the shell says that it cannot run a program.
         let ended = shell(command, report.exit()).map(|status| match status.code() {
             Some(126 | 127) => ExitCode::Missing,
             _ => ExitCode::Success,

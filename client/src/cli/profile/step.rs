@@ -1,5 +1,5 @@
-//! One step of a profile: a command with its options, parsed from a section and run by the same code as on the command
-//! line.
+//! One step of a profile (a TOML file with a section for each command to run): a command with its options, run by the
+//! same code as on the command line.
 
 use futures_util::FutureExt;
 use potluck_engine::ExitCode;
@@ -31,12 +31,13 @@ pub(super) struct ProfileStep {
 /// The command that a step runs, with its arguments.
 #[derive(Debug, Clone)]
 pub(super) enum StepCommand {
-    /// Uploads the changes that a mount has left in staging.
+    /// Uploads the changes that a stopped mount has left on the local disk.
     Flush,
     Backup(Box<BackupArgs>),
     Forget(Box<ForgetArgs>),
     Prune(PruneArgs),
     Check(CheckArgs),
+    /// Stores old data again with the cluster's current scheme.
     Recode,
 }
 

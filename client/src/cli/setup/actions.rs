@@ -42,9 +42,11 @@ enum ActionRequest {
     Uninstall,
     Invite,
     CancelInvite,
+    /// Confirm that these new nodes are genuine, which ends their vetting period.
     Confirm {
         machines: Vec<String>,
     },
+    /// Remove these nodes and vaults from the cluster.
     Remove {
         machines: Vec<String>,
         vaults: Vec<String>,
@@ -52,20 +54,24 @@ enum ActionRequest {
         #[serde(default)]
         for_good: bool,
     },
+    /// Choose the cluster's coding scheme.
     Scheme,
     /// Explain how to pass the founder's role on.
     HandOver,
     /// Assume the founder's role.
     TakeOver,
+    /// Erase the path `key` from all backups.
     Erase {
         key: HexPath,
     },
+    /// Share the path `key` of the snapshot `source` with another member.
     Give {
         source: String,
         key: HexPath,
     },
+    /// Fetch files that another member has shared.
     Receive,
-    /// Apply the remedy for the problem that the engine lists with this subject.
+    /// Apply the remedy named `action` to the health problem that the engine lists with this `subject`.
     Remedy {
         action: String,
         subject: String,

@@ -1,6 +1,9 @@
 //! The command `potluck recover`, which restores a lost computer's files and settings from the recovery phrase.
 //!
 //! The setup wizard plans the recovery, and the agent restores the files. This command then shows the agent's progress.
+//!
+//! With `--from`, files come from a *copy*, a replica of the vault in a local folder. A recovery is *provisional* while
+//! a newer backup of the lost computer may still appear.
 
 mod from_copy;
 
@@ -100,6 +103,7 @@ impl Recover {
 }
 
 pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyhow::Result<ExitCode> {
+    // With `--from`, either restore from the copies alone, or register them as sources beside the cluster.
     let mut copies = Vec::new();
     if !context.options.sources.is_empty() {
         let folders = SourceFolders::of(context)?;
@@ -132,7 +136,8 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
     let began_ms = (context.environment.clock)();
     let known = AgentReport::of(&vault, began_ms)?.and_then(|report| report.recovery);
     let is_unfinished = Recovery::unfinished(&vault).is_some();
-    // Once a recovery has finished, an interactive run or a computer's name starts a new one.
+    // Follow the existing recovery if it matches the flags. Once it has finished, an interactive run or a computer's
+    // name starts a new one.
     if known.is_some_and(|it| args.agrees_with(&it.plan) && (is_unfinished || (args.yes && args.computer.is_none()))) {
         if is_unfinished {
             AgentFolder::of(&context.home).request_backup(&vault)?;
@@ -165,6 +170,7 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
         TerminalPrompter { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
     let outcome =
         Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::RecoverLost, &setup_options)).await;
+    // Unregister the copies that turn out to belong to another vault.
     for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {
         RegisteredCopies::forget(&vault, copy.path())?;
         if outcome.is_ok() {
@@ -189,7 +195,8 @@ async fn recover_without_cluster(
     print_summary(&context, &recovery?, "Nothing backs this computer up: 'potluck join' sets that up.")
 }
 
-/// Shows the agent's progress until the files are restored, or one of its runs has ended without them.
+/// Shows the agent's progress until the files are restored, or one of its runs has ended without them. `began_ms` is
+/// when this command began.
 pub(super) async fn watch(
     context: &CommandContext<'_>,
     vault: &VaultFolder,
@@ -264,6 +271,7 @@ pub(super) async fn watch(
     }
 }
 
+/// Prints what was restored and what was not. `next` is a sentence on what happens next.
 fn print_summary(
     CommandContext { screen, .. }: &CommandContext<'_>,
     recovery: &Recovery,

@@ -1,4 +1,7 @@
 //! The terminal front end of the setup wizard: it words the questions, and shows or writes the recovery sheet.
+//!
+//! The *recovery sheet* is the paper with the vault's 24-word recovery phrase. The *cluster key*, also 24 words, lets
+//! the founder administer the cluster. `Prompter` documents each method.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -113,6 +116,7 @@ fn plan_text(RecoveryPreview { name, time_ms, moves, aside, bytes, notes, settin
     )
 }
 
+/// Describes the size of the first backup, and what each suggested offer of space would let the member store.
 fn offers_text(SpaceOffers { need, is_measured, seconds, prospects, premise, .. }: &SpaceOffers) -> String {
     let [slow, fast] = seconds.map(|seconds| human::span(Duration::from_secs(seconds.max(1))));
     let mut text = match need {
@@ -385,6 +389,7 @@ impl Prompter for TerminalPrompter<'_> {
         }
     }
 
+    /// Writes the sheet to its file, or shows it. Returns whether the phrase is now safe outside this computer.
     fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> anyhow::Result<bool> {
         let screen = self.context.screen;
         if !is_new && !self.yes {
@@ -407,6 +412,7 @@ impl Prompter for TerminalPrompter<'_> {
         Ok(true)
     }
 
+    /// Writes the cluster key to its file, or shows it. Returns its words if they are now safe outside this computer.
     fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let screen = self.context.screen;
         let file = self.key_file();

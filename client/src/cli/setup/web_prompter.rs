@@ -111,8 +111,8 @@ pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<(
     Ok(())
 }
 
-/// Runs `potluck agent reach`, which prints whether the node is reachable. It first lets the node `deputy` invite, if
-/// one is given. Standard input holds the cluster key, if that is needed.
+/// Runs `potluck agent reach`, which prints whether the node is reachable. If `deputy` names a node, first gives that
+/// node the right to invite. Standard input holds the cluster key, if that is needed.
 pub(crate) fn reach(context: &CommandContext<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
     let key = prompt::read_bounded(std::io::stdin().lock())?;
     let admin = ClusterAdmin::find(host_context(context))?;
@@ -151,7 +151,7 @@ impl WebPrompter<'_> {
         self.exchange(question, rejection.map(|why| explain::error(why)))
     }
 
-    /// Shows a document until the user has correctly typed one of its words.
+    /// Shows a document until the user has correctly typed one of its words. `ask` names the kind of document.
     fn show(&self, ask: &'static str, paper: &PrintedPaper) -> anyhow::Result<()> {
         let index = rand::random_range(0..WORD_COUNT);
         let pdf = Zeroizing::new(base64_simd::STANDARD.encode_to_string(&*pdf::render(paper)));

@@ -1,6 +1,8 @@
 //! Turns the engine's events during a backup, put, restore or get into messages and a progress bar.
 //!
-//! `JobReporter` handles the events that depend on the job or move its bar, and passes the others to `Screen`.
+//! `JobReporter` handles the events that depend on the job or move its bar, and passes the others to `Screen`. A *put*
+//! and a *get* copy files into and out of the vault's live files. An event's `nth` counts the events of its kind from
+//! 1, so that only the first few are printed.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -72,6 +74,7 @@ impl<'a> JobReporter<'a> {
         }
     }
 
+    /// Counts a file that could not be stored or restored, and warns about it.
     fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
         let label = if self.job == JobKind::Backup { "not read" } else { "left out" };

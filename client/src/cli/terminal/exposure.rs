@@ -1,7 +1,8 @@
 //! Warns when a vault contains its own recovery phrase, for example in a backed-up recovery sheet.
 //!
-//! A locked device does not store the phrase, but it can read the vault. So a thief with such a device could find the
-//! phrase there and gain the owner's rights. The commands that lock a vault or revoke a device search for it.
+//! A *locked* device is one from which the phrase was removed, but it can still read the vault. So a thief with such a
+//! device could find the phrase there and gain the owner's rights. The commands that lock a vault or revoke a device
+//! search for it.
 
 use potluck_engine::human;
 use potluck_engine::message::Message;
@@ -45,8 +46,8 @@ pub(crate) fn warn_of_exposed_phrase(screen: &Screen, found: Result<PhraseExposu
     found
 }
 
-/// Warns after a theft: about copies of the phrase, and, if its time is unknown, that the newest changes may be the
-/// thief's.
+/// Warns after a theft about files that contain the phrase. Unless the user `knows_time` of the theft, also warns that
+/// the newest changes may be the thief's.
 pub(crate) fn warn_after_theft(screen: &Screen, found: Result<PhraseExposure, SessionError>, knows_time: bool) {
     warn_of_exposed_phrase(screen, found);
     if !knows_time {

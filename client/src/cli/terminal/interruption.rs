@@ -32,6 +32,7 @@ static TEMPORARY_FILE: OnceLock<PathBuf> = OnceLock::new();
 ///
 /// From its first poll on, such signals no longer end the process by themselves.
 pub(crate) async fn signalled() {
+    // A simulation that runs the command in-process supplies its own signals.
     if let Some(hosted) = Hosted::current() {
         return hosted.interrupted().await;
     }

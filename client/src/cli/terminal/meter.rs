@@ -80,6 +80,7 @@ struct TransferStats {
     age: Duration,
     /// Time since anything moved.
     since_activity: Duration,
+    /// Estimates the bytes that are read but not sent yet.
     backlog: UploadBacklog,
 }
 
@@ -125,7 +126,7 @@ impl TransferStats {
     fn record(&mut self, sample: Sample, time: Duration) {
         self.backlog.record(sample.shards, sample.traffic.saturating_sub(self.traffic), time);
         let unsent = (sample.new as f64 * self.backlog.unsent_share()) as u64;
-        // The estimate may fall, but only a new pass may move the bar back.
+        // Keep `done` from falling with the estimate. It falls only with `read`, when the job starts a new pass.
         let done = sample.read.saturating_sub(unsent).max(self.done).min(sample.read);
         self.read = sample.read;
         let sent = (sample.shards.sent + self.backlog.in_flight()).max(self.sent);
@@ -133,13 +134,14 @@ impl TransferStats {
         self.record_traffic(sample.traffic, time);
     }
 
-    /// Updates the speed.
+    /// Updates the smoothed speed and the timers with the new totals, `time` after the last sample.
     fn step(&mut self, done: u64, sent: u64, time: Duration) {
         let moved = (done, sent) != (self.done, self.sent);
         self.since_activity = if moved { Duration::ZERO } else { self.since_activity + time };
         self.age += time;
         self.since_progress += time;
-        // On a slow link, progress jumps by a whole stripe after many seconds.
+        // Update the speed only when `done` changes, because on a slow link it jumps by a whole stripe after many
+        // seconds.
         if done != self.done {
             let since_progress = self.since_progress.as_secs_f64().max(1e-3);
             let latest_weight = weight(self.since_progress, self.age);

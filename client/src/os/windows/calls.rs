@@ -31,6 +31,7 @@ use windows_sys::Win32::UI::Shell::{
 };
 use windows_sys::Win32::UI::WindowsAndMessaging::{SW_HIDE, SW_SHOWNORMAL};
 
+/// Returns the width of the console behind `stream`, if it is one.
 pub(crate) fn columns(stream: impl AsHandle) -> Option<usize> {
     let mut screen = CONSOLE_SCREEN_BUFFER_INFO::default();
     // SAFETY: the handle is borrowed for the call.
@@ -105,6 +106,7 @@ pub(crate) fn stay_awake(is_wanted: bool) -> bool {
     unsafe { SetThreadExecutionState(flags) != 0 }
 }
 
+/// Calls `ShellExecuteExW` with the arguments in `line`. Returns the new process, if one was started.
 fn execute(verb: &str, file: &OsStr, line: &str, window: i32) -> io::Result<Option<OwnedHandle>> {
     let verb = wide(verb);
     let file = wide(file);

@@ -1,4 +1,7 @@
 //! The web UI's actions on the member's own backups: erasing a path, freeing deleted data, and remedies for problems.
+//!
+//! An *action* is a sequence of forms that a child process of the agent shows in the browser. A *remedy* is the fix
+//! that the health check offers for a problem.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -41,6 +44,7 @@ fn choose_computer(ui: &FormDialogue<'_>, erasing: &EraseOperation<'_>) -> anyho
     ui.ask(form, |answer| choices.get(answer.option).cloned().context(Message::plain("choose one of these")))
 }
 
+/// Erases the path `key` from the backups after a confirmation, and then offers to erase files with the same contents.
 pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
     let session = ui.session().await?;
     ensure!(
@@ -66,7 +70,7 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<(
          under Storage, ends the wait.",
         human::count(days, "day")
     );
-    // Without a grace period the erase cannot be undone, so an open tab alone must not be enough to start it.
+    // Without a grace period the erase cannot be undone, so it requires the recovery phrase, not just an open tab.
     let now = days == 0;
     let form = Form::new("Remove from all backups", "Remove it")
         .paragraphs(erasing.describe()?)
@@ -85,6 +89,7 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<(
     while !places.is_empty() {
         let form = Form::question("Other files have the same contents").option("Keep them", "");
         let form = places.iter().fold(form, |form, path| form.option(format!("Remove {} too", human::name(path)), ""));
+        // Option 0 keeps the files, and option n erases the nth path.
         let Some(at) = ui.ask(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
         let other = EraseOperation::plan(&session, &places.remove(at), erasing.host.clone()).await?;
         ensure!(
@@ -131,7 +136,8 @@ pub(super) async fn remedy(ui: &FormDialogue<'_>, action: &str, subject: &str) -
         Remedy::Retire { .. } | Remedy::AcceptLoss => ask_words(form)?,
         Remedy::Undelete { .. } | Remedy::CheckData => ui.show(form)?,
         Remedy::Check | Remedy::ReviewDeleted | Remedy::ReviewMount | Remedy::StartAgent => {}
-        // The other remedies can run a profile's programs, or would give the phrase to a possibly infected computer.
+        // Refuse the other remedies: they can run the user's own commands, or would give the phrase to a possibly
+        // infected computer.
         _ => bail!(Message::new("That needs a terminal.", problem.guidance())),
     }
     run_command(ui, words)
@@ -161,7 +167,8 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
-/// Runs a `potluck` command, passing it the recovery phrase if the user has entered that, and shows its output.
+/// Runs `potluck` with the arguments in `words`, and shows its output. Passes it the recovery phrase if the user has
+/// entered that.
 fn run_command(ui: &FormDialogue<'_>, words: &[String]) -> anyhow::Result<()> {
     let secret = ui.context.cached_phrase.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
     let mut command = Command::new(std::env::current_exe()?);

@@ -1,4 +1,5 @@
-//! The web UI's actions on the cluster's membership and scheme. Most of them need the cluster key.
+//! The web UI's actions on the cluster's membership and scheme. Each is a sequence of forms. Most need the *cluster
+//! key*, the founder's 24 words that sign administrative decisions. In the texts, "club" means the cluster.
 
 use anyhow::Context as _;
 use potluck_engine::human;
@@ -25,6 +26,7 @@ fn decide(
     })
 }
 
+/// Asks for a friend's name, previews the effect of their node, and creates an invite.
 pub(crate) fn invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let join = survey_local_node(ui)?;
     let mut is_reachable = join.about().is_some_and(setup::has_external_address);
@@ -110,6 +112,7 @@ pub(crate) fn cancel_invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     ui.show(Form::result(format!("The invitation for {} is cancelled", whom(cancelled))))
 }
 
+/// Confirms that the new nodes with these `ids` are genuine, which ends their vetting period.
 pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
     let machines = admin.nodes_by_id(ids);
@@ -126,6 +129,7 @@ pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<(
     ui.show(Form::result("They are confirmed"))
 }
 
+/// Removes nodes and vaults, given by their ids. With `for_good`, the nodes can never rejoin.
 pub(crate) fn remove(
     ui: &FormDialogue<'_>,
     machines: &[String],
@@ -156,6 +160,7 @@ pub(crate) fn remove(
     }
     // Ask for the key even if it is on this disk: an open tab alone must not be enough to remove a member.
     ui.ask(form.long_field_if(removal.needs_key, CLUSTER_KEY_LABEL), |answer| {
+        // Option 1 also ends the member's vaults.
         Ok(admin.apply(removal.decisions(answer.option == 1), removal.needs_key.then_some(&answer.text))?)
     })?;
     ui.show(Form::result(outcome))
@@ -180,6 +185,7 @@ pub(crate) fn scheme(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     ui.show(Form::result("The choice holds for all members"))
 }
 
+/// Only explains how to pass the founder's role on.
 pub(crate) fn hand_over(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let form = Form::result("Hand the club over")
         .paragraph(
@@ -192,6 +198,7 @@ pub(crate) fn hand_over(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     ui.show(form)
 }
 
+/// Gives the local node the founder's role.
 pub(crate) fn take_over(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
     let form = Form::new("Take the club over", "Take it over")

@@ -1,4 +1,6 @@
 //! The forms of the web UI's actions. A `Form` describes one screen, and `FormDialogue` shows it until it is answered.
+//!
+//! An *action* is a task such as inviting a friend. It runs in a child process of the agent, which relays each form.
 
 use potluck_engine::human;
 use potluck_engine::nightly::unattended;
@@ -61,6 +63,7 @@ struct Field {
 }
 
 impl Form {
+    /// Creates a form whose button is labelled `go`.
     pub(super) fn new(title: impl Into<String>, go: &str) -> Self {
         Self { title: title.into(), button: go.into(), ..Self::default() }
     }

@@ -16,6 +16,7 @@ use crate::cli::files::restored::existing_file_counts;
 use crate::os::NameBytes;
 use crate::system::awake::StayAwake;
 
+/// Asks for a recipient, shares the path `key` of the snapshot `source`, and shows the code to send.
 pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
     let session = ui.session().await?;
     ensure!(
@@ -44,6 +45,7 @@ pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> any
     ui.show(form)
 }
 
+/// Asks for a gift's code and a target folder, and fetches the files.
 pub(super) async fn receive(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let form = Form::question("Receive a gift").long_field("Paste your friend’s message");
     let code: GiftCode = ui.ask(form, |answer| Ok(answer.text.parse()?))?;

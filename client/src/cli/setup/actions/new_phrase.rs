@@ -1,7 +1,7 @@
 //! The web UI's action for a leaked recovery phrase: it moves all backups to a new vault with a new phrase.
 //!
-//! This combines `vault create`, `vault move` and `join --lock`. An interrupted run resumes with the vault it has
-//! created.
+//! This combines `vault create`, `vault move` and `join --lock`, which removes the new phrase from this computer once
+//! it is on paper (the *sheet*). An interrupted run resumes with the vault it has created.
 
 use std::sync::OnceLock;
 
@@ -85,7 +85,8 @@ async fn hand_over_words(
     if let Some(token) = token {
         let invitation = Invitation::Short(token.clone());
         Session::create(environment, new.clone(), invitation, Protection::Bare, None).await?.0.close().await;
-        // The token's other half would still admit the node of anybody who finds it.
+        // An invite admits a vault and a node. Invalidate the unused half, which would admit anybody who finds the
+        // token.
         if let Err(why) = void_invite(environment, token).await {
             host_context(ui.context).listener.report(SetupEvent::TokenStillValid(why));
         }

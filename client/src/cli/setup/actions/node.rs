@@ -1,4 +1,7 @@
 //! The web UI's actions on the local node: its address, its capacity, its disk, and leaving the cluster.
+//!
+//! Each action is a sequence of forms. A `Join` describes this computer's current setup, and its `about` is the node's
+//! state. To *drain* a node is to move its shards to the others. In the texts, "club" means the cluster.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -134,6 +137,7 @@ pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     ui.show(form)
 }
 
+/// Gives a computer without a node a new one, with an invite or the founder's cluster key.
 pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let vault = ui.context.folder()?;
     let profile = vault.profile()?;
@@ -148,6 +152,7 @@ pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
             .long_field("Paste the invitation")
     };
     let (way, cluster_key) = ui.ask(form, |answer| {
+        // An invite begins with `potluck1`. From a founder, any other text is taken as an attempt at the key.
         let is_key = phrase::read(&answer.text).is_ok() || (holds_key && !has_token_prefix(&answer.text, "potluck1"));
         if !is_key {
             return Ok((SetupMode::Invited(invitation(&answer.text)?), None));
@@ -177,6 +182,7 @@ pub(crate) async fn rerun_setup(ui: &FormDialogue<'_>, way: SetupMode, options: 
 
 /// Checks that leaving is possible, and adds its consequences to `form`.
 fn preview_leave<'a>(leave: &'a LeaveOperation<'_>, form: Form) -> anyhow::Result<(CheckedLeave<'a>, Form)> {
+    // The cluster's only node cannot be drained, so the check is skipped and the node is only stopped.
     let is_alone =
         leave.about.as_ref().is_some_and(|about| !about.is_leaving_or_left && matches!(about.members, Some((_, ..=1))));
     let checked = leave.check(is_alone)?;
@@ -254,6 +260,7 @@ pub(crate) async fn leave(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
+/// Leaves the cluster, deletes the vault's local keys and settings, and stops the agent. The backups stay.
 pub(crate) async fn uninstall(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let vault = ui.context.folder()?;
     let leave = LeaveOperation::survey(host_context(ui.context), None)?;

@@ -1,4 +1,5 @@
-//! `potluck recover --from` without a cluster: restores a computer's files from a copy, and sets nothing up.
+//! `potluck recover --from` without a cluster: restores a computer's files from a *copy* (a replica of the vault in a
+//! local folder), and sets nothing up.
 
 use std::path::PathBuf;
 
@@ -18,6 +19,7 @@ use crate::system::SystemError;
 /// The folder in the target that holds the plan until all files are restored, as this computer has no vault folder.
 const STATE_FOLDER: &str = "potluck-recovery.unfinished";
 
+/// Returns the computer that `--computer` or `--backup` names, or else the only one.
 fn choose<'a>(computers: &'a [LostComputer], args: &Recover) -> anyhow::Result<&'a LostComputer> {
     anyhow::ensure!(
         !computers.is_empty(),
@@ -31,6 +33,7 @@ fn choose<'a>(computers: &'a [LostComputer], args: &Recover) -> anyhow::Result<&
     Ok(&computers[number.ok_or_else(|| ambiguous_computer_error(computers))?])
 }
 
+/// Plans the recovery, asks for confirmation and restores the files. Resumes an interrupted run into the same folder.
 pub(super) async fn recover(
     context: &CommandContext<'_>,
     session: &Session,
@@ -49,9 +52,11 @@ pub(super) async fn recover(
     let home = potluck_sys::os::canonical(&home)?;
     let mut plan = Box::pin(RecoveryPlan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
     plan.accept_losses_unasked();
+    // `notes` stands in for the vault folder, in which a recovery normally saves its progress.
     let notes = Home::at(home.clone()).vault(STATE_FOLDER)?;
     let earlier = Recovery::unfinished(&notes).filter(|it| it.plan.is_for(&lost) && it.plan.locations.home == home);
     let mut recovery = match earlier {
+        // Keep an earlier plan whose backup the user has chosen, unless this run names a backup too.
         Some(earlier) if earlier.plan.is_chosen && !plan.is_chosen => earlier,
         earlier => Recovery::continuing(earlier, plan),
     };

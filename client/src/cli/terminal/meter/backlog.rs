@@ -47,8 +47,10 @@ impl UploadBacklog {
                 self.transmitted += transmitted;
             }
         }
+        // Bytes that were acknowledged since the last sample are no longer waiting.
         self.transmitted = (self.transmitted - sample.sent.saturating_sub(self.last.sent) as f64).max(0.0);
-        // Retransmissions add up over hours. While new stripes keep coming, assume the waiting ones are half sent.
+        // Cap the estimate, which retransmissions inflate over hours: when a new stripe is queued, count at most half
+        // of the waiting bytes as transmitted.
         if sample.waiting > self.last.waiting {
             self.transmitted = self.transmitted.min(sample.waiting as f64 / 2.0);
         }
