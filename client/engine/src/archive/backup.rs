@@ -1,8 +1,9 @@
 //! Creates a snapshot of local files and folders. This file sets a backup up and commits it; `pass` reads the files.
 //!
-//! A new snapshot starts as a *draft*: a copy of its *parent*, which is this device's last snapshot of the same paths.
-//! Files with unchanged metadata are not opened. A file that cannot be read keeps its last stored version, and the
-//! snapshot records it as a *gap*. A stopped backup commits an incomplete snapshot, from which the next one resumes.
+//! A new snapshot starts as a *draft*: an editable copy of its *parent*, which is this device's last snapshot of the
+//! same paths. Files with unchanged metadata are not opened. A file that cannot be read keeps its last stored version,
+//! and the snapshot records it as a *gap*. A gap is *open* until the user accepts it. A stopped backup commits an
+//! incomplete snapshot, from which the next one resumes.
 
 pub(crate) mod hosts;
 mod identity_check;
@@ -128,7 +129,8 @@ pub struct Backup<'a> {
     session: &'a Session,
     source: &'a Source<'a>,
     options: BackupOptions,
-    /// The encoded record of this computer's setup. Only scheduled (nightly) backups have one.
+    /// The encoded `ComputerSetup`: this computer's settings, from which a recovery sets up its replacement. Only
+    /// scheduled (nightly) backups have one.
     setup: Option<Bytes>,
     /// Progress counters, which any thread may read.
     pub progress: Arc<Progress>,
@@ -140,6 +142,7 @@ pub struct Backup<'a> {
 pub struct StartedBackup {
     _lock: Option<BackupLock>,
     started_at: Instant,
+    /// The new snapshot's metadata, without files.
     header: Snapshot,
 }
 
@@ -202,6 +205,7 @@ impl<'a> Backup<'a> {
         Box::pin(report_stall(self.session, reporter, self.store(started, writer, reporter)))
     }
 
+    /// Does the work of `run`: chooses the parent, reads the source into the draft, and commits.
     async fn store(
         &self,
         started: &StartedBackup,
@@ -213,6 +217,7 @@ impl<'a> Backup<'a> {
         let mut pass = BackupPass::new(self, reporter);
 
         writer.set_compression_level(self.options.compression);
+        // Deduplicate against the whole vault, without asking the nodes whether they still have each chunk.
         dedup::skip_reuse_checks(&writer);
         reporter.report(Event::Phase(Phase::Indexing));
         if self.options.reread {
@@ -250,6 +255,7 @@ impl<'a> Backup<'a> {
             reporter.report(Event::ParentUnreadable { id: &last.id, error });
             parent = None;
         }
+        // An incomplete parent is an interrupted run of this backup, so the new snapshot replaces it.
         let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
         pass.related = RelatedSnapshots::select(session, writer.base(), &snapshots, &header, &parent);
@@ -293,6 +299,7 @@ impl<'a> Backup<'a> {
         let ListedSnapshot { id, snapshot, .. } = pass.write_snapshot(&mut writer, &mut work, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
+        // Update this computer's local records, now that the snapshot is safe.
         pass.rechecks.save(complete, &pass.recorder.stats.gaps);
         if complete {
             pass.recorder.skipped.finish(reporter);

@@ -47,7 +47,7 @@ pub(super) fn path_with_suffix(database: &Path, suffix: &str) -> PathBuf {
     path.into()
 }
 
-/// Appends the suffix of a log to a key.
+/// Appends the suffix of a log to a database's path in a snapshot.
 pub(crate) fn key_with_suffix(database: &[u8], suffix: &str) -> Bytes {
     [database, suffix.as_bytes()].concat().into()
 }

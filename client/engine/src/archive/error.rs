@@ -1,4 +1,4 @@
-//! The errors of backups, puts and restores: why a whole job failed, and why one file was left out.
+//! The errors of `backup`, `put` and `restore`: why a whole job failed, and why one file was left out.
 //!
 //! No variant is `transparent`: callers look for the [`SessionError`] or [`io::Error`] in the chain of sources.
 
@@ -64,7 +64,7 @@ pub enum FileError {
     /// It cannot be read.
     #[error("{0}")]
     Read(#[source] io::Error),
-    /// The folder looks like the mount point of an absent disk. The snapshot keeps its parent's files there.
+    /// The folder looks like the mount point of an absent disk. The new snapshot keeps the previous one's files there.
     #[error("is its disk not mounted? Its files stay as they were in the last snapshot, and nothing in it is read")]
     Unmounted,
     /// The file was stored without the named extended attribute, and without this many further ones.

@@ -2,6 +2,9 @@
 //!
 //! A path can be excluded by a pattern, by its size, by a marker file in its folder, or by being a well-known path such
 //! as the trash. The shard store of a node is always excluded.
+//!
+//! A *named* path is one that the user gave explicitly. An *image* is a mounted file system snapshot, not a snapshot of
+//! the vault.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -73,7 +76,8 @@ pub(super) struct FileSystemImage {
 }
 
 impl WalkFilter {
-    /// Returns the kind of a well-known path, if that kind is excluded. The caller exempts named paths.
+    /// Returns the kind of a well-known path, if that kind is excluded. `key` is the same path as a snapshot stores it.
+    /// The caller exempts named paths.
     pub(super) fn excluded_kind(&self, path: &Path, key: &[u8]) -> Option<PathKind> {
         if self.kinds.is_empty() {
             return None;
@@ -120,7 +124,8 @@ impl WalkFilter {
         self.excludes.larger_than.is_some_and(exceeds)
     }
 
-    /// Returns the marker file, if any, that excludes the rest of a folder. `names` are the folder's entries.
+    /// Returns the marker file, if any, that excludes the rest of a folder. `names` are the folder's entries, each with
+    /// whether it is a folder.
     pub(super) fn exclusion_marker(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
         let is_present = |name: &OsStr| names.iter().any(|(other, _)| other == name);
         let mark = self.excludes.if_present.iter().find(|name| is_present(name));

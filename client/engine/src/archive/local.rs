@@ -1,4 +1,5 @@
-//! Reads local files for backups, puts and comparisons. The files may grow, have holes or be replaced while being read.
+//! Reads local files for `backup`, `put` and comparisons. The files may grow, have holes or be replaced while being
+//! read.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek};
@@ -26,7 +27,7 @@ pub(crate) struct BoundedReader {
     position: u64,
     length: u64,
     is_sparse: bool,
-    /// The secrets to search for before the first read.
+    /// Finds the vault's secrets, such as its recovery phrase. If set, the file is searched before the first read.
     secrets: Option<SecretFinder>,
 }
 

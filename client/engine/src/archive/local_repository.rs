@@ -1,7 +1,8 @@
 //! Lists a `.git` folder on this computer, so that a restore or a recovery can compare it with a stored one.
 //!
 //! A *member* is a file of the repository. A *reader trace*, such as a lock file, is one that Git writes even when it
-//! only reads. A difference in a *significant* member means that the repository has changed. See `file_group`.
+//! only reads. All members but those and Git's index are *significant*: a difference in one means that the repository
+//! has changed. See `file_group`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -42,6 +43,7 @@ impl LocalRepository {
         self.paths.iter().filter(|(key, _)| group.is_significant(key, ANY_SIZE)).collect()
     }
 
+    /// Adds the files of one folder, and appends its folders to `subfolders`.
     fn add_folder(
         &mut self,
         group: &FileGroup,

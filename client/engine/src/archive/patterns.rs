@@ -3,6 +3,9 @@
 //! Users also paste literal file names, in which `[old]` is not a character class. So a pattern can have several
 //! *readings* (interpretations), ordered from the most literal one. Before a job starts, a trial run matches them
 //! against all paths, and the first reading that matches anything becomes the pattern's meaning.
+//!
+//! A reading is *unlikely* if it treats a word in brackets as a character class. Patterns are matched against *keys*:
+//! paths without the leading slash, where a folder's ends in a slash.
 
 mod readings;
 
@@ -105,7 +108,8 @@ impl Patterns {
                     rule_of_glob.push(rules.len());
                     globs.add(glob);
                 }
-                // An unlikely reading could exclude folders and so hide other matches from the trial.
+                // An unlikely reading starts inactive. Otherwise it could exclude folders, and so hide other matches
+                // from the trial run.
                 rules.push(Rule {
                     pattern,
                     is_active: !reading.is_unlikely,
@@ -183,7 +187,8 @@ impl Patterns {
 
     /// Returns the patterns that have matched nothing so far, or perhaps not what the user meant.
     pub fn warnings(&self) -> PatternWarnings<'_> {
-        // The setup excludes the folders of programs and the Windows registry, whether or not they exist.
+        // Do not warn about the paths that the setup wizard excludes whether or not they exist: the folders of
+        // programs, and the Windows registry.
         let is_usual = |path: &str| is_in_program_folder(path.as_bytes()) || path.contains("/ntuser.dat.");
         let should_match = |written: &Pattern| !written.is_path || !is_usual(&written.text);
         let mut unmatched =

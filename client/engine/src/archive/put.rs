@@ -2,6 +2,9 @@
 //!
 //! A file whose size, time and mode match the vault's is not read again. Unreadable files are reported and left out.
 //! Everything becomes visible with the final commit, except that a long put commits a checkpoint every ten minutes.
+//!
+//! A *put* is one such job. A *key* is a path in the vault, without the leading slash. A *named* path is one that the
+//! user gave explicitly.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -93,6 +96,7 @@ impl Put<'_> {
         Box::pin(self.store(writer, reporter))
     }
 
+    /// Does the work of `run`.
     async fn store(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, CommitResult), StoreError> {
         // Chunks that an interrupted put has sent are not sent again.
         if self.reread {
@@ -267,6 +271,7 @@ impl PutRun<'_> {
             .and_then(|file| file.metadata().map(|metadata| BoundedReader::new(file, &metadata)))
         {
             Ok(file) => {
+                // Search the file for the vault's secrets, unless the user has named it.
                 let file = file.screened((!found.is_named).then_some(self.secrets));
                 let is_inside = !found.key.is_empty();
                 let source = writer.prepare_sparse(file);

@@ -1,6 +1,7 @@
-//! The events by which a backup, put or restore reports progress and warnings to its caller.
+//! The events by which `backup`, `put` or `restore` reports progress and warnings to its caller.
 //!
-//! Events carry only facts. The front end chooses the wording.
+//! Events carry only facts. The front end chooses the wording. A backup's *parent* is the earlier snapshot that it
+//! starts from. A file's `key` is its path in the vault's tree. Nodes that are `away` are unreachable now.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -78,7 +79,7 @@ pub enum Event<'a> {
     StillInUse { files: u64, list: &'a Path },
     /// This many files are only in a cloud, and were not read.
     Placeholders(u64),
-    /// The backup skipped a node's store, or the blocks of a copy, in this folder.
+    /// The backup skipped a node's store, or the data of a vault's copy, in this folder.
     NodeStore(&'a Path),
     /// The backup skipped the file at `path` because it contains a `secret`. `was_stored` means that the parent
     /// snapshot's version of the file contains one too.
@@ -98,7 +99,8 @@ pub enum Event<'a> {
     Renamed { key: &'a [u8], path: &'a Path, nth: u64 },
     /// `key` had extended attributes that the snapshot lacks.
     XattrsMissing { key: &'a [u8], nth: u64 },
-    /// A restore did not overwrite keys that are in use here: see [`FileError::InUse`]. They do not count as left out.
+    /// A restore did not overwrite secret keys that are in use here: see [`FileError::InUse`]. They do not count as
+    /// left out.
     Protected(FileError),
     /// This many `files`, starting with `first`, need nodes that are `away`. The restore waits up to `timeout`.
     WaitingForNodes { files: u64, first: Option<&'a [u8]>, away: &'a [NodeId], timeout: Duration },

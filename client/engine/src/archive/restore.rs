@@ -7,6 +7,8 @@
 //! A local file is overwritten only if the vault has its contents (`versions`). Otherwise it is *displaced*, that is,
 //! moved into a dated folder (`displaced`). A *file group*, such as a SQLite database with its journals or a Git
 //! repository, is kept, moved and restored as a whole (`rounds/databases`, `rounds/repositories`).
+//!
+//! A *key* is a path as a snapshot's tree stores it: without the leading slash, and with a trailing one for a folder.
 
 mod displaced;
 mod files;
@@ -56,7 +58,7 @@ pub struct Restore<'a> {
     pub session: &'a Session,
     /// Reads the snapshot or state that has the files.
     pub reader: &'a Reader,
-    /// The folder of this computer's vaults. The keys in it are not overwritten.
+    /// The folder of this computer's vaults. The secret keys in it are not overwritten.
     pub home: &'a Home,
     /// Settings.
     pub options: RestoreOptions,
@@ -85,13 +87,13 @@ impl Restore<'_> {
         rounds.restore_all(&selection.roots, &wanted).await
     }
 
-    /// Fetches one file, or one folder with its contents, as `target`.
+    /// Restores one file, or one folder with its contents, to exactly the path `target`.
     pub async fn get(self, key: Bytes, entry: Entry, target: &Path) -> Result<RestoreStats, RestoreError> {
         let displacer = Displacer::new(self.session, self.home, &[target.into()]);
         self.get_with(key, entry, target, &displacer).await
     }
 
-    /// Like `get`, for one of several jobs that share a dated folder.
+    /// Like `get`, for one of several jobs that move displaced files into the same dated folder.
     pub(crate) async fn get_with(
         self,
         key: Bytes,
@@ -112,7 +114,7 @@ impl Restore<'_> {
     }
 }
 
-/// How long the download of a gift waits for offline nodes.
+/// How long the download of a gift (a file or folder that another member has shared) waits for offline nodes.
 const GIFT_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl ReceivedGift {
@@ -236,8 +238,8 @@ impl Selection {
         Ok(total)
     }
 
-    /// Returns the local paths of the selected files and folders. A folder above the backed-up paths is replaced by
-    /// those.
+    /// Returns the local paths of the selected files and folders, if the key `above` maps to `target`. For a selected
+    /// folder that is only an ancestor of backed-up paths, it returns those backed-up paths.
     fn restored_paths(&self, above: &[u8], target: &Path) -> Vec<PathBuf> {
         let mut keys = Vec::new();
         for (root, entry) in &self.roots {

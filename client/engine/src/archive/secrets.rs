@@ -1,8 +1,8 @@
-//! Recognises files that contain this vault's or this cluster's secrets, so that backups and puts can leave them out.
+//! Recognises files that contain this vault's or this cluster's secrets, so that `backup` and `put` can leave them out.
 //!
-//! Every device of a vault can read every snapshot, and the nightly device has no passphrase. So a recovery phrase in a
-//! snapshot would give that device the rights of the vault's owner. Other vaults' secrets are treated as ordinary
-//! files.
+//! Every device of a vault can read every snapshot, and the device that makes nightly backups has no passphrase. So a
+//! recovery phrase in a snapshot would give that device the rights of the vault's owner. Other vaults' secrets are
+//! treated as ordinary files. A *sheet* is the printable page with a recovery phrase.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -30,7 +30,7 @@ const WORD_LENGTHS: RangeInclusive<usize> = 3..=8;
 /// The numbers of columns in which a recovery phrase may be laid out, to be read downwards. A printed sheet has 4.
 const COLUMNS: [usize; 7] = [1, 2, 3, 4, 6, 8, 12];
 
-/// The prefix of a long device token.
+/// The prefix of a long device token, which is a device's keys written as text.
 const TOKEN_PREFIX: &str = "potdevice1";
 
 const PDF_MAGIC: &[u8] = b"%PDF-";
@@ -56,7 +56,7 @@ impl SecretKind {
     /// The first word of a file that holds a [`SecretKind::GatewayKey`].
     pub const GATEWAY_MARKER: &str = "potluck_gateway_keys";
 
-    /// Returns the secret that made the read of a screened file fail, if that is what this error means.
+    /// Returns the secret that made a read fail, if the error comes from a reader that searches its file for secrets.
     pub(super) fn from_error(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().copied()
     }
@@ -159,6 +159,7 @@ impl SecretFinder {
     fn find_phrase(&self, bytes: &[u8]) -> Option<SecretKind> {
         let words = bytes.split(|byte| !byte.is_ascii_alphabetic()).filter(|word| !word.is_empty());
         let mut candidates: Vec<&[u8]> = Vec::new();
+        // The empty word at the end flushes the last run of candidates.
         for word in words.chain([&[][..]]) {
             if WORD_LENGTHS.contains(&word.len()) {
                 candidates.push(word);
@@ -222,14 +223,15 @@ fn ascii_without_nuls(bytes: &[u8]) -> Zeroizing<String> {
     text
 }
 
-/// The word of the list, whatever the case of its letters.
+/// Returns the word from the BIP-39 list, whatever the case of its letters.
 fn listed(word: &[u8]) -> Option<&'static str> {
     let list = Language::English.word_list();
     let place = list.binary_search_by(|listed| listed.bytes().cmp(word.iter().map(u8::to_ascii_lowercase)));
     place.ok().map(|place| list[place])
 }
 
-/// The key of 24 words that are read down their columns; `None` if their checksum is wrong.
+/// Decodes 24 words that are laid out in this many `columns`, and read downwards. Returns `None` if their checksum is
+/// wrong.
 fn seed(words: &[Option<&str>], columns: usize) -> Option<Zeroizing<[u8; KEY_LEN]>> {
     let down = (0..columns).flat_map(|column| words[column..].iter().step_by(columns));
     let phrase = Zeroizing::new(down.flatten().copied().collect::<Vec<_>>().join(" "));

@@ -33,6 +33,7 @@ struct UnsyncedDisk {
 /// A batch of files and folders that may not be durable yet.
 #[derive(Default)]
 pub(crate) struct Syncer {
+    /// By file system.
     disks: BTreeMap<u64, UnsyncedDisk>,
 }
 

@@ -40,7 +40,7 @@ pub(super) struct TempName {
 }
 
 impl TempFile {
-    /// Creates a private temporary file next to `final_path`, its final path.
+    /// Creates a private temporary file next to `final_path`.
     pub fn new(final_path: &Path) -> io::Result<Self> {
         let (path, folder) = files::shorten_path(own_path(final_path))?;
         let open = || private_file().read(true).write(true).create_new(true).open(&path);
@@ -129,7 +129,8 @@ fn prefix(final_path: &Path) -> Vec<u8> {
     [b".", &own.as_bytes()[..kept], hash.as_bytes(), MARKER.as_bytes()].concat()
 }
 
-/// Tests whether a folder treats `name` as equal to one of the `others`, as a case-insensitive one may.
+/// Tests whether a folder treats `name` as equal to one of the `others`, as a case-insensitive one may. It creates the
+/// name in a temporary subfolder, and looks the others up there.
 pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
     let trial = folder.join(format!("..{MARKER}{}", std::process::id()));
     files::make_folder(&trial, 0o700)?;

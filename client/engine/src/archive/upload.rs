@@ -1,4 +1,5 @@
-//! The steps that backups and puts share: periodic checkpoints, the quota warning, and the report of a stalled upload.
+//! The steps that `backup` and `put` share: periodic checkpoints, the quota warning, and the report of a stalled
+//! upload.
 
 use std::io::{self, Read};
 

@@ -13,7 +13,8 @@ use crate::os::FileIdentity;
 use crate::os::files::is_gone;
 use crate::os::metadata::stat;
 
-/// How often one folder is listed again in vain. A share may list thousands of names that it cannot open.
+/// How often one folder is listed again, only to find the name still there. A share may list thousands of names that it
+/// cannot open.
 const RELIST_LIMIT: u32 = 16;
 
 /// Where a walk found a name. A path that the user named has no origin.
@@ -43,12 +44,14 @@ pub(super) struct DeletionCheck {
 }
 
 impl DeletionCheck {
-    /// Returns whether `error` means that `path` was deleted.
+    /// Returns whether `error` means that `path` was deleted. `origin` is where the walk found it.
     pub(super) fn was_deleted(&mut self, path: &Path, origin: Option<ListingOrigin>, error: &io::Error) -> bool {
         let Some(origin) = origin.filter(|_| is_gone(error)) else { return false };
+        // Its folder may be deleted too. Find the nearest one that exists, up to the folder that the user named.
         let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, stat(folder).ok()?.dev())));
         let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == origin.device) else { return false };
+        // A cached listing that has the name may be out of date.
         if self.folder != folder || (self.names.contains(name) && self.misses < RELIST_LIMIT) {
             let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
             let Ok(names) = names else { return false };

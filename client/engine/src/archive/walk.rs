@@ -1,8 +1,9 @@
-//! Walks local folders for backups and puts, and applies the exclusions.
+//! Walks local folders for `backup` and `put`, and applies the exclusions. A walk for `put` is called a *copy*.
 //!
 //! The walk is depth-first, yields each folder before its contents, and keeps only one branch in memory. For a backup,
 //! paths come in the order of their *keys* (their paths in the snapshot), so that they can be merged with a scan of the
-//! parent snapshot. A *named* path is one that the user gave explicitly.
+//! previous snapshot. A *named* path is one that the user gave explicitly. A *well-known* path is one that
+//! `known_paths` lists, such as the trash.
 
 use std::ffi::OsString;
 use std::io::{self};
@@ -45,8 +46,9 @@ pub struct WalkEntry {
     pub(super) is_ancestor: bool,
     /// It is a folder whose contents are excluded by its `CACHEDIR.TAG`.
     pub(super) is_tagged: bool,
+    /// Where its name was listed. `None` for the path at which the walk starts, and for that path's ancestors.
     pub(super) origin: Option<ListingOrigin>,
-    /// The walk fills in a folder's excluded names, and the backup the rest.
+    /// What the backup records for the next one. The walk fills in a folder's excluded names, and the backup the rest.
     pub(super) provenance: Provenance,
     /// The corresponding path in a file system snapshot, if the backup reads from one.
     in_image: Option<PathBuf>,
@@ -94,6 +96,7 @@ struct ExaminedPath {
     metadata: Stat,
     /// The number of the path's own file system.
     device: u64,
+    /// For a folder, the names in it that are excluded.
     excluded: ExcludedNames,
 }
 
@@ -127,7 +130,7 @@ pub struct Walk<'a> {
     pub(super) skipped_stores: Vec<PathBuf>,
     /// The excluded names that have not matched anything yet, for a copy.
     pub(super) unmatched: Vec<&'a OsString>,
-    /// The well-known folders that were excluded, with their kinds.
+    /// The well-known paths that were excluded, with their kinds.
     pub(super) omitted: Vec<(PathKind, PathBuf)>,
     /// The folders whose contents were excluded by their `CACHEDIR.TAG`.
     pub(super) tagged: Vec<PathBuf>,
@@ -198,7 +201,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns whether a path is skipped, as a well-known path or as part of an excluded folder. Folders that lead to a
-    /// named path are still visited.
+    /// named path are still visited. This also updates `next.is_only_on_the_way` and `omitted`.
     fn skips(&mut self, next: &mut PendingPath) -> bool {
         let WalkMode::Backup(filter) = self.mode else { return false };
         let kind = next.origin.and_then(|_| filter.excluded_kind(&next.path, &next.key));
@@ -246,7 +249,8 @@ impl<'a> Walk<'a> {
         next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
-    /// Reads a path's metadata, and queues its children if it is a folder to descend into.
+    /// Reads a path's metadata, and queues its children if it is a folder to descend into. `in_image` is its path in a
+    /// file system snapshot and its original device number, if it is read from one.
     fn visit(&mut self, next: &PendingPath, in_image: Option<&(PathBuf, u64)>) -> io::Result<ExaminedPath> {
         let is_copy = matches!(self.mode, WalkMode::Copy(_));
         let place = in_image.map_or(&next.path, |(place, _)| place);
@@ -270,7 +274,8 @@ impl<'a> Walk<'a> {
         Ok(ExaminedPath { metadata, device, excluded })
     }
 
-    /// Puts a folder's children on the stack, and returns the names of those that a backup excludes.
+    /// Puts a folder's children on the stack, and returns the names of those that a backup excludes. The folder is
+    /// listed at `place`, which differs from its path in a file system snapshot.
     fn push_children(&mut self, folder: &PendingPath, place: &Path, device: u64) -> io::Result<ExcludedNames> {
         let entries = files::list(place)?.map(|entry| {
             let entry = entry?;
@@ -321,7 +326,7 @@ impl<'a> Walk<'a> {
         }
 
         let excludes_extension = |extension: &[u8]| match self.mode {
-            // Only a pattern for the whole extension matches such an unusual name.
+            // Test a made-up name, which only a pattern for the whole extension can match.
             WalkMode::Backup(filter) => filter.patterns.matches(&[&folder.key, &b"\x01"[..], extension].concat()),
             WalkMode::Copy(_) => false,
         };
@@ -350,7 +355,8 @@ impl<'a> Walk<'a> {
                     // The store's folder may be a whole disk that holds the user's files too.
                     names.retain(|(name, _)| !is_store_file(name));
                 }
-                // A restored staging folder would apply its old changes again. The other two folders are caches.
+                // In a vault's local folder, skip the caches and a mount's staged changes, which would be applied again
+                // after a restore.
                 if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
                     names.retain(|(name, _)| name != CATALOG && !MOUNT_DATA_FOLDERS.iter().any(|own| name == own));
                 }
@@ -390,6 +396,7 @@ impl Iterator for Walk<'_> {
             let next = self.stack.pop()?;
             self.is_last_tagged = false;
             let in_image = match self.mode {
+                // Do not back up the file system snapshot itself.
                 WalkMode::Backup(filter) if filter.images.iter().any(|image| image.mount_point == next.path) => {
                     continue;
                 }
@@ -407,7 +414,7 @@ impl Iterator for Walk<'_> {
             };
             if let WalkMode::Backup(filter) = self.mode {
                 let too_large = filter.excludes.larger_than.is_some_and(|limit| metadata.len() > limit);
-                // Windows makes these for old programs, and a user could not restore them.
+                // Windows makes hidden links like "My Documents" for old programs, and a user could not restore them.
                 let is_legacy = metadata.is_symlink() && metadata.flags() == Some(HIDDEN_SYSTEM);
                 // The root has no entry of its own.
                 if (metadata.is_file() && too_large) || is_legacy || next.key.is_empty() {

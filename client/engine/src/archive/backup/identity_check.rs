@@ -1,8 +1,9 @@
 //! Checks, before each scheduled backup, whether this computer has been cloned or replaced.
 //!
-//! A *twin* is a clone of this computer that backs up with the same key. It is recognised by its *trail*, the list of
-//! recent backup times that each snapshot records. A *successor* is a new computer that has replaced this one. A failed
-//! check never stops the backup.
+//! A *twin* is a clone of this computer that backs up with the same device key. It is recognised by its *trail*, the
+//! list of recent backup times that each snapshot records: the trails of two twins diverge. A *successor* is a new
+//! computer that has replaced this one. This one then makes a last backup and *retires*, that is, stops its scheduled
+//! backups. A failed check never stops the backup.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +20,7 @@ const MAX_SEARCHED_DEVICES: usize = 16;
 
 /// The result of the check.
 pub(super) struct IdentityCheck {
+    /// This computer's local record of its own trail, its twin and its retirement.
     lineage: ComputerLineage,
     /// The name of the computer that has replaced this one.
     successor: Option<String>,
@@ -55,8 +57,8 @@ async fn successor_name(session: &Session, state: &State, snapshots: &[ListedSna
 }
 
 impl IdentityCheck {
-    /// Runs the check, and adds this backup's time to the trail. A twin's backups are removed from `snapshots`, because
-    /// they must not become parents.
+    /// Runs the check, and adds `time_ms`, the time of this backup, to the trail in the encoded setup `record`. A
+    /// twin's backups are removed from `snapshots`, so that the new snapshot is not based on one of them.
     pub(super) async fn run(
         session: &Session,
         state: &State,
@@ -66,6 +68,7 @@ impl IdentityCheck {
     ) -> Self {
         let saved = ComputerLineage::of(session.folder());
         let mut lineage = saved.clone();
+        // Backups that were signed with this computer's keys, but whose trails differ from its own.
         let strangers = diverged_backups(session, state, snapshots, &own_devices(session), &saved.trail).await;
         if let Some(rival) = strangers.iter().find(|it| saved.trail.is_active_clone(&it.trail)) {
             let twin = Twin {
@@ -86,12 +89,14 @@ impl IdentityCheck {
         }
 
         let setup: ComputerSetup = serde_json::from_slice(record).unwrap_or_default();
+        // The caller sets `is_last` for what it expects to be the final backup. It stays set only if a successor
+        // exists.
         let successor = if setup.is_last { successor_name(session, state, snapshots).await } else { None };
         let record = ComputerSetup { is_last: successor.is_some(), ..setup }.with_backup_times(lineage.trail.clone());
         Self { lineage, successor, record }
     }
 
-    /// Retires this computer if it has a successor. The backup must be complete, and have no open gap.
+    /// Retires this computer if it has a successor. Call it only after a complete backup whose gaps are all accepted.
     pub(super) fn retire_if_replaced(self, session: &Session) {
         let Some(successor) = self.successor else { return };
         let lineage =

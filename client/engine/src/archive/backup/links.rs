@@ -1,9 +1,10 @@
 //! Finds symbolic links that lead out of the backed-up folders. A backup stores only the link and not its target, so it
 //! records such a link as a gap.
 //!
-//! Links that programs create are ignored: those into system folders, and most hidden ones. But users also move hidden
-//! folders, such as their mail. So a hidden link counts if it is directly in a backed-up folder, or leads to a folder
-//! on another disk.
+//! A link is *hidden* if its path below the backed-up folder has a name that begins with a dot, and *visible*
+//! otherwise. Links that programs create are ignored: those into system folders, and most hidden ones. But users also
+//! move hidden folders, such as their mail. So a hidden link counts if it is directly in a backed-up folder, or leads
+//! to a folder on another disk.
 
 use std::collections::HashSet;
 use std::fs;
@@ -57,8 +58,8 @@ fn is_in_system_folder(target: &Path, link: &Path) -> bool {
     !is_in_mount_folder(target) && folders.any(|folder| target.starts_with(&folder) && !link.starts_with(&folder))
 }
 
-/// Returns the absolute target that is written in a link, without touching any other file. `read_path` is where to read
-/// it.
+/// Returns the absolute target that is written in a link, without touching any other file. The link is read at
+/// `read_path`, which differs from `link` if the backup reads from a file system snapshot.
 fn written_target(link: &Path, read_path: &Path) -> Option<PathBuf> {
     let mut target = link.parent()?.to_owned();
     for part in read_path.read_link().ok()?.components() {
@@ -71,7 +72,8 @@ fn written_target(link: &Path, read_path: &Path) -> Option<PathBuf> {
     Some(target)
 }
 
-/// Returns the canonical path of a link's target, if that target has data to lose.
+/// Returns the canonical path of a link's target, if that target has data to lose. If the link dangles, this returns
+/// its `written` target, provided that a removable disk may be mounted there.
 fn real_target(link: &Path, written: PathBuf) -> Option<PathBuf> {
     let Ok(target) = canonical(link) else { return is_in_mount_folder(&written).then_some(written) };
     let metadata = target.metadata().ok()?;
@@ -98,6 +100,7 @@ impl<'a> OutwardLinkFinder<'a> {
         Self { excluded, roots, is_visible_timed_out: false, is_hidden_timed_out: false }
     }
 
+    /// Returns the backed-up path that is or contains `path`.
     fn root_of<'p>(&self, path: &'p Path) -> Option<&'p Path> {
         path.ancestors().find(|above| self.roots.contains(above))
     }
@@ -128,6 +131,7 @@ impl<'a> OutwardLinkFinder<'a> {
         let is_timed_out = if is_hidden { &mut self.is_hidden_timed_out } else { &mut self.is_visible_timed_out };
         let answer = if *is_timed_out { None } else { access_with_timeout(link, TARGET_TIMEOUT, examine) };
         let Some(target) = answer else {
+            // The target does not respond. A visible link becomes a gap, and a hidden one only stays one.
             *is_timed_out = true;
             return (!is_hidden || was_gap).then_some(written);
         };

@@ -1,8 +1,10 @@
 //! Finds the stored version of a file that was renamed or moved, by its inode, size and modification time.
 //!
-//! The backup compares the file with that version, so that damage cannot enter under a new name. The index is built by
-//! one scan of a snapshot's tree, and only when the backup finds an old file at a new path. It stores no paths: each
-//! file takes 8 bytes, a hash and the number of the *run* of consecutive entries that contains the file.
+//! The backup compares the file with that version, so that a damaged file is not stored as a new one under its new
+//! name. The search uses an in-memory index, which is built by one scan of a snapshot's tree, and only when the backup
+//! finds an old file at a new path. To save memory, the index divides the tree into *runs* of 32 consecutive files, and
+//! keeps only the first path of each run. For a file it keeps 8 bytes: a hash of its metadata, and the number of its
+//! run.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -64,7 +66,7 @@ struct IndexedFile {
 struct MoveIndex {
     /// Sorted by hash.
     files: Vec<IndexedFile>,
-    /// The key of each run's first file.
+    /// The path key of each run's first file.
     run_starts: Vec<Bytes>,
 }
 
@@ -88,6 +90,7 @@ impl MoveIndex {
         index
     }
 
+    /// Returns the entry with this metadata, by scanning each run that has a file with the same hash.
     async fn find(&self, reader: &Reader, wanted: MoveKey) -> Result<Option<Entry>, SessionError> {
         let hash = wanted.short_hash();
         let first = self.files.partition_point(|file| file.hash < hash);
@@ -108,11 +111,12 @@ impl MoveIndex {
     }
 }
 
-/// A snapshot in which a moved file may have its former path.
+/// An earlier snapshot that is searched for the former paths of moved files.
 pub(super) struct MoveSource {
     pub(super) reader: Reader,
     /// When that backup ended, in milliseconds since 1970.
     ended_ms: u64,
+    /// Built at the first search that needs it.
     index: Option<MoveIndex>,
 }
 
@@ -121,8 +125,9 @@ impl MoveSource {
         Self { reader, ended_ms, index: None }
     }
 
-    /// Returns whether the file was already in its folder when the snapshot was made, as a file is that backups always
-    /// leave out. A move would have updated the change times of both the file and the folder.
+    /// Returns whether the file was already in its folder when the snapshot was made. It has then not moved: the
+    /// snapshot lacks it for another reason, such as being unreadable. A move would have updated the change times of
+    /// both the file and the folder.
     async fn was_in_place(&self, found: &WalkEntry) -> bool {
         let Ok(Some(entry)) = self.reader.get(path::parent(&found.key)).await else { return false };
         let Ok(stored) = Attributes::of(&entry) else { return false };
@@ -149,7 +154,8 @@ impl MoveSource {
             self.index = Some(MoveIndex::build(&self.reader).await);
         }
         let entry = self.index.as_ref()?.find(&self.reader, wanted).await.ok()??;
-        // File systems give the inode of a deleted file to the next new one.
+        // File systems reuse the inodes of deleted files. So a file that was created after the entry's last change is a
+        // different file.
         let ctime_ns = Attributes::of(&entry).ok()?.ctime_ns;
         created_ns.is_none_or(|created_ns| created_ns <= ctime_ns).then_some(entry)
     }

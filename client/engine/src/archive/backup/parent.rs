@@ -1,7 +1,10 @@
-//! Chooses a backup's parent snapshot, and scans it alongside the walk of the local folders.
+//! Chooses a backup's *parent*, the earlier snapshot that the new one starts from, and scans it alongside the walk of
+//! the local folders. Both go in the order of their *keys*: paths without the leading slash, where a folder's ends in a
+//! slash.
 //!
 //! An entry of the parent that the walk does not find counts as deleted, with three exceptions: its folder cannot be
-//! read, its disk is not mounted, or the mounted disk may be an outdated clone. In those cases the entry is kept.
+//! read, its disk is *absent* (not mounted), or the mounted disk may be an outdated clone of the original. In those
+//! cases the entry is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -43,9 +46,11 @@ pub(super) fn find_parent(
             .filter(|listed| session.snapshot_list().trusts(listed) && listed.snapshot.is_of_same_computer(header))
     };
     let with_same_paths = own().filter(|listed| listed.snapshot.paths == header.paths);
+    // Take the last one, but prefer those that are not dated in the future.
     with_same_paths.max_by_key(|listed| !listed.snapshot.is_ahead(session.now_ms())).cloned().or_else(|| {
         let is_covered = |path: &Bytes| path.starts_with(b"/") && header.paths.iter().any(|own| is_within(path, own));
         let subsets = own().filter(|listed| listed.snapshot.complete && listed.snapshot.paths.iter().all(is_covered));
+        // For each set of paths, the map keeps the last snapshot.
         let newest = BTreeMap::from_iter(subsets.map(|listed| (&listed.snapshot.paths, listed)));
         newest.into_values().max_by_key(|listed| listed.snapshot.files.as_ref().map(|root| root.count)).cloned()
     })
@@ -74,7 +79,7 @@ impl PathSet {
     }
 }
 
-/// Returns whether a stored folder was a mount point.
+/// Returns whether a stored folder was a mount point. A backup marks one with a `device` of 1.
 pub(super) fn was_mount_point(entry: &Entry) -> bool {
     entry.kind == EntryKind::Dir && Attributes::of(entry).is_ok_and(|attributes| attributes.device != 0)
 }
@@ -137,8 +142,8 @@ impl<'r> ParentScan<'r> {
     }
 
     /// Returns whether a path is the mount point of an absent disk, or lies inside one. The parent's entries are then
-    /// kept, because a program may have created an empty file under the name of a real one. `old` is the parent's
-    /// entry.
+    /// kept, because a program may have created an empty file under the name of a real one. `old` is the parent's entry
+    /// for the path. A newly detected absent disk is also added to `new_absent_disks`.
     pub(super) async fn is_on_absent_disk(
         &mut self,
         found: &WalkEntry,
@@ -168,7 +173,8 @@ impl<'r> ParentScan<'r> {
 
     /// Returns whether a file or link has replaced a folder in which an absent disk was mounted.
     async fn hides_disk(&mut self, key: &[u8]) -> Result<bool, SessionError> {
-        // Every key that sorts between `name` and `name/` continues `name` with a byte that is at most `/`.
+        // Return early if the parent has no folder `name/`. Such a folder is possible only if the next key continues
+        // `name` with a byte that is at most `/`.
         let follows = self.next.as_ref().and_then(|(next, _)| next.strip_prefix(key));
         if follows.is_none_or(|rest| rest.first() > Some(&b'/')) {
             return Ok(false);
@@ -178,6 +184,7 @@ impl<'r> ParentScan<'r> {
         let mut scan = reader.scan(folder.clone());
         let mut mount_point = None::<Bytes>;
         while let Some((inside, entry)) = scan.next().await? {
+            // A mount point had files if the entry after it lies inside it.
             if let Some(above) = mount_point.filter(|above| inside.starts_with(above)) {
                 self.mark_disk_absent(local_path_of(&above));
             }
@@ -199,8 +206,9 @@ impl<'r> ParentScan<'r> {
         }
     }
 
-    /// Checks whether a mount point that the walk did not find belongs to an absent disk. Desktops remove a mount point
-    /// when its disk is unplugged, but the walk also skips mount points that are excluded.
+    /// Marks a disk as absent if the walk did not find its mount point, and that is because the mount point no longer
+    /// exists. Desktops remove it when its disk is unplugged. Nothing is marked if a pattern excludes the mount point,
+    /// or one of the `deleted` folders above it.
     fn check_removed_mount_point(&mut self, key: &Bytes, deleted: &[Bytes]) {
         let local_path = local_path_of(key);
         let mut folders = deleted.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above)).chain([key]);
@@ -254,6 +262,7 @@ impl<'r> ParentScan<'r> {
                 }
             }
         }
+        // Keep the folders that lead to an absent disk.
         deleted.retain(|old| !self.missing.has_path_below(old));
         Ok((found, deleted))
     }

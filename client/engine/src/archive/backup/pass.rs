@@ -1,8 +1,12 @@
 //! One pass of a backup over its source: decides which files to read, uploads them, and builds their entries.
 //!
-//! The walk and the parent snapshot are traversed together, in key order. Several files are read concurrently, and a
-//! queue applies the results to the draft snapshot in order. The submodules handle the special cases. A *stand-in* is
-//! the earlier version that the snapshot keeps for a file that cannot be read now.
+//! The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths. The walk
+//! of the local folders and the parent are traversed together, in the order of their *keys* (paths as the tree stores
+//! them). Several files are read concurrently, and a queue applies the results to the draft in order.
+//!
+//! The submodules handle the special cases. A *stand-in* is the earlier version that the snapshot keeps for a file that
+//! cannot be read now. A *journal* is either a SQLite database's `-wal` or `-journal` file, or the `JobJournal`, a
+//! local record from which an interrupted backup resumes.
 
 mod disks;
 mod gaps;
@@ -109,17 +113,21 @@ struct PendingFile {
 pub(super) struct BackupPass<'a> {
     backup: &'a Backup<'a>,
     reporter: &'a dyn Reporter,
+    /// This computer's recent snapshots of other, overlapping paths. They may have a file that the parent lacks.
     pub(super) related: RelatedSnapshots,
     /// The parent's files have been searched for secrets, so unchanged files need no search.
     pub(super) is_parent_screened: bool,
+    /// Decides whether a file that cannot be opened was simply deleted after the walk found it.
     vanished: DeletionCheck,
     /// The backed-up paths that do not exist, and the mount points of absent disks.
     missing: PathSet,
+    /// Finds the symbolic links that lead out of the backed-up folders.
     links: OutwardLinkFinder<'a>,
+    /// The last scheduled backup, if this backup is scheduled too and has a different parent.
     pub(super) last_nightly: Option<LastNightly>,
-    /// The setup record, until it has been attached to the first folder's entry.
+    /// The encoded `ComputerSetup` of a scheduled backup, until it has been attached to the first folder's entry.
     pub(super) setup: Option<Bytes>,
-    /// Files that contain a secret, and still need a stand-in.
+    /// Files that are not stored because they contain one of the vault's secrets, and that still need a stand-in.
     withheld: Vec<WithheldFile>,
     /// The keys of journals that were handled with their database, each with whether the draft's entry must be kept.
     handled_journals: BTreeMap<Bytes, bool>,
@@ -135,12 +143,14 @@ pub(super) struct BackupPass<'a> {
     unchecked_bytes: u64,
     /// The number of unchanged files whose data the cluster has lost.
     lost: u64,
-    /// A stream cannot be read twice, so such a pass must not be repeated.
+    /// The source is a stream, and has been opened. It cannot be read twice, so the pass must not be repeated.
     pub(super) has_opened_stream: bool,
+    /// Collects the gaps and the statistics.
     pub(super) recorder: GapRecorder<'a>,
     /// Records how far large files were uploaded, so that an interrupted backup can resume within them.
     pub(super) journal: JobJournal,
     partial_uploads: PartialUploads,
+    /// Compares seemingly unchanged files with their stored versions, to detect damage.
     pub(super) rechecks: Rechecker<'a>,
 }
 
@@ -220,6 +230,7 @@ impl<'a> BackupPass<'a> {
         }
     }
 
+    /// Reports the node stores that the walk has skipped, and the warnings about exclusion patterns.
     fn report_walk(&self, walk: &Walk<'_>) {
         for store in &walk.skipped_stores {
             self.reporter.report(Event::NodeStore(store));
@@ -247,8 +258,8 @@ impl<'a> BackupPass<'a> {
         Ok(())
     }
 
-    /// Finds absent disks whose mount points the desktop has removed. The parent lacks this folder, so the related
-    /// snapshots are consulted.
+    /// Records an absent disk for each former mount point below `folder` that no longer exists. Desktops remove a mount
+    /// point when its disk is unplugged. The parent lacks this folder, so the related snapshots are consulted.
     async fn keep_removed_mount_points(&mut self, folder: &[u8]) {
         for key in self.related.mount_points(folder).await {
             let place = local_path_of(&key);
@@ -278,8 +289,8 @@ impl<'a> BackupPass<'a> {
         is_searched.then(|| SecretFinder::of(self.backup.session))
     }
 
-    /// Searches a file that will not be uploaded for secrets. This is skipped if the file `is_entry_current` as in a
-    /// parent that was already searched.
+    /// Searches a file that will not be uploaded for secrets. `is_same` means that the file is unchanged since the
+    /// parent; the search is then skipped if the parent's files were already searched.
     fn find_secret(&self, found: &WalkEntry, is_same: bool) -> Option<SecretKind> {
         if is_same && self.is_parent_screened {
             return None;
@@ -382,6 +393,7 @@ impl<'a> BackupPass<'a> {
 
     /// Queues the removal of deleted paths from the draft.
     fn remove_deleted(&mut self, mut keys: Vec<Bytes>) {
+        // Keep the database journals whose entries were written or kept together with their database.
         keys.retain(|key| self.handled_journals.get(key) != Some(&true));
         self.recorder.stats.gone += keys.len() as u64;
         self.queue.extend(keys.into_iter().map(|key| QueuedChange::Done(key, None)));
@@ -389,7 +401,8 @@ impl<'a> BackupPass<'a> {
 
     /// Advances the parent's scan to a path, and handles the cases in which the path must not be read.
     ///
-    /// Returns `None` if the path needs no further work. Otherwise it returns the parent's entry, if there is one.
+    /// Returns `None` if the path needs no further work. Otherwise it returns `Some` with the parent's entry, if there
+    /// is one.
     async fn advance_to(
         &mut self,
         parent: &mut ParentScan<'_>,
@@ -411,6 +424,7 @@ impl<'a> BackupPass<'a> {
         {
             log.remove();
         }
+        // The folder was a mount point with files in a related snapshot, but nothing is mounted there now.
         if found.metadata.is_dir()
             && !found.is_mount_point
             && self.related.had_files(&key, old.is_some(), true).await
@@ -418,12 +432,14 @@ impl<'a> BackupPass<'a> {
         {
             parent.mark_disk_absent(found.path.clone());
         }
+        // Do not read an absent disk, a different disk, or a once backed-up folder that now has a `CACHEDIR.TAG`.
         if parent.is_on_absent_disk(found, old.as_ref()).await?
             || (found.metadata.is_dir() && !Box::pin(self.check_disk_identity(parent, found, old.as_ref())).await?)
             || (found.is_tagged && Box::pin(self.keeps_tagged_folder(parent, found)).await?)
         {
             return Ok(None);
         }
+        // The disk may be an outdated clone. If its file is older than the stored version, keep the stored one.
         if old.as_ref().is_some_and(|old| parent.has_newer_than_clone(found, old)) {
             // A database must match the journals beside it, so it is stored, and its earlier version is retained too.
             if !databases::has_sqlite_header(found.read_path()) {
@@ -435,6 +451,7 @@ impl<'a> BackupPass<'a> {
             self.recorder.record_placeholder(found, old.as_ref());
             return Ok(None);
         }
+        // This journal was already handled with its database.
         if found.metadata.is_file() && self.handled_journals.contains_key(&key) {
             self.remove_deleted(Vec::from_iter(old.map(|_| key)));
             return Ok(None);
@@ -460,7 +477,8 @@ impl<'a> BackupPass<'a> {
         let setup = self.setup.take_if(|_| found.metadata.is_dir());
         let has_current_setup = |old| setup.is_none() || ComputerSetup::record_in(old) == setup.as_ref();
 
-        // Find out whether the vault already has the file's content.
+        // Find out whether the vault already has the file's content. `is_same` means that the parent's entry stays as
+        // it is. `known` is a stored entry whose content is reused with new metadata. With neither, the file is read.
         let content = self.choose_content_source(writer, parent.reader, &mut found, old.as_ref()).await;
         let is_unchanged = old.as_ref().is_some_and(|old| self.is_entry_current(old, &found));
         let mut is_same = is_unchanged
@@ -472,6 +490,7 @@ impl<'a> BackupPass<'a> {
             ContentSource::Disk => (is_same, known) = (false, None),
             ContentSource::IntactVersion => return Ok(()),
         }
+        // Read the file again if the cluster has lost its stored data.
         if let Some(stored) = if is_same { &old } else { &known }
             && dedup::needs_lost_data(writer, stored).await
         {
@@ -586,6 +605,7 @@ impl<'a> BackupPass<'a> {
             linked,
             device: match kind {
                 EntryKind::CharDevice | EntryKind::BlockDevice => metadata.rdev(),
+                // For other kinds, the field is 1 at a mount point and 0 elsewhere.
                 _ => found.is_mount_point.into(),
             },
             xattrs,
@@ -615,7 +635,7 @@ impl<'a> BackupPass<'a> {
         index as u64 + 1
     }
 
-    /// Applies finished steps to the draft, in order, until at most `reading` files are still being read.
+    /// Applies queued changes to the draft, in order, until at most `reading` files are still being read.
     async fn drain(
         &mut self,
         writer: &mut Writer,
@@ -680,6 +700,7 @@ impl<'a> BackupPass<'a> {
         source: PendingSource<StoppableReader<BoundedReader>>,
     ) -> Result<Option<PackedFile>, SessionError> {
         match self.upload(writer, work, found, source, old).await {
+            // The backup was stopped within this file. Keep the uploaded part for the next run.
             Ok(content) if self.stopped() && content.size() != found.metadata.len() => {
                 self.partial_uploads.record(writer, &mut work.draft, found, content).await?;
             }
@@ -720,6 +741,7 @@ impl<'a> BackupPass<'a> {
             .await?;
         }
         loop {
+            // `continue_file` returns `None` whenever it pauses for a checkpoint.
             if let Some(taken) = resumable::continue_file(writer, &mut file, progress).await? {
                 return Ok(taken);
             }

@@ -1,8 +1,9 @@
 //! Compares files with their stored versions although their size and modification time are unchanged.
 //!
-//! Some programs preserve the modification time, some file systems have no change time, and disks corrupt data. So a
-//! scheduled backup works through its unchanged files in *rounds*, and spends one time *slice* per day on them. It
-//! hashes the local chunks, and downloads only a chunk that differs.
+//! Some programs preserve the modification time, some file systems have no change time, and disks corrupt data. So
+//! scheduled backups work through the unchanged files in *rounds*. A round visits each file once, in path order, and
+//! may take many days, since it gets only one *slice* of five minutes per day. A comparison hashes the local chunks,
+//! and downloads only a chunk that differs. The *parent* is the last snapshot of the same paths.
 //!
 //! Every backup, scheduled or not, also compares such a file before storing it again: after a change of its other
 //! metadata, after a move, and with `--reread`.
@@ -54,8 +55,9 @@ const ROUND_INTERVAL_MS: u64 = 30 * DAY_MS;
 /// The maximum number of differing files that are remembered. The next round finds the others again.
 const MAX_SUSPECTS: usize = 10_000;
 
-/// How long after its last modification a file counts as *settled*. A program that has memory-mapped a file can write
-/// to it without changing its metadata until the kernel flushes the page, which Linux does after about 30 seconds.
+/// How long after its last modification a file counts as *settled*: from then on, any write changes its metadata. A
+/// program that has memory-mapped a file can write to it without a trace until the kernel flushes the page, which Linux
+/// does after about 30 seconds.
 const SETTLE_TIME_MS: u64 = 120_000;
 
 /// The maximum number of consecutive interrupted or manual backups whose unsettled files are remembered.
@@ -133,7 +135,8 @@ struct RecheckRecord {
     likely: RecheckRound,
     /// The round over all other files.
     others: RecheckRound,
-    /// The keys of files that differed, with the offset. Each backup compares them there, until they match again.
+    /// The path keys of the files that differed, each with the offset of the difference. Each backup compares them at
+    /// that offset, until they match again.
     suspects: BTreeMap<String, u64>,
     /// The files that are known to be damaged, by their keys.
     #[serde(default)]
@@ -152,8 +155,11 @@ impl StateFile for RecheckRecord {
 
 /// How a comparison of chunks ended. All offsets are chunk boundaries of the stored version.
 enum ChunkComparison {
+    /// No difference was found before this offset.
     SameUntil(u64),
+    /// The chunk at `offset` differs, and has the bytes `local` on the disk.
     Differs { offset: u64, local: Vec<u8> },
+    /// The disk cannot read the chunk at this offset.
     BadSector(u64),
 }
 
@@ -193,6 +199,7 @@ pub(super) struct Rechecker<'a> {
     record: RecheckRecord,
     /// For each device number, whether a write can leave the metadata unchanged.
     hides_writes: BTreeMap<u64, bool>,
+    /// The path keys that the parent's gaps list as damaged.
     damaged_in_parent: BTreeSet<String>,
 }
 
@@ -207,6 +214,7 @@ impl<'a> Rechecker<'a> {
                 // A first backup reads everything anyway.
                 None => record.others.begun_ms = now_ms,
                 Some(_) => {
+                    // The round over the likely files restarts without a pause.
                     record.likely.begin_slice(0, now_ms);
                     record.others.begin_slice(ROUND_INTERVAL_MS, now_ms);
                 }
@@ -267,6 +275,7 @@ impl<'a> Rechecker<'a> {
             return RecheckResult::Inconclusive;
         }
 
+        // Compare one chunk of a suspect, a part of a file that its round has reached, or else the whole file.
         let compared = match suspect {
             Some(offset) if is_untouched => Box::pin(self.compare(parent, found, old, offset, Duration::ZERO)).await,
             _ if is_untouched && self.was_settled(old) => self.compare_if_due(parent, found, old).await,
@@ -275,11 +284,13 @@ impl<'a> Rechecker<'a> {
             _ => Box::pin(self.compare(parent, found, old, 0, Duration::MAX)).await,
         };
         let (offset, finding) = match (&compared, suspect) {
+            // The file was written during the comparison.
             (Some(_), _) if !is_unmodified(found.read_path(), &found.metadata) => return RecheckResult::Inconclusive,
             (Some(ChunkComparison::SameUntil(end)), _) if *end == old.size && !is_untouched => {
                 return RecheckResult::Same;
             }
             (Some(ChunkComparison::SameUntil(_)), _) | (None, None) => return RecheckResult::Inconclusive,
+            // A suspect that could not be compared stays a suspect.
             (None, Some(offset)) => (offset, RecheckResult::Inconclusive),
             (Some(ChunkComparison::BadSector(offset)), _) => (*offset, RecheckResult::Damaged),
             (Some(ChunkComparison::Differs { offset, local }), _) => {
@@ -295,7 +306,7 @@ impl<'a> Rechecker<'a> {
     }
 
     /// Compares a file that is about to be stored again because the cluster has lost its `old` version. A copy of the
-    /// vault may still have that version, so a difference must be recorded.
+    /// vault may still have that version, so a difference is reported as `Altered`, which makes retention keep both.
     pub(super) async fn examine_lost(&self, parent: &Reader, found: &WalkEntry, old: &Entry) -> RecheckResult {
         if Attributes::changed_while_read(old).is_some() || self.is_costly(found) {
             return RecheckResult::Inconclusive;
@@ -364,6 +375,7 @@ impl<'a> Rechecker<'a> {
         }
     }
 
+    /// Classifies the difference between a `stored` chunk of the `old` version and the `local` bytes.
     fn classify_chunk(
         trace: WriteEvidence,
         found: &WalkEntry,
@@ -371,7 +383,8 @@ impl<'a> Rechecker<'a> {
         stored: &StoredChunk,
         local: &[u8],
     ) -> RecheckResult {
-        // The stored version may itself be damaged, and the user may have put the intact one back.
+        // The stored version is marked as altered, so it may be the damaged one, and the user may have put the intact
+        // one back.
         if trace != WriteEvidence::RuledOut && Provenance::of(old).altered_ns == Some(old.mtime_ns) {
             return RecheckResult::Altered;
         }
@@ -384,6 +397,7 @@ impl<'a> Rechecker<'a> {
 
     /// Compares a file if its round has reached it and has time left.
     async fn compare_if_due(&mut self, parent: &Reader, found: &WalkEntry, old: &Entry) -> Option<ChunkComparison> {
+        // File systems that renumber their inodes at each mount, such as FAT, have no usable change time either.
         let hides_writes =
             *self.hides_writes.entry(found.metadata.dev()).or_insert_with(|| renumbers(found.read_path()));
         let is_likely = hides_writes && !is_precious(path::name(&found.key));
@@ -401,8 +415,8 @@ impl<'a> Rechecker<'a> {
         compared
     }
 
-    /// Compares the chunk at the offset `from`, and the following ones for up to `time`. Returns `None` if either side
-    /// cannot be read now.
+    /// Compares the chunk at the offset `from`, and the following ones for up to `time`. So `Duration::ZERO` compares
+    /// one chunk, and `Duration::MAX` the rest of the file. Returns `None` if either side cannot be read now.
     async fn compare(
         &self,
         parent: &Reader,
@@ -420,6 +434,7 @@ impl<'a> Rechecker<'a> {
             match &piece {
                 FilePart::Inline(bytes) => local.resize(bytes.len(), 0),
                 FilePart::Chunk { chunk, from, .. } => {
+                    // Go back to the start of the chunk, since only whole chunks can be hashed.
                     offset = offset.checked_sub(*from as u64)?;
                     local.resize(usize::try_from(chunk.size).ok().filter(|len| *len <= CHUNK_MAX)?, 0);
                 }

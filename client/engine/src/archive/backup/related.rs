@@ -1,7 +1,8 @@
 //! Looks files up in *related* snapshots: this computer's snapshots of other, overlapping sets of paths.
 //!
-//! A backup reuses the contents of unchanged files from them. It also takes the last version of a file that it cannot
-//! read from them, if they are newer than its parent.
+//! A backup starts from its *parent*, the last snapshot of the same paths. It reuses the contents of unchanged files
+//! from the related snapshots too. For a file that it cannot read, it takes the last version from a related snapshot if
+//! that is newer than the parent. A *key* is a path as a snapshot's tree stores it.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +44,8 @@ struct RelatedSnapshot {
 }
 
 impl RelatedSnapshots {
-    /// Selects the newest snapshot of each set of paths, among those made since this backup last completed.
+    /// Selects the newest snapshot of each set of paths, among those made since this backup last completed. `snapshots`
+    /// must be sorted by time, and `header` is the new snapshot's metadata.
     pub(super) fn select(
         session: &Session,
         state: &State,
@@ -71,6 +73,7 @@ impl RelatedSnapshots {
             outranks_parent: other.complete && other.made_ms(now_ms) > parent.made_ms(now_ms),
             only_for: None,
         };
+        // After a recovery, only the old computer's snapshot has the folders whose disks were not connected here yet.
         let inherited = disks::known_disks(session.folder()).0.into_iter().filter_map(|(folder, disk)| {
             let listed = snapshots.iter().find(|listed| Some(&listed.id) == disk.predecessor_snapshot.as_ref())?;
             Some(RelatedSnapshot {
@@ -105,11 +108,13 @@ impl RelatedSnapshots {
         None
     }
 
+    /// Returns the roots of the related snapshots' trees.
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {
         self.others.iter().map(|other| other.tree.clone())
     }
 
-    /// Finds an entry that has the file's current content.
+    /// Finds an entry that has the file's current content, judging by its metadata. A snapshot that cannot be read is
+    /// dropped from the list.
     pub(super) async fn find_unchanged(&mut self, found: &WalkEntry) -> Option<Entry> {
         for (number, RelatedSnapshot { reader, .. }) in
             self.others.iter().enumerate().filter(|(_, it)| it.only_for.is_none())
@@ -127,13 +132,14 @@ impl RelatedSnapshots {
         None
     }
 
-    /// Returns the snapshots whose version of a path takes priority over the parent's, the newest first.
+    /// Returns the snapshots whose version of a path takes priority over the parent's, the newest first. Unless the
+    /// path `is_in_parent`, older and incomplete snapshots count too.
     pub(super) fn preferred_readers(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
         let all = self.others.iter().filter(|other| other.only_for.as_ref().is_none_or(|folder| folder == key));
         all.filter(|other| other.outranks_parent || !is_in_parent).map(|other| &other.reader).collect()
     }
 
-    /// Returns the first of those snapshots that has this key, with its entry.
+    /// Returns the first of the `preferred_readers` that has this key, with its entry.
     pub(super) async fn newest(&self, key: &[u8], is_in_parent: bool) -> Option<(&Reader, Entry)> {
         for reader in self.preferred_readers(key, is_in_parent) {
             if let Ok(Some(entry)) = reader.get(key).await {
@@ -150,6 +156,7 @@ impl RelatedSnapshots {
         let mut last = None::<Bytes>;
         let mut all = Vec::new();
         while let Ok(Some((key, entry))) = scan.next().await {
+            // A mount point is not empty if the entry after it lies inside it.
             all.extend(last.filter(|above| key.starts_with(above)));
             last = was_mount_point(&entry).then_some(key);
         }

@@ -1,8 +1,9 @@
-//! Remembers since when this device's backups have been *screened*, that is, searched for secrets.
+//! Remembers since when this device's backups have been *screened*, that is, searched for the vault's secrets, such as
+//! its recovery phrase. Files with a secret are not backed up.
 //!
-//! A backup does not open unchanged files, so a recovery sheet that an earlier version stored would stay in every new
-//! snapshot. A backup on top of an unscreened parent therefore searches the unchanged files too. Losing the record only
-//! costs one more such search.
+//! A backup does not open unchanged files, so a secret that an earlier version of Potluck stored would stay in every
+//! new snapshot. If the previous snapshot was not screened, a backup therefore searches the unchanged files too. Losing
+//! the record only costs one more such search.
 
 use potluck_sys::durable;
 
@@ -16,6 +17,7 @@ const FILE: &str = "screened";
 /// Change this when the search finds more secrets than before, so that all files are searched again.
 const SEARCH_VERSION: &str = "2 ";
 
+/// Returns the recorded time, unless it is from another `SEARCH_VERSION` or lies in the future.
 fn since_ms(session: &Session) -> Option<u64> {
     let bytes = durable::read(&session.folder().path().join(FILE)).ok()??;
     str::from_utf8(&bytes)

@@ -17,6 +17,7 @@ use crate::os::NameBytes;
 /// The maximum number of locked files that are remembered. Further ones are named in every run.
 const MAX_LOCKED_FILES: usize = 10_000;
 
+/// The skipped files of one backup.
 pub(super) struct SkippedFiles {
     /// The file that lists what the last backup of the same paths found locked, one path per line.
     list: PathBuf,
@@ -24,10 +25,12 @@ pub(super) struct SkippedFiles {
     previously_locked: BTreeSet<String>,
     /// The files that this backup has found locked.
     locked: BTreeSet<String>,
+    /// The number of files whose contents exist only in a cloud service.
     pub(super) placeholders: u64,
 }
 
 impl SkippedFiles {
+    /// Loads the list for these backed-up `paths` from the vault's local folder.
     pub(super) fn load(vault: &Path, paths: &[Bytes]) -> Self {
         let list = vault.join(format!("in-use-{}.txt", &blake3::hash(&paths.join(&0)).to_hex()[..16]));
         let previously_locked = fs::read_to_string(&list).unwrap_or_default().lines().map(String::from).collect();

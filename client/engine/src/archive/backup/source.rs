@@ -80,7 +80,8 @@ impl<'a> Source<'a> {
         self
     }
 
-    /// Returns the cloud mounts and decrypted views inside the folders that are left out.
+    /// Returns the mount points of cloud storage and of decrypted folders that lie inside the roots, and that the
+    /// backup skips.
     #[must_use]
     pub fn omitted_mounts(&self) -> Vec<&Path> {
         let WalkFilter { kinds, disks, nested, .. } = &self.filter;
@@ -226,8 +227,10 @@ fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<NamedPaths, StoreErr
     Ok(NamedPaths { roots: roots.into_iter().map(|(_, path)| path).collect(), nested, missing })
 }
 
-/// Resolves a named path, and adds it to `keyed` with its key. For a link, this adds the target too.
+/// Resolves a named path, and adds it to `keyed` with its key, the form in which a snapshot's tree stores and sorts it.
+/// For a link, this adds the target too.
 fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), UnreadablePath> {
+    // Adds a path, and returns whether it is a link.
     let mut add = |path: PathBuf| match fs::symlink_metadata(&path) {
         Ok(metadata) => {
             keyed.push((key_of(&path, metadata.is_dir()), path));
@@ -255,6 +258,7 @@ fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf
             let target = fs::read_link(&absolute).map_or_else(|_| absolute.clone(), |target| above.join(target));
             UnreadablePath { path: target, error }
         })?;
+        // On Windows, the link may lead to a disk without a drive letter, which has no usable path.
         if target.is_symlink() {
             keyed.pop();
             return Err(UnreadablePath { path: target, error: std::io::Error::other("its disk needs a drive letter") });

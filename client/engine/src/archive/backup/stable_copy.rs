@@ -29,8 +29,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(1);
 const MAX_ROUNDS: u32 = 4;
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A larger file that is not a database, such as the disk of a running virtual machine, takes too long to copy. It is
-/// only cloned, on file systems that support reflinks.
+/// A file above this size that is not a database, such as the disk of a running virtual machine, takes too long to
+/// copy. It is only cloned, on file systems that support reflinks.
 const COPY_LIMIT: u64 = 4 << 30;
 
 /// The length of a write-ahead log's header.
@@ -83,6 +83,7 @@ impl FileCopy {
             clone => clone?,
         };
         let length = file.metadata()?.len();
+        // Unless the clone has worked, a copy may take at most half of the free space.
         if length == 0 && potluck_sys::os::disk_space(scratch)?.free / 2 < size {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -153,13 +154,15 @@ fn wal_header(path: &Path) -> Option<Vec<u8>> {
 
 /// Updates all copies, and returns whether they are now consistent.
 fn update_all(copies: &mut [FileCopy], kind: CopyKind, scratch: &Path, stop: &AtomicBool) -> io::Result<bool> {
+    // For a database, the second file is its write-ahead log.
     let header = |copies: &[FileCopy]| wal_header(&copies.get(1)?.path);
     let before = header(copies);
     let mut change = FileChange::Nothing;
     for copy in &mut *copies {
         change = change.max(copy.update(scratch, stop)?);
     }
-    // Until SQLite restarts its write-ahead log, that log has every page that was written to the database meanwhile.
+    // Until SQLite restarts its write-ahead log, which changes the header, that log has every page that was written to
+    // the database meanwhile. The copies are then consistent despite any change.
     let is_covered_by_log = before.is_some() && before == header(copies);
     Ok(is_covered_by_log || change == FileChange::Nothing || (change, kind) == (FileChange::Growth, CopyKind::Log))
 }

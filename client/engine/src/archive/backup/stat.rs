@@ -1,4 +1,6 @@
 //! Detects from a file's metadata whether it has changed, without reading it.
+//!
+//! `found` is a local file as the backup's walk saw it, and `old` is its entry in an earlier snapshot.
 
 use std::path::Path;
 use std::time::UNIX_EPOCH;

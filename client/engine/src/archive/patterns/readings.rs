@@ -1,6 +1,9 @@
-//! Expands one pattern into its possible *readings* (interpretations), each as a list of globs over keys.
+//! Expands one include or exclude pattern into its possible *readings* (interpretations), each as a list of globs. The
+//! globs match absolute paths without their leading slash.
 //!
-//! The readings differ in whether surrounding blanks, quotes, comments, backslashes, brackets and braces are literal.
+//! Users write globs, but also paste literal file names. So the readings differ in whether surrounding blanks, quotes,
+//! comments, backslashes, brackets and braces are literal. `Patterns` later picks the first reading that matches a
+//! file.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -28,7 +31,8 @@ pub(super) struct PatternReading {
     pub(super) is_unlikely: bool,
 }
 
-/// Returns the readings of a pattern, the most literal first. Fails if none of them is a valid glob.
+/// Returns the readings of a pattern, the most literal first. Fails if none of them is a valid glob. `folders` are the
+/// paths of the backup, and `any_case` ignores case.
 pub(super) fn readings(
     written: &Pattern,
     folders: &[Bytes],
@@ -48,7 +52,8 @@ pub(super) fn readings(
         .flat_map(|text| if is_path { vec![text.into()] } else { backslash_readings(&as_stored(text)) })
     {
         let text = text.as_str();
-        // As in a shell, braces without a comma are literal.
+        // First take brackets and braces literally, and then as glob syntax. As in a shell, braces without a comma are
+        // always literal.
         let mut patterns = vec![escaped(text, "[]{}"), escaped(text, if text.contains(',') { "" } else { "{}" })];
         patterns.dedup();
         for (number, pattern) in patterns.iter().enumerate() {
@@ -144,6 +149,7 @@ pub(super) fn literal(text: &str) -> String {
 /// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
+    // `is_run` means consecutive characters, as in `abc`. `loose` counts the letters and digits outside ranges.
     let is_run = letters.windows(2).all(|pair| u32::from(pair[0]) + 1 == u32::from(pair[1]));
     let in_ranges = 2 * inside.matches('-').count();
     let loose = letters.iter().filter(|letter| letter.is_alphanumeric()).count().saturating_sub(in_ranges);
@@ -166,7 +172,7 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let is_at_home = matches!(parts[0], "~" | "$HOME" | "${HOME}" | r"$\{HOME\}");
     let join_parts = |parts: &[&str]| {
         let mut parts: Vec<&str> = parts.iter().copied().filter(|part| !matches!(*part, "" | ".")).collect();
-        // Match the folder's contents, but not the folder itself.
+        // A final `**` matches the folder's contents, but not the folder itself.
         parts.extend((parts.last() == Some(&"**")).then_some("*"));
         parts.join("/")
     };
@@ -194,6 +200,7 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let whole = |path: &Path| {
         if path.has_root() { paths::without_dots(path) } else { paths::as_stored(&paths::absolute(path)[0]) }
     };
+    // Match the start both as it was written, and with its links followed.
     let written = whole(&start);
     let base = whole(Path::new(&format!("{first}/")));
     let followed = (1..literal_parts).fold(real(base), |above, at| {

@@ -1,8 +1,9 @@
-//! Moves the local files that a restore must not overwrite into a dated folder, where they keep their relative paths.
+//! Moves the local files that a restore must not overwrite into a *dated folder*, `replaced-by-restore-DATE`, where
+//! they keep their relative paths.
 //!
-//! The folder is created on first use, directly inside the restored folder. Files are never copied, so a file on
-//! another file system gets a folder of the same name on that file system. The same happens if the restored folder is
-//! read-only.
+//! The dated folder is created on first use, directly inside the restored folder. Files are never copied, so a file on
+//! another file system gets a second dated folder on that file system. If the restored folder is read-only, the dated
+//! folder is created further down, nearer to the file.
 //!
 //! Where the file system has hard links, a file is first linked into the folder. That link is synced before the old
 //! name is removed. On other file systems the file is renamed.
@@ -106,6 +107,7 @@ impl Displacer {
         let moved_to = self.preserve(local_path, suffixes)?;
         self.sync()?;
         if !self.is_dry_run {
+            // Remove the old names of the files that were linked rather than renamed.
             for suffix in [""].iter().chain(suffixes) {
                 let old_name = path_with_suffix(local_path, suffix);
                 if is_same_file(&old_name, &path_with_suffix(&moved_to, suffix)) {
@@ -116,8 +118,9 @@ impl Displacer {
         Ok(moved_to)
     }
 
-    /// Does the first half of `move_aside`: afterwards the files may still have their old names too. The caller must
-    /// call `sync` before it replaces those.
+    /// Links or renames the files into the dated folder, and returns the new path. This is the first half of
+    /// `move_aside`: linked files still have their old names too. The caller must call `sync` before it removes or
+    /// overwrites an old name.
     pub(super) fn preserve(&self, local_path: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
         let local_path = std::path::absolute(local_path)?;
         let exists = |suffix: &&str| path_with_suffix(&local_path, suffix).symlink_metadata().is_ok();
@@ -161,7 +164,8 @@ impl Displacer {
         bases
     }
 
-    /// Links or moves a file into the dated folder inside `base`. `members` are the suffixes of the files to move.
+    /// Links or moves a file into the dated folder inside `base`. `members` are the suffixes that, added to
+    /// `local_path`, name the files to move. The empty suffix is the file itself.
     fn preserve_in(
         &self,
         state: &mut DisplacerState,
@@ -193,7 +197,8 @@ impl Displacer {
         result
     }
 
-    /// Creates a dated folder. Each restore gets a new one, so that two versions of a file group are never mixed.
+    /// Creates a dated folder. Each restore gets a new one, so that a database is never put beside the journals of
+    /// another version.
     fn create_dated_folder(&self, base: &Path) -> io::Result<PathBuf> {
         let first_choice = base.join(format!("{NAME_PREFIX}{}", dates::as_name(self.started_ms)));
         if self.is_dry_run {
@@ -258,6 +263,7 @@ fn link_all(local_path: &Path, destination: &Path, members: &[&str]) -> io::Resu
     );
     for (done, (from, to)) in pairs.iter().enumerate() {
         let Err(error) = link_or_rename(from, to) else { continue };
+        // Undo the members that were already linked or renamed.
         for (from, to) in &pairs[..done] {
             if is_same_file(from, to) {
                 fs::remove_file(to)?;

@@ -1,7 +1,8 @@
 //! Restores one file, link or device into an existing folder, and keeps the restore's statistics.
 //!
-//! `rounds` first calls `prepare`, which compares the entry with what is on the disk. If content is needed, `write`
-//! downloads it into a temporary file and hands that to the `renamer`. `collect` then counts the finished files.
+//! `rounds`, which drives the restore, first calls `prepare`, which compares the entry with what is on the disk. If
+//! content is needed, `write` downloads it into a temporary file and hands that to the `renamer`, a thread that syncs
+//! and renames files in batches. `collect` then counts the finished files.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -57,12 +58,14 @@ pub(super) struct FileRestorer<'a> {
     pub(super) stats: RestoreStats,
     /// The first path created for each group of hard links, with its entry.
     linked: HashMap<(u64, u64), (PathBuf, Entry)>,
-    /// Large files whose remainder could not be read, by target path.
+    /// The downloaded beginnings of large files whose remainder could not be read, by target path. A retry reuses them.
     partial: HashMap<PathBuf, fs::File>,
     /// Bytes that were reported as progress, but whose file then failed. They are subtracted from later progress.
     overcounted: u64,
+    /// The temporary files that interrupted restores have left behind.
     leftovers: StaleTempFiles,
     renamer: Renamer,
+    /// Checks whether the vault has the contents of a local file, which may then be overwritten.
     versions: StoredVersions<'a>,
     /// At least one replaced local file is moved aside, and so still takes disk space.
     pub(super) is_keeping_both: bool,
@@ -110,9 +113,9 @@ impl<'a> FileRestorer<'a> {
         &self.renamer.replacing
     }
 
-    /// Checks whether the vault has the contents of a local file that is about to be replaced, and remembers the
-    /// answer. `existing` is the file's metadata from before the check. Returns whether the file may be overwritten
-    /// while unchanged.
+    /// Checks whether the vault has the contents of a local file that is about to be replaced. If so, the file may be
+    /// overwritten unless it changes again, and this returns true. Otherwise it will be moved aside. `existing` is the
+    /// file's metadata from before the check.
     pub(super) async fn check_replaceable(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
         let ReplacePolicy::Safely { stored, .. } = &self.renamer.replacing else { return true };
         if !existing.is_file() {
@@ -190,7 +193,8 @@ impl<'a> FileRestorer<'a> {
 
     /// Counts and records the files that are now durable, and returns those that failed or were blocked by a kept file.
     ///
-    /// It waits for `all` files, or else only until the batch has space for another. Call it after each file.
+    /// If `all` is set, it waits for every written file. Otherwise it waits only until the renamer can take another
+    /// one. Call it after each file.
     pub(super) async fn collect(
         &mut self,
         all: bool,
@@ -274,6 +278,7 @@ impl<'a> FileRestorer<'a> {
             return Ok(PrepareOutcome::Kept);
         }
 
+        // The result is recorded in the replace policy, which later decides whether to move the file aside.
         self.check_replaceable(&job.key, local_path, &existing).await;
         // A regular file displaces the local one later, when it is renamed.
         let mut moved_to = None;
@@ -326,6 +331,7 @@ impl<'a> FileRestorer<'a> {
             return Ok(PrepareOutcome::Done);
         }
 
+        // Fail now if the entry's attributes cannot be decoded.
         self.attributes(entry)?;
         let group = self.link_group(entry);
         if let Some(first) = self.first_name(entry) {
@@ -406,6 +412,7 @@ impl<'a> FileRestorer<'a> {
             return Ok(existing.mtime_ns() == entry.mtime_ns);
         }
         if self.reader.is_of_gift() && entry.size > INLINE_LIMIT as u64 {
+            // A file that another member has shared (a gift) has no content hashes, so compare size and time.
             // A file system rounds a time by less than its resolution.
             let step = TIME_STEPS_NS.into_iter().find(|step| existing.mtime_ns().unsigned_abs().is_multiple_of(*step));
             return Ok(existing.mtime_ns().abs_diff(entry.mtime_ns) < step.unwrap_or(1));
@@ -441,6 +448,7 @@ impl<'a> FileRestorer<'a> {
         }
         let partial = self.partial.remove(local_path);
         let left = self.leftovers.longest_for(local_path);
+        // Resume an interrupted restore's temporary file if the journal says how much of it is valid.
         if let Some((left, finished)) = left.as_ref().zip(self.journal.as_mut())
             && let Some(start) = finished.partial_len(entry, left)
             && let Ok(temporary) = TempFile::adopt(left, local_path)
@@ -453,7 +461,8 @@ impl<'a> FileRestorer<'a> {
         Ok((SparseWriter::new(entry, local_path)?, older))
     }
 
-    /// Downloads a file and hands it to the renamer. It reads from the `shared` stream as far as that delivers.
+    /// Downloads a file and hands it to the renamer. `shared` is the queue's stream for many files. If that fails or is
+    /// `None`, the file is fetched separately.
     pub(super) async fn write(
         &mut self,
         job: &RestoreItem,
@@ -485,7 +494,8 @@ impl<'a> FileRestorer<'a> {
         Err(error)
     }
 
-    /// Writes the file's content: first from the `shared` stream, and then the rest from a stream of its own.
+    /// Writes the file's content: first from the `shared` stream, and then the rest from a stream of its own. That one
+    /// takes any matching chunks from the local file `older`.
     async fn fill(
         &mut self,
         writer: &mut SparseWriter,

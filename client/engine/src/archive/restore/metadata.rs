@@ -30,6 +30,7 @@ impl MetadataErrors {
         }
         let mut mask = MODE_MASK;
         if let Some((user, group)) = attributes.owner {
+            // Restore set-user-id and the other special bits only once the file has its original owner.
             if self.record("owners", final_path, set_owner(path, user, group)).is_some() {
                 mask = 0o7777;
             }

@@ -2,6 +2,9 @@
 //!
 //! After many backups, neighbouring files in a folder lie in different stripes. Reading a whole stripe at once is much
 //! faster than reading its files separately, because only then can the client choose the fastest nodes.
+//!
+//! Stripes are *numbered* in the order in which they are first seen. A stripe's *rank* is its position in the download
+//! order.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
@@ -46,7 +49,8 @@ pub(super) struct FetchQueue {
     memory: usize,
 }
 
-/// The rank of the stripe in which a file begins, and the offset there. `None` if its chunk list cannot be read.
+/// The rank of the stripe in which a file begins, and the offset there. `None` if that is not known yet, or if the
+/// file's chunk list cannot be read.
 type StoredAt = Option<(usize, u32)>;
 
 impl FetchQueue {
@@ -81,6 +85,7 @@ impl FetchQueue {
                 *stored_at = Some((chains.add(first.stripe, last.stripe), first.offset));
             }
         }
+        // Replace the stripes' numbers with their ranks.
         let ranks = chains.ranks();
         for (stored_at, _) in &mut self.jobs {
             *stored_at = stored_at.map(|(stripe, offset)| (ranks[stripe], offset));
@@ -103,6 +108,7 @@ async fn chunk_at(reader: &Reader, entry: &Entry, offset: u64) -> Option<Pointer
 #[derive(Default)]
 struct StripeChains {
     numbers: HashMap<StripeId, usize>,
+    /// For each stripe number, the stripe in which its last file continues.
     successors: Vec<Option<usize>>,
 }
 
@@ -161,6 +167,7 @@ impl OrderedFiles {
         if self.left > MAX_SKIPPED_BYTES {
             self.stream = None;
         }
+        // Discard what the caller has not read of the previous file.
         while self.next_bytes().await.is_some() {}
         self.stripe = self.jobs.front()?.0.map(|(stripe, _)| stripe);
         // The other files of a failed stripe are fetched alone, so each gets its own error.
@@ -169,12 +176,14 @@ impl OrderedFiles {
             self.streamed = 0;
         }
         if let Some(stream) = &mut self.stream {
-            // The stream fetches each file as soon as it can, so single files would make tiny reads.
+            // Add files in batches, once an eighth of the read-ahead is used up. The stream fetches each file as soon
+            // as it can, so adding them one by one would cause tiny reads.
             let end = if self.streamed > MAX_STREAMED_FILES * 7 / 8 { self.streamed } else { MAX_STREAMED_FILES };
             let end = end.min(self.jobs.len());
             for (_, job) in self.jobs.range(self.streamed..end) {
                 stream.add(job.entry.clone());
             }
+            // The first job is removed below.
             self.streamed = end - 1;
         }
         let (_, job) = self.jobs.pop_front()?;

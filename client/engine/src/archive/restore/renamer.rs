@@ -73,6 +73,8 @@ impl Batch {
             return files.into_iter().map(|(job, _)| (job, Err(clone_error(&error)))).collect();
         }
 
+        // Rename each file. A local file that must not be overwritten is first linked into the folder for displaced
+        // files.
         let mut placed = Vec::new();
         let mut preserved = Vec::new();
         for (job, name) in files {
@@ -116,7 +118,8 @@ impl Batch {
     }
 }
 
-/// Renames a new file over a local one, which may have been `preserved` under another name.
+/// Renames a new file over a local one, after moving that aside if the policy requires it. `preserved` is the path to
+/// which the local file has already been linked or moved.
 fn replace(
     replacing: &ReplacePolicy,
     local_path: &Path,
@@ -136,7 +139,7 @@ fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-/// The batch that is being filled.
+/// The batch that the restore is filling, shared with the thread.
 #[derive(Default)]
 struct OpenBatch {
     batch: Mutex<Batch>,
@@ -198,7 +201,8 @@ impl Renamer {
         Self { open: Arc::default(), replacing, worker: None, pending: 0 }
     }
 
-    /// Queues a complete file. Call `collect` after each call.
+    /// Queues a complete file. Without a temporary `name`, it is already in place and is only synced. Call `collect`
+    /// after each call.
     pub(super) fn add(&mut self, job: RestoreItem, file: File, name: Option<TempName>) -> io::Result<()> {
         if self.worker.is_none() && !simulated::is_on() {
             self.worker = Some(Worker::start(self.open.clone(), self.replacing.clone())?);
@@ -221,10 +225,11 @@ impl Renamer {
         self.pending == 0
     }
 
-    /// Returns the outcomes since the last call, or `None` if the thread has panicked. It waits for `all` files, or
-    /// else only until the batch has space for another.
+    /// Returns the outcomes since the last call, or `None` if the thread has panicked. If `all` is set, it waits for
+    /// every queued file. Otherwise it waits only until the open batch has space for another.
     pub(super) async fn collect(&mut self, all: bool) -> Option<Vec<RenameResult>> {
         let Some(worker) = &mut self.worker else {
+            // There is no thread, so commit the batch here.
             self.pending = 0;
             return Some(std::mem::take(&mut *self.open.batch.lock()).commit(&self.replacing));
         };

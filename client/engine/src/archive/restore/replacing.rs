@@ -12,11 +12,12 @@ use crate::file_group::COMPANION_SUFFIXES;
 /// Which existing files a restore replaces.
 #[derive(Clone)]
 pub(super) enum ReplacePolicy {
-    /// All files, even if their contents are lost.
+    /// All files, even those whose contents the vault lacks.
     All,
     /// Only these files. All others are kept.
     Only(ReplaceableFiles),
-    /// All files. Those that are not known to be `stored` in the vault are moved aside first.
+    /// All files. Those that are not known to be `stored` in the vault are first moved into a dated folder by the
+    /// `displacer`.
     Safely { stored: ReplaceableFiles, displacer: Displacer },
 }
 

@@ -1,8 +1,9 @@
 //! Drives a restore: scans the selected part of the tree, and creates its entries in a safe order.
 //!
-//! The first *round* restores everything that can be read. Further rounds retry the files of offline nodes as those
-//! come back. Then follow the Git repositories that replace local ones, the symbolic links, and the metadata of
-//! folders.
+//! The first *round* scans the selection, and restores everything that can be read. Files that need offline nodes
+//! (`away` in the code) are *waiting*, and are retried as those nodes come back. Then follow the Git repositories that
+//! replace local ones, the symbolic links, and the metadata of folders. A *key* is a path as the snapshot's tree stores
+//! it.
 
 mod databases;
 mod repositories;
@@ -59,6 +60,7 @@ type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 /// Work left over from a round.
 #[derive(Default)]
 struct DeferredWork {
+    /// The symbolic links. They are created last, so that nothing is written through them.
     links: Vec<RestoreItem>,
     /// The repositories that replace local ones.
     repositories: Vec<RestoreItem>,
@@ -66,6 +68,7 @@ struct DeferredWork {
     waiting: Vec<(RestoreItem, SessionError)>,
     /// The number of such files beyond `MAX_WAITING_FILES`.
     overflow: u64,
+    /// The parts of the tree that could not be read.
     unlisted: UnreadableParts,
 }
 
@@ -101,8 +104,9 @@ pub(super) struct RestoreDriver<'a> {
     deferred: DeferredWork,
     /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
+    /// The first of the `named` keys that has failed, with its error.
     failure: Option<(Bytes, FileError)>,
-    /// The keys of journals that were restored with their database, and that the scan must skip.
+    /// The keys of SQLite journals that were restored with their database, and that the scan must skip.
     companions: HashSet<Bytes>,
     /// The Git repository that the last key was in.
     repository: Option<CurrentRepository>,
@@ -110,7 +114,7 @@ pub(super) struct RestoreDriver<'a> {
     ordinary_folders: Vec<Bytes>,
     /// While a repository is restored under a temporary name: the local one that it will replace, to copy files from.
     seeds: Option<&'a LocalRepository>,
-    /// The restore is part of a recovery, which handles file groups itself.
+    /// The restore is part of a lost computer's recovery, which decides about databases and repositories itself.
     is_recovery: bool,
     /// If set, this collects the keys whose local paths are occupied. They then do not count as failures.
     occupied: Option<&'a Mutex<HashSet<Bytes>>>,
@@ -147,7 +151,7 @@ impl<'a> RestoreDriver<'a> {
         }
     }
 
-    /// Collects the keys whose local paths are occupied in `occupied`, instead of reporting them.
+    /// Collects the keys whose local paths are occupied in `taken`, instead of reporting them.
     pub(super) fn collecting_occupied(self, taken: &'a Mutex<HashSet<Bytes>>) -> Self {
         Self { occupied: Some(taken), ..self }
     }
@@ -181,6 +185,7 @@ impl<'a> RestoreDriver<'a> {
         }
     }
 
+    /// Creates the only entry of a restore.
     async fn make_only(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         if self.handle_repository_entry(&job.key, &job.entry, Wanted::Yes).await? {
             return Ok(PrepareOutcome::Done);
@@ -207,6 +212,7 @@ impl<'a> RestoreDriver<'a> {
         }
     }
 
+    /// Returns the statistics, and discards the journal if every file was restored.
     fn end(mut self) -> RestoreStats {
         self.displaced_guard.is_due = false;
         self.files.stats.displaced = self.displaced_guard.displacer.displaced();
@@ -218,6 +224,7 @@ impl<'a> RestoreDriver<'a> {
         self.files.stats
     }
 
+    /// Builds the restore's error. If the disk is full while replaced files are being kept, the error says so.
     fn error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
         let source = match source {
             FileError::Write(path, error) if is_full(&error) && self.files.is_keeping_both => {
@@ -238,6 +245,7 @@ impl<'a> RestoreDriver<'a> {
         Box::pin(self.rounds(named, wanted))
     }
 
+    /// Runs all phases, in the order that the header describes.
     async fn rounds(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
         self.round(named, wanted).await?;
         let away = self.retry_waiting(named, wanted).await?;
@@ -278,7 +286,7 @@ impl<'a> RestoreDriver<'a> {
                 self.reporter.report(Event::WaitingForNodes { files: waiting, first, away: &away, timeout });
             }
             self.await_any(&away, left.min(RETRY_INTERVAL)).await;
-            // A retry takes many seconds while nodes are down, so skip the last one if it cannot succeed.
+            // A retry takes many seconds while nodes are offline. So skip the last one if they all still are.
             let is_down = |node| self.session.cluster().members().is_down(node);
             if since.elapsed() >= self.options.wait && !away.is_empty() && away.iter().all(is_down) {
                 break;
@@ -316,6 +324,7 @@ impl<'a> RestoreDriver<'a> {
 
     /// Scans the whole selection once, and restores all that can be read.
     async fn round(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
+        // Keep the counts of what earlier rounds have created. This round counts the rest again.
         let RestoreStats { files, bytes, replaced, .. } = self.files.stats;
         self.files.stats = RestoreStats { files, bytes, replaced, ..RestoreStats::default() };
         self.deferred = DeferredWork::default();
@@ -375,6 +384,7 @@ impl<'a> RestoreDriver<'a> {
             return Ok(());
         }
         match self.handle_repository_entry(&key, &entry, wanted).await {
+            // The entry is selected, and needs no special handling as part of a repository.
             Ok(false) if wanted != Wanted::No => {}
             Ok(_) => return Ok(()),
             Err(error) => return self.leave_out(&key, error),
@@ -394,6 +404,7 @@ impl<'a> RestoreDriver<'a> {
             self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
         }
 
+        // The comparison of its Git repository has shown that the file is already in place.
         if job.entry.kind == EntryKind::File && self.is_verified(&job) && self.files.link_group(&job.entry).is_none() {
             let accepted = self.files.accept(&job).await;
             self.record_outcome(job, accepted)?;
@@ -410,11 +421,12 @@ impl<'a> RestoreDriver<'a> {
 
     /// Creates an entry now, or queues it.
     async fn create_or_queue(&mut self, job: RestoreItem) -> Result<(), FileError> {
-        // Finish the earlier files first. Once this file exists, a resumed restore takes the folder for one in use.
+        // This file makes its folder look like a vault's or a node's, into which a resumed restore would refuse to
+        // write. So finish the earlier files first.
         if is_last_marker(&job.local_path) {
             self.drain().await?;
         }
-        // An error is ignored here, and recurs when the file is created.
+        // Look up the journals of a SQLite database. An error is ignored here, and recurs when the file is created.
         let companions = self.companions(&job).await;
         let is_plain = companions.as_ref().is_ok_and(Vec::is_empty);
         let stored = companions.into_iter().flatten().filter(|member| member.entry.is_some());
@@ -422,6 +434,7 @@ impl<'a> RestoreDriver<'a> {
         match job.entry.kind {
             EntryKind::Dir => {}
             EntryKind::Symlink => self.deferred.links.push(job),
+            // Another hard link to this file was seen before. Link to that one once it exists.
             _ if self.files.link_group(&job.entry).is_some_and(|group| !self.link_groups.insert(group)) => {
                 self.queue.count(&job);
                 self.other_names.push(job);
@@ -480,7 +493,7 @@ impl<'a> RestoreDriver<'a> {
         self.collect(false).await
     }
 
-    /// Records the outcomes of the files that the renamer has finished. With `restore_all`, it waits for every file.
+    /// Records the outcomes of the files that the renamer has finished. If `all` is set, it waits for every file.
     async fn collect(&mut self, all: bool) -> Result<(), FileError> {
         self.files.collect(all).await?.into_iter().try_for_each(|(job, result)| self.record_outcome(job, result))
     }

@@ -17,8 +17,10 @@ const MIN_HOLE_LEN: usize = 4096;
 /// Write-back of a large file is started after every so many bytes, so that the final sync has little left to do.
 const WRITE_BEHIND: u64 = 8 << 20;
 
+/// Writes one file sequentially.
 pub(super) struct SparseWriter {
     pub(super) temporary: TempFile,
+    /// Whether runs of zeros become holes.
     sparse: bool,
     /// The number of bytes received so far.
     position: u64,
@@ -33,12 +35,13 @@ impl SparseWriter {
 
     /// Continues in a temporary file that contains exactly the first `position` bytes.
     pub(super) fn resume(entry: &Entry, temporary: TempFile, position: u64) -> Self {
-        // Some files, such as swap files, must have no holes. Only a backup records that, and its entries have an
-        // owner.
+        // Some files, such as swap files, must have no holes, so follow the `sparse` flag. Only a backup records that
+        // flag. Other entries, which are recognised by having no owner, always get holes.
         let sparse = Attributes::of(entry).is_ok_and(|attributes| attributes.sparse || attributes.owner.is_none());
         Self { temporary, sparse, position, written: position }
     }
 
+    /// Appends bytes to the file.
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         let step = self.written / WRITE_BEHIND;
         while !bytes.is_empty() {

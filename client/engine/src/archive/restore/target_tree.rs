@@ -1,8 +1,9 @@
-//! Maps each key of a snapshot to a local path below the restore's target, and creates the folders above it.
+//! Maps each *key* of a snapshot (a path as its tree stores it) to a local path below the restore's target, and creates
+//! the folders above it.
 //!
-//! Keys arrive in order, so only the branch to the last key is kept in memory, and each folder is examined once. No
-//! path leads through a link, no two keys get the same path, and the keys of this computer's vaults and nodes are
-//! protected.
+//! Keys arrive in order, so only the *branch*, the chain of folders that leads to the last key, is kept in memory, and
+//! each folder is examined once. No path leads through a link, and no two keys get the same path. The folders of this
+//! computer's vaults and nodes, which hold its secret keys, are never overwritten.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -48,9 +49,10 @@ pub(super) struct TargetTree {
     root: BranchFolder,
     /// The folders between the root and the last key.
     branch: Vec<BranchFolder>,
+    /// The folders whose metadata is set at the end, by their keys.
     folders: BTreeMap<Bytes, PendingFolder>,
-    /// Vault and node folders below this folder are in use. Restoring old keys or counters would lock this computer
-    /// out.
+    /// Vault and node folders below this folder are in use. Restoring old secret keys or counters would lock this
+    /// computer out.
     protected_area: Option<PathBuf>,
     /// The folder most recently checked to have no link in its path.
     last_checked: PathBuf,
@@ -58,6 +60,7 @@ pub(super) struct TargetTree {
     pub(super) renamed: Vec<RenamedKey>,
     /// Set when `resolve` fails because a file blocks a folder. The caller may then call `allow_removing` and retry.
     pub(super) file_in_the_way: Option<FileInTheWay>,
+    /// The file that `allow_removing` has named.
     removable: Option<PathBuf>,
 }
 
@@ -77,7 +80,7 @@ pub(super) struct FileInTheWay {
 struct BranchFolder {
     key: Bytes,
     local_path: PathBuf,
-    /// The names assigned in it, grouped by their folded form.
+    /// The names assigned in it. Names that a file system may treat as equal are grouped under their `folded` form.
     names: HashMap<String, Vec<OsString>>,
     /// The last key that was assigned a name. A folder that cannot be created is requested repeatedly.
     last: Option<(Bytes, PathBuf)>,
@@ -108,6 +111,8 @@ impl BranchFolder {
 impl TargetTree {
     /// Creates a tree in which the folder with the key `top` becomes `target`. This computer's vaults are in `home`.
     pub(super) fn new(top: Bytes, target: &Path, home: &Path, options: RestoreOptions) -> Self {
+        // A restore to the root of the file system protects every vault and node. Any other protects only those in
+        // `home`.
         let protected_area =
             target.canonicalize().ok().filter(|target| target.parent().is_none()).or_else(|| home.canonicalize().ok());
         let root = BranchFolder::new(top, target.into());
@@ -256,6 +261,7 @@ impl TargetTree {
         Ok(())
     }
 
+    /// Creates a folder of the branch, and checks whether a node is using it.
     fn level(&self, key: Bytes, local_path: PathBuf) -> BranchFolder {
         let has_node = NODE_MARKERS.into_iter().any(|markers| self.is_in_use(&local_path, markers));
         BranchFolder { has_node, ..BranchFolder::new(key, local_path) }
@@ -379,7 +385,7 @@ impl PendingFolder {
 
 /// Returns whether a relative key stays below its starting folder.
 fn stays_below(rest: &[u8]) -> bool {
-    // Only one slash, at the end, may have been dropped.
+    // `path::file` rejects `..` and removes extra slashes. It must have removed nothing but a folder's final slash.
     rest.is_empty() || path::file(rest).is_ok_and(|key| rest.strip_suffix(b"/").unwrap_or(rest) == &key[..])
 }
 

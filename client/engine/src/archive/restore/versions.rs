@@ -31,6 +31,7 @@ pub(super) struct StoredVersions<'a> {
     vault_mounts: HashMap<u64, bool>,
 }
 
+/// Readers for the trees in which a version may be found.
 #[derive(Default)]
 struct VaultTrees {
     /// The newest comes first.
@@ -44,8 +45,8 @@ impl<'a> StoredVersions<'a> {
     }
 
     /// Returns whether a live file or a snapshot has the contents of the regular file at `local_path`, and online nodes
-    /// hold that version. It tries the `key` that is being restored, and the key under which a backup would store the
-    /// file.
+    /// hold that version. It tries two paths in each tree: the `key` that is being restored, and the one under which a
+    /// backup would store the local file.
     pub(super) async fn have_contents_of(&mut self, key: &Bytes, local_path: &Path, size: u64) -> bool {
         if self.trees.is_none() {
             self.trees = Some(Box::pin(VaultTrees::load(self.session)).await.unwrap_or_default());
@@ -96,7 +97,8 @@ impl VaultTrees {
             return None;
         }
         let (listed, _) = session.snapshot_list().readable(&state).await.ok()?;
-        // A guest could list the right chunk ids without having stored the chunks.
+        // Use only the user's own snapshots. A guest device could list the right chunk ids without having stored the
+        // chunks.
         let own = listed.iter().rev().filter(|entry| session.snapshot_list().owns(entry));
         let snapshots = own.map(|entry| session.reader(&state.at(&entry.snapshot)).with_catalog()).collect();
         Some(Self { snapshots, live: Some(session.reader(&state).with_catalog()) })

@@ -1,4 +1,5 @@
-//! Restores one *wave* of a recovery: a subset of a folder's files, such as the small and recent ones.
+//! Restores one *wave* in the recovery of a lost computer: a subset of a folder's files, such as the small and recent
+//! ones.
 //!
 //! A wave never overwrites the user's files. A file whose path is occupied is *put aside*: it is restored into a
 //! separate folder instead.
@@ -21,12 +22,12 @@ use crate::vault::entry::{Entry, EntryKind};
 pub(crate) struct RecoveryWave<'a> {
     /// The file or folder of the snapshot that is scanned.
     pub(crate) root: &'a (Bytes, Entry),
-    /// Which folder of the snapshot is restored to which local folder. The former is or contains `root`. With `None`,
+    /// A folder of the snapshot that is or contains `root`, and the local folder that it is restored to. With `None`,
     /// all files are put aside.
     pub(crate) target: Option<(Bytes, &'a Path)>,
     /// The same mapping for the files that are put aside.
     pub(crate) aside: Option<(Bytes, &'a Path)>,
-    /// Returns whether a key belongs to this wave.
+    /// Returns whether the entry with this path key belongs to this wave.
     pub(crate) is_due: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// Returns whether a file is put aside even if its path is free.
     pub(crate) diverts: &'a (dyn Fn(&[u8]) -> bool + Sync),
@@ -49,7 +50,7 @@ impl Restore<'_> {
         let roots = std::slice::from_ref(wave.root);
         let occupied = Mutex::new(HashSet::new());
         let mut needs_offline_nodes = false;
-        // The displacer is never used, because a wave keeps the files that are in its way.
+        // The displacer, which moves local files out of the way, is required but never used: a wave keeps those files.
         let displacer = &Displacer::new(self.session, self.home, &[]);
 
         // Restore the files whose paths are free, and collect the keys of the others.
@@ -75,7 +76,7 @@ impl Restore<'_> {
         let Some((top, aside)) = wave.aside.filter(|_| all_go_aside || !occupied.is_empty()) else {
             return Ok(WaveOutcome { needs_offline_nodes, lacks_free_paths: !occupied.is_empty() });
         };
-        // The first step has already reported these bytes as progress.
+        // Unless all files go aside, the restore above has already reported these bytes as progress.
         let reporter = &|event: Event<'_>| {
             if all_go_aside || !matches!(event, Event::PassStarted | Event::Advanced(_)) {
                 self.reporter.report(event);

@@ -1,8 +1,10 @@
 //! Checks that the disk at a mount point is the same one that the last scheduled backup found there.
 //!
-//! The disk's identity (such as its UUID) decides; without one, its files do. A different disk is treated as absent
-//! until the user confirms it. A different disk with most of the old files is backed up, but it may be an outdated
-//! clone, so the files that it lacks are kept in the snapshot.
+//! The disk's identity (such as its UUID) decides. If none was recorded, the disk's files are compared with the
+//! backup's. A different disk causes one of two gaps, until the user confirms it by accepting the gap:
+//!
+//! - `Exchanged`: it lacks most of the old files. It is not read, and the snapshot keeps the old disk's files.
+//! - `Cloned`: it has most of them, so it may be an outdated clone. It is read, and the files that it lacks are kept.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -39,8 +41,11 @@ const UNCONFIRMED_DISK_GAPS: [GapKind; 2] = [GapKind::Exchanged, GapKind::Cloned
 /// Counts how many of the files that the last backup had below a mount point are on the current disk.
 #[derive(Debug, Default)]
 struct FileCensus {
+    /// The files in the backup.
     stored: u64,
+    /// Those of them that exist on the disk.
     with_same_name: u64,
+    /// Those that also have their old size.
     with_same_size: u64,
     /// The files that are older on the disk than in the backup.
     older: u64,
@@ -68,6 +73,7 @@ impl FileCensus {
     }
 
     /// Returns the gap that the disk causes, or `None` if it can be accepted without asking the user.
+    /// `has_other_identity` means that the backup has recorded an identity, and this disk does not have it.
     fn gap(&self, has_other_identity: bool) -> Option<GapKind> {
         if !has_other_identity {
             let is_different = self.with_same_size < MATCHES_FOR_PROOF
@@ -97,8 +103,9 @@ async fn has_files_elsewhere(reader: &Reader, mount_point: &WalkEntry, mut wante
 }
 
 impl BackupPass<'_> {
-    /// Records the disk's identity in the folder's provenance. Returns false if a different disk is mounted there,
-    /// which must not be read.
+    /// Records the identity of the disk at the folder `found` in its provenance, which the new entry stores. `old` is
+    /// the folder's entry in the `parent`, the last snapshot of the same paths. Returns false if a different disk is
+    /// mounted there, which must not be read.
     pub(super) async fn check_disk_identity(
         &mut self,
         parent: &mut ParentScan<'_>,
@@ -147,9 +154,11 @@ impl BackupPass<'_> {
             return Ok(true);
         }
 
-        // The draft starts with the parent's files only. So if the parent lacks this folder, a clone is read next time.
+        // A clone is read only if the parent has this folder, because only the parent's files can be kept beside it.
+        // Otherwise this backup takes over the old disk's files, and the next one reads the clone.
         let is_read = kind == GapKind::Cloned && old.is_some();
         if is_read {
+            // Keep the old identity, so that the next backup detects the clone again.
             found.provenance.disk = known;
             parent.cloned.add(&found.path);
             self.recorder.record_gap(kind, &found.path, 0, true);

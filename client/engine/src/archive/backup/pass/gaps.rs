@@ -1,7 +1,8 @@
 //! Records the paths that a backup pass cannot store as *gaps* of the snapshot, and finds their stand-ins.
 //!
 //! A *stand-in* is the last stored version of such a path, which the new snapshot keeps. A gap is *open* until the user
-//! accepts it, and only open gaps are reported. A *remark* is a gap that is stored as accepted, and shown only once.
+//! accepts it, and only open gaps are reported as *left out*. A *remark* is a gap that is stored as accepted, and shown
+//! only once. The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -56,6 +57,7 @@ pub(in crate::archive::backup) struct GapRecorder<'a> {
     pub(super) choices: UserChoices,
     /// The parent's gaps.
     pub(in crate::archive::backup) parent_gaps: Gaps,
+    /// Counts the locked files and cloud placeholders, which are not named in every run.
     pub(in crate::archive::backup) skipped: SkippedFiles,
     /// Paths that were not read, and still need a stand-in.
     pub(super) unread_paths: Vec<UnreadPath>,
@@ -78,7 +80,8 @@ impl<'a> GapRecorder<'a> {
         }
     }
 
-    /// Adds a path to the statistics.
+    /// Adds a path to the statistics. `was_there` means that the parent has it, and `same` that it is unchanged.
+    /// `bytes` is how much of it was read.
     pub(super) fn count(&mut self, was_there: bool, same: bool, bytes: u64) {
         let counter = match (was_there, same) {
             (_, true) => &mut self.stats.unchanged,
@@ -126,8 +129,8 @@ impl<'a> GapRecorder<'a> {
         for server in walk.database_servers.iter().filter(|server| server.has_run(now_ms)) {
             self.record_gap(GapKind::Database, &server.path, 0, false);
         }
-        // This backup closes the gaps that an erasure left. Keep them as remarks, as the user may not have seen them
-        // yet.
+        // `--erase` on another computer has left these gaps in the parent, and this backup closes them. Keep them as
+        // remarks, as the user may not have seen them yet.
         for erased in self.parent_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
             self.stats.gaps.add(Gap { accepted: true, ..erased.clone() });
         }
@@ -183,7 +186,8 @@ impl<'a> GapRecorder<'a> {
         }
     }
 
-    /// Records a file that cannot be read. A locked file that has a stored version is reported only the first time.
+    /// Records a file that cannot be read, unless it is empty or a locked scratch file. A locked file that has an `old`
+    /// entry in the parent is reported only the first time.
     pub(super) fn record_unreadable(&mut self, found: &WalkEntry, error: io::Error, old: Option<&Entry>) {
         let is_locked = potluck_sys::os::is_in_use(&error);
         if (found.metadata.is_file() && found.size() == 0) || (is_locked && is_scratch(&found.key)) {
@@ -196,8 +200,8 @@ impl<'a> GapRecorder<'a> {
         }
     }
 
-    /// Records a file that looks damaged, and returns whether its stored version is kept. It is not if the user has
-    /// accepted the file as it is.
+    /// Records a gap for a file that looks damaged, and returns true, so that its stored version is kept. Returns false
+    /// if the user has accepted the file as it is.
     pub(super) fn record_damaged(&mut self, found: &WalkEntry) -> bool {
         let gap =
             self.choices.apply_to_gap(Gap::new(GapKind::Damaged, &names::stored(&found.path), found.size(), true));
@@ -238,8 +242,8 @@ impl<'a> GapRecorder<'a> {
 impl BackupPass<'_> {
     /// Records the gaps of all queued paths, and gives each its stand-in.
     ///
-    /// The draft already has the parent's version. A newer version from this device's backups of other paths replaces
-    /// it.
+    /// The draft already has the parent's version. If one of this device's backups of other paths has a newer version,
+    /// that one becomes the stand-in.
     pub(super) async fn resolve_stand_ins(
         &mut self,
         writer: &mut Writer,
@@ -250,7 +254,8 @@ impl BackupPass<'_> {
         for UnreadPath { kind, path, size } in std::mem::take(&mut self.recorder.unread_paths) {
             let key = Bytes::from(key_of(&path, false));
             let folder = Bytes::from(key_of(&path, true));
-            // A journal is taken over only together with its database.
+            // Take a newer version of the file, with its SQLite journals. A journal is never taken without its
+            // database.
             let is_log = self.handled_journals.contains_key(&key);
             let mut is_stored = parent.get(&key).await?.is_some();
             if let Some((other, entry)) = self.related.newest(&key, is_stored).await
@@ -265,6 +270,7 @@ impl BackupPass<'_> {
             }
 
             let mut bytes = size.unwrap_or(0);
+            // The path may be a folder. Copy its contents from the other backups, oldest first, so the newest wins.
             if size.is_none() {
                 let is_in_parent = parent.get(&folder).await?.is_some();
                 bytes = parent.size_below(&folder).await?;

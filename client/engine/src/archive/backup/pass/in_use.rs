@@ -1,7 +1,8 @@
 //! Stores files that a program is writing: files that changed while they were read, and SQLite databases.
 //!
-//! Both are uploaded from a consistent local copy. A database and its journals ("logs") are valid only together, so
-//! they are stored as a group: either all of them get new entries, or none.
+//! Both are uploaded from a consistent local copy (`frozen` in the code). A database and its journals (the `-wal` and
+//! `-journal` files, "logs" in the code) are valid only together, so they are stored as a *group*: either all of them
+//! get new entries, or none. Any other file is a group of one.
 
 use std::io;
 use std::time::Duration;
@@ -31,6 +32,7 @@ const UNSTABLE_COPY_TIME_LIMIT: Duration = Duration::from_secs(600);
 /// One file of a group. A journal need not exist, in which case `found` has the database's metadata.
 struct GroupMember {
     found: WalkEntry,
+    /// The file's entry in the parent snapshot, which is the last backup of the same paths.
     old: Option<Entry>,
 }
 
@@ -90,9 +92,11 @@ impl BackupPass<'_> {
             members.push(GroupMember { found, old });
         }
 
+        // The group needs no special handling if nothing in it has changed, or if the file is not a database.
         let is_skipped =
             (is_stored && are_logs_stored) || !(has_logs || databases::has_sqlite_header(found.read_path()));
         for GroupMember { found, old } in &members[1..] {
+            // `stays` keeps the journal's entry from being removed as deleted if the walk does not find the file.
             let stays = !is_skipped || old.is_some();
             self.handled_journals.insert(found.key.clone().into(), stays);
             self.recorder.stats.unchanged += u64::from(is_skipped && stays);
@@ -113,8 +117,9 @@ impl BackupPass<'_> {
         Ok(true)
     }
 
-    /// Stores a file that changed while its `upload_or_record_gap` was read, from a consistent copy if there is time to
-    /// make one.
+    /// Stores a file that changed while it was being uploaded. It is uploaded again from a consistent copy. Once
+    /// `UNSTABLE_COPY_TIME_LIMIT` is used up, the `entry` and `content` of the first upload are stored instead, and
+    /// marked as possibly inconsistent.
     pub(super) async fn store_changing_file(
         &mut self,
         (writer, work): (&mut Writer, &mut SnapshotInProgress),
@@ -138,6 +143,7 @@ impl BackupPass<'_> {
         self.add_file(writer, work, (found.key.clone().into(), old.is_some()), entry, content).await
     }
 
+    /// Makes local copies of the members. Returns `None` if that is not possible, for example on a full disk.
     async fn copy_group(
         &self,
         members: &[GroupMember],
@@ -165,6 +171,7 @@ impl BackupPass<'_> {
             None => members.iter().map(from_file).collect(),
         };
 
+        // Upload each member. `None` stands for one that does not exist.
         let mut stored = Vec::new();
         for (GroupMember { found, old }, source) in members.iter_mut().zip(sources) {
             let Some((metadata, file)) = source else {
@@ -176,6 +183,7 @@ impl BackupPass<'_> {
             let entry = self.build_entry(found).unwrap_or_else(|_| bare_entry(found));
             let source = match file {
                 Ok(file) => self.prepare(writer, file, found),
+                // An empty journal that cannot be opened counts as absent.
                 Err(_) if found.size() == 0 && !stored.is_empty() => {
                     stored.push(None);
                     continue;
@@ -191,6 +199,7 @@ impl BackupPass<'_> {
             stored.push(Some((entry, content)));
         }
 
+        // If the originals were read, the upload is consistent only if none of them has changed meanwhile.
         let is_unchanged = |(GroupMember { found, .. }, stored): (&GroupMember, &Option<_>)| match stored {
             Some(_) => is_unmodified(found.read_path(), &found.metadata),
             None => current_metadata(found).is_none_or(|metadata| metadata.len() == 0),

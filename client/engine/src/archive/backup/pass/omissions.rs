@@ -1,7 +1,9 @@
 //! Detects exclusions that the user may not have intended, and records what the default exclusions have left out.
 //!
 //! Two cases become gaps: a folder that is *tagged* as a cache (by a `CACHEDIR.TAG` file) but contains the user's own
-//! files, and a new file at a path that is excluded because an earlier file there was erased.
+//! files, and a new file at a path that is excluded because an earlier file there was erased with `--erase`. Weaker
+//! evidence causes only a *remark*: a gap that is accepted automatically, and shown once. The *parent* is the last
+//! snapshot of the same paths.
 
 use std::path::Path;
 
@@ -85,13 +87,15 @@ pub(in crate::archive::backup) struct LastNightly {
 }
 
 impl LastNightly {
-    /// `snapshots` must be the snapshots of `state`, sorted by time.
+    /// Returns the last complete scheduled backup, unless that is the `parent`. `snapshots` must be the snapshots of
+    /// `state`, sorted by time.
     pub(in crate::archive::backup) async fn find(
         session: &Session,
         state: &State,
         snapshots: &[ListedSnapshot],
         parent: &Snapshot,
     ) -> Option<Self> {
+        // The trail lists the times of this computer's recent scheduled backups.
         let trail = ComputerLineage::of(session.folder()).trail;
         let is_nightly = |it: &&ListedSnapshot| {
             it.snapshot.complete && session.snapshot_list().trusts(it) && trail.has(it.snapshot.time_ms)
@@ -123,6 +127,7 @@ impl BackupPass<'_> {
         let earlier = Vec::from_iter(self.recorder.parent_gaps.all().iter().chain(nightly_gaps).filter(is_earlier));
         let was_remarked = earlier.iter().any(|it| it.accepted);
         let had_stand_in = earlier.iter().any(|it| it.earlier_versions > 0);
+        // The folder was backed up before it got the tag, so keep its stored files.
         if had_stand_in || self.was_stored_untagged(parent.reader, &folder.key).await? {
             parent.missing.add(&folder.path);
             self.recorder.record_unread(GapKind::Cache, &folder.path, None);

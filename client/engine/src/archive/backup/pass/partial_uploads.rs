@@ -1,8 +1,8 @@
 //! Protects the uploaded beginning of a large file from garbage collection, until a later run uploads the rest.
 //!
-//! A prune keeps only what a tree points to. So an incomplete snapshot gets a special entry with the chunks uploaded so
-//! far, and the next run deduplicates against them. That entry does not have the file's name, and no complete snapshot
-//! contains one. Layout: FORMAT.md, "Half-sent files".
+//! A prune keeps only what a tree points to. So the *draft*, the snapshot under construction, gets a special entry with
+//! the chunks uploaded so far, and the next run deduplicates against them. That entry does not have the file's name,
+//! and no complete snapshot contains one. Layout: FORMAT.md, "Half-sent files".
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,7 @@ const READ_AHEAD: u64 = 8 << 20;
 #[derive(Default)]
 pub(super) struct PartialUploads(BTreeMap<Bytes, Entry>);
 
+/// Returns the key of the special entry for the file with this path key.
 fn key_for(file: &[u8]) -> Bytes {
     format!("{HALF_SENT_PREFIX}{}", Digest::of(file)).into()
 }
@@ -37,7 +38,7 @@ fn bytes_in(entry: &Entry) -> u64 {
 }
 
 impl PartialUploads {
-    /// Loads the entries that the draft inherits from its parent.
+    /// Loads the entries that an interrupted run has left in `parent`, the snapshot that the draft starts from.
     pub(super) async fn load(parent: &Reader) -> Result<Self, SessionError> {
         let mut scan = Scan::new(parent.keys(), &parent.root, HALF_SENT_PREFIX.into());
         let mut entries = BTreeMap::new();

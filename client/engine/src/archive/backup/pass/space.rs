@@ -1,8 +1,12 @@
 //! Checks that a backup fits into the vault's quota and onto the nodes. If it does not, small files get priority.
 //!
 //! File sizes are only an upper bound, because of deduplication and compression. So if a backup seems too large, its
-//! files are chunked locally to *estimate* what they would add. That costs disk reads, but no bandwidth. The estimates
-//! are saved in a journal, so a later attempt reads only the files that have changed.
+//! files are chunked locally to *estimate* what they would add (`weight` in the code). That costs disk reads, but no
+//! bandwidth. The estimates are saved in a local job journal, so a later attempt reads only the files that have
+//! changed.
+//!
+//! The *reserve* is the last part of the free space, which only small files may use. A *size class* is a file size that
+//! is rounded up to four significant bits.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +32,8 @@ const SMALL_FILE_LIMIT: u64 = 1 << 20;
 
 /// What is known about the free space. All figures are bytes of file contents, before erasure coding.
 pub(super) enum SpaceCheck {
-    /// No check was needed yet. `on_cluster` is a rough figure, so the nodes are asked before it limits the backup.
+    /// No check was needed yet. `by_quota` is the space left in the vault's share or quota, and `on_cluster` that on
+    /// the nodes' disks. The latter is a rough figure, so the nodes are asked before it limits the backup.
     Unchecked { by_quota: u64, on_cluster: u64, reserve: u64 },
     /// The whole backup fits.
     Enough,
@@ -45,7 +50,8 @@ pub(super) struct SpaceBudget {
     spare: u64,
     /// The part of that space which only small files may use.
     reserve: u64,
-    /// The smallest size class that does not fit entirely, and its bytes still to come. They precede any larger file.
+    /// The smallest size class that does not fit entirely, and the total size of its files that the backup has not
+    /// reached yet. That much space is held back from larger files.
     next: (u64, u64),
 }
 
@@ -58,7 +64,7 @@ fn size_class(size: u64) -> u64 {
 }
 
 impl SpaceBudget {
-    /// Allots `free_bytes` to the size classes, the smallest first.
+    /// Allots `room`, the free space in bytes, to the size classes, the smallest first.
     fn of(sizes: &BytesBySizeClass, room: u64, reserve: u64) -> Self {
         let mut budget = Self { guaranteed_size: 0, spare: room, reserve, next: (0, 0) };
         for (class, bytes) in sizes {
@@ -77,11 +83,13 @@ impl SpaceBudget {
         let (class, waiting) = &mut self.next;
         let held = if size > *class { *waiting } else { 0 };
         *waiting = waiting.saturating_sub(if size > *class { 0 } else { size });
+        // Any file may add up to `SMALL_FILE_LIMIT` bytes, even from the reserve.
         self.spare.saturating_sub(self.reserve).saturating_sub(held).max(self.spare.min(SMALL_FILE_LIMIT))
     }
 }
 
 impl SpaceCheck {
+    /// Returns the initial state, with the free space that the quota and the member table show.
     pub(super) async fn of(session: &Session) -> Self {
         let quota = session.capacity().quota().await;
         let scheme = session.scheme_choice().effective();
@@ -122,6 +130,8 @@ impl BackupPass<'_> {
                 return Ok(true);
             }
 
+            // The threshold is exceeded. Check once whether all remaining files fit, first by their sizes, and then by
+            // estimates.
             let sizes = self.sizes_to_read(&found.key, parent).await?;
             let new = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
             let all_new = new.saturating_add(self.unchecked_bytes);
@@ -143,6 +153,7 @@ impl BackupPass<'_> {
             }
         }
 
+        // If space is short, admit a large file only if its estimate is within the budget.
         let allowed = match &mut self.space {
             SpaceCheck::Short(budget, _) if size > budget.guaranteed_size => budget.allowed(size),
             _ => return Ok(true),
@@ -174,8 +185,8 @@ impl BackupPass<'_> {
         Ok(sizes)
     }
 
-    /// Estimates the files from the key `first` on, and returns whether they add more than `free_bytes`. `new` is their
-    /// total size.
+    /// Estimates the files from the path key `first` on, and returns whether they add more than `room` bytes. `new` is
+    /// their total size.
     async fn estimate_exceeds(
         &mut self,
         first: &[u8],
@@ -185,6 +196,7 @@ impl BackupPass<'_> {
     ) -> Result<bool, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         let mut bytes = 0;
+        // An interrupted run may have recorded that this many bytes fit.
         let fits = journal.name(&[b"fits"]);
         if journal.number(fits).is_some_and(|fitted| new <= fitted) {
             return Ok(false);
@@ -208,8 +220,8 @@ impl BackupPass<'_> {
         Ok(bytes > room && !self.stopped())
     }
 
-    /// Returns how many bytes a file would add, or some number above `free_bytes`. The result is saved in the journal.
-    /// If the estimate `is_summed` with those of other files, the chunks that they share count only once.
+    /// Returns how many bytes a file would add, or some number above `room`. The result is saved in the journal. If the
+    /// estimate `is_summed` with those of other files, the chunks that they share count only once.
     async fn estimate_file(
         &self,
         found: &WalkEntry,
@@ -218,7 +230,7 @@ impl BackupPass<'_> {
         (journal, is_summed): (&JobJournal, bool),
     ) -> Result<u64, SessionError> {
         let name = journal_key(journal, &found.key, &found.metadata);
-        // The lowest bit says whether the estimate covers the whole file.
+        // The journal stores the bytes shifted left by one. The lowest bit says whether they cover the whole file.
         let known = journal.number(name).map(|note| (note >> 1, note & 1 == 1));
         if let Some((bytes, _)) = known.filter(|(bytes, is_whole)| *bytes > room || (*is_whole && is_summed)) {
             return Ok(bytes);
@@ -237,6 +249,7 @@ impl BackupPass<'_> {
         Ok(weight.bytes)
     }
 
+    /// Returns whether the backup will read a file: its key is `first` or later, and no snapshot has its content.
     async fn is_to_read(
         &mut self,
         scan: &mut ParentScan<'_>,

@@ -1,7 +1,8 @@
 //! Decides where the new snapshot gets a file's content from.
 //!
-//! It finds the file's last stored version, also after a move, and lets `recheck` compare the two. If the local file
-//! is damaged, the snapshot keeps the stored version.
+//! It finds the file's last stored version, also after a move, and lets `recheck` compare the two. If the local file is
+//! *damaged* (changed without a write), the snapshot keeps the stored version. If it is *altered* (either edited or
+//! damaged), the new content is stored, and the entry is marked so that retention keeps the earlier version too.
 
 use super::{BackupPass, QueuedChange};
 use crate::archive::backup::recheck::RecheckResult;
@@ -33,7 +34,8 @@ struct MovedFile {
 }
 
 impl BackupPass<'_> {
-    /// Decides where a file's content comes from, and fills in its provenance. `old` is its entry in the `parent`.
+    /// Decides where a file's content comes from. `old` is its entry in the `parent`, the last snapshot of the same
+    /// paths. For an altered file, this also sets `found.provenance.altered_ns`, which is the mark in the new entry.
     pub(super) async fn choose_content_source(
         &mut self,
         writer: &mut Writer,
@@ -44,6 +46,7 @@ impl BackupPass<'_> {
         if !found.metadata.is_file() {
             return ContentSource::Undecided;
         }
+        // Find the last stored version: in the parent, in a backup of other paths, or under a former path.
         let other = match old {
             Some(old) if has_same_size_and_mtime(old, found) => None,
             _ => Box::pin(self.version_elsewhere(parent, found, old.is_some())).await,
@@ -66,6 +69,7 @@ impl BackupPass<'_> {
         } else {
             self.rechecks.examine(reader, found, stored).await
         };
+        // The mark is inherited from earlier versions, until the user accepts the file.
         let altered_ns = match finding {
             RecheckResult::Altered => Some(found.metadata.mtime_ns()),
             _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
@@ -88,6 +92,7 @@ impl BackupPass<'_> {
         match finding {
             RecheckResult::Same if !self.backup.options.reread => ContentSource::Stored(stored.clone()),
             RecheckResult::Inconclusive | RecheckResult::Same => ContentSource::Undecided,
+            // `record_damaged` records the gap. It returns false if the user has accepted the damaged file.
             RecheckResult::Damaged if self.recorder.record_damaged(found) => {
                 self.queue.extend(stand_in.map(|entry| QueuedChange::Done(found.key.clone().into(), Some(entry))));
                 ContentSource::IntactVersion

@@ -1,7 +1,8 @@
-//! Handles the files that a backup *withholds* because they contain one of the vault's secrets.
+//! Handles the files that a backup *withholds* (does not store) because they contain one of the vault's secrets, such
+//! as its recovery phrase.
 //!
-//! A recovery sheet or a key file is left out with a warning. A file that also contains other text becomes an open
-//! gap, and the snapshot keeps its last version without the secret.
+//! A printed recovery sheet or a key file is left out with a warning. A file that also contains other text becomes a
+//! gap, and the snapshot keeps its *stand-in*: the last stored version without the secret.
 
 use std::io::Read;
 
@@ -62,6 +63,7 @@ fn has_other_text(bytes: &[u8]) -> bool {
         if is_printed && line.starts_with('#') {
             continue;
         }
+        // Skip a label, which ends in a colon.
         let value = if line.ends_with(':') { "" } else { line.split_once(": ").map_or(line, |(_, value)| value) };
         for token in value.split_whitespace() {
             let token = Zeroizing::new(token.trim_matches(|letter: char| !letter.is_alphanumeric()).to_lowercase());
@@ -72,6 +74,7 @@ fn has_other_text(bytes: &[u8]) -> bool {
             }
         }
     }
+    // Ordinary text can consist of words from the recovery word list too, so more words than one phrase count.
     listed_words > WORD_COUNT
 }
 
@@ -99,7 +102,8 @@ impl BackupPass<'_> {
         stored.is_ok_and(|bytes| SecretFinder::of(self.backup.session).find(&bytes).is_some())
     }
 
-    /// Reports a withheld file, and returns the earlier version that the snapshot should keep instead.
+    /// Reports a withheld file, and returns its stand-in if it gets one. `parent` reads the last snapshot of the same
+    /// paths.
     pub(super) async fn report_withheld(
         &mut self,
         file: &WithheldFile,
@@ -134,7 +138,7 @@ impl BackupPass<'_> {
         Ok(stand_in)
     }
 
-    /// Gives each withheld file its stand-in, or removes it from the draft.
+    /// Gives each withheld file its stand-in in the new snapshot, or removes it from that snapshot.
     pub(super) async fn resolve_withheld(
         &mut self,
         writer: &mut Writer,

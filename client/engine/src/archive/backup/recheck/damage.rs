@@ -1,6 +1,8 @@
-//! Tracks a file that is known to be damaged, even after its mode, its time or its path has changed.
+//! Tracks a local file that is known to be *damaged*, even after its mode, its time or its path has changed. Such a
+//! file differs from its *intact* stored version although no program wrote to it, or has a bad sector.
 //!
 //! Without this, any change of metadata would let the damaged content replace the intact version in new snapshots.
+//! Files are identified by their *keys*, which are their paths in the snapshot.
 
 use std::time::Duration;
 
@@ -44,16 +46,17 @@ impl Rechecker<'_> {
         }
     }
 
-    /// Returns the offset at which a file is known to differ from this version. It is 0 if only the parent's gaps
-    /// record the damage.
+    /// Returns the offset at which the file with the key `name` is known to differ from this version. It is 0 if the
+    /// local record is gone, and only a gap of the previous snapshot shows the damage.
     pub(super) fn damaged_offset(&self, name: &str, intact: &Entry) -> Option<u64> {
         let recorded =
             self.record.damaged.get(name).filter(|it| it.size == intact.size && it.mtime_ns == intact.mtime_ns);
         recorded.map(|damage| damage.offset).or(self.damaged_in_parent.contains(name).then_some(0))
     }
 
-    /// Compares a file that is known to be damaged. Only a return to the intact content clears the damage. An edited
-    /// file is stored, but counts as altered, because it may still contain the damage.
+    /// Compares a file that is known to be damaged at `offset`. Only a return to the intact content clears the damage.
+    /// An edited file is `Altered`: it is stored, but the intact version is kept too, because the edit may still
+    /// contain the damage.
     pub(super) async fn examine_damaged(
         &mut self,
         reader: &Reader,
@@ -64,6 +67,7 @@ impl Rechecker<'_> {
         if intact.size != found.size() {
             return RecheckResult::Altered;
         }
+        // Compare only the damaged chunk first, and the whole file only if that chunk is intact again.
         let mut compared = self.compare(reader, found, intact, offset, Duration::ZERO).await;
         if matches!(compared, Some(ChunkComparison::SameUntil(_))) {
             compared = self.compare(reader, found, intact, 0, Duration::MAX).await;

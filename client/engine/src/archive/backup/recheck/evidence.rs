@@ -1,7 +1,9 @@
 //! Classifies a file as edited or damaged when its content has changed, but its size and modification time have not.
 //!
-//! The file system's metadata counts most, and then the position of the difference. The file's name only affects which
-//! of the two versions the newest snapshot has. These are pure functions, and read no file.
+//! The result is `Edited` (the new content is stored), `Damaged` (the snapshot keeps the stored version instead), or
+//! `Altered` (undecided, so the new content is stored and the earlier version is kept too). The file system's metadata
+//! counts most, then the position of the difference, and last the file's name. These are pure functions, and read no
+//! file.
 
 use std::collections::BTreeSet;
 
@@ -26,13 +28,15 @@ pub(super) enum WriteEvidence {
     Likely,
 }
 
-/// Classifies a difference. It `looks_like_damage` if it is in a place where no metadata editor writes.
+/// Classifies a difference in the file with the path `key`. It `looks_like_damage` if it is in a place where no
+/// metadata editor writes.
 pub(super) fn classify_difference(trace: WriteEvidence, looks_like_damage: bool, key: &[u8]) -> RecheckResult {
     match trace {
         WriteEvidence::RuledOut => RecheckResult::Damaged,
         WriteEvidence::Likely if !looks_like_damage => RecheckResult::Edited,
         // An encrypted container legitimately changes in this way, but a photo never does.
         _ if looks_like_damage && is_precious(path::name(key)) => RecheckResult::Damaged,
+        // Nobody misses the earlier version of a file in a cache or the trash.
         _ if is_expendable(key, b"") => RecheckResult::Edited,
         _ => RecheckResult::Altered,
     }

@@ -1,4 +1,7 @@
-//! Compares a moved file with the version under its former path, so that damage cannot enter under a new name.
+//! Compares a renamed or moved file with the stored version under its former path.
+//!
+//! Otherwise a file that has been corrupted on disk would be stored as a new file, and its intact version would count
+//! as deleted.
 
 use std::time::Duration;
 
@@ -32,12 +35,14 @@ impl Rechecker<'_> {
                 let Ok(stored) = StoredChunk::read(reader, former, *offset, local.len()).await else {
                     return Some(RecheckResult::Altered);
                 };
-                // A file on another disk can have the same metadata by chance.
+                // A file on another disk can have the same metadata by chance. If even the first chunk is mostly
+                // different, this is such a file.
                 if *offset == 0 && !is_mostly_same(stored.chunk(), local) {
                     return None;
                 }
                 let trace = match self.write_trace(found, former) {
-                    // Renaming a file sets its change time, as a write does.
+                    // A rename sets the change time as a write does, so a new one proves no write. The exception is a
+                    // file that was stored right after a write, and so may not have settled yet.
                     WriteEvidence::Likely if self.was_settled(former) => WriteEvidence::Unknown,
                     trace => trace,
                 };

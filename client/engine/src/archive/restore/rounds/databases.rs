@@ -1,9 +1,11 @@
-//! Restores a SQLite database and its journals together, as one file group.
+//! Restores a SQLite database together with its *companions*, the `-wal`, `-shm` and `-journal` files. The database and
+//! its companions are the *members* of one file group.
 //!
 //! A newer local journal would undo the restore, and the snapshot's journal would corrupt a newer local database. So
 //! all members are downloaded before any local one is replaced. The database file is removed first and renamed last:
 //! after a crash it may be missing, but it is never beside a journal from another moment. A *reader trace* is a file
-//! that SQLite creates even when it only reads, such as an empty journal. It does not count as a change.
+//! that SQLite creates even when it only reads, such as an empty journal. It does not count as a change; all other
+//! members are *significant*.
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -43,6 +45,7 @@ struct DatabaseComparison<'m> {
     present: Vec<(&'m DatabaseMember, Metadata)>,
     /// The paths of the local members that the snapshot lacks, or has with other contents.
     differing: Vec<&'m Path>,
+    /// The snapshot has a significant member that is missing locally.
     is_any_missing: bool,
 }
 
@@ -186,6 +189,7 @@ impl RestoreDriver<'_> {
             }
         }
         let database = &members[0];
+        // Reverse the order, so that the database is renamed last.
         let jobs = Vec::from_iter(members.iter().rev().filter_map(DatabaseMember::job));
         let mut names = Vec::new();
         if !self.options.dry_run {
@@ -213,7 +217,8 @@ impl RestoreDriver<'_> {
         Ok(())
     }
 
-    /// Moves all local members aside, or deletes them if nothing is lost by that. Returns the database's new path.
+    /// Moves all local members aside, or deletes them if the replace policy allows overwriting them. Returns the
+    /// database's new path if it was moved.
     fn remove_database(&self, members: &[DatabaseMember]) -> Result<Option<PathBuf>, FileError> {
         let database = &members[0];
         let group = FileGroup::Database(database.key.clone());

@@ -1,8 +1,9 @@
-//! Restores a Git repository as one file group, so that two states of it are never mixed.
+//! Restores a Git repository as a whole, so that two states of it are never mixed.
 //!
-//! If all significant local files (see `file_group`) match the snapshot, the missing ones are restored like any others.
-//! Otherwise the snapshot's repository is *staged* under a temporary name, and replaces the local one once it is
-//! complete.
+//! Its *members* are the files in its `.git` folder. A *reader trace* is a member that Git writes even when the
+//! repository does not change, such as a lock. All members but those and Git's index are *significant*. If all
+//! significant local members match the snapshot, the missing ones are restored like any other files. Otherwise the
+//! snapshot's repository is *staged* under a temporary name, and replaces the local one once it is complete.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -151,6 +152,8 @@ impl RestoreDriver<'_> {
         planned.map(|()| plan)
     }
 
+    /// Compares the local repository with the snapshot's, and sets `repository.plan`. `entry` is that of its top
+    /// folder.
     async fn make_plan(&mut self, repository: &mut CurrentRepository, entry: Entry) -> Result<(), FileError> {
         let key = repository.group.root().clone();
         let local_path = match self.target.above_target(&key) {
@@ -204,6 +207,7 @@ impl RestoreDriver<'_> {
         self.target.check(local_path)?;
         let group = FileGroup::Repository(key.clone());
         let local = LocalRepository::list(&group, local_path);
+        // Record which local files the vault has. One that it lacks is enough to move the whole repository aside.
         for (key, member) in &local.paths {
             let Ok(existing) = fs::symlink_metadata(member) else { continue };
             if !self.files.check_replaceable(key, member, &existing).await {
@@ -223,6 +227,7 @@ impl RestoreDriver<'_> {
         let stats = self.stage_repository(job, &local, &staged.path).await?;
 
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
+        // The old repository is either moved aside, or renamed to a temporary folder that is deleted on drop.
         let discarded = TempFolder::beside(local_path, "old");
         if !self.displace_repository(&group, local_path)? && local_path.symlink_metadata().is_ok() {
             fs::rename(local_path, &discarded.path).map_err(write_error(local_path))?;
