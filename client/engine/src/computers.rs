@@ -2,9 +2,10 @@
 //! snapshot.
 //!
 //! A computer has one or two devices: its own key, and a guest key for nightly backups. What is known about it comes
-//! from two sources. Its backups carry *facts*, which a stolen guest key can forge. The snapshot tree has *notes*,
-//! which only a device that may prune can write. A backup belongs to the device that signed it, whatever host name it
-//! gives. Layout: FORMAT.md, "Computers".
+//! from two sources. Each scheduled backup carries its settings (*facts*), which a stolen guest key can forge. The
+//! snapshot tree has small trusted records about it (*notes*), which only a device that may prune can write. A backup
+//! belongs to the device that signed it, whatever host name it gives. A *series* is the backups with the same signer,
+//! paths and tags. Layout: FORMAT.md, "Computers".
 
 mod baselines;
 pub(crate) mod comparison;
@@ -59,9 +60,10 @@ pub(crate) enum ComputerStatus {
         /// The successor's device.
         by: DeviceId,
     },
-    /// Its key has expired, or its owner has retired it. Its backups are still trusted.
+    /// Its key has expired, or its owner has taken it out of service. Unlike with `Revoked`, its backups are still
+    /// trusted.
     Retired,
-    /// Its key was revoked, and a thief may have had it.
+    /// Its key was revoked because a thief may have had it, so its backups are not trusted.
     Revoked,
 }
 
@@ -88,9 +90,10 @@ pub(crate) struct ComputerRecord {
     pub(crate) status: ComputerStatus,
     /// Its agent has a key that may prune, and needs no passphrase for it.
     pub(crate) may_prune: bool,
-    /// Its retention preference, as of its last run.
+    /// Its retention preference: `signed_retention` if there is one, or else what its last scheduled backup claims.
     pub(crate) retention: RetentionPreference,
-    /// The large losses of the last 90 days that are noted in the vault, oldest first.
+    /// The large losses (mass deletions or rewrites of its files) of the last 90 days that are noted in the vault,
+    /// oldest first.
     pub(crate) losses: Vec<LargeLoss>,
     /// Its retention preference, if a key that may prune has signed that.
     pub(crate) signed_retention: Option<RetentionPreference>,
@@ -145,6 +148,7 @@ impl ComputerRecord {
             self.name = sanitize_host_name(name);
         }
 
+        // Only an agent that may prune writes a rule, the note with its settings.
         let rule = notes.rule(&self.devices);
         self.signed_retention = rule.map(|rule| rule.retention);
         self.is_scheduled = rule.is_some_and(|rule| rule.backs_up);
@@ -154,11 +158,14 @@ impl ComputerRecord {
             self.is_scheduled |= rule.is_none();
             self.retention = facts.retention;
             self.signed_retention = match self.signed_retention {
-                // An agent that applies no retention notes neither its own periods nor its profile's rule.
+                // If the agent applies no retention itself, its note lacks its periods and its profile's `forget` rule.
+                // So combine the note with the backup's facts, keeping whichever retains more.
                 Some(rule) if rule.consent != RetentionConsent::Given => Some(rule.longer(facts.retention)),
+                // Without a note, the facts count as signed if the owner's key, rather than a guest's, made the backup.
                 rule => rule.or(last.by.is_none().then_some(facts.retention)),
             };
-            // A computer whose key was given a passphrase can no longer withdraw its note, so its backup decides.
+            // Once a computer's key has a passphrase, its agent cannot remove its note. So its backup can override
+            // that.
             self.may_prune = self.signed_retention.is_some() && facts.prunes != Some(false);
         }
         self.retention = self.signed_retention.unwrap_or(self.retention);
@@ -202,6 +209,7 @@ impl ComputerRecord {
             _ if self.devices.iter().any(|device| table.vault_states().distrusts(session.vault_id(), *device)) => {
                 ComputerStatus::Revoked
             }
+            // The key is revoked, but not as a stolen one.
             _ if is_revoked => ComputerStatus::Retired,
             _ => self.status,
         }

@@ -63,6 +63,7 @@ impl DiskKind {
         }
     }
 
+    /// Returns whether this is a local device, which is expected never to hang.
     pub(crate) fn is_device(self) -> bool {
         matches!(self, Self::Fixed | Self::Removable)
     }
@@ -73,6 +74,7 @@ impl DiskKind {
     }
 }
 
+/// Returns whether a volume is stored on a drive, rather than being an in-memory or kernel file system.
 fn is_on_drive(Volume { source, file_system, .. }: &Volume) -> bool {
     source.is_empty() || source.starts_with("/dev/") || file_system == "zfs"
 }
@@ -179,6 +181,8 @@ impl MountedDisks {
         self.remote_mounts().next()?;
         let mut path = std::path::absolute(path).ok()?;
         for _ in 0..MAX_LINKS {
+            // Resolve the path one name at a time, and check each mount before touching it. A link starts the loop
+            // again.
             let mut names = path.components();
             let mut reached = PathBuf::new();
             path = loop {

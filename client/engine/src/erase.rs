@@ -3,6 +3,10 @@
 //! `preview` shows what would be removed. `rewrite` replaces each snapshot with a version that lacks the path. `finish`
 //! repacks the stripes that held its data or its name, and verifies the result. Like any forgotten snapshots, the old
 //! versions remain on the nodes for the vault's grace period. An interrupted run can be repeated.
+//!
+//! This has nothing to do with erasure coding. A *conflict copy* is the second version of a live file that a merge has
+//! kept under another name. A *gift* is a file or folder that is shared with another member; it is *open* until it
+//! expires or is ended.
 
 mod aliases;
 mod contents;
@@ -64,7 +68,8 @@ enum EraseScope {
     LiveFiles,
 }
 
-/// An erasure whose snapshots are rewritten. Pass it to [`Erasure::finish`].
+/// An erasure whose snapshots are rewritten, with the erased contents of the path and of each alias. Pass it to
+/// [`Erasure::finish`].
 #[must_use]
 pub struct RewrittenErasure(Vec<ErasedContents>);
 
@@ -273,7 +278,8 @@ impl Erasure {
         }
     }
 
-    /// Builds the preview for one path. `contents` are those that were already removed from this computer's snapshots.
+    /// Builds the preview for one path. `contents` are the fingerprints of the files that were already removed from
+    /// this computer's snapshots. Other computers' snapshots lose only files with such contents.
     async fn preview_after(
         &self,
         session: &Session,
@@ -329,6 +335,7 @@ impl Erasure {
             let mut extent = EraseExtent::All;
             if !is_entire {
                 let division = preview.contents.divide(session, &self.target, &tree).await?;
+                // The other computer keeps the files that this one has never had.
                 if division.kept > 0 || (division.erased.is_empty() && !is_ours) {
                     let kept = preview.kept_files.entry(listed.snapshot.host.clone()).or_default();
                     *kept = division.kept.max(*kept);
@@ -410,6 +417,7 @@ impl Erasure {
         let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
+        // Verify that the path is gone, and keep only the stripes that still have to be repacked in the local record.
         let state = session.state().await?;
         for (erasure, contents) in self.with_aliases().zip(contents) {
             if !erasure.preview_after(session, &state, contents).await?.is_empty() {
@@ -428,7 +436,8 @@ impl Erasure {
         })
     }
 
-    /// Ends the gifts of the path, and the gifts that would keep alive a stripe that may contain its data.
+    /// Ends the gifts of the path, and the gifts that would keep alive one of the `tainted` stripes, which may contain
+    /// its data. Returns the ended gifts.
     async fn end_gifts(&self, writer: &mut Writer, tainted: &[StripeId]) -> Result<Vec<GiftRecord>, TaskError> {
         let session = writer.session().clone();
         let gifts = GiftRecord::list_open(&session, writer.base()).await?;
@@ -470,7 +479,7 @@ impl Erasure {
                 }
             };
             let id = self.target.rewrite(&mut writer, &reader, old, only.as_deref()).await?;
-            // The records of large losses refer to snapshots by id, so they must follow the rewritten version.
+            // A record of a mass deletion names the snapshot before it by id, so update it to the rewritten version.
             for loss in journal.chores.large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
                 loss.before.clone_from(&id);
             }

@@ -2,7 +2,7 @@
 //! caches, locks and build output.
 //!
 //! Backups, the setup, loss detection and recovery all use this one table. It looks only at names, and accesses no
-//! disk.
+//! disk. A *key* is a path as a snapshot stores it: without the leading slash, and with a trailing one for a folder.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
@@ -65,7 +65,9 @@ const KNOWN_PATHS: [(PathKind, &[&str]); 6] = [
 /// Where a name of the table must be located to count, for names that a user might also give to a folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequiredLocation {
+    /// At the root of a disk.
     TopOfDisk,
+    /// At the root of a NAS share.
     TopOfShare,
     /// Beside `Preferences` or `Application Support`, as in a Mac's home.
     MacLibrary,

@@ -28,15 +28,17 @@ pub(crate) struct LossCounts {
     pub(crate) files: u64,
     /// The photos, videos and documents among them.
     pub(crate) precious: u64,
-    /// The lost files that were unchanged in the two backups before.
+    /// The *settled* files among them: those that were not in active use, as the two backups before had the same
+    /// version.
     pub(crate) settled: u64,
     /// The settled files that were deleted rather than rewritten.
     pub(crate) deleted: u64,
 }
 
 impl LossCounts {
-    /// Returns whether this loss is large for a folder that `had` so many files. A single rewritten file is only an
-    /// edit.
+    /// Returns whether this loss is large for a folder that `had` so many files. It is if it includes 100 photos,
+    /// videos and documents, or at least ten files and a quarter of the folder, or settled files that make up more than
+    /// half of it. A single rewritten file is only an edit.
     pub(crate) fn is_large(self, had: u64) -> bool {
         let is_most = 2 * self.settled > had && (self.settled > 1 || self.deleted > 0);
         self.precious >= MIN_PRECIOUS_FILES || (self.files >= MIN_LOST_FILES && 4 * self.files >= had) || is_most

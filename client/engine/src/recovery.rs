@@ -1,9 +1,13 @@
 //! Restores a lost or replaced computer's files onto this one. A recovery may take days, and survives restarts.
 //!
-//! A `Recovery` is a plan and its progress, saved in the vault's local folder. While one is *pending*, the nightly run
-//! continues it instead of making a backup. It ends by comparing this computer with the backup. Whatever is missing
-//! then becomes a gap, which each nightly run tries to fill. It never overwrites the user's files: a file whose path is
-//! occupied is *put aside* in a separate folder. Layout: LOCAL-STATE.md, "Recovery".
+//! A `Recovery` is a plan and its progress, saved in the vault's local folder. A plan consists of *parts*, each one
+//! backed-up path from one snapshot. While a recovery is *pending*, the nightly run continues it instead of making a
+//! backup. It ends by comparing this computer with the backup. Whatever is missing then becomes a gap, which each
+//! nightly run tries to fill. It never overwrites the user's files: a file whose path is occupied is *put aside*, that
+//! is, restored into a separate folder. Layout: LOCAL-STATE.md, "Recovery".
+//!
+//! If the old computer still works, there is a *handover*: it makes a last backup, which the recovery *catches up*
+//! with. Its devices are then *retired*: they lose access, but their backups stay trusted.
 //!
 //! `computers` finds the lost computer, `plan` chooses its snapshots, and `attempt` does one run of the work.
 
@@ -86,7 +90,8 @@ pub struct Recovery {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct RecoveryProgress {
-    /// Distinguishes this recovery's ledger file from that of an earlier one.
+    /// Identifies this recovery's *ledger*, the local file that lists what has already been restored. A ledger with
+    /// another id is ignored.
     ledger_id: Option<u64>,
     disks: TargetDisks,
     /// The result for each part, by its index in the plan.
@@ -201,8 +206,8 @@ impl Recovery {
         if is_open { std::fs::remove_file(&file).and_then(|()| durable::sync_name(&file)) } else { Ok(()) }
     }
 
-    /// Switches to a later plan for the same computer and home folder. The local paths stay the same. A file that is
-    /// already restored is replaced by the later version, unless the user has changed it.
+    /// Switches to another plan for the same computer and home folder. The local paths stay the same. A file that is
+    /// already restored is replaced by the new plan's version, unless the user has changed it.
     fn switch_plan(&mut self, plan: RecoveryPlan) {
         self.plan.is_stolen |= plan.is_stolen;
         self.plan.is_chosen |= plan.is_chosen;
@@ -218,8 +223,8 @@ impl Recovery {
         }
 
         if plan.is_final() {
-            // This plan goes back to older versions. The ledger may list those as restored, although they were
-            // replaced.
+            // A final plan may go back to older versions. The ledger may still list those as restored, although they
+            // were replaced since. So start a new ledger.
             self.progress.ledger_id = None;
         }
         self.progress.has_leftovers = !plan.is_final();
@@ -251,8 +256,8 @@ impl Recovery {
             let mut plan =
                 RecoveryPlan::of((session, &state), lost, (&places.home, places.is_untrusted), may_write).await?;
             plan.adopt_surviving_disks(&self.plan);
-            // After a large loss, the newer backup may be encrypted by ransomware. So finish the older one, and keep
-            // it.
+            // After a mass deletion or rewrite, the newer backup may be encrypted by ransomware. So first finish
+            // restoring the older backup.
             let is_suspect = plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms);
             if is_suspect && self.ended_ms.is_none() {
                 return Ok(());
@@ -270,6 +275,7 @@ impl Recovery {
             }
             self.switch_plan(plan);
             if is_suspect {
+                // Without the superseded parts, the older files count as the user's own, and are not replaced.
                 self.plan.superseded.clear();
             }
             self.new_folders.extend(new.into_iter().map(|path| self.plan.locations.local_path(path)));
@@ -294,7 +300,8 @@ impl Recovery {
         }
         let name = human::name(self.plan.host.as_bytes());
         if !handover.retire(session).await? {
-            // A nightly key can never merge the old computer's last writes. Any other key retries at the next run.
+            // Some of the old computer's last writes are not merged yet. A key that may prune retries at the next run.
+            // A nightly key can never merge them, so it asks the user to revoke the computer.
             if session.may_remove().is_ok() && !is_overdue {
                 return Ok(());
             }
@@ -322,6 +329,7 @@ impl Recovery {
         reporter: &dyn Reporter,
     ) -> Result<(), RestoreError> {
         let failed = |source| RestoreError { restored: 0, key: None, source };
+        // On a plan's first run, record the target disks and recreate the folders that were erased from the backup.
         if self.progress.parts.is_empty() {
             for (_, local_path) in self.plan.path_mappings() {
                 self.progress.disks.record(&local_path);

@@ -1,7 +1,8 @@
 //! Chooses the *baselines* for loss detection: the earlier backups with which a new backup is compared.
 //!
-//! Each file must be compared with the last backup that covered it. Usually that is the previous backup. After the user
-//! has added a folder or removed an exclusion, it may be an older one.
+//! Each file must be compared with the last backup that *covered* it: the file was within that backup's paths, and not
+//! excluded. Usually that is the previous backup. After the user has added a folder or removed an exclusion, it may be
+//! an older one. A folder is *reopened* if an exclusion in it has been removed.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +27,9 @@ pub(super) fn has_folder(listed: &ListedSnapshot, folder: &[u8]) -> bool {
 
 /// Returns the indexes of the `earlier` backups with which a backed-up folder is compared, the newest first.
 ///
-/// That is the last backup of the whole folder. If that one is missing or not current, the user has widened the
-/// selection, and the current backups of the folder's subfolders come first.
+/// That is the last backup of the whole folder. If there is none, or it is more than `CURRENT_BACKUP_AGE_MS` older than
+/// the newest backup, the user has widened the selection. The recent backups of the folder's subfolders then come
+/// first.
 pub(super) fn baselines_by_paths(earlier: &[&ListedSnapshot], folder: &[u8]) -> Vec<usize> {
     let whole = earlier.iter().rposition(|listed| has_folder(listed, folder));
     let last_ms = earlier.last().map_or(0, |last| last.snapshot.time_ms);
@@ -52,7 +54,7 @@ pub(super) struct ReopenedFolder {
     excluded: ExcludedNames,
 }
 
-/// Returns those folders below the backed-up `folders`.
+/// Compares the `last` backup with the `new` one, and returns the reopened folders below the backed-up `folders`.
 pub(super) async fn reopened_folders(
     last: &Reader,
     new: &Reader,
@@ -72,8 +74,8 @@ pub(super) async fn reopened_folders(
     Ok(reopened)
 }
 
-/// Returns the indexes of the last `earlier` backups from before the exclusions that have ended in the `reopened`
-/// folders. `coverage` is that of the new backup.
+/// For each `reopened` folder, finds the last `earlier` backup that still had the files which were then excluded for a
+/// while. Returns the indexes of those backups. `coverage` is that of the new backup.
 pub(super) async fn baselines_before_exclusions(
     earlier: &[&ListedSnapshot],
     reader: impl Fn(&ListedSnapshot) -> Reader,
@@ -84,6 +86,7 @@ pub(super) async fn baselines_before_exclusions(
     let mut found = BTreeSet::new();
     for folder in reopened {
         let mut searched = folder.excluded.clone();
+        // Go back in time, and examine a backup only where the folder's exclusions have changed.
         for (index, listed) in earlier.iter().enumerate().rev().filter(|(_, it)| has_folder(it, &folder.key)) {
             if found.len() == MAX_EXTRA_BASELINES
                 || listed.snapshot.time_ms.saturating_add(DELETED_FILE_RETENTION_MS) < last_ms

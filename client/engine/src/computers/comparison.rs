@@ -1,7 +1,7 @@
 //! Compares two backups of a computer, and counts the files that were deleted or rewritten in a *large loss*.
 //!
 //! A large loss may be an accident or ransomware, so it triggers a warning and protects the earlier backup from
-//! retention. `loss_rule` says how many files are many. Nothing here changes the vault.
+//! retention. `loss_rule` says how many files make a loss large. Nothing here changes the vault.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -28,6 +28,7 @@ const MAX_CHANGED_FILES: usize = 500_000;
 /// A version older than this is *dormant*, and any change to it counts as a rewrite. A file in daily use never is.
 const DORMANT_MS: u64 = 30 * DAY_MS;
 
+/// Returns the ids of a file's first `MAX_COMPARED_CHUNKS` chunks.
 async fn chunk_ids(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
     let mut pieces = FileParts::whole(entry);
     let mut ids = HashSet::new();
@@ -81,7 +82,8 @@ impl BackupPair {
         if Attributes::of(old).is_ok_and(|it| it.ctime_ns != 0 && is_long_ago(it.ctime_ns)) {
             return Ok(true);
         }
-        // Some programs, such as those for encrypted containers, restore the modification time after each write.
+        // Some programs, such as those for encrypted containers, restore the modification time after each write. So the
+        // file is not dormant if the previous backup has other content with the same time.
         let Some(previous) = &self.previous else { return Ok(true) };
         let earlier = previous.get(key).await?;
         Ok(earlier.is_none_or(|earlier| {
@@ -93,9 +95,10 @@ impl BackupPair {
 /// Where a comparison looks for lost files.
 pub(super) struct LossScope<'a> {
     pub(super) folders: &'a [Bytes],
-    /// The paths that the newer backup covers. A file outside them is not deleted.
+    /// The paths that the newer backup covers, that is, was asked to back up and did not exclude. A missing file
+    /// outside them does not count as deleted.
     pub(super) coverage: &'a mut Coverage,
-    /// The backups between the two. The paths that they cover are compared with them instead.
+    /// The coverage of the backups between the two. A path that one of them covers is compared with that one instead.
     pub(super) between: &'a mut [Coverage],
 }
 
@@ -119,11 +122,13 @@ impl OutdatedVersions {
 
 /// A file that the newer backup has deleted or rewritten, unless it turns out to have moved.
 struct LostFile {
+    /// A hash of its old content, by which a move is recognised.
     content: u64,
     /// The index of its backed-up folder.
     folder: usize,
+    /// It is a photo, a video or a document.
     is_precious: bool,
-    /// The two backups before the loss had the same version.
+    /// The file was not in active use: the two backups before the loss had the same version.
     is_settled: bool,
     is_deleted: bool,
     /// It is a picture of about its old size, so perhaps only its metadata has changed.
@@ -142,7 +147,7 @@ impl LostFile {
 /// Returns the number of files that the newer backup has lost, in those folders whose loss is large.
 ///
 /// A file that has moved is not lost, and neither is one that is rewritten all the time. Well-known folders, such as
-/// the trash, are ignored. `stand_ins` are those of the older backup.
+/// the trash, are ignored. `stand_ins` are the files of which the older backup has only an outdated version.
 pub(super) async fn large_loss(
     session: &Session,
     pair: &BackupPair,
@@ -154,9 +159,11 @@ pub(super) async fn large_loss(
     let content = |entry: &Entry| content_hash(session, entry);
     let mut differences = older.differences(newer);
     let mut lost = Vec::new();
+    // How many files have each content that is new in the newer backup. These may be the targets of moves.
     let mut new_contents = HashMap::<u64, u64>::new();
     let mut pictures = vec![RewrittenPictures::default(); folders.len()];
-    // The pictures that the older backup had rewritten too. They count as lost if that change only gave them new tags.
+    // A file that the older backup had rewritten too is normally in regular use, and so not lost. Pictures are the
+    // exception if that earlier change only gave them new tags, so collect those.
     let mut rewritten_before = RewrittenPictures::default();
     let mut rewritten_twice = Vec::new();
     while let Some(difference) =
@@ -191,6 +198,7 @@ pub(super) async fn large_loss(
             None => None,
         };
         let is_settled = earlier.as_ref().is_some_and(|earlier| session.snapshot_list().same_content(earlier, old));
+        // Choose the list for this file: `lost`, `rewritten_twice`, or none if it is rewritten all the time.
         let list = match &earlier {
             Some(earlier) if right.is_some() && !is_settled => {
                 rewritten_before.add(key, earlier, old).then_some(&mut rewritten_twice)
@@ -256,7 +264,8 @@ fn content_hash(session: &Session, entry: &Entry) -> u64 {
     hasher.finish()
 }
 
-/// Like `large_loss`, for a folder that has another key in the `newer` backup. It compares only contents, not paths.
+/// Like `large_loss`, for a folder that has another path in the `newer` backup, as when its disk has a new mount point.
+/// It compares only contents, not paths.
 pub(super) async fn large_loss_in_move(
     session: &Session,
     (older, old_key): (&Reader, Bytes),

@@ -11,14 +11,15 @@ use crate::vault::attributes::{ExcludedNames, Provenance};
 use crate::vault::path;
 use crate::vault::snapshot::Snapshot;
 
-/// The paths that one snapshot covers. Queries are fastest in key order.
+/// The paths that one snapshot covers. They are queried by *key*, the path as the tree stores it, and fastest in key
+/// order.
 pub(crate) struct Coverage {
     reader: Reader,
     /// The snapshot's paths. This is empty for an incomplete snapshot.
     roots: Vec<Bytes>,
-    /// The last folder that was found, with its excluded names.
+    /// A cache: the last folder that was found, with its excluded names.
     last_folder: Option<(Bytes, ExcludedNames)>,
-    /// The last folder that the snapshot was found to lack.
+    /// A cache: the last folder that the snapshot was found to lack.
     last_missing: Option<Bytes>,
 }
 

@@ -1,4 +1,5 @@
-//! Reads what a backup records about the computer that made it: its signer, its series and its setup record.
+//! Reads what a backup records about the computer that made it: the device that signed it, the series of backups that
+//! it belongs to, and its *setup record*, the copy of the computer's settings that each scheduled backup carries.
 //!
 //! Only the signer is certain. A thief with a guest's key can forge the rest.
 
@@ -16,7 +17,8 @@ use crate::vault::setup::{BackupTimes, ComputerSetup, selection_id};
 /// The maximum number of entries that are searched for a snapshot's first folder.
 const MAX_SEARCHED_ENTRIES: usize = 256;
 
-/// Returns the device that made a snapshot, or `None` for an owner's backup with `--host`.
+/// Returns the device that made a snapshot, or `None` for an owner's backup with `--host`. `by` is set if a guest
+/// signed the snapshot, and takes priority over the device that the snapshot claims.
 pub(crate) fn signer_of(listed: &ListedSnapshot) -> Option<DeviceId> {
     listed.by.or(listed.snapshot.device)
 }
@@ -40,9 +42,9 @@ pub(crate) fn lineage_of(listed: &ListedSnapshot) -> String {
     format!("{signer} {} {}", listed.snapshot.time_ms, selection_id(&listed.snapshot.paths, &[]))
 }
 
-/// Returns whether a quoted string in the profile ends in this path's last name. Records of version 0.4.0 have no
-/// better hint at the paths that they were made for. A false "no" is safe: the backups of that path are then merely
-/// kept.
+/// Returns whether a quoted string in the recorded `nightly.toml` ends in this path's last name. Records of version
+/// 0.4.0 have no better hint at the paths that they were made for. A false "no" is safe: the backups of that path are
+/// then merely kept.
 fn profile_mentions(setup: &ComputerSetup, path: &[u8]) -> bool {
     let name = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
     let profile = setup.profile.as_deref().unwrap_or_default();
@@ -94,11 +96,12 @@ pub(crate) async fn read_setup(
 /// A backup that has a computer's signature, but comes from a clone or from an abandoned state of that computer.
 pub(crate) struct DivergedBackup<'a> {
     pub(crate) listed: &'a ListedSnapshot,
-    /// The times of the recent backups of whatever made it.
+    /// Its *trail*: the times of the recent scheduled backups of the computer that made it.
     pub(crate) trail: BackupTimes,
 }
 
-/// Returns the recent backups by these devices whose trails have diverged from the `own` one, the newest first.
+/// Returns the recent backups by these devices whose trails have diverged from this computer's `own` trail, the newest
+/// first.
 pub(crate) async fn diverged_backups<'a>(
     session: &Session,
     state: &State,

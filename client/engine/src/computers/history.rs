@@ -1,9 +1,9 @@
 //! Groups snapshots into *histories*, one for each computer, for browsing earlier versions of a file.
 //!
-//! A history has all backups of a computer, whatever folders they cover and whichever of its keys signed them. A
-//! recovered computer continues the history of its predecessor; each computer in that chain is a *generation*. A backup
-//! can forge its setup record and host name, so a history decides only what is shown together, and never what is
-//! deleted.
+//! A history has all backups of a computer, whatever folders they cover and whichever of its devices signed them. A
+//! computer that was recovered from another's backups continues the history of that predecessor; each computer in such
+//! a chain is a *generation*. A backup can forge its host name and its *setup record* (its computer's settings), so a
+//! history decides only what is shown together, and never what is deleted. A file's *key* is its path in a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -100,12 +100,12 @@ impl Generation {
     }
 }
 
-/// The histories of a vault's computers.
+/// The histories of a vault's computers: each generation, with the origin of its snapshots.
 pub(crate) struct Histories(Vec<(Generation, Arc<SnapshotOrigin>)>);
 
 impl Histories {
-    /// Builds the histories. `snapshots` must be those of `state`, sorted by time. Unreadable setup records are
-    /// ignored.
+    /// Builds the histories. `snapshots` must be those of `state`, sorted by time. `recovered` is the path mapping of
+    /// this computer's recovery, if it had one. Unreadable setup records are ignored.
     pub(crate) async fn read(
         session: &Session,
         state: &State,
@@ -116,6 +116,7 @@ impl Histories {
         let notes = ComputerNotes::readable(session, state).await?;
         for record in Box::pin(list_with_notes(session, state, snapshots, &notes)).await? {
             let setup = last_setup(session, state, snapshots, &record).await;
+            // The setup record names the computer's own device and its nightly device.
             let named = setup.iter().flat_map(|setup| setup.devices.iter().take(2)).flat_map(|id| id.parse());
             let mut new = Generation {
                 devices: record.devices.iter().copied().chain(named).collect(),
@@ -124,6 +125,7 @@ impl Histories {
                 home: setup.map(|setup| setup.home),
                 ..Generation::default()
             };
+            // Merge the generations that share a device with this one.
             let devices = new.devices.clone();
             for same in generations.extract_if(.., |other| !other.devices.is_disjoint(&devices)) {
                 new.devices.extend(same.devices);
@@ -134,6 +136,7 @@ impl Histories {
             generations.push(new);
         }
 
+        // Assign each backup to its generation. One that was made with `--host` may start a new generation.
         for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_live_files()) {
             let index = generations.iter().position(|it| it.has_made(listed)).unwrap_or_else(|| {
                 generations.push(Generation::default());
@@ -153,6 +156,7 @@ impl Histories {
 
     /// Joins the generations that continue each other into histories.
     fn of(generations: Vec<Generation>, recovered: Option<&RecoveredPaths>) -> Self {
+        // Give each generation a history number, and merge the numbers wherever one continues another.
         let mut numbers = Vec::from_iter(0..generations.len());
         for (one, earlier) in generations.iter().enumerate() {
             for (other, _) in generations.iter().enumerate().filter(|(_, later)| earlier.is_continued_by(later)) {
@@ -168,6 +172,7 @@ impl Histories {
             histories.entry(number).or_default().push(generation);
         }
 
+        // Map each generation's paths to those of its history's current computer.
         let own = histories.values().flatten().find(|it| it.is_this);
         let own_home = own.and_then(|it| it.home.clone()).unwrap_or_else(local_home_folder);
         let mut all = Vec::new();
@@ -194,8 +199,8 @@ impl Histories {
         Self(all)
     }
 
-    /// Returns a snapshot's origin, or `None` for a snapshot of the live files. A forgotten snapshot by an unknown key
-    /// is assigned by its host name.
+    /// Returns a snapshot's origin, or `None` for a snapshot of the live files. A forgotten snapshot by an unknown
+    /// device is assigned by its host name.
     #[must_use]
     pub(crate) fn origin_of(&self, listed: &ListedSnapshot) -> Option<Arc<SnapshotOrigin>> {
         if listed.snapshot.is_of_live_files() {

@@ -62,6 +62,7 @@ impl LargeLoss {
         Some(LossDescription { found_ms, text, advice })
     }
 
+    /// Returns whether one of the `known` losses refers to the same earlier backup.
     pub(crate) fn is_among(&self, known: &[Self]) -> bool {
         known.iter().any(|known| known.before_ms == self.before_ms)
     }
@@ -117,14 +118,16 @@ pub(crate) fn complete_backups<'a>(
     fullest_versions(&Vec::from_iter(complete))
 }
 
-/// Keeps one version of each backup, so that a partly erased version beside the whole one does not look like a loss.
-/// All of a guest's backups are kept, because a thief can give a backup any time.
+/// Keeps only the last version of each backup in a `sorted` list. A backup has several versions after an `--erase` was
+/// undone, and the partly erased one must not look like a loss. All of a guest's backups are kept, because a thief can
+/// give a backup any time.
 pub(crate) fn fullest_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
     let versions = sorted.chunk_by(|one, other| one.by.or(other.by).is_none() && lineage_of(one) == lineage_of(other));
     versions.filter_map(|versions| versions.last().copied()).collect()
 }
 
-/// Returns the large losses of a `new` backup. Each file is compared with the last `earlier` backup that covered it.
+/// Returns the large losses of a `new` backup, dated `found_ms`. Each file is compared with its *baseline*: the last
+/// `earlier` backup that included its path and did not exclude it.
 pub(crate) async fn losses_of(
     session: &Session,
     state: &State,
@@ -149,6 +152,7 @@ pub(crate) async fn losses_of(
     let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
     let mut coverage = Coverage::of(&new.snapshot, reader(new));
     let mut losses = Vec::<LargeLoss>::new();
+    // Adds lost files to the loss that refers to this older backup, so that there is one loss for each.
     let mut add = |older: &ListedSnapshot, files| match losses.iter_mut().find(|known| known.follows(older)) {
         Some(known) => known.files += files,
         _ if files == 0 => {}
@@ -187,6 +191,7 @@ pub(crate) async fn losses_of(
         }
     }
 
+    // A folder whose disk has a new mount point is compared with its former path.
     for (folder, former) in moves {
         let (Some(older), Ok(old_key), Ok(new_key)) = (earlier.last(), path::dir(former), path::dir(folder)) else {
             continue;
@@ -199,7 +204,8 @@ pub(crate) async fn losses_of(
     Ok(losses)
 }
 
-/// Groups folders by the index of the last `earlier` backup that has as much of them as the `older` one has.
+/// Groups folders by the index of their backup before `older`: the last `earlier` one that has the whole folder, or the
+/// same paths as `older`.
 fn by_previous_backup(
     earlier: &[&ListedSnapshot],
     older: &ListedSnapshot,

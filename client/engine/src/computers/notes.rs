@@ -1,8 +1,8 @@
 //! *Notes*: the trusted records about a vault's computers. They are small entries in the snapshot tree, which no guest
 //! can write.
 //!
-//! A note's key ends in the hash of its text, so concurrent writers never collide. Where their notes disagree, the
-//! reader chooses the one that keeps more data. Layout: FORMAT.md, "Computers".
+//! A note's key in that tree ends in the hash of its text, so concurrent writers never collide. Where their notes
+//! disagree, the reader chooses the one that keeps more data. Layout: FORMAT.md, "Computers".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -30,7 +30,7 @@ pub enum ComputerNote {
     Nightly(String),
     /// The settings of its agent, which may prune.
     Rule(AgentRule),
-    /// A series of snapshots that its agent has made on a schedule.
+    /// A series of snapshots (those with the same signer, paths and tags) that its agent has made on a schedule.
     Series {
         /// The id of the series.
         id: String,
@@ -53,6 +53,7 @@ pub enum ComputerNote {
 /// The settings of an agent that may prune.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentRule {
+    /// Whether it applies retention, and with which periods.
     #[serde(rename = "wish")]
     pub(crate) retention: RetentionPreference,
     /// It also makes backups.
@@ -169,7 +170,7 @@ impl ComputerNotes {
         })
     }
 
-    /// Returns the id of each series, with its end if it has one.
+    /// Returns the id of each series, with its end if it has one. Of concurrent notes, the earliest end counts.
     pub(crate) fn series(&self, devices: &BTreeSet<DeviceId>) -> BTreeMap<String, Option<u64>> {
         let noted = self.picked(devices, |note| match note {
             ComputerNote::Series { id, until_ms } => Some((id.clone(), *until_ms)),
@@ -210,6 +211,7 @@ impl ComputerNotes {
             .max_by_key(|(_, since_ms)| *since_ms)
     }
 
+    /// Returns when the user was last notified that retention will be applied to this computer's backups.
     pub(crate) fn announced_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
         self.picked(devices, |note| if let ComputerNote::Announced(ms) = note { Some(*ms) } else { None })
             .into_iter()
@@ -231,6 +233,7 @@ impl ComputerNotes {
         self.by_key.retain(|_, it| !should_remove(it.about, &it.note));
     }
 
+    /// Returns the uncommitted removals and additions, as changes of the snapshot tree.
     fn changes(&self) -> Vec<TreeChange> {
         let removed = self.stored.iter().filter(|key| !self.by_key.contains_key(*key)).map(|key| (key.clone(), None));
         let added = self.by_key.iter().filter(|(key, _)| !self.stored.contains(*key));

@@ -1,4 +1,5 @@
-//! Maps the keys in a former computer's backups to those of its successor, whose home folder may have another path.
+//! Maps the *keys* in a former computer's backups (paths as a snapshot's tree stores them) to those of its successor,
+//! whose home folder may have another path.
 //!
 //! `history` uses this to show the versions of a file from both computers together.
 
@@ -36,6 +37,7 @@ impl PathMap {
         Self(vec![PathMove { from: old.to_owned().into(), to: new.to_owned().into() }])
     }
 
+    /// Returns the key that a file has after the moves.
     pub(crate) fn apply(&self, key: &Bytes) -> Bytes {
         let innermost = self.0.iter().filter(|it| path::is_within(key, &it.from)).max_by_key(|it| it.from.len());
         innermost.and_then(|it| replace_prefix(key, &it.from, &it.to)).unwrap_or_else(|| key.clone())

@@ -52,6 +52,7 @@ pub(crate) enum RetentionConsent {
 }
 
 impl RetentionConsent {
+    /// `thins` means that the agent's retention is turned on, as by `--thin on`.
     pub(crate) fn of(thins: bool, choices: &UserChoices) -> Self {
         match (thins, choices.keeps_all) {
             (true, _) => Self::Given,
@@ -75,12 +76,14 @@ pub struct RetentionPreference {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RetentionSettings {
+    /// Whether retention is on.
     thin: bool,
     keep: RetentionPeriods,
 }
 
 impl RetentionPreference {
-    /// Reads the preference from a computer's setup record. Settings that cannot be parsed keep everything.
+    /// Reads the preference from the copy of a computer's settings in its backup. Settings that cannot be parsed keep
+    /// everything.
     #[must_use]
     pub fn of(setup: &ComputerSetup) -> Self {
         let settings = toml::from_str::<RetentionSettings>(setup.agent.as_deref().unwrap_or_default());

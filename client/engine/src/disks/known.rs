@@ -28,8 +28,9 @@ impl MountedDisks {
 }
 
 impl KnownDisks {
-    /// Records the disk that a folder lies on now, unless the vault's `own` folder is on the same one. If disks
-    /// `take_turns` at this folder, the earlier ones are remembered too.
+    /// Records the disk that a folder lies on now, unless `own`, the vault's local folder, is on the same one.
+    /// `take_turns` means that several disks are used in rotation at this folder, so the earlier ones are remembered
+    /// too.
     pub(crate) fn record(&mut self, folder: &Path, own: &Path, take_turns: bool, mounted: &MountedDisks) {
         let Some(mount_point) = mounted.separate_mount(folder, own) else { return };
         let id = mounted.identity_at(&mount_point);

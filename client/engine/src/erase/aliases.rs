@@ -1,4 +1,5 @@
-//! Finds the *aliases* of a path to erase: the other paths under which backups may have the file, because of links.
+//! Finds the *aliases* of a path that `--erase` removes from all backups: the other paths under which backups may have
+//! the file, because of symbolic links.
 //!
 //! A backup records the real path. So a file in a folder that was moved and replaced by a link has one path in the
 //! older backups, and another in the newer ones.

@@ -1,6 +1,7 @@
-//! Finds copies of an erased path's contents under other names, in all backups and in the live files.
+//! Finds files with the same contents as a path that `--erase` removes, but under other names, in all backups and in
+//! the live files.
 //!
-//! The erasure does not remove them, so the user is warned. The search compares content ids, and reads no file.
+//! `--erase` does not remove them, so the user is warned. The search compares content ids, and reads no file.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -26,7 +27,8 @@ pub struct DuplicatePaths {
     pub is_complete: bool,
 }
 
-/// Visits each version of each non-empty file. It skips what a tree shares with the previous one, and the first tree.
+/// Visits each version of each non-empty file, by diffing each tree against the previous one. The first tree is only
+/// the base of a diff, so callers pass an empty one.
 async fn each_file(
     session: &Session,
     trees: &[State],
@@ -52,6 +54,7 @@ pub(super) async fn find(
     state: &State,
 ) -> Result<DuplicatePaths, SessionError> {
     let state = state.with_catalog();
+    // Put similar snapshots next to each other, so that the diffs are small.
     let trees_of = |mut snapshots: Vec<ListedSnapshot>, with_live_files: bool| {
         snapshots.sort_by_cached_key(series_of);
         let mut trees = vec![state.at(&Snapshot::default())];

@@ -1,7 +1,10 @@
-//! Excludes an erased path from the nightly backup, so that it is not uploaded again, and ends that exclusion later.
+//! Excludes a path that `--erase` has removed from all backups from the nightly backup too, so that it is not uploaded
+//! again, and ends that exclusion later.
 //!
-//! The exclusion ends when the local file is deleted, or when the erasure is undone. An undo is detected from the
-//! backups themselves, so any computer and any version of Potluck can perform it.
+//! The exclusion is an edit of the *profile*, the nightly backup's settings: the path is added to `exclude-path`, or
+//! *dropped* from `paths` if it was listed there. The exclusion ends when the local file is deleted, or when the
+//! erasure is undone. An undo is detected from the backups themselves, so any computer and any version of Potluck can
+//! perform it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -35,7 +38,7 @@ const INCONCLUSIVE_GAPS: [GapKind; 7] = [
     GapKind::Unrecovered,
 ];
 
-/// Returns the paths that the list `key` has in one profile, but not in the other.
+/// Returns the paths that the setting `key` lists in one profile, but not in the other.
 fn only_in(one: &Profile, other: &Profile, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
     let others = other.paths(key)?;
     Ok(one.paths(key)?.into_iter().filter(|path| !others.contains(path)).collect())
@@ -142,6 +145,7 @@ pub fn end_for(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
 /// Returns whether the newest erased backup has the path again. Undeleting an older backup does not undo the erasure.
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
     for listed in session.snapshot_list().readable(state).await?.0 {
+        // The lineage identifies a backup across rewrites, which change its id.
         let is_meant = erased.backup == Some(lineage_of(&listed));
         if is_meant && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
             return Ok(true);

@@ -1,4 +1,5 @@
-//! Determines which of a vault's live files belong to an erased path: the path itself, and its conflict copies.
+//! Determines which of a vault's live files belong to a path that `--erase` removes: the path itself, and its conflict
+//! copies.
 //!
 //! A *conflict copy* is the file that a merge creates when two devices have changed the same path concurrently.
 

@@ -1,6 +1,7 @@
-//! Rewrites one snapshot so that it lacks an erased path. Its author, time, setup record and other gaps are preserved.
+//! Rewrites one snapshot so that it lacks a path that `--erase` removes. Its author, its time, its *setup record* (its
+//! computer's settings) and its other gaps are preserved.
 //!
-//! Its list of paths is preserved too, because that list identifies the snapshot's series. Another computer's snapshot
+//! Its list of paths is preserved too, because retention groups snapshots by that list. Another computer's snapshot
 //! gets a gap at the folder above the path, so that `status` on that computer does not report a complete backup.
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use crate::vault::tree::Scan;
 
 /// The path to erase. It may be a file in one snapshot and a folder in another.
 pub(super) struct EraseTarget {
-    /// Its key as a file.
+    /// Its key in a snapshot's tree if it is a file: the path without the leading slash.
     file: Bytes,
     /// Its key as a folder, with a trailing slash.
     folder: Bytes,
@@ -132,7 +133,8 @@ impl EraseTarget {
             writer.set_in_draft(&mut draft, self.file.clone(), None).await?;
         }
         let removed_folder = only.is_none().then_some(&self.folder);
-        // The entry of a partial upload has no file name, so any of them may belong to the path.
+        // Remove the folder's contents, and all entries for partly uploaded files. Those have no file name, so any of
+        // them may belong to the path.
         for prefix in removed_folder.cloned().into_iter().chain([HALF_SENT_PREFIX.into()]) {
             let mut scan = Scan::new(reader.keys(), &header.files, prefix);
             while let Some((key, entry)) = scan.next(reader).await? {
@@ -158,6 +160,7 @@ impl EraseTarget {
                 (is_foreign && !header.is_of_live_files()).then(|| Gap::new(GapKind::Erased, &above, 0, false));
             if erased_gap.is_some() || recorded.is_some() || Gaps::mentions(&first, &self.name) {
                 let all = recorded.unwrap_or_else(|| Gaps::from_count(header.left_out));
+                // Drop the gaps within the path, which would reveal its names.
                 let gaps = Gaps::from_iter(
                     all.all()
                         .iter()

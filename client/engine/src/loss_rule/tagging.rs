@@ -1,7 +1,7 @@
 //! Distinguishes pictures that have only got new metadata ("tags") from pictures that ransomware has encrypted.
 //!
-//! Tagging an album rewrites every file in it, which would look like a large loss. So a sample of the rewritten JPEG
-//! and PNG files is downloaded, and compared without its metadata.
+//! Tagging an album rewrites every file in it, which would raise the alarm for a mass rewrite. So a sample of the
+//! rewritten JPEG and PNG files is downloaded, and compared without its metadata.
 
 use std::collections::BTreeMap;
 
@@ -107,12 +107,14 @@ fn without_tags(file: &[u8]) -> Option<Vec<u8>> {
 /// data.
 fn jpeg_segment(bytes: &[u8]) -> Option<(usize, bool)> {
     let [0xff, marker, high, low] = *bytes.first_chunk()? else { return None };
+    // The marker 0xda starts the image data. A segment's length does not include its two marker bytes.
     (marker != 0xda).then(|| (2 + usize::from(u16::from_be_bytes([high, low])), matches!(marker, 0xe0..=0xef | 0xfe)))
 }
 
 /// Returns the length of the next PNG chunk including its framing, and whether it is an ancillary (metadata) chunk.
 fn png_chunk(bytes: &[u8]) -> Option<(usize, bool)> {
     let (length, name) = bytes.split_first_chunk()?;
+    // The length, the name and the checksum take 12 bytes. The name of an ancillary chunk begins in lower case.
     Some(((u32::from_be_bytes(*length) as usize).checked_add(12)?, name.first()?.is_ascii_lowercase()))
 }
 

@@ -31,6 +31,7 @@ impl AbsentFolder {
         let is_on_desktop = DESKTOP_MOUNT_FOLDERS.iter().any(|folder| relative_to(path, folder.as_bytes()).is_some());
         let mut disk = recorded.cloned().or(is_on_desktop.then(FolderOnDisk::default))?;
         disk.is_external |= is_on_desktop;
+        // Until the disk is attached, this computer's backups take the folder's files from the old snapshot.
         disk.predecessor_snapshot = Some(computer.main_backup().id.clone());
         // Skip Windows network paths. In a forged backup, even checking one could contact a thief's server.
         let place = names::local(path.strip_prefix(b"/").filter(|rest| !rest.starts_with(b"UNC/"))?)?;

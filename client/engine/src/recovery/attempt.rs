@@ -1,7 +1,9 @@
-//! One run of a recovery: compares the backup with the disk, downloads what is missing, and compares again.
+//! One run of a lost computer's recovery: compares the backup with the disk, downloads what is missing, and compares
+//! again.
 //!
-//! A plan consists of *parts*, each one backed-up path from one snapshot. Files are downloaded in *waves*, the small
-//! and recent ones first. Only a comparison decides what counts as restored, never the result of a wave.
+//! A plan consists of *parts*, each one backed-up path from one snapshot. Files are downloaded in four *waves*, the
+//! small and recent ones first. A *round* runs all waves of all parts once. Only a comparison decides what counts as
+//! restored, never the result of a wave. A file whose path is occupied is *put aside*: restored into a separate folder.
 
 use std::io;
 use std::io::ErrorKind;
@@ -45,6 +47,7 @@ struct Obstacles {
 
 /// A part of the plan that can be read, and how it differs from the disk.
 struct OpenPart<'a> {
+    /// Its index in the plan.
     number: usize,
     source: PartSource<'a>,
     difference: PartDifference,
@@ -55,9 +58,10 @@ struct OpenPart<'a> {
 /// When a part is compared.
 #[derive(Clone, Copy, PartialEq)]
 enum ComparisonPhase {
+    /// Before the waves of a round, or after a wave that failed.
     Start,
     AfterWave,
-    /// The recovery is about to end.
+    /// The recovery is about to end, so the files that were restored earlier are checked again.
     End,
 }
 
@@ -68,6 +72,7 @@ pub(super) struct RecoveryAttempt<'a> {
     pub(super) home: &'a Home,
     pub(super) vault: &'a VaultFolder,
     pub(super) reporter: &'a dyn Reporter,
+    /// The record of the files that earlier comparisons have found.
     pub(super) ledger: RecoveryLedger,
     pub(super) choices: UserChoices,
 }
@@ -121,6 +126,7 @@ impl RecoveryAttempt<'_> {
             }
         }
 
+        // A backup that cannot be found is worth waiting for only while some node is offline.
         let lacks_backups = lacks_backups && !self.session.connection().unreachable_nodes().await.is_empty();
         let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::Start).await?;
         obstacles.nodes_offline |= lacks_backups;
@@ -151,6 +157,7 @@ impl RecoveryAttempt<'_> {
             let part = &plan.parts[*number];
             for earlier in plan.superseded.iter().filter(|it| it.path == part.path && it.snapshot != part.snapshot) {
                 let cleared = async {
+                    // The result is false if the two backups cannot be compared safely.
                     let found = backups.open(earlier).zip(backups.gaps_since(earlier, part).await?);
                     let Some(((older, _), gaps)) = &found else { return Ok(false) };
                     let Some(coverage) = backups.coverage_of(part) else { return Ok(false) };
@@ -214,7 +221,7 @@ impl RecoveryAttempt<'_> {
         }
     }
 
-    /// Saves the totals of all parts. Missing files count as left out only once they `were_tried`.
+    /// Saves the totals of all parts. Until the run has ended (`were_tried`), missing files are not shown as left out.
     fn save(&mut self, were_tried: bool) -> Result<(), FileError> {
         let mut sum = PartResult::default();
         for part in self.recovery.progress.parts.values() {
@@ -323,6 +330,7 @@ impl RecoveryAttempt<'_> {
         self.save(false)
     }
 
+    /// Resets the progress display to the bytes that are known to be restored.
     fn restart_progress(&self) {
         self.reporter.report(Event::PassStarted);
         self.reporter.report(Event::Advanced(self.recovery.tally.bytes));

@@ -1,8 +1,10 @@
-//! Compares one part of a recovery's plan with the local disk, to find what is restored and what is still missing.
+//! Compares one *part* of a recovery's plan (one backed-up path from one snapshot) with the local disk, to find what is
+//! restored and what is still missing.
 //!
-//! Each file is looked for in the *ledger* (the record of earlier comparisons), at its own path, and in the folder for
-//! files that were put aside. A missing file is assigned to a *wave*, so that small and recent files are restored
-//! first.
+//! Each file is looked for in the *ledger* (the saved results of earlier comparisons, called *sightings*), at its own
+//! path, and among the files that were *put aside*: restored into a separate folder, because their paths were occupied.
+//! A missing file is assigned to one of four *waves* of downloads, so that small and recent files are restored first. A
+//! *key* is a path in the snapshot.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -88,16 +90,17 @@ pub(super) struct PartComparison<'a> {
     pub(super) rechecks_restored: bool,
     /// Whether a wave has just ended, and has set the folders' modes and times.
     pub(super) follows_wave: bool,
-    /// Whether the user may have reorganised the files, so that waves must not touch what was restored.
+    /// The recovery has ended once, so the user may have reorganised the files. Waves must then not touch what was
+    /// restored.
     pub(super) is_handed_over: bool,
     /// Whether a file that is found may not be durable yet: the user copied it in, or its wave was interrupted.
     pub(super) needs_syncs: bool,
     pub(super) unsynced: Vec<UnsyncedSighting>,
-    /// The repository that the current key is in.
+    /// The Git repository that the current key is in.
     pub(super) repository: Option<RepositoryPlan>,
 }
 
-/// A finding that is entered into the ledger once these paths are synced.
+/// A sighting that is entered into the ledger once these paths are synced.
 pub(super) struct UnsyncedSighting {
     name: ShortHash,
     sighting: FileLocation,
@@ -181,7 +184,8 @@ impl PartComparison<'_> {
         Ok(())
     }
 
-    /// Checks one folder, and adds it to `missing` if it should exist but does not.
+    /// Checks one folder, and adds it to `missing` if it should exist but does not. It also marks the folder as due if
+    /// the waves must create it or set its metadata.
     fn check_folder(&mut self, key: &[u8], found: &mut PartDifference, missing: &mut PartResult) {
         let target = &self.source.target;
         let local_path = target.local_path(key);
@@ -211,6 +215,7 @@ impl PartComparison<'_> {
         let is_blocked = || {
             local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.has_no_link_above(&local_path)
         };
+        // The user has deleted a folder that was restored.
         if !is_there && was_made && !self.rechecks_restored {
             return;
         }
@@ -225,6 +230,7 @@ impl PartComparison<'_> {
             self.ledger.set(name, Some(FileLocation::InPlace));
         }
         found.due.insert(short_hash(key), None);
+        // Make sure that at least the last wave runs, even if no file is missing.
         if self.ledger.get(name).is_none() && !self.choices.apply_to_gap(gap_at(&local_path, 1, 0)).accepted {
             found.waves.insert(WAVE_COUNT - 1);
         }
@@ -242,6 +248,7 @@ impl PartComparison<'_> {
         let wave = wave_of(entry, self.source.time_ms);
         let absent_disk = found.unmounted.iter().find(|folder| local_path.starts_with(folder)).cloned();
         let mut members = vec![GroupMember { key: key.clone(), entry: Some(entry.clone()) }];
+        // `Ok(true)` means that another part restores a newer version of this file.
         let sighting = match self.add_journals(&mut members, journals).await.and(self.source.has_newer(key).await) {
             Ok(true) => return Ok(()),
             Ok(false) => self.find(&members, &local_path, absent_disk.is_some()).await,
@@ -259,7 +266,8 @@ impl PartComparison<'_> {
                     tally.files += count;
                 }
                 tally.bytes = tally.bytes.saturating_add(bytes);
-                // A wave can create another hard link only to a file that it has processed itself.
+                // Mark a restored hard link as due too: a wave can link further names only to a file that it has
+                // processed.
                 let is_linked = !self.is_handed_over && Attributes::of(entry).is_ok_and(|it| it.linked.is_some());
                 if is_linked && LocalFile::at(&local_path).is_some_and(|local| local.has_size_and_time_of(entry)) {
                     found.due.insert(short_hash(key), Some(wave));
@@ -267,6 +275,7 @@ impl PartComparison<'_> {
                 return Ok(());
             }
             Err(error) if !is_loss(&error) => return Err(error),
+            // The user has accepted that this file is missing, so it is not downloaded.
             _ if self.choices.apply_to_gap(gap_at(&local_path, count, bytes)).accepted => {}
             Err(error) => found.record_unreadable(&local_path, &error),
             Ok(_) if absent_disk.is_some() => found.needed_disk = absent_disk,
@@ -308,7 +317,8 @@ impl PartComparison<'_> {
         short_hash(&Vec::from_iter(key.iter().copied().chain([0]).chain(versions)))
     }
 
-    /// Looks for a file in the ledger, at its own path and among the files put aside, and records the result.
+    /// Looks for a file in the ledger, at its own path and among the files put aside, and records the result. `members`
+    /// are the file and its SQLite journals. If its disk `is_unmounted`, only the ledger is consulted.
     async fn find(
         &mut self,
         members: &[GroupMember],
@@ -343,7 +353,8 @@ impl PartComparison<'_> {
             // If the file was put aside, the file at its own path is known to be a different one.
             let trusts_times = trusts_times && before.is_none_or(|before| before == location);
             let mut occupant = source.occupant(members, destination, trusts_times, self.reporter).await?;
-            // An index that `git status` has rewritten is not a change, and would not match the repository's new state.
+            // Let a wave replace a Git index that `git status` has rewritten. That is not a change by the user, and the
+            // index would not match the repository's new state.
             if occupant == Occupant::Other
                 && !was_back
                 && location == FileLocation::InPlace
@@ -368,7 +379,8 @@ impl PartComparison<'_> {
                 sighting = Some(FileLocation::Other);
                 continue;
             }
-            // While the file's own path is free, a copy put aside is not enough: a truncated file may have caused that.
+            // If the file's own path is free, restore it there even if a copy was put aside: a truncated file, now
+            // deleted, may have caused that. Only a copy that the ledger lists is enough.
             let is_free = destination.folder.is_dir() && destination.has_no_link_above(&destination.local_path(key));
             if is_free && before != Some(FileLocation::Aside) {
                 break;

@@ -1,8 +1,9 @@
 //! Lists the other computers that have backed up into a vault, as the candidates for a recovery.
 //!
-//! A computer usually has two devices: its own key and a key for nightly backups. The vault's notes say which belong
-//! together. Without notes, as with version 0.4.0, the setup records in the backups are used instead. Those can be
-//! forged, so they are trusted only here, where the user sees the result before acting on it.
+//! A computer usually has two devices: its own key and a key for nightly backups. Trusted *notes* in the vault say
+//! which belong together. Without notes, as with version 0.4.0, the *setup records* are used instead: the copies of a
+//! computer's settings in its scheduled backups. Those can be forged, so they are trusted only here, where the user
+//! sees the result before acting on it. A *path set* is the list of paths of one backup.
 
 mod twins;
 
@@ -82,7 +83,7 @@ pub struct LostComputer {
     pub devices: BTreeSet<DeviceId>,
     /// The device of its last backup is revoked.
     pub is_revoked: bool,
-    /// Its backups were made with the owner's rights. If not, it is a restricted device, perhaps a friend's.
+    /// Its backups were made by the owner's own or nightly devices. If not, it is another guest, perhaps a friend's.
     pub is_owners: bool,
     /// Its setup record, and the paths of the backup that has it. Versions before 0.4.0 recorded none.
     pub setup: Option<(ComputerSetup, Vec<Bytes>)>,
@@ -113,8 +114,8 @@ async fn readable_setup(
 }
 
 impl LostComputer {
-    /// Returns the computers that have made these snapshots, which must be sorted by time. The one that has backed up
-    /// last comes first.
+    /// Returns the other computers that have made the snapshots `kept`, which must be sorted by time. The one that has
+    /// backed up last comes first.
     pub async fn all(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Result<Vec<Self>, SessionError> {
         let own = own_devices(session);
         let noted = ComputerNotes::readable(session, state).await?.computers();
@@ -123,8 +124,8 @@ impl LostComputer {
             let is_place = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
             kept.snapshot.paths.iter().all(is_place) && !kept.snapshot.is_ahead(session.now_ms())
         };
-        // An erasure by a thief rewrites other computers' backups, and those versions must not count as the stolen
-        // one's.
+        // With `--erase`, a thief can rewrite other computers' backups, which are then signed by the stolen device.
+        // They must not count as the stolen computer's backups.
         let is_rewritten_by_thief = |kept: &ListedSnapshot| {
             kept.by
                 .zip(kept.snapshot.device)
@@ -208,7 +209,7 @@ impl LostComputer {
         Ok(Self { is_chosen: true, skipped_backup, has_twin: self.has_twin, trail: self.trail.clone(), ..then })
     }
 
-    /// Returns the devices that its setup record names. A restricted device is not trusted to name any.
+    /// Returns the devices that its setup record names. Only the owner's computers are trusted to name any.
     fn devices_in_setup(&self) -> BTreeSet<DeviceId> {
         let setup = self.setup.iter().filter(|_| self.is_owners);
         setup.flat_map(|(setup, _)| setup.devices.iter().take(2)).flat_map(|id| id.parse()).collect()
@@ -251,7 +252,8 @@ impl LostComputer {
         all
     }
 
-    /// Takes an older snapshot into account. Returns whether it is the newest one of its set of paths.
+    /// Adds a snapshot, which must be older than those added before, to `path_sets`. Returns whether it is the newest
+    /// one of its path set.
     pub(super) fn add(&mut self, kept: &ListedSnapshot, was_completed: bool) -> bool {
         if let Some(newer) = self.path_sets.iter_mut().find(|list| list.listed.snapshot.paths == kept.snapshot.paths) {
             newer.was_completed |= was_completed;

@@ -1,8 +1,8 @@
 //! Waits for the last backup of a computer that is being replaced, so that its latest changes are recovered too.
 //!
-//! The old computer finds a note about its successor in the vault, backs up once more, and stops. Only then are its
-//! keys retired. The retirements are signed in advance, so the recovery phrase need not stay on the new computer
-//! meanwhile.
+//! The old computer finds a record in the vault that names its successor, backs up once more, and stops. Only then are
+//! its devices *retired*: they lose access, but their backups stay trusted. The retirements are signed in advance, so
+//! the recovery phrase need not stay on the new computer meanwhile.
 
 use potluck_proto::cert::Revocation;
 use potluck_proto::time_units::DAY_MS;
@@ -38,6 +38,7 @@ impl Handover {
         Ok(Self { until_ms: session.now_ms().saturating_add(HANDOVER_TIMEOUT_MS), retirements })
     }
 
+    /// Returns whether the deadline for the last backup has passed.
     pub(super) async fn is_overdue(&self, session: &Session) -> bool {
         if session.now_ms() >= self.until_ms {
             // This corrects a wrong clock, which must not cut the wait short.

@@ -1,4 +1,5 @@
-//! The *ledger* of a recovery: the files that it has already found on this computer.
+//! The *ledger* of a lost computer's recovery: a local file that lists which of the backup's files have already been
+//! found on this computer, and where. Each such record is a *sighting*.
 //!
 //! With it, the user can edit or delete restored files while the recovery continues. Losing the ledger is safe: the
 //! recovery then reads files again, and restores the deleted ones again. Layout: LOCAL-STATE.md, "Recovery".
@@ -32,7 +33,7 @@ pub(super) fn short_hash(bytes: &[u8]) -> ShortHash {
 pub(super) enum FileLocation {
     /// It is at its own path.
     InPlace = 0,
-    /// It is in the folder for files that were put aside.
+    /// Its own path was occupied, so it was restored into a separate folder.
     Aside = 1,
     /// A different file was found. A matching size and time then prove nothing.
     Other = 2,
@@ -51,6 +52,7 @@ impl RecoveryLedger {
     pub(super) fn open(vault: &VaultFolder, id: u64) -> io::Result<Self> {
         let path = vault.path().join(FILE);
         let bytes = durable::read(&path)?.unwrap_or_default();
+        // The file has the id, and then records of an 8-byte hash and a 1-byte `FileLocation`.
         let (records, _) = bytes.strip_prefix(&id.to_le_bytes()).unwrap_or_default().as_chunks::<9>();
         let sightings = records.iter().map(|&[name @ .., code]| match code {
             0 => (name, FileLocation::InPlace),
@@ -64,6 +66,7 @@ impl RecoveryLedger {
         self.sightings.get(&name).copied()
     }
 
+    /// Records where a file was found. `None` removes its record.
     pub(super) fn set(&mut self, name: ShortHash, sighting: Option<FileLocation>) {
         let before = match sighting {
             Some(sighting) => self.sightings.insert(name, sighting),

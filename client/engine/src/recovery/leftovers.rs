@@ -1,11 +1,12 @@
-//! Removes *leftovers*: files that a recovery has restored from an earlier backup, and that the old computer has since
-//! deleted or moved.
+//! Removes *leftovers*: files that a recovery has restored from an earlier backup, and that the old computer has
+//! deleted or moved before its last one.
 //!
-//! Only a file that is unmodified here is removed. It is put aside, or deleted if the same content is at its new path.
-//! A file that the newer backup lacks because of a gap or an exclusion was not deleted, and stays.
+//! Only a file that is unmodified here is removed. It is *put aside* (moved into a separate folder), or deleted if the
+//! same content is at its new path. A file that the newer backup lacks because of a gap or an exclusion was not
+//! deleted, and stays. The work is done for each *part* of the recovery's plan, which is one backed-up path.
 //!
-//! A Git repository is never put aside in part. If it still exists, its obsolete files are deleted, just as its changed
-//! ones were replaced.
+//! A Git repository is only put aside as a whole. If the old computer still has the repository, its obsolete files are
+//! deleted here, just as its changed ones were replaced.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -76,6 +77,7 @@ pub(super) struct LeftoverCleaner<'a> {
     pub(super) gaps: &'a Gaps,
 }
 
+/// Returns a form of a path key that ignores case and Unicode normalization.
 fn folded(key: &[u8]) -> String {
     composed(&String::from_utf8_lossy(key)).to_lowercase()
 }
@@ -187,7 +189,8 @@ impl LeftoverCleaner<'_> {
         Ok(!self.gaps.all().iter().any(|gap| is_within(&name, &gap.path)))
     }
 
-    /// Removes a repository as a whole if the old computer has deleted or moved it, and it is unchanged here.
+    /// Removes a repository as a whole if the old computer has deleted or moved it, and it is unchanged here. Returns
+    /// whether the caller must still delete single obsolete files in it.
     async fn clear_repository(
         &self,
         group: &FileGroup,
@@ -266,6 +269,7 @@ impl LeftoverCleaner<'_> {
         }
     }
 
+    /// Moves a file or folder into `DELETED_FOLDER`, under its full old path. It overwrites nothing.
     fn put_aside(&self, key: &Bytes, local_path: &Path) -> io::Result<()> {
         let name = key.strip_suffix(b"/").unwrap_or(key);
         let aside = self.source.places.aside.join(DELETED_FOLDER).join(names::to_safe_name(name));

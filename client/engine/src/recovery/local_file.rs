@@ -18,7 +18,7 @@ pub(super) struct LocalFile<'a> {
     pub(super) metadata: Metadata,
 }
 
-/// Returns whether the `local` time may be the `stored` one, as rounded by some file system.
+/// Returns whether a local time may be the stored one, as rounded by some file system.
 fn is_same_time(local_ns: i64, stored_ns: i64) -> bool {
     let distance = local_ns.abs_diff(stored_ns);
     distance == 0 || TIME_STEPS_NS.iter().any(|step| local_ns.unsigned_abs().is_multiple_of(*step) && distance < *step)

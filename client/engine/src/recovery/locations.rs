@@ -88,7 +88,8 @@ pub(super) fn stored_path(text: &str) -> Option<Vec<u8>> {
 }
 
 impl RecoveryLocations {
-    /// Plans the local paths. A path outside the old home stays the same if this user `may_write` there.
+    /// Plans the local paths for the backed-up `paths`. A path outside the old home stays the same if this user
+    /// `may_write` there. `host` and `time_ms` name the folder for files that are put aside.
     pub(super) fn new<'a>(
         (old_home, host, time_ms): (&str, &str, u64),
         (home, is_untrusted): (&Path, bool),

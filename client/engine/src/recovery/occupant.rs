@@ -1,8 +1,10 @@
 //! Finds out what is at the local path of a file that a recovery wants to restore, and deletes obsolete files there.
 //!
-//! A *remnant* (what a power cut has left of a file) is deleted, so that the file can be restored again. An unmodified
-//! version from a superseded backup stays until a wave replaces it, except for a database with journals, whose files
-//! cannot be replaced in one step. The vault has every byte of what is deleted. Only this and `leftovers` delete files.
+//! Two kinds of files are *obsolete*. A *remnant*, what a power cut has left of a restored file, is deleted so that the
+//! file can be restored again. The other kind is an unmodified file from a *superseded* backup, which the recovery was
+//! restoring before it switched to a later one. That stays until a *wave* (a batch of downloads) replaces it, except
+//! for a database with journals, whose files cannot be replaced in one step. The vault has every byte of what is
+//! deleted. In a recovery, only this module and `leftovers` delete files.
 
 use bytes::Bytes;
 
@@ -32,7 +34,9 @@ pub(super) enum Occupant {
 }
 
 impl PartSource<'_> {
-    /// Returns what is at the path of a file and its journals, after deleting any obsolete files there.
+    /// Returns what is at the path of a file and its journals, after deleting any obsolete files there. `members`
+    /// starts with the file itself. With `trusts_times`, a file with the right size and time is accepted without
+    /// reading it.
     pub(super) async fn occupant(
         &self,
         members: &[GroupMember],
@@ -48,6 +52,7 @@ impl PartSource<'_> {
         let mut is_obsolete = false;
         let mut has_local_journal = false;
         for (member, path) in members.iter().zip(&paths) {
+            // A reader trace is a file that SQLite creates even when it only reads, such as an empty journal.
             let is_needed = member.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&member.key, entry.size));
             let Some(local) = LocalFile::at(path) else {
                 is_complete &= !is_needed;
@@ -79,6 +84,7 @@ impl PartSource<'_> {
             });
         }
 
+        // Do not touch a database with a journal that was written here, or anything behind a link.
         let is_ours = !has_local_journal && destination.has_no_link_above(&paths[0]);
         // Let a wave replace a single old version. A remnant must be deleted: it has the entry's time, so a later
         // comparison might take it for the correct file.
@@ -93,11 +99,11 @@ impl PartSource<'_> {
         if !self.superseded.is_empty()
             && let Some(entry) = &members[0].entry
         {
-            // Fail if the newer version is unreachable, because an older version is better than none.
+            // Read one byte, and so fail if the newer version is unreachable: an older version is better than none.
             reader.open(entry.clone()).read_at(0, 1).await?;
         }
         let may_delete = is_ours && present.iter().all(|(_, local)| local.is_unchanged());
-        // If it cannot be deleted, the correct file is put aside.
+        // If it cannot be deleted, it counts as `Other`, and the correct file is restored into a separate folder.
         let is_deleted = may_delete && present.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
         Ok(if is_deleted { Occupant::Nothing } else { Occupant::Other })
     }

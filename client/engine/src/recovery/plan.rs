@@ -1,7 +1,9 @@
 //! Plans a recovery: chooses the snapshots that restore a computer, and explains to the user what they lack.
 //!
 //! A plan consists of *parts*, each one backed-up path from one snapshot. The newest backup of a path comes first, and
-//! older backups add what it lacks. Only the nightly backup hides older ones, so that deleted files stay deleted.
+//! older backups add the files that it lacks. The exception is the nightly backup: it *hides* older backups of its
+//! paths, so that deleted files stay deleted. A *note* is a sentence for the user, and a *large loss* is a mass
+//! deletion or rewrite between two backups.
 
 use std::path::Path;
 
@@ -131,7 +133,7 @@ async fn erased_folders(
     Ok(emptied)
 }
 
-/// Returns the folders of a computer's nightly backup, including those that would return if an erasure were undone.
+/// Returns the folders of a computer's nightly backup, including those that `--erase` has removed from it.
 fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
     let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.choices.as_ref());
     let choices = recorded.and_then(|text| serde_json::from_str::<UserChoices>(text).ok()).unwrap_or_default();
@@ -195,6 +197,7 @@ fn loss_note(loss: &LargeLoss) -> Option<Message> {
     Some(Message::new(plain, format!("{fact}: 'potluck recover --backup {id}'.")))
 }
 
+/// Returns the note for a path that is not restored, and that only an older backup has.
 fn left_in_backup(name: &str, date: &str, id: &str) -> Message {
     let fact = format!("{name} was last backed up on {date}, and stays there");
     Message::new(
@@ -203,6 +206,7 @@ fn left_in_backup(name: &str, date: &str, id: &str) -> Message {
     )
 }
 
+/// Returns the note that the user has chosen an earlier backup than the `newest`, which is a snapshot id.
 fn passed_over(newest: &str) -> Message {
     const FACT: &str = "Later changes do not come back. The newest backup has them";
     Message::new(format!("{FACT}."), format!("{FACT}: 'potluck restore {}'.", human::short(newest)))
@@ -245,21 +249,24 @@ impl RecoveryPlan {
         let mut total = 0;
         let mut is_partial = false;
         let mut absent = Vec::new();
-        // Set to the nightly backup once the loop has passed it, if it is complete. It hides older backups of its
-        // paths.
+        // The loop visits the last backup of each set of paths, the newest first. `hiding` is set to the nightly backup
+        // once the loop has passed it, if it was completed.
         let mut hiding: Option<&PathSetBackup> = None;
         for list @ PathSetBackup { listed, was_completed } in &computer.path_sets {
             let id = human::short(&listed.id);
             let date = human::date(listed.snapshot.time_ms);
+            // The parts before this index are from newer backups.
             let newer = parts.len();
             for path in roots(list, old_home.as_bytes()) {
                 let name = human::name(&path);
                 let hidden = hiding.map(|it| roots(it, b"")).unwrap_or_default();
+                // Skip a path that the newer nightly backup has.
                 if let Some(main) = hiding.filter(|_| hidden.iter().any(|other| relative_to(&path, other).is_some()))
                     && size(main, &path).await?.is_some()
                 {
                     continue;
                 }
+                // Only mention a path whose last backup is much older than the nightly one.
                 if hiding.is_some()
                     && listed.snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS) < main.snapshot.time_ms
                 {
@@ -284,6 +291,7 @@ impl RecoveryPlan {
                 total += bytes;
             }
 
+            // Mention the gaps of each backup that is used.
             if parts.len() > newer || listed == main {
                 let gaps = session.snapshot_list().gaps(state, &listed.snapshot).await;
                 let unfinished = (!was_completed)
@@ -304,6 +312,7 @@ impl RecoveryPlan {
             Message::plain(format!("{name} was erased from the backups. It comes back empty, and is backed up here."))
         }));
 
+        // Choose the local paths, also for the nightly backup's folders that no part restores.
         let mut others = chosen_folders(computer);
         others.retain(|path| parts.iter().all(|part| relative_to(path, &part.path).is_none()));
         let paths = parts.iter().map(|it| &it.path).chain(&others);

@@ -1,8 +1,9 @@
-//! Decides for each Git repository as a whole whether a recovery restores it in place or puts it aside, so that the
-//! states of two computers are never mixed.
+//! Decides for each Git repository as a whole whether a recovery restores it in place or *puts it aside* (restores it
+//! into a separate folder), so that the states of two computers are never mixed.
 //!
-//! A repository's *members* are the files in its `.git` folder. A difference in a *significant* one (see `file_group`)
-//! means that the repository has changed.
+//! A repository's *members* are the files in its `.git` folder. All are *significant* except those that Git rewrites
+//! while it only reads, such as locks and the index. A difference in a significant member means that the repository has
+//! changed. The *ledger* is the recovery's record of the files that it has already restored.
 
 use std::path::Path;
 
@@ -25,7 +26,7 @@ pub(super) enum RepositoryAction {
     Aside,
     /// Add nothing. They were all restored, and the repository has been used since.
     Leave,
-    /// Ignore them, because another part restores a newer state of the repository.
+    /// Ignore them, because the recovery restores a newer state of the repository from another backup.
     Skip,
 }
 
@@ -69,6 +70,7 @@ impl RepositoryPlan {
         let sightings =
             Vec::from_iter(members.iter().map(|(key, entry)| ledger.get(plan.ledger_name(source, key, entry))));
         let was_in_place = sightings.iter().all(|sighting| *sighting == Some(FileLocation::InPlace));
+        // An earlier comparison has decided to put this version aside, and that decision stands.
         if ledger.get(plan.version) == Some(FileLocation::Aside) {
             source.add_conflict(&root);
         }
@@ -85,6 +87,7 @@ impl RepositoryPlan {
             source.add_conflict(&root);
             RepositoryAction::Aside
         } else {
+            // The target is already in the folder for files that are put aside.
             RepositoryAction::InPlace
         };
         plan.was_restored = sightings.iter().all(|sighting| *sighting == Some(FileLocation::Aside))
@@ -98,6 +101,7 @@ impl RepositoryPlan {
     }
 }
 
+/// Returns a hash of a member's path and content.
 fn content_name(source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
     short_hash(&[key, b"\0", &entry.content_id(source.reader.keys()).0[..]].concat())
 }
@@ -137,6 +141,7 @@ impl PartSource<'_> {
         Ok(local.is_incomplete)
     }
 
+    /// Returns whether a local file is the stored version, an obsolete one that this recovery has written, or gone.
     async fn is_from_backup(&self, key: &Bytes, local_path: &Path, match_by: MatchBy) -> Result<bool, SessionError> {
         let Some(local) = LocalFile::at(local_path) else { return Ok(true) };
         let entry = self.reader.get(key).await?;

@@ -1,7 +1,8 @@
 //! Revokes a lost computer's devices after a recovery, and remembers whether to remove the recovery phrase afterwards.
 //!
 //! Both steps need a quorum, and the revocation needs the phrase. So the task is saved in a file until a nightly run
-//! can do it. Nothing is revoked without a quorum: a revocation without new vault keys would stop all devices' backups.
+//! can do it. Nothing is revoked without a quorum: a revocation must be followed by new vault keys, or all devices'
+//! backups would stop.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -64,6 +65,7 @@ impl PendingRevocation {
     /// that.
     pub async fn revoke(&self, session: &Session) -> Result<Option<Vec<String>>, SessionError> {
         let state = session.history().confirmed_state().await?;
+        // A revoked device still has the current vault keys. Revoking it again rotates them.
         if let Some(name) = session.devices().revoked_key_holder()? {
             session.devices().revoke(&name).await?;
         }
@@ -71,6 +73,7 @@ impl PendingRevocation {
         let mut devices = session.devices().list(&state).await?;
         devices.retain(|device| self.devices.contains(&device.cert.device().to_string()));
         for device in devices.iter().filter(|device| !device.revoked) {
+            // A guest is retired: it loses access, but its snapshots stay trusted.
             match device.cert.guest_number() {
                 Some(_) if !session.devices().retire(device.cert.device()).await? => return Ok(None),
                 Some(_) => {}

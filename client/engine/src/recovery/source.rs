@@ -1,6 +1,8 @@
-//! Opens one part of a recovery's plan for reading: which files of its snapshot it restores, and where each one goes.
+//! Opens one *part* of a recovery's plan (one backed-up path from one snapshot) for reading: which files it restores,
+//! and where each one goes.
 //!
-//! A file goes either to the part's *target*, or to the folder for files that are put *aside*.
+//! A file goes to the part's *target*, its normal location. If that is occupied, it is put *aside* in a separate
+//! folder. Files are named by their *keys*, which are their paths in the snapshot. A *wave* is one batch of downloads.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -68,8 +70,9 @@ impl<'a> AvailableBackups<'a> {
         Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.open(part)?.0))
     }
 
-    /// Returns the gaps of the `newer` part's backup, if that is a complete nightly backup with the same exclusions as
-    /// the `older` one. Backups from before version 0.7 have no other record of what they covered.
+    /// Returns the gaps of the `newer` part's backup, if a file that it lacks without a gap was certainly deleted. That
+    /// requires a complete nightly backup with the same exclusion settings as the `older` one, since backups from
+    /// before version 0.7 have no other record of what they excluded.
     pub(super) async fn gaps_since(&self, older: &PlanPart, newer: &PlanPart) -> Result<Option<Gaps>, SessionError> {
         let (Some(older), Some(newer)) = (self.snapshot_of(older), self.snapshot_of(newer)) else { return Ok(None) };
         let exclusions = self.exclusions_of(newer).await?;
@@ -86,6 +89,7 @@ impl<'a> AvailableBackups<'a> {
         let text = read_setup(self.session, &self.state, listed).await?.and_then(|setup| setup.profile);
         let Some(mut profile) = text.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(None) };
         let Some(toml::Value::Table(backup)) = profile.remove("backup") else { return Ok(None) };
+        // These are the settings `exclude…` and `one-file-system`.
         let excludes = |key: &str| ["exclude", "one"].iter().any(|start| key.to_lowercase().starts_with(start));
         let all = Vec::from_iter(profile.into_iter().chain(backup).filter(|(key, _)| excludes(key)));
         // With `exclude-file`, `exclude-if-present` or `exclude-larger-than`, the same setting can exclude other files.
@@ -116,6 +120,7 @@ impl Destination {
         Self { top, folder: folder.into(), real: resolve_links(folder), renamed: Mutex::new(HashMap::new()) }
     }
 
+    /// Returns the mapping in the form that `RecoveryWave` takes.
     pub(super) fn for_wave(&self) -> (Bytes, &Path) {
         (self.top.clone(), &self.folder)
     }
@@ -143,6 +148,7 @@ pub(super) struct PartSource<'a> {
     pub(super) reader: Reader,
     /// The snapshot's time, in milliseconds since 1970.
     pub(super) time_ms: u64,
+    /// The key and the entry of the backed-up path.
     pub(super) root: (Bytes, Entry),
     pub(super) target: Destination,
     /// `None` if the target lies in the folder for files that are put aside.

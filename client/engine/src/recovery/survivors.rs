@@ -1,4 +1,4 @@
-//! Adjusts a recovery's plan for the separate disks that may have survived the loss of their computer.
+//! Adjusts the plan of a lost computer's recovery for its separate disks, such as USB disks, which may have survived.
 //!
 //! The user is asked about each such disk. The files of a surviving disk are not downloaded, and stay in the backups.
 
@@ -25,7 +25,8 @@ impl RecoveryPlan {
     /// Records whether a folder's disk has survived. With `None` (unknown), its files are downloaded anyway.
     pub fn decide_on_disk(&mut self, folder: &AbsentFolder, has_survived: Option<bool>) {
         let name = human::path(&folder.place);
-        // Files in an empty mount point would hide that the disk is absent, so they are put aside instead.
+        // Do not restore into an empty mount point, since files there would hide that the disk is absent. Restore them
+        // into a separate folder instead.
         let is_bare = MountedDisks::now().separate_mount(&folder.place, &self.locations.home).is_none();
         if has_survived.is_none() && folder.is_external() && is_bare {
             self.locations.put_aside(&folder.path);
@@ -39,10 +40,13 @@ impl RecoveryPlan {
                     "{name} is not fetched. It stays in your backups: plug its disk in."
                 )));
             }
+            // The files go to another path, so the disk is still expected at its old one.
             None if !self.locations.is_untrusted && self.locations.local_path(&folder.path) != folder.place => self
                 .add_note(Message::plain(format!(
                     "The disk of {name} stays in your backups too. Plug it in, or untick it on your page if it is lost."
                 ))),
+            // The disk is no longer expected: it is lost, its files go to their old paths, or the backup is not
+            // trusted.
             _ => {
                 self.absent.retain(|other| other.path != folder.path);
                 let note = format!("If the disk of {name} has survived and gets another path, tick it on your page.");

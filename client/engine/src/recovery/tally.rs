@@ -1,4 +1,4 @@
-//! Counts the files that a recovery has restored, and records which are missing and why.
+//! Counts the files that the recovery of a lost computer has restored, and records which are missing and why.
 
 use std::error::Error;
 use std::path::Path;
@@ -13,14 +13,14 @@ use crate::vault::gaps::{Gap, GapKind, Gaps};
 const MAX_REASONS: usize = 10;
 const MAX_REASON_CHARS: usize = 500;
 
-/// The progress of a recovery, or of one part of it.
+/// The progress of a recovery, or of one part of it. A *part* is one backed-up path from one snapshot.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct RecoveryTally {
     /// Bytes that are restored.
     pub bytes: u64,
     /// Files that are at their own paths.
     pub files: u64,
-    /// Files that were put aside.
+    /// Files that were restored into a separate folder, mostly because their own paths were occupied.
     pub put_aside: u64,
     /// Files that are not restored.
     pub left_out: u64,

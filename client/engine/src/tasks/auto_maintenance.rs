@@ -1,9 +1,9 @@
 //! The unattended maintenance that the agent runs after each scheduled backup.
 //!
-//! In order, a run repairs trees that refer to lost data, searches new backups for large losses, records its settings
-//! in the vault, verifies a sample of the data, snapshots the live files, applies retention, and prunes. Each step has
-//! a submodule. An agent whose key may delete does this for all of the member's computers. It forgets only scheduled
-//! backups, and never accepts a data loss on the user's behalf.
+//! In order, a run repairs trees that refer to lost data, searches new backups for *large losses* (mass deletions or
+//! rewrites), records its settings in the vault, verifies a sample of the data, snapshots the live files, applies
+//! retention, and prunes. Each step has a submodule. An agent whose key may delete does this for all of the member's
+//! computers. It forgets only scheduled backups, and never accepts a data loss on the user's behalf.
 
 mod live_snapshot;
 mod loss_detection;
@@ -59,6 +59,7 @@ impl AutoMaintenance<'_> {
     /// Like `run`, but also for a failed backup. After a failure, old snapshots may hold the only copy of a file, so
     /// none is forgotten.
     pub async fn run_after(&self, backup_succeeded: bool, saved_state: &mut MaintenanceState) -> Vec<String> {
+        // If this computer's clock is wrong, the steps use the time by the nodes' clocks.
         let clock = self.session.connection().check_clock().await;
         saved_state.corrected_time_ms = match clock {
             ClockStatus::Wrong(ahead_ms) => Some(self.started_ms.saturating_add_signed(ahead_ms.saturating_neg())),
@@ -69,6 +70,7 @@ impl AutoMaintenance<'_> {
             .await
     }
 
+    /// Runs each step that is due. A failed step is logged, and the later ones still run.
     async fn run_steps(
         &self,
         clock: ClockStatus,
@@ -83,6 +85,7 @@ impl AutoMaintenance<'_> {
             Ok(repaired) => (Ok(repaired.as_ref().and_then(|repaired| self.describe_repair(repaired))), repaired),
             Err(why) => (Err(why), None),
         };
+        // Each result is a sentence for the log, if there is one, or an error. The text introduces the error.
         let mut results = vec![("Lost data was not mended", repair_summary)];
         let repaired = repaired.as_ref();
 
@@ -111,7 +114,7 @@ impl AutoMaintenance<'_> {
             let taken = Box::pin(self.snapshot_live_files(saved_state)).await;
             results.push(("No snapshot of the live files was taken", taken));
         }
-        // While new data may be damaged, old snapshots are worth more than their space.
+        // Delete nothing while the last sample shows damage: old snapshots may then have the only good data.
         if let Some(keep) = self.retention
             && may_delete
             && saved_state.damaged_sample_seed.is_none()
@@ -135,6 +138,7 @@ impl AutoMaintenance<'_> {
         }
 
         let all_succeeded = results.iter().all(|(_, result)| result.is_ok());
+        // A sample that is still due counts as a failure, even if its attempt gave no error.
         saved_state.record_result(all_succeeded && !self.is_due(saved_state.sampled_ms, WEEKLY_MS), self.started_ms);
         if all_succeeded {
             saved_state.last_progress_ms = None;

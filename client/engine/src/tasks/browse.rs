@@ -223,6 +223,7 @@ async fn status_in_later_backups(
 ) -> FileStatus {
     let mut status = FileStatus::Unknown;
     for (source, coverage) in later {
+        // Once a successor's backup lacks the file, only the backups of the file's own computer can change that status.
         let is_same_computer = source.origin.as_ref().map(Arc::as_ptr) == found_in.origin.as_ref().map(Arc::as_ptr);
         if status == FileStatus::Deleted && !is_same_computer {
             continue;
@@ -235,7 +236,8 @@ async fn status_in_later_backups(
                 Ok(_) => return FileStatus::Deleted,
                 Err(_) => {}
             },
-            // A recovery does not bring what was excluded, so the successor cannot have deleted that.
+            // A recovery does not restore excluded files. So if this computer had excluded the file, its absence on the
+            // successor is no deletion.
             Ok(false) if status == FileStatus::Deleted && coverage.has_in_paths(&key) => return FileStatus::Unknown,
             Ok(false) | Err(_) => {}
         }
@@ -261,6 +263,7 @@ pub async fn search(
             let is_match = |key: &[u8]| key != below && name_contains(path::name(key), &part);
             let sieve = searches.entry(below.clone()).or_insert_with(|| TreeSearch::new(below.clone()));
             let reader = &source.reader;
+            // The search skips subtrees that it has seen in a newer source. The newest source has no deleted files.
             sieve.begin(&reader.root, !later.is_empty() || !query.deleted);
             while let Some(batch) = sieve.next(reader, reader.keys(), &is_match).await {
                 for sifted in batch {
@@ -279,6 +282,7 @@ pub async fn search(
                     }
                     let status = status_in_later_backups(source, &current, &mut later).await;
                     let is_deleted = status == FileStatus::Deleted;
+                    // A file that still exists is reported from the newer source that has it.
                     if is_deleted || (status == FileStatus::Unknown && !query.deleted) {
                         seen.insert(Bytes::copy_from_slice(&current));
                         if found(SearchHit { source, key, entry, is_deleted }).is_break() {

@@ -1,7 +1,8 @@
 //! Deletes a vault's contents: removes all files and snapshots, and revokes the added devices. The caller then runs a
 //! prune to free the space.
 //!
-//! A mount's staged changes would refill the vault, so the caller must lock them first and discard them afterwards.
+//! A mount's *staged* changes, which it has not uploaded yet, would refill the vault. So the caller must lock them
+//! first and discard them afterwards.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +62,8 @@ impl VaultDeletion {
     pub async fn run(&self, session: &Session, observer: &dyn Observer) -> Result<PruneOptions, TaskError> {
         for device in &self.devices {
             match self.nightly_devices.get(device) {
-                // Retiring keeps the device's snapshots trusted, so they count for "latest" after an undelete.
+                // Retire a nightly device instead. It loses access too, but its snapshots stay trusted, so they count
+                // for "latest" after an undelete.
                 Some(nightly) if session.devices().retire(*nightly).await? => {}
                 _ => session.devices().revoke(device).await?,
             }
@@ -69,13 +71,14 @@ impl VaultDeletion {
 
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let gifts = GiftRecord::list_open(session, writer.base()).await?;
+        // Removing everything also ends the gifts, the files that are shared with other members.
         ending::remove_all(&mut writer)?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
         for gift in gifts.iter() {
             observer.notice(Notice::GiftEnded(&gift.label()));
         }
 
-        // Commits on lost nodes might reappear, but they are unwanted too.
+        // The prune need not wait for commits that are only on lost nodes, since those are unwanted too.
         Ok(PruneOptions { accept_loss: vec![COMMITS.into()], now: true, ..PruneOptions::default() })
     }
 }

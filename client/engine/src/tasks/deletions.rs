@@ -2,6 +2,7 @@
 //!
 //! Health checks use it to raise an alarm, and `undelete` and `theft` to decide what to undo. It compares the trees of
 //! sampled commits and uses the times that the nodes recorded, so it relies on nothing that the committing device says.
+//! A *step* is the change from one sampled state to a later one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +35,7 @@ pub struct LargeDeletion {
     pub(crate) snapshots: u64,
     /// The number of live files that were deleted or rewritten. The count stops at 5,000.
     pub files: u64,
+    /// The loss is large enough to report.
     #[serde(skip)]
     is_large: bool,
     /// Many files were rewritten, or no snapshot is left. An owner rarely does either.
@@ -63,9 +65,10 @@ impl LargeDeletion {
     pub async fn find(session: &Session, past: &CommitLog, now: &State) -> Result<Vec<Self>, SessionError> {
         let delay = session.access().lock_status().grace_period;
         let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
-        // Within a grace period, a state is garbage-collected only if the owner asked for that with the recovery
-        // phrase.
+        // Skip pruned states if the vault has a grace period. They can then only have been pruned early by the owner,
+        // with the recovery phrase.
         let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_pruned));
+        // Keep the last commit before the searched period as its starting point.
         all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
         let loads = Vec::from_iter(sampled_times(&all).into_iter().map(|time_ms| past.at(time_ms)));
         let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
@@ -81,11 +84,13 @@ impl LargeDeletion {
         let now = &samples[samples.len() - 1];
         let mut found = BTreeMap::new();
         for (at, before) in samples.iter().enumerate() {
-            // Retention forgets a few snapshots each day, so only one step's or one day's loss counts.
+            // Retention forgets a few snapshots each day. So compare only with the next sample, and with the last one
+            // within a day.
             let end_ms = before.state.committed_ms.saturating_add(DAY_MS);
             let day = samples[at..].iter().skip(2).rfind(|it| it.state.committed_ms <= end_ms);
             for after in samples.get(at + 1).into_iter().chain(day) {
                 let step = Self::between(session, before, after).await?;
+                // Report a large step only if it has not been undone since.
                 if step.is_large && Self::between(session, before, now).await?.is_large {
                     let loss =
                         Self::between(session, &last_intact_state(session, past, before.clone()).await?, now).await?;
@@ -101,6 +106,7 @@ impl LargeDeletion {
         let slow = Self::between(session, first, now).await?;
         if found.is_empty()
             && slow.files >= MIN_LOST_FILES
+            // At least half of the files are gone or rewritten.
             && 2 * slow.files >= first.state.files.min(2 * MAX_COUNTED_FILES as u64)
         {
             return Ok(vec![Self { is_suspicious: false, ..slow }]);
@@ -138,6 +144,7 @@ impl LargeDeletion {
         let before = &before.state;
         let after = &after.state;
         let erasures = Erasures::of(session.folder());
+        // A snapshot that `--erase` has rewritten on this computer is not deleted.
         let snapshots = old.difference(new).filter(|gone| !erasures.has_replaced(gone)).count() as u64;
 
         let mut lost = LostFiles::between(session, before, after, PictureRewrites::Count).await?;
@@ -187,7 +194,8 @@ impl LargeDeletion {
     }
 }
 
-/// Chooses the commit times whose states are compared. A step is the span from one commit to the next.
+/// Chooses the commit times whose states are compared: the first, the last of each day, the newest, and those that
+/// lasted longest.
 fn sampled_times(all: &[&PastCommit]) -> BTreeSet<u64> {
     let mut steps = Vec::from_iter(all.windows(2).map(|pair| (pair[0].time_ms, pair[1].time_ms)));
     let mut times = BTreeSet::from_iter(steps.iter().rev().take(EXTRA_SAMPLES).chain(steps.first()).map(|step| step.0));
@@ -226,14 +234,14 @@ struct LostFiles {
     loss: LossCounts,
     /// The part of `loss` that was overwritten rather than deleted.
     rewritten: LossCounts,
-    /// The number of changed or deleted files that the loss alarm ignores.
+    /// The number of changed or deleted files that never count as lost, such as caches.
     ignored: u64,
     pictures: RewrittenPictures,
 }
 
 impl LostFiles {
-    /// Compares two states. Moved files and files in rotating folders are not lost. An unreadable part of the tree
-    /// counts as rewritten.
+    /// Compares two states. Moved files are not lost, and neither are files in *rotating* folders, where another
+    /// program expires its own backups. An unreadable part of the tree counts as rewritten.
     async fn between(
         session: &Session,
         before: &State,
@@ -247,7 +255,8 @@ impl LostFiles {
         let [before, after] = [before, after].map(|state| session.reader(state));
         let choices = UserChoices::of(session.folder());
         let mut differences = before.differences(&after);
-        // For each content id: how many more files had it before than after, and whether one of those was precious.
+        // For each content id: how many more files had it before than after, and whether one of those was a photo,
+        // video or document.
         let mut balance = BTreeMap::<_, (i64, bool)>::new();
         let mut unread = 0_u64;
         let mut lost = 0;
@@ -260,6 +269,7 @@ impl LostFiles {
                     continue;
                 }
                 Ok(Some(difference)) => difference,
+                // Offline nodes may have this part, so it must not count as lost.
                 Err(error @ SessionError::Read(_)) if !session.cluster().unresponsive_nodes().is_empty() => {
                     return Err(error);
                 }
@@ -277,6 +287,8 @@ impl LostFiles {
                 found.rewritten.files += 1;
                 found.rewritten.precious += u64::from(is_precious(&key));
             }
+            // The old entry adds to its content's balance, and the new one subtracts. `lost` sums the positive
+            // balances.
             for (entry, step) in [(left, 1), (right.filter(|_| balance.len() < 20 * MAX_COUNTED_FILES), -1)] {
                 let Some(entry) = entry else { continue };
                 let (count, was_precious) = balance.entry(session.snapshot_list().content_id(&entry)).or_default();

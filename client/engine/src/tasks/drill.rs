@@ -108,7 +108,7 @@ impl Drill {
         let mut restore_time = Duration::ZERO;
         let mut report = DrillReport { snapshot: self.snapshot.id.clone(), ..DrillReport::default() };
         for (key, entry) in &self.sample {
-            // The journal of an earlier sample may still be in the folder.
+            // A SQLite journal that was restored with an earlier sample may still be in the folder.
             let options = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
             let started = Instant::now();
             let restore = Restore { session, reader: &self.reader, home, options, reporter: observer };

@@ -57,7 +57,8 @@ pub struct DumpReport {
     pub unlisted: UnreadableParts,
 }
 
-/// Writes the entry at `key` to `to`, which may block. Reports progress as [`Event::Advanced`].
+/// Writes the entry at the path `key` to `to`, which may block. `format` applies only to a folder. Reports progress as
+/// [`Event::Advanced`].
 pub async fn dump(
     reader: &Reader,
     (key, entry): (Bytes, Entry),
@@ -169,6 +170,7 @@ impl Dumper<'_> {
         for member in batch {
             let truncated = |error| TaskError::ArchiveTruncated(member.key.clone(), error);
             contents.begin_file(member.bytes()).await.map_err(truncated)?;
+            // Find out whether the file is lost, before its header is written.
             let loss = if self.is_link_to_lost_file(&member) {
                 self.first_loss(&member).await.map_err(truncated)?
             } else if member.bytes() <= MAX_BUFFERED_BYTES {
@@ -197,6 +199,7 @@ impl Dumper<'_> {
         Ok(())
     }
 
+    /// Returns whether this is a hard link to a file that was omitted or zero-filled.
     fn is_link_to_lost_file(&self, member: &ArchiveMember) -> bool {
         member.entry.kind == EntryKind::File
             && member.link.as_ref().is_some_and(|first| self.lost_files.contains(first))

@@ -67,7 +67,8 @@ pub enum TaskError {
     /// Data that was unreadable while the prune was planned has become readable again.
     #[error("some of that can be read by now: nothing was pruned")]
     LossWasTemporary,
-    /// Parts of the vault are unreadable, and the `absent` nodes may have them. A prune must `accept` these losses.
+    /// Parts of the vault are unreadable, and the `absent` nodes may have them. To go ahead, a prune must accept the
+    /// losses with the names in `accept`.
     #[error("nothing was pruned")]
     Losses { accept: Vec<String>, absent: UnavailableNodes },
     /// Too few nodes answer to tell whether the vault was rolled back.

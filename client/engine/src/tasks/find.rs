@@ -111,13 +111,15 @@ pub async fn find(
         states.push(state.clone());
         all_series.push(StateSeries { states, ids: Arc::default(), searched: state.at(&Snapshot::default()) });
     }
+    // A trial search shows which meaning of an ambiguous pattern matches anything.
     if patterns.are_ambiguous() {
         search_all(session, &all_series, patterns).await?;
         patterns.resolve();
     }
     let (mut found, unlisted) = search_all(session, &all_series, patterns).await?;
 
-    // Unreadable parts of forgotten snapshots are not a loss, so they are not reported.
+    // Add the versions that only forgotten snapshots have. Their unreadable parts are not a loss, and so are not
+    // reported.
     let forgotten = filter.apply(&past.forgotten(state).await?).unwrap_or_default();
     let forgotten = group_into_series(state, &forgotten, if unlisted.last_error.is_none() { &listed } else { &[] });
     let (mut in_forgotten, _) = search_all(session, &forgotten, patterns).await?;
@@ -169,6 +171,7 @@ async fn search(
     let mut open_matches: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
     let mut add = |key: Bytes, entry: Entry, states: Range<usize>| {
         if found.len() < MAX_MATCHES {
+            // This is a version of a live file that a later state has replaced or deleted.
             let at_ms = (series.ids.is_empty() && states.end < series.states.len())
                 .then(|| series.states[states.end - 1].committed_ms);
             found.push(FindMatch { key, entry, at_ms, forgotten: false, series: series.ids.clone(), states });

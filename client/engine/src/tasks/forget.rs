@@ -71,7 +71,7 @@ pub struct ForgetDecision {
     pub(crate) forgotten: bool,
 }
 
-/// The outcome of [`forget_snapshots`].
+/// The outcome of `forget`.
 #[derive(Debug, Clone)]
 pub struct ForgetOutcome {
     /// The snapshots that were named, or that the rules were applied to.
@@ -105,7 +105,8 @@ pub async fn forget(
 
     let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
     if !dry_run {
-        // An undelete finds only snapshots that one of the owner's commits has listed.
+        // Commit the merge of other devices' heads first. An undelete finds only snapshots that one of the owner's
+        // commits has listed.
         pruning::commit_pending_merge(&mut writer).await?;
     }
     observer.notice(Notice::BuildsOn(writer.base()));
@@ -133,6 +134,7 @@ pub async fn forget(
         (picked.into_iter().filter(|listed| named.insert(&listed.key)).map(|listed| (listed, Vec::new())).collect(), 1)
     };
 
+    // Until it is counted below, this is the list of snapshots to forget.
     let forgotten_count: Vec<&ListedSnapshot> =
         keep_reasons.iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| *listed).collect();
     if !dry_run {
@@ -177,8 +179,8 @@ struct GroupKey<'k> {
 /// Snapshots with the reasons to keep them. One without a reason is forgotten.
 type KeepReasons<'k> = Vec<(&'k ListedSnapshot, Vec<&'static str>)>;
 
-/// Applies the policy to each group, and also returns the number of groups. A snapshot dated in the future would
-/// displace all others, so the rules ignore it and it can be forgotten only by id.
+/// Applies the policy to each group, and also returns the number of groups. A snapshot dated in the future would be
+/// kept instead of the newest real one, so the rules ignore it and it can be forgotten only by id.
 fn apply_policy<'k>(
     snapshots: &[&'k ListedSnapshot],
     policy: &RetentionPolicy,
@@ -206,7 +208,8 @@ fn apply_policy<'k>(
     for mut group in groups.into_values() {
         let made_ms = |listed: &ListedSnapshot| listed.snapshot.made_ms(now_ms);
         group.sort_by_key(|listed| made_ms(listed));
-        // Trust the dates of the owner's devices. After a fast clock, `made_ms` lumps later snapshots together.
+        // Trust the dates of the owner's devices. Their `made_ms` would be the same for all snapshots that follow one
+        // from a fast clock.
         let time_ms =
             |listed: &ListedSnapshot| if listed.by.is_some() { made_ms(listed) } else { listed.snapshot.time_ms };
         let dated: Vec<DatedSnapshot<'_>> = group

@@ -1,9 +1,9 @@
 //! Implements `potluck vault move`: copies all snapshots and live files into another vault, and then compares every
 //! byte. The source vault is never changed.
 //!
-//! Each snapshot is copied as a diff against the previous one of its series, and committed separately, so a later run
-//! skips the finished ones. A checkpoint commits the copied part of a snapshot as an incomplete snapshot, and a local
-//! journal records the position at which to resume.
+//! Each snapshot is copied as a diff against its *diff base*, the previous snapshot of the same host and paths (its
+//! *series*). It is committed separately, so a later run skips the finished ones. A checkpoint commits the copied part
+//! of a snapshot as an incomplete snapshot, and a local journal records the position at which to resume.
 
 mod predecessors;
 
@@ -98,18 +98,20 @@ struct Copier<'a> {
 
 /// A snapshot that is being copied.
 struct PartialSnapshot {
+    /// The new snapshot under construction.
     draft: SnapshotDraft,
-    /// The record under which checkpoints list the partial copy.
+    /// The metadata of the incomplete snapshot that a checkpoint commits.
     start: Snapshot,
     /// The key of the last checkpoint's snapshot, which the next one replaces.
     listed: Option<Bytes>,
-    /// The last key that has been copied into `draft`.
+    /// The last path key that has been copied into `draft`.
     copied_through: Bytes,
     /// The root id of the diff base. The position `copied_through` is valid only for that base.
     before: [u8; 32],
 }
 
 impl Copier<'_> {
+    /// Applies a batch of changed entries to the new vault. An entry of `None` is a removal.
     async fn copy(&mut self, batch: Vec<TreeChange>) -> Result<(), SessionError> {
         let mut small = stream_small(&self.source, &batch);
         for (key, entry) in batch {
@@ -149,6 +151,7 @@ impl Copier<'_> {
         }
         let mut copying = StreamedFile::resume(chunks, file);
         let stream = own_stream.as_mut().unwrap_or(small);
+        // `upload_streamed` returns `None` whenever it pauses for a checkpoint.
         loop {
             if let Some(taken) =
                 copying::upload_streamed(self.writer, (file, &mut copying), stream, self.progress).await?
@@ -160,6 +163,7 @@ impl Copier<'_> {
         }
     }
 
+    /// Commits what has been copied, and records the position in the journal.
     async fn checkpoint(&mut self) -> Result<(), SessionError> {
         if let Some(PartialSnapshot { draft, start, listed, copied_through, before }) = &mut self.snapshot {
             let record = self.writer.save_snapshot(draft, start.clone(), listed.take()).await?;
@@ -194,6 +198,7 @@ impl<'a> VaultMove<'a> {
         self.from.reader(&self.state.at(snapshot)).with_catalog()
     }
 
+    /// Opens the journal for one step of the move, "copy" or "compare".
     fn journal(&self, step: &[u8]) -> JobJournal {
         self.to.journal(&[b"move", self.from.vault_id().as_bytes(), step])
     }

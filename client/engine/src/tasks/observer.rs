@@ -66,7 +66,7 @@ pub enum Notice<'a> {
     Committing,
     /// A prune found lost data. The text says what it has repaired, and what remains damaged.
     TreesRepaired(&'a str),
-    /// This gift was ended before its expiry.
+    /// This gift, a file or folder that is shared with another member, was ended before its expiry.
     GiftEnded(&'a str),
     /// A prune has kept the data of this gift, which ends at `until_ms`.
     GiftHolds { gift: &'a str, until_ms: u64 },

@@ -73,7 +73,8 @@ impl PruneOptions {
 pub struct Prune {
     plan: PrunePlan,
     writer: Writer,
-    /// The writer's state is uncommitted, and may refer to stripes that the last live set has moved to the trash.
+    /// The writer's state is uncommitted, and may refer to stripes that the last live set has moved to the trash. The
+    /// nodes must then be asked to keep those.
     must_hold_stripes: bool,
     now: bool,
     accept_loss: Vec<String>,
@@ -122,7 +123,8 @@ impl Prune {
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
         let (mut writer, abandons_state) = open_writer(session, options, observer).await?;
 
-        // A merge across live sets reads all trees, so it can be committed only after their losses are accepted.
+        // Commit the merge of other devices' heads. After another device's prune, that merge reads all trees, and so
+        // fails on lost data. It can then be committed only after those losses are accepted.
         let merge_error = if abandons_state { None } else { pruning::commit_pending_merge(&mut writer).await.err() };
         let blocking_loss = match merge_error {
             Some(error) if !is_loss(&error) => return Err(error.into()),
@@ -130,15 +132,15 @@ impl Prune {
         };
         let is_merging = blocking_loss.is_some();
         if is_merging {
-            // Start with a fresh writer: this one may have merged heads that its base lacks, and lost files are dropped
-            // by name.
+            // Start with a fresh writer. The failed one may have merged heads that its base state lacks, and the plan
+            // names the lost files by their paths in that base.
             drop(writer);
             writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         }
 
         let mut plan = options.plan(session, writer.base(), observer).await?;
-        // A repair commits, which a writer that abandons a state or has a blocked merge may not do before the losses
-        // are accepted.
+        // Try to repair lost data. That commits, so it is skipped while a lost state or a failed merge still needs the
+        // user's acceptance.
         if plan.lacks_data && !abandons_state && !is_merging {
             let repaired = repair_step::repair_trees(&mut writer, observer).await?;
             if let Some(text) = repair_step::describe_repair(&repaired) {
@@ -147,13 +149,15 @@ impl Prune {
             }
         }
 
+        // `behind` means that lost nodes may have had newer commits.
         if writer.base().behind {
             if !abandons_state && !options.accepts(COMMITS) {
                 return Err(TaskError::Behind);
             }
             writer.accept_loss();
         }
-        // Accepting losses unblocks the merge only if the plan found some, and the writer has its base's files.
+        // Give up unless dropping lost data can make the merge succeed: the plan must have found some, and the writer's
+        // files must be those that the plan examined.
         if let Some(error) = blocking_loss
             && (plan.losses.all.is_empty() || !pruning::has_files_of_base(&writer))
         {
@@ -207,6 +211,7 @@ impl AcceptedPrune {
             Err(SessionError::Put(error)) if error.is_for_space() => return Err(TaskError::TooFullToPrune),
             pruned => pruned?,
         };
+        // Report the gifts, the files that are shared with other members. An unreadable one was ended.
         for (gift, _) in &gifts.readable {
             observer.notice(Notice::GiftHolds { gift: &gift.label(), until_ms: gift.code.until_ms() });
         }
@@ -221,6 +226,7 @@ impl AcceptedPrune {
         let started = Instant::now();
         let (replies, done) = loop {
             let replies = session.liveness().follow_live_set(pruned.live_set).await;
+            // With `now`, a node is not done while it still reports a running grace period.
             let done = replies.iter().all(|reply| {
                 reply.live_set >= pruned.live_set && reply.done && !(now && reply.delay_elapsed.is_some())
             });
@@ -272,7 +278,8 @@ fn check_losses_accepted(losses: &VaultLosses, accepted: &[String], absent: Unav
     if losses.is_transient {
         return Err(TaskError::LossWasTemporary);
     }
-    // A script may always pass the flag without a value, so that must not cover a backup that an offline node may hold.
+    // `--accept-loss` without a value means `COMMITS`, and a script may always pass it. So it covers an unreadable
+    // commit only if no offline node may hold it.
     let covers = |name: &str, loss: &TreeLoss| {
         loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.unavailable_nodes == 0)
     };

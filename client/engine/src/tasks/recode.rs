@@ -66,6 +66,7 @@ impl<'a> Recode<'a> {
         observer: &dyn Observer,
     ) -> Result<Option<Self>, TaskError> {
         let budget = session.capacity().recode_budget(session.maintenance().steady_growth(state).await).await;
+        // The effective scheme differs while too few nodes are available for the chosen one.
         if budget == 0 || session.scheme_choice().effective() != session.scheme() {
             return Ok(None);
         }
@@ -74,6 +75,7 @@ impl<'a> Recode<'a> {
         let nodes = session.cluster().members().ring().len();
         let has_work_left = weak.unreadable_parts > 0
             || weak.weakest_remaining.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
+        // If there is work but none of it fits into the budget, wait.
         Ok((!weak.is_empty() || !has_work_left).then_some(planned))
     }
 
@@ -113,7 +115,7 @@ impl<'a> Recode<'a> {
         observer.notice(Notice::Committing);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
-        // Another device may have written with the old scheme meanwhile.
+        // Scan again, because another device may have written with the old scheme meanwhile.
         *self = Self::plan_within(self.session, &self.session.state().await?, self.is_nightly.then_some(0), observer)
             .await?;
         Ok(RecodeOutcome {

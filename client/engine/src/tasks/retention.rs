@@ -11,7 +11,7 @@ use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use super::tags::{each_tag, has_tag};
 use crate::dates::{CalendarDuration, utc};
 
-/// A gap this long between two snapshots suggests a wrong clock.
+/// An interval this long between two snapshots suggests a wrong clock.
 const CLOCK_JUMP_MS: u64 = 5 * 365 * DAY_MS;
 
 /// The retention rules. A snapshot stays if any rule keeps it. Hours, days and so on are in local time.
@@ -71,6 +71,7 @@ impl RetentionPolicy {
             12 * u64::from(date.year().unsigned_abs()) + u64::from(date.month().unsigned_abs())
         };
         [
+            // `reasons` treats each snapshot as a period of its own for this rule, and never calls its function.
             PeriodRule { count: self.keep_last, name: "last", period_of: |_| u64::MAX },
             PeriodRule { count: self.keep_hourly, name: "hourly", period_of: |time| time / HOUR_MS },
             PeriodRule { count: self.keep_daily, name: "daily", period_of: |time| time / DAY_MS },

@@ -7,7 +7,8 @@ use super::observer::NEWEST_STATE;
 use super::{Observer, TaskError, waiting};
 use crate::session::{Freshness, Rollback, Session, State};
 
-/// The state that the cluster serves, compared with what this device and its nightly device have seen.
+/// The state that the cluster serves, compared with what this device and this computer's device for nightly backups
+/// have seen.
 pub struct RollbackCheck<'a> {
     session: &'a Session,
     shown: State,

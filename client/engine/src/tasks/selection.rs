@@ -1,7 +1,8 @@
 //! Resolves what the user has typed to snapshots: an id prefix, "latest", or a filter by host, tag and path.
 //!
 //! All commands that take a snapshot use these functions, so "latest" means the same everywhere. It prefers complete
-//! snapshots of trusted devices that are not dated in the future.
+//! snapshots of trusted devices that are not dated in the future. A *predecessor* is a lost computer from whose backups
+//! this one was recovered.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -57,6 +58,7 @@ impl SnapshotFilter {
             criteria.push(format!("the tag \"{}\"", text::excerpt(tag)));
         }
         for path in &self.path {
+            // The absolute path as it was written, and with its symbolic links followed.
             let [written, followed] = absolute(path);
             // A backup of standard input has a name instead of a path.
             let forms = [path, &written, &followed].map(|form| as_stored(form));
@@ -96,6 +98,7 @@ fn covers(snapshot: &Snapshot, path: &Path) -> bool {
     snapshot.paths.iter().any(|own| is_within(path.as_os_str().as_bytes(), own))
 }
 
+/// Returns whether `path` is or lies in `folder`, in any spelling.
 fn is_within(path: &[u8], folder: &[u8]) -> bool {
     let [path, folder] = [path, folder].map(|it| Path::new("/").join(OsStr::from_bytes(&folded(it))));
     path.starts_with(folder)
@@ -169,7 +172,8 @@ fn current_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsS
             .then(|| snapshot.made_ms(now_ms))
     };
 
-    // Only with a schedule does a later backup show that the computer has stopped backing up other folders.
+    // With a schedule, a backup that is much older than the computer's newest has stopped. Without one, any backup
+    // counts as current.
     let mut current_since_ms = 0;
     if session.folder().shared_folder().nightly_profile().exists() {
         let last_ms = snapshots.iter().filter(|listed| is_own(listed)).filter_map(made_ms).max();
@@ -230,7 +234,8 @@ fn explain_latest(observer: &dyn Observer, session: &Session, snapshots: &[Liste
     }
 }
 
-/// Finds the same device's newest snapshot before `current` in which the file did not change while it was read.
+/// Finds the same device's newest snapshot before `current` in which the file at `path` did not change while it was
+/// read.
 pub async fn last_stable_version<'k>(
     session: &Session,
     state: &State,

@@ -1,6 +1,7 @@
 //! Breaks down a vault's space usage for the web UI: by computer, by folder, and into current, old and deleted data.
 //!
-//! Folder sizes come from the subtotals in the tree, so no file is visited.
+//! Folder sizes come from the subtotals in the tree, so no file is visited. A `BrowseSource` is a snapshot or the live
+//! files.
 
 mod computer;
 
@@ -57,6 +58,7 @@ pub async fn space_breakdown(session: &Session, sources: &[BrowseSource]) -> Res
     let present = session.liveness().stored_bytes(&state, last).await?;
     let old_versions = session.liveness().stored_bytes(&state, all).await?.saturating_sub(present);
 
+    // Ask the nodes how many bytes wait for the grace period, and for how long. Live set 0 asks only for their status.
     let mut replies = session.liveness().follow_live_set(0).await;
     replies.retain(|reply| reply.waiting > 0);
     let shard_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);

@@ -1,6 +1,9 @@
 //! The response to a stolen computer: revokes its devices, rotates the vault's keys, and undoes the thief's deletions.
 //!
 //! It needs the recovery phrase. Each step is idempotent, so an interrupted run is finished by running it again.
+//!
+//! A *locked* computer has only a device key, and not the recovery phrase or the master secret that it encodes. Only
+//! such a computer can be shut out by rotating the keys.
 
 mod exposure;
 
@@ -28,7 +31,7 @@ pub struct LockOutReport {
     pub revoked: Vec<String>,
     /// The other devices that have the new keys.
     pub remaining: Vec<String>,
-    /// The epoch of the new keys.
+    /// The epoch of the new keys, a number that grows with each rotation.
     pub(crate) epoch: u16,
     /// What was restored, or `None` if no node keeps a history.
     pub undone: Option<UndoReport>,
@@ -40,7 +43,7 @@ pub struct LockOutReport {
     pub secret_exposed: bool,
     /// The label and the short id of the member's node, if it has one that is not evicted.
     pub node: Option<(String, String)>,
-    /// The labels of the machines that this node has admitted.
+    /// The labels of the nodes that this node has admitted to the cluster.
     pub admitted: Vec<String>,
 }
 
@@ -83,8 +86,8 @@ impl<'a> TheftResponse<'a> {
             undone => Some(undone?),
         };
 
-        // A commit by an unlisted device, or a stolen computer that was never locked, suggests that the thief has the
-        // secret.
+        // The thief may have the master secret if a device that is not in the vault's list has committed. The same
+        // holds if no stolen device other than a nightly one is listed, because locking a computer lists it.
         let listed =
             BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([session.device()]));
         let has_unlisted = past.moments().iter().any(|it| !it.is_guests() && !listed.contains(&it.device()));

@@ -8,7 +8,7 @@ use super::{Notice, Observer, TaskError, waiting};
 use crate::session::maintenance::pruning;
 use crate::session::{ListedSnapshot, Session, SessionError, UndoOptions, UndoReport};
 
-/// Lists the `forgotten` snapshots named by `ids` again, in one commit. If one has lost data, none is restored.
+/// Brings back the `forgotten` snapshots named by `ids`, in one commit. If one has lost data, none is restored.
 pub async fn undelete(
     session: &Session,
     forgotten: &[ListedSnapshot],

@@ -1,4 +1,5 @@
-//! Separates *twins*: computers that back up with the same key, because one was cloned from the other.
+//! Separates *twins*: computers that back up with the same device key, because one was cloned from the other. The user
+//! can then choose which of them to recover.
 //!
 //! Each scheduled backup records a *trail*, the times of that computer's recent backups. The trails of twins diverge.
 
@@ -52,6 +53,7 @@ pub(super) async fn separate_twins(
         all.extend(twins.into_iter().map(|twin| LostComputer { has_twin, ..twin }));
     }
 
+    // Move the backups of a twin with a new key to the computer that is listed under that key.
     for index in (0..all.len()).rev() {
         let is_continuation =
             |other: &LostComputer| other.is_owners && !other.has_twin && other.trail.continues(&all[index].trail);
@@ -64,6 +66,7 @@ pub(super) async fn separate_twins(
         }
     }
 
+    // A computer whose only twin was removed above no longer has one.
     let keys = Vec::from_iter(all.iter().map(|computer| computer.devices.clone()));
     for computer in &mut all {
         computer.has_twin &= keys.iter().filter(|devices| **devices == computer.devices).count() > 1;

@@ -31,8 +31,9 @@ impl AutoMaintenance<'_> {
         Ok(has_changed.then(|| "Took a snapshot of the present files.".into()))
     }
 
-    /// Adds the snapshot to `writer`, without the rotating folders. Returns false, and adds nothing, if no other live
-    /// file has changed since the last such snapshot.
+    /// Adds the snapshot to `writer`. It leaves out the *rotating* folders, in which another program keeps and expires
+    /// its own backups. Returns false, and adds nothing, if no other live file has changed since the last such
+    /// snapshot.
     async fn add_snapshot_if_changed(
         &self,
         writer: &mut Writer,

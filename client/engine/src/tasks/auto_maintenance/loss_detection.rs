@@ -38,6 +38,7 @@ impl AutoMaintenance<'_> {
         else {
             return Ok(None);
         };
+        // Report the time of this backup to the nodes.
         session.maintenance().exchange_last_backups(Some(now_ms)).await;
         let devices = own_devices(session);
         let is_own_backup = |listed: &&ListedSnapshot| {
@@ -52,12 +53,14 @@ impl AutoMaintenance<'_> {
         own.sort_by_key(|listed| (self.new_snapshots.contains(&listed.id), listed.snapshot.made_ms(now_ms)));
         let mut own = fullest_versions(&own);
 
-        // A backup that a person has started, or whose run was killed, has not been compared yet.
+        // Besides this run's backups, compare those since the last comparison: manual ones, and those of a killed run.
+        // `compared_ms` is 0 before the first comparison, which covers only this run's.
         let is_new = |listed: &ListedSnapshot| {
             self.new_snapshots.contains(&listed.id)
                 || (1..listed.snapshot.made_ms(now_ms)).contains(&saved_state.compared_ms)
         };
-        // Drop the backups beyond the limit, so that a loss in one of them shows in the next comparison.
+        // Skip the oldest new backups beyond the limit. A loss in one of them then shows in the next backup's
+        // comparison.
         let surplus = own.iter().filter(|listed| is_new(listed)).count().saturating_sub(MAX_OWN_COMPARISONS);
         own.extract_if(.., |listed| is_new(listed)).take(surplus).for_each(drop);
         let new = Vec::from_iter((0..own.len()).filter(|index| is_new(own[*index])));
@@ -77,7 +80,8 @@ impl AutoMaintenance<'_> {
     }
 
     /// Searches the new backups of computers that do not apply their own retention, and records their losses in the
-    /// vault. A backup that cannot be compared stays unseen, so retention skips it.
+    /// vault. Each compared backup is marked as *seen* in `first_seen`. One that cannot be compared stays unseen, so
+    /// retention skips it.
     pub(crate) async fn detect_losses_of_others(
         &self,
         saved_state: &mut MaintenanceState,
@@ -107,7 +111,8 @@ impl AutoMaintenance<'_> {
             for index in unseen.into_iter().take(MAX_OTHER_COMPARISONS) {
                 let backup = backups[index];
                 let made_ms = backup.snapshot.made_ms(now_ms);
-                // A guest must not be able to backdate a new loss.
+                // A guest must not be able to backdate a new loss, so its loss counts from now. Only backups from
+                // before this computer began to watch keep their dates.
                 let found_ms = if backup.by.is_some() && made_ms >= since_ms { now_ms } else { made_ms };
                 if now_ms.saturating_sub(found_ms) < DELETED_FILE_RETENTION_MS {
                     let mut found = match losses_of(session, &state, &backups[..index], backup, found_ms).await {

@@ -3,6 +3,7 @@
 //!
 //! A *series* is the sequence of one computer's backups of the same paths. A *preference* says whether retention may
 //! be applied, and how many daily, weekly, monthly and yearly backups to keep. Each scheduled backup carries one.
+//! One backup can have several *versions* with the same time, as after an `--erase` was undone.
 //!
 //! Another computer's guest key may have been stolen, so nothing that it writes may endanger its earlier backups:
 //!
@@ -50,7 +51,7 @@ pub(super) struct KnownBackup<'a> {
     pub(super) listed: &'a ListedSnapshot,
     /// The retention preference stored in the backup, if a schedule made it.
     pub(super) preference: Option<RetentionPreference>,
-    /// When this computer first saw it, and searched it for large losses.
+    /// When this computer first saw it, and searched it for mass deletions or rewrites.
     pub(super) seen_ms: Option<u64>,
     /// The backup was signed by a guest that has since been revoked. It is unknown since when a thief had that key.
     pub(super) is_suspect: bool,
@@ -68,7 +69,7 @@ pub(super) struct RetentionContext<'a> {
     pub(super) series: BTreeMap<String, Option<u64>>,
     /// When the member was notified that retention will be applied to the computer's backups.
     pub(super) announced_ms: Option<u64>,
-    /// The large losses whose snapshots were promised to stay.
+    /// The recent mass deletions and rewrites. The snapshot before each of them is kept for 90 days.
     pub(super) losses: &'a [LargeLoss],
     /// Space is short, and the member was warned that backups of deleted files are removed early.
     pub(super) needs_space: bool,
@@ -111,7 +112,8 @@ pub(super) struct RetentionProposal<'a> {
     pub(super) candidates: Vec<ForgetCandidate>,
     /// The maximum number of candidates that may be forgotten today.
     pub(super) daily_limit: usize,
-    /// There will be more candidates 30 days after the member has been notified.
+    /// More backups would be candidates, but nobody has consented to that. They will be, 30 days after the member has
+    /// been notified.
     pub(super) awaits_notification: bool,
 }
 
@@ -133,6 +135,7 @@ impl RetentionContext<'_> {
         for series in self.eligible_series(backups) {
             // All versions of one backup have the same time, and are kept together.
             let time_ms = |backup: &EligibleBackup<'_>| backup.listed.snapshot.time_ms;
+            // The calendar keeps some backups as daily, weekly, monthly or yearly ones.
             let kept =
                 BTreeSet::from_iter(self.kept_by_calendar(&series).iter().map(|position| time_ms(&series[*position])));
             for (position, (backup, next)) in series.iter().zip(&series[1..]).enumerate() {
@@ -142,6 +145,7 @@ impl RetentionContext<'_> {
                 let is_spared = self.losses.iter().any(|loss| loss.follows(listed) && loss.is_protected(self.now_ms));
                 let has_fuller_version = time_ms(next) == time_ms(backup);
                 let is_kept = kept.contains(&time_ms(backup)) || is_young;
+                // A kept backup is still a candidate if a more complete, trusted version of it follows.
                 if is_spared || (is_kept && (!has_fuller_version || self.is_untrusted(listed))) {
                     continue;
                 }
@@ -173,6 +177,7 @@ impl RetentionContext<'_> {
 
     /// Groups the scheduled backups into series, oldest first, and determines the preference in effect for each backup.
     fn eligible_series<'b>(&self, backups: &[KnownBackup<'b>]) -> Vec<Vec<EligibleBackup<'b>>> {
+        // `rule` is the preference that can be trusted: this agent's own, or one that the other computer has signed.
         let own = self
             .computer
             .is_this
@@ -181,6 +186,7 @@ impl RetentionContext<'_> {
         let rule = own.or(self.computer.signed_retention).unwrap_or(undecided);
         let is_agreed = rule.consent == RetentionConsent::Given
             || self.announced_ms.is_some_and(|ms| self.now_ms.saturating_sub(ms) >= NOTIFICATION_PERIOD_MS);
+        // Notifying the member, and 30 days without an objection, count as consent.
         let with_implied_consent = |preference: RetentionPreference| match preference.consent {
             RetentionConsent::Undecided if is_agreed => {
                 RetentionPreference { consent: RetentionConsent::Given, ..preference }
@@ -214,8 +220,8 @@ impl RetentionContext<'_> {
             }));
             let carries_longer_preference = is_doubted && preference != later;
             later = preference;
-            // A guest's backup that has not been searched for losses is neither forgotten nor allowed to displace
-            // another.
+            // A guest's backup that has not been searched for losses is left out of the series. So it is not forgotten,
+            // and cannot take another backup's place in the calendar.
             let known_ms = if is_doubted { backup.seen_ms.map(|ms| ms.max(made_ms)) } else { Some(made_ms) };
             if let Some(known_ms) = known_ms {
                 all.entry(id).or_default().push(EligibleBackup {
@@ -248,8 +254,10 @@ impl RetentionContext<'_> {
     fn is_scheduled(&self, backup: &KnownBackup<'_>, series: &str, has_later: bool) -> bool {
         let ListedSnapshot { by, snapshot, .. } = backup.listed;
         match self.series.get(series) {
+            // The computer has recorded this series as scheduled.
             Some(until_ms) => until_ms.is_none_or(|until_ms| snapshot.time_ms <= until_ms),
             None if backup.preference.is_some() => true,
+            // The owner's key made it, and it stores no preference.
             None if by.is_none() => has_later || snapshot.is_of_live_files(),
             // Before version 0.4.0, only the device showed that a schedule had made a backup.
             None => !self.computer.is_this && *by == self.computer.nightly && snapshot.tags.is_empty(),
@@ -278,12 +286,14 @@ impl RetentionContext<'_> {
         for positions in concurrent_hosts(series).into_iter().chain([Vec::from_iter(0..series.len())]) {
             let dated = Vec::from_iter(positions.iter().map(|place| {
                 let ListedSnapshot { by, snapshot, .. } = series[*place].listed;
-                // Trust the dates of the owner's devices. After a fast clock, `made_ms` lumps later snapshots together.
+                // Trust the dates of the owner's devices. Their `made_ms` would be the same for all snapshots that
+                // follow one from a fast clock.
                 DatedSnapshot {
                     time_ms: if by.is_some() { snapshot.made_ms(self.now_ms) } else { snapshot.time_ms },
                     tags: &[],
                 }
             }));
+            // Apply each run of equal periods to its own backups, counting the later backups too.
             let mut first = 0;
             for same_periods in
                 positions.chunk_by(|one, other| series[*one].preference.keep == series[*other].preference.keep)
@@ -326,6 +336,7 @@ fn concurrent_hosts(series: &[EligibleBackup<'_>]) -> Vec<Vec<usize>> {
     let mut reached = 0;
     hosts.retain(|positions| {
         let last = positions[positions.len() - 1];
+        // A name is concurrent if it begins before an earlier name has ended, or if its backups are not consecutive.
         let is_concurrent = positions[0] < reached || last - positions[0] >= positions.len();
         reached = reached.max(last);
         is_concurrent

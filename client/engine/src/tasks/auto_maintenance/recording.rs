@@ -1,7 +1,9 @@
-//! The maintenance step that records this computer's retention settings, scheduled series and large losses as notes in
-//! the vault, so that another computer can take over its maintenance.
+//! The maintenance step that records this computer's state in the vault, so that another computer can take over its
+//! maintenance.
 //!
-//! It commits only if a note has changed, which is rare.
+//! It writes *notes*, small trusted records in the snapshot tree. They have the retention settings, the scheduled
+//! *series* (backups with the same signer, paths and tags), and the *large losses* (mass deletions or rewrites). It
+//! commits only if a note has changed, which is rare.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +35,7 @@ impl AutoMaintenance<'_> {
         self.record_settings(&mut notes, backup_succeeded);
         self.record_series(&mut notes, &all, backup_succeeded, &saved_state.series);
         self.sync_losses(&mut notes, saved_state);
+        // Remove expired losses, and record for which other computers the member was notified of retention.
         if clock == ClockStatus::Correct {
             notes.remove(|_, note| matches!(note, ComputerNote::Loss(loss) if !loss.is_protected(self.started_ms)));
             for device in saved_state
@@ -71,7 +74,8 @@ impl AutoMaintenance<'_> {
     }
 
     /// Records the series that this agent has made. A series ends when a successful run no longer adds to it, but stays
-    /// recorded so that its deleted files still expire after 90 days.
+    /// recorded so that its deleted files still expire after 90 days. `inherited` are the ids of the last run's
+    /// snapshots.
     fn record_series(
         &self,
         notes: &mut ComputerNotes,
@@ -91,12 +95,13 @@ impl AutoMaintenance<'_> {
         }
 
         let mut series = notes.series(&BTreeSet::from([own]));
+        // End all series here. Those that this run has added to are opened again below.
         if backup_succeeded {
             for (id, until_ms) in &mut series {
                 *until_ms = until_ms.or(newest_ms.get(id).copied());
             }
         }
-        // Backups that follow the agent's last one of a series were started by hand.
+        // End the last run's series at its snapshot, since any later backups in them were started by hand.
         series.extend(inherited.iter().filter_map(with_id).map(|last| (series_of(last), Some(last.snapshot.time_ms))));
         series.extend(self.new_snapshots.iter().filter_map(with_id).map(|made| (series_of(made), None)));
 

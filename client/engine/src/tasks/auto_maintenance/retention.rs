@@ -2,6 +2,9 @@
 //!
 //! For each computer it gathers the inputs of `policy`, lets `versions` check the proposed backups for files that
 //! must be kept, and then forgets the rest in one commit.
+//!
+//! A *series* is the backups with the same signer, paths and tags. *Notes* are the trusted records about each computer
+//! in the vault. A *preference* is a computer's retention setting.
 
 use jiff::tz::TimeZone;
 use potluck_proto::time_units::DAY_MS;
@@ -23,13 +26,14 @@ struct RetentionInputs {
     state: State,
     all: Vec<ListedSnapshot>,
     notes: ComputerNotes,
-    /// The snapshots with lost data. Only the member may forget them, and they never displace an intact snapshot.
+    /// The snapshots with lost data. Only the member may forget them, and the policy never keeps one instead of an
+    /// intact snapshot.
     damaged: Vec<TreeLabel>,
 }
 
 impl AutoMaintenance<'_> {
-    /// Applies retention, and returns sentences for the log. If another computer's backups cannot be read, they are
-    /// skipped and the error is stored in `failure`.
+    /// Applies retention, and returns sentences for the log. `is_crowded` means that the vault is low on space. If
+    /// another computer's backups cannot be read, they are skipped and the error is stored in `failure`.
     pub(crate) async fn apply_retention(
         &self,
         periods: RetentionPeriods,
@@ -50,7 +54,8 @@ impl AutoMaintenance<'_> {
         };
         let RetentionInputs { state, all, notes, .. } = &vault;
         let computers = computers::list_with_notes(session, state, all, notes).await?;
-        // Two computers with one key share a series, in which each would displace the other's backups.
+        // If this computer has a clone with the same key (a twin), its backups are skipped. The two share a series, in
+        // which one's backups would be kept instead of the other's.
         let has_twin = ComputerLineage::of(session.folder()).twin(now_ms).is_some();
         let is_due = |it: &&ComputerRecord| if it.is_this { !has_twin } else { !applies_own_retention(it, now_ms) };
         let due = Vec::from_iter(computers.iter().filter(is_due));
@@ -58,6 +63,7 @@ impl AutoMaintenance<'_> {
         let needs_space =
             is_crowded && saved_state.warned_ms.is_some_and(|ms| ms + WARNING_DAYS * DAY_MS <= self.started_ms);
 
+        // The other computers whose retention waits for the member to be notified.
         let mut adoptions = Vec::new();
         let mut gone = Vec::new();
         let mut summaries = Vec::new();
@@ -80,6 +86,7 @@ impl AutoMaintenance<'_> {
                 }
                 outcome => outcome?,
             };
+            // Track since when backups of deleted files have been using scarce space. Health checks warn about that.
             if computer.is_this {
                 let is_at_stake =
                     is_crowded && (outcome.has_vanished_files || saved_state.low_space_since_ms.is_some());
@@ -146,6 +153,7 @@ impl AutoMaintenance<'_> {
             }
             let series = series_of(listed);
             let is_noted = terms.series.contains_key(&series);
+            // Skip a series that another computer has recorded, and a backup that this one has not signed.
             if !is_noted && (noted_by_any.contains_key(&series) || !computer.has_signed(listed)) {
                 continue;
             }
@@ -157,7 +165,7 @@ impl AutoMaintenance<'_> {
                     facts => facts?.map(|facts| facts.retention),
                 };
             }
-            // A guest's damaged backup counts as unseen, so only its preference has an effect.
+            // A guest's damaged backup counts as not yet seen. The policy then ignores it, except for its preference.
             let seen_ms = saved_state.first_seen.seen_ms(listed).filter(|_| !is_damaged);
             backups.push(KnownBackup { listed, preference, seen_ms, is_suspect });
         }

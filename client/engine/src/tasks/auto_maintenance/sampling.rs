@@ -18,6 +18,7 @@ impl AutoMaintenance<'_> {
         repaired: Option<&TreeRepairReport>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
+        // After damage, read the same sample again. If the vault's size is unknown, sample 0.1 % of it.
         let seed = state.damaged_sample_seed.unwrap_or(self.started_ms);
         let fraction =
             session.capacity().used_on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
@@ -27,7 +28,8 @@ impl AutoMaintenance<'_> {
             .maintenance()
             .sample(&session.state().await?, StripeSample::random(fraction, seed), &progress)
             .await?;
-        // The nodes' verdict already reports an irreparable loss, which must not block the other steps forever.
+        // Ignore the losses that the tree repair already knows to be irreparable. The nodes' verdict reports them, and
+        // they must not block retention and pruning forever.
         if let Some(repaired) = repaired {
             repaired.remove_explained_findings(&mut report);
         }

@@ -25,6 +25,7 @@ const MIN_GAIN_DIVISOR: u64 = 10;
 const MAX_PRUNE_INTERVAL_MS: u64 = 30 * DAY_MS;
 
 impl MaintenanceState {
+    /// Records the vault's stored bytes, at most once a day.
     fn record_size(&mut self, bytes: u64, now_ms: u64) {
         if self.sizes.last().is_none_or(|(ms, _)| now_ms.abs_diff(*ms) >= DAILY_MS) {
             self.sizes.drain(..self.sizes.len().saturating_sub(GROWTH_DAYS));
@@ -55,6 +56,7 @@ impl AutoMaintenance<'_> {
             state.record_size(bytes, self.started_ms);
         }
         let days = session.access().lock_status().grace_period.as_millis() as u64 / DAY_MS + FORECAST_DAYS;
+        // Convert from stored bytes to file bytes.
         let without_parity = |bytes| Quota { limit: bytes, used: 0 }.free_bytes(scheme);
         let growth = without_parity(state.daily_growth().saturating_mul(days));
         let waiting = self.bytes_in_grace_period().await;
@@ -69,11 +71,13 @@ impl AutoMaintenance<'_> {
 
     /// Returns the stored bytes that earlier prunes have released, but that the deletion grace period still holds.
     async fn bytes_in_grace_period(&self) -> u64 {
+        // Live set 0 asks only for the nodes' status.
         let replies = self.session.liveness().follow_live_set(0).await;
         replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add)
     }
     /// Plans a prune if one is due, and runs it if it is worthwhile. Planning is due weekly, or daily if the vault has
-    /// grown by half or space is short. An interrupted prune stays due.
+    /// grown by half or space is short (`is_crowded`). An interrupted prune stays due. `repaired` is the result of this
+    /// run's tree repair, if data was lost.
     pub(crate) async fn prune(
         &self,
         state: &mut MaintenanceState,
@@ -84,7 +88,8 @@ impl AutoMaintenance<'_> {
         let (last_plan_ms, last_needed_bytes) = state.last_prune_plan;
         let waiting = self.bytes_in_grace_period().await;
         let bytes = session.capacity().used_on_nodes().await.unwrap_or(0).saturating_sub(waiting);
-        // The nodes report a lost stripe until a live set leaves it out, even if nothing needs it any more.
+        // Prune soon after a repair: the nodes report a lost stripe until a live set leaves it out, even if nothing
+        // needs it any more.
         let has_repaired = repaired.is_some_and(|repaired| repaired.bytes > 0);
         let may_end_loss = repaired.is_some_and(|repaired| repaired.damaged.is_empty());
         let has_grown_by_half = bytes / 3 > last_needed_bytes / 2;

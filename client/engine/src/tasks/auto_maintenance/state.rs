@@ -24,7 +24,7 @@ const STALLED_MS: u64 = 3 * DAY_MS;
 
 /// The state of automatic maintenance, which the caller saves between runs.
 ///
-/// Losing it causes repeated work but never costs a snapshot, because retention promises are stored in the vault.
+/// Losing it causes repeated work but never costs a snapshot, because whatever protects one is stored in the vault.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MaintenanceState {
@@ -37,16 +37,19 @@ pub struct MaintenanceState {
     pub pruned_ms: u64,
     /// When a sample was last verified successfully.
     pub sampled_ms: u64,
-    /// This computer's large losses of the last 90 days. A computer that may prune also notes them in the vault.
+    /// This computer's mass deletions and rewrites of the last 90 days. A computer that may prune also records them in
+    /// the vault.
     #[serde(rename = "shrunk")]
     pub(crate) large_losses: Vec<LargeLoss>,
     /// The time of the last backup that was searched for large losses.
     pub(crate) compared_ms: u64,
-    /// The snapshot ids of the last run. Older versions stored here the last snapshot of each series under retention.
+    /// The ids of the snapshots that the last run made. Older versions stored here the last snapshot of each set of
+    /// paths under retention.
     pub(crate) series: Vec<String>,
     /// The backups of other computers that were searched for large losses.
     #[serde(rename = "sightings")]
     pub(crate) first_seen: FirstSeenTimes,
+    /// The other computers for which retention waits for a notification, or for the 30 days after it.
     #[serde(rename = "adoptions")]
     pub(crate) pending_retentions: Vec<PendingRetention>,
     /// Since when space has been short while backups of deleted files use some of it.
@@ -184,6 +187,7 @@ impl MaintenanceState {
 
     /// Records that the member was warned that backups of deleted files will be removed early.
     pub fn record_space_warning(&mut self, now_ms: u64) {
+        // Keep the time of the first warning, and record none unless space is short.
         self.warned_ms = self.low_space_since_ms.and(self.warned_ms.or(Some(now_ms)));
     }
 

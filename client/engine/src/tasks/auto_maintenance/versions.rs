@@ -1,7 +1,8 @@
 //! The last safety check of retention: diffs each backup that `policy` proposes to forget against its neighbours.
 //!
-//! A backup is kept after all if it holds the last version of a protected file, or the last good version of a *suspect*
-//! file. A file is suspect if it changed while it was read, or if its change looks like corruption.
+//! Such a *candidate* is kept after all if it holds the last version of a file that the policy *protects*, such as one
+//! that was deleted within 90 days. It is also kept if it holds the last good version of a *suspect* file: one that
+//! changed while it was read, or that is marked as *altered* because its change may be corruption.
 
 use bytes::Bytes;
 
@@ -41,6 +42,8 @@ impl LastVersionCheck<'_> {
         for candidate in &proposal.candidates {
             let series = &proposal.series[candidate.series];
             let backup = series[candidate.position];
+            // The later backups of the same paths. Where an undone `--erase` has left several versions of one backup,
+            // take the last.
             let versions =
                 series[candidate.position + 1..].chunk_by(|one, other| one.snapshot.time_ms == other.snapshot.time_ms);
             let later = &Vec::from_iter(versions.filter_map(|versions| versions.last().copied()));
@@ -50,7 +53,8 @@ impl LastVersionCheck<'_> {
             {
                 continue;
             }
-            // The warning that deleted files are removed early does not cover excluded files.
+            // Keep a backup with files that were excluded afterwards, if a thief may have excluded them, or if it is
+            // removed only for space. The warning about early removal mentions only deleted files.
             let keeps_excluded = candidate.is_untrusted || candidate.protected == ProtectedFiles::SacrificedForSpace;
             if keeps_excluded && self.has_excluded_files(backup, next).await? {
                 continue;
@@ -162,7 +166,8 @@ impl LastVersionCheck<'_> {
         later: &[&ListedSnapshot],
     ) -> Result<bool, SessionError> {
         let gaps = self.session.snapshot_list().recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
-        // A suspect version may also have been carried over for a file that could not be read.
+        // Skip the diff unless the gaps mention a suspect file. One may also have been carried over as the earlier
+        // version of a file that could not be read.
         if gaps
             .all()
             .iter()
@@ -178,6 +183,7 @@ impl LastVersionCheck<'_> {
             // An altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
             let altered_ns = |entry: &Entry| Provenance::of(entry).altered_ns;
+            // The old version was read cleanly, and the new one is the first that changed while it was read.
             let changed_while_read = old.map(Attributes::changed_while_read) == Some(None)
                 && Attributes::changed_while_read(new) == Some(true);
             let is_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);

@@ -39,7 +39,7 @@ pub enum RestorePlacement {
     Into(PathBuf),
 }
 
-/// Restores selected entries from one source.
+/// Restores selected entries from one source, which is a snapshot or the live files.
 #[expect(missing_docs, reason = "as in `Restore`")]
 pub struct SelectionRestore<'a> {
     pub session: &'a Session,
@@ -103,7 +103,8 @@ impl SelectionRestore<'_> {
         names.into_iter().find(|name| name.symlink_metadata().is_err()).ok_or("too many copies are there already")
     }
 
-    /// Restores an entry to its [`SelectionRestore::target`]. Entries that are restored together share one `displacer`.
+    /// Restores an entry to its [`SelectionRestore::target`]. The `displacer` moves replaced local files into a dated
+    /// folder, and entries that are restored together share one.
     pub async fn run(
         &self,
         key: Bytes,

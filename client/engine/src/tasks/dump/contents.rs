@@ -1,6 +1,7 @@
 //! Adapts an asynchronous stream of file contents to the blocking `Read` that the tar and zip writers need.
 //!
-//! The stream holds many files back to back. Lost ranges are read as zeros, and recorded for the damage note.
+//! The stream holds many files back to back. Lost ranges are read as zeros, and recorded for the *damage note*, a text
+//! file that `dump` adds next to the file.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};

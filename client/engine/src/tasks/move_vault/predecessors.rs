@@ -1,6 +1,7 @@
-//! Records in a vault which older vaults were moved into it.
+//! Records in a vault which older vaults were moved into it by `potluck vault move`.
 //!
-//! The member's other computers read this list to carry their mounts' staged changes over to the new vault.
+//! The member's other computers read this list, so that changes which their mounts have not uploaded yet go to the new
+//! vault.
 
 use bytes::Bytes;
 use potluck_proto::id::VaultId;

@@ -14,7 +14,8 @@ const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Deleted data is reported only if it exceeds one in this many stored bytes.
 const SIGNIFICANCE_DIVISOR: u64 = 100;
 
-/// The space that a prune without the grace period would free, whether or not an earlier prune has marked it.
+/// The space that deleted data occupies, and that `prune --now` would free. It includes data that is already waiting
+/// for its grace period to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct ReclaimableSpace {
     /// Bytes of files, without parity.

@@ -1,7 +1,8 @@
 //! Computes the folder sizes of one computer, for the web UI's space breakdown.
 //!
-//! A computer may back up different paths at different times, so each path is taken from its newest backup. All keys
-//! are *current keys*: paths on today's computer, even if a predecessor made the backup (see `browse`).
+//! A computer may back up different paths at different times, so each path is taken from its newest backup. Its backups
+//! include those of the lost computers that it has replaced, whose files may have had other paths. So a file has a
+//! *stored key*, its path in one snapshot, and a *current key*, its path on today's computer.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -111,6 +112,7 @@ impl<'a> LastBackups<'a> {
         let mut total = 0_u64;
         let mut counted = Vec::<&Bytes>::new();
         for BackupRoot { source, root } in &self.roots {
+            // Of two nested paths, the inner one is the overlap. Subtract the parts of it that newer backups have.
             let overlap = if path::is_within(root, key) { root } else { key };
             if !path::is_within(overlap, root) || counted.iter().any(|newer| path::is_within(overlap, newer)) {
                 continue;
@@ -129,10 +131,12 @@ impl<'a> LastBackups<'a> {
     pub async fn largest_in(&self, folder: &Bytes) -> Result<LargestChildren<'a>, SessionError> {
         let mut children = BTreeMap::<Bytes, SizedPath<'a>>::new();
         for BackupRoot { source, root } in &self.roots {
+            // The folder lies within this backup's path, so older backups add nothing.
             if path::is_within(folder, root) {
                 self.add_children(source, folder, &mut children).await?;
                 break;
             }
+            // The backup's path lies below the folder. Add the child that leads to it.
             let Some(rest) = root.strip_prefix(&folder[..]) else { continue };
             let name_len = rest.iter().position(|byte| *byte == b'/').map_or(rest.len(), |slash| slash + 1);
             let child = root.slice(..folder.len() + name_len);

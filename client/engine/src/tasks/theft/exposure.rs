@@ -1,7 +1,8 @@
 //! Searches a vault for files that contain its own recovery phrase.
 //!
 //! Versions before 0.3 backed up a recovery sheet like any other file, and a mount or a gateway still stores one. The
-//! thief of a locked computer could read the phrase there, and so gain full control of the vault.
+//! thief of a *locked* computer, which can read the vault but does not have the phrase, could find it there, and so
+//! gain full control of the vault.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
